@@ -8,20 +8,12 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/farm/trust"
 )
 
 // runNode runs a node that is the only one of its farm until the test ends. It returns when the catalog has a leader.
 func runNode(t testing.TB) *Node {
 	t.Helper()
-	return runNodeWith(t, trust.None)
-}
-
-// runNodeWith is runNode with the given mode of trust.
-func runNodeWith(t testing.TB, mode trust.Mode) *Node {
-	t.Helper()
 	cfg := Default(t.TempDir())
-	cfg.Trust.Mode = mode
 	cfg.Registry.Listen, cfg.Egress = []string{"127.0.0.1:0"}, EgressNo
 	cfg.PeerListen, cfg.PeerAdvertise, cfg.Gossip.Listen = "127.0.0.1:0", "127.0.0.1:0", "127.0.0.1:0"
 	cfg.AdminListen, cfg.AdminSocket = "", ""

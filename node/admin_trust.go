@@ -11,23 +11,17 @@ import (
 )
 
 func (o adminBackend) trustStatus() adminapi.NodeTrust {
-	t, mode := o.n.trust, o.n.cfg.Trust.Mode
-	status := adminapi.NodeTrust{Mode: string(mode), Server: o.n.server, CA: t.Farm(), Token: t.TokenID()}
+	t := o.n.trust
+	status := adminapi.NodeTrust{Server: o.n.server, CA: t.Farm(), Token: t.TokenID()}
 	status.Revoked, status.RevokedTokens = t.Revoked()
 	if err := o.n.trust.Joined(); err != nil {
 		status.Waiting = err.Error()
-	}
-	if mode == trust.FromFiles {
-		status.CertificateEnd = t.Certificate().NotAfter
 	}
 	return status
 }
 
 // FarmCA implements adminserver.Trust.
 func (o adminBackend) FarmCA() (string, error) {
-	if o.n.cfg.Trust.Mode == trust.None {
-		return "", fmt.Errorf("%w: trust.mode is none", adminapi.ErrTrustMode)
-	}
 	pem := o.n.trust.CAPEM()
 	if pem == nil {
 		return "", adminapi.ErrNoFarm
@@ -54,10 +48,7 @@ func (o adminBackend) RevokeNode(ctx context.Context, id string) (int, error) {
 }
 
 func trustError(err error) error {
-	switch {
-	case errors.Is(err, trust.ErrNoTokens):
-		return fmt.Errorf("%w: %w", adminapi.ErrTrustMode, err)
-	case errors.Is(err, trust.ErrNotServer):
+	if errors.Is(err, trust.ErrNotServer) {
 		return fmt.Errorf("%w: %w", adminapi.ErrRefused, err)
 	}
 	return err

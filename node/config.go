@@ -101,7 +101,7 @@ type TLSMode string
 const (
 	TLSOff   TLSMode = "off"
 	TLSFiles TLSMode = "files" // the certificate in RegistryTLS.CertFile
-	TLSFarm  TLSMode = "farm"  // a certificate of the farm's CA, which needs trust.Auto
+	TLSFarm  TLSMode = "farm"  // a certificate of the farm's CA
 )
 
 // An Egress says whether a node can reach the upstreams.
@@ -122,7 +122,7 @@ func Default(dir string) Config {
 		DataDir: dir, Farm: "pullonce", Version: "dev", Network: hostnet.OS{},
 		Registry:   registry,
 		PeerListen: "[::]:5947", AdminListen: "127.0.0.1:5080",
-		Partitions: ring.DefaultPartitions, Trust: trust.Config{Mode: trust.Auto}, Gossip: gossip.Default(),
+		Partitions: ring.DefaultPartitions, Gossip: gossip.Default(),
 		Hosts: hosts.Default(),
 		Store: blobstore.Default(dir), Peers: peers.Default(), Tracker: tracker.Default(), Transfer: transfer.Default(),
 		Mirror: mirror.Default(), Hosted: hosted.Default(), Replicas: replicas.Default(""), Catalog: catalog.Default(),
@@ -155,10 +155,6 @@ func (c Config) Validate() error {
 	}
 	if _, ok := c.Mirror.Upstreams[c.Hosted.Prefix]; ok {
 		bad("hosted prefix %q is an upstream", c.Hosted.Prefix)
-	}
-	if c.RegistryTLS.Mode == TLSFarm && c.Trust.Mode != trust.Auto {
-		bad("registry.tls.mode farm needs a CA of the farm, and trust.mode is %s: use registry.tls.mode files",
-			c.Trust.Mode)
 	}
 	if c.Hosted.CollectEvery < 0 || c.Hosted.Grace < 0 {
 		bad("garbage collection every %v, grace %v: must not be negative", c.Hosted.CollectEvery, c.Hosted.Grace)

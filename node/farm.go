@@ -13,7 +13,6 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/hosts"
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peers"
-	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/hosted/access"
 )
 
@@ -40,9 +39,7 @@ func (n *Node) openGossip(self member.Member) (err error) {
 	cfg.Zone, cfg.PeerAddr = self.Zone, self.PeerAddr
 	cfg.Farm, cfg.Version = n.cfg.Farm, n.cfg.Version
 	cfg.Egress = n.cfg.Egress != EgressNo
-	if n.cfg.Trust.Mode != trust.None {
-		n.secureGossip(&cfg)
-	}
+	cfg.Key, cfg.TLSHandler, cfg.Blocked = n.trust.GossipKey(), n.trust.ServeJoin, n.trust.Blocks
 	n.gossip, err = gossip.New(cfg, n.log)
 	if err != nil {
 		return err
@@ -60,10 +57,7 @@ func (n *Node) openNetwork(self member.Member, streams *peers.StreamListener) (e
 		Streams: streams.Add, Member: n.gossip.Member, Status: adminBackend{n}.statusJSON,
 		Pulls: adminBackend{n}.pullsJSON,
 	}
-	if n.cfg.Trust.Mode != trust.None {
-		options.Secure = n.trust
-	}
-	n.network, err = peers.New(cfg, options, n.log)
+	n.network, err = peers.New(cfg, n.trust, options, n.log)
 	return err
 }
 
@@ -132,9 +126,6 @@ func (n *Node) openPeerServer() {
 // isServer reports whether a node says in gossip that it is a server. It is only a hint for routing queries, and never
 // grants a permission.
 func (n *Node) isServer(id string) bool {
-	if n.cfg.Trust.Mode == trust.None {
-		return true
-	}
 	m, ok := n.gossip.Member(id)
 	return ok && m.Server
 }

@@ -205,7 +205,6 @@ func (n *Node) Reload() {
 	if err := n.updateRegistryNames(); err != nil {
 		n.log.Error("cannot renew the registry's certificate", slog.Any("error", err))
 	}
-	n.trust.Reload()
 }
 
 // Ready returns a channel that is closed when the registry and the admin API accept requests. The node may not have

@@ -6,8 +6,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-
-	"github.com/pullonce/pullonce/internal/farm/trust"
 )
 
 // addressListener is a listener of which only the address matters.
@@ -61,15 +59,5 @@ func TestRegistryNamesCoverAllListeners(t *testing.T) {
 	if len(got) != maxRegistryNames || len(got)+len(left) != 40+5 || !slices.Contains(got, "10.0.0.9") {
 		t.Errorf("registryNames() of 45 names = %d names, %d omitted: %v; want %d, with the explicit address",
 			len(got), len(left), got, maxRegistryNames)
-	}
-}
-
-func TestValidateRefusesARegistryCertificateWithoutACA(t *testing.T) {
-	for _, mode := range []trust.Mode{trust.None, trust.FromFiles} {
-		cfg := Default(t.TempDir())
-		cfg.Trust.Mode, cfg.RegistryTLS.Mode = mode, TLSFarm
-		if err := cfg.Validate(); err == nil || !strings.Contains(err.Error(), "use registry.tls.mode files") {
-			t.Errorf("Validate() with trust mode %s = %v; want an error that names the alternative", mode, err)
-		}
 	}
 }

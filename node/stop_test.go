@@ -18,7 +18,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/test/bufconn"
 
-	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/upstream"
@@ -36,7 +35,6 @@ func TestAStoppedNodeSendsNoRequests(t *testing.T) {
 	}))
 	defer hanging.Close()
 	cfg := Default(t.TempDir())
-	cfg.Trust.Mode = trust.None
 	cfg.Registry.Listen, cfg.Egress = []string{"127.0.0.1:0"}, EgressYes
 	cfg.PeerListen, cfg.PeerAdvertise, cfg.Gossip.Listen = "127.0.0.1:0", "127.0.0.1:0", "127.0.0.1:0"
 	cfg.AdminListen, cfg.AdminSocket = "", ""

@@ -69,12 +69,6 @@ func (n *Node) forgetFarm() error {
 	return errors.Join(errs...)
 }
 
-// secureGossip makes gossip encrypted, and makes it drop revoked nodes.
-func (n *Node) secureGossip(g *gossip.Config) {
-	g.Key, g.TLSHandler, g.Blocked = n.trust.GossipKey(), n.trust.ServeJoin, n.trust.Blocks
-	g.AwaitsKey = g.Key == nil
-}
-
 // announceTrust passes the current gossip key and revocations to gossip.
 func (n *Node) announceTrust() {
 	err := n.gossip.UpdateSelf(func(m *member.Member) {

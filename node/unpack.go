@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"github.com/pullonce/pullonce/internal/farm/member"
-	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
@@ -64,9 +63,4 @@ func (n *Node) excludesFromFastStart(name string) bool {
 func (o adminBackend) LayerMounted(q p2pengineapi.LayerQuery) { o.n.registry.handler.LayerMounted(q) }
 
 // Farm implements adminserver.Layers.
-func (o adminBackend) Farm() string {
-	if mode := o.n.cfg.Trust.Mode; mode != trust.Auto {
-		return string(mode)
-	}
-	return o.n.trust.Farm()
-}
+func (o adminBackend) Farm() string { return o.n.trust.Farm() }

@@ -97,8 +97,6 @@ func (n fileNode) change(format string, args ...any) error {
 		return fmt.Errorf("%w: no leader is known", adminapi.ErrNoQuorum)
 	case n.has("unknown"):
 		return fmt.Errorf("%w: no such id", adminapi.ErrUnknownID)
-	case n.has("files"):
-		return fmt.Errorf("%w: trust.mode is files", adminapi.ErrTrustMode)
 	}
 	return os.WriteFile(filepath.Join(n.dir, "changes"), fmt.Appendf(nil, format+"\n", args...), 0o600)
 }
@@ -189,9 +187,6 @@ func (n fileNode) RestoreCatalog(_ context.Context, how adminapi.Restore) (r adm
 }
 
 func (n fileNode) FarmCA() (string, error) {
-	if n.has("files") {
-		return "", adminapi.ErrTrustMode
-	}
 	pem, err := os.ReadFile(filepath.Join(n.dir, "ca.pem"))
 	return string(pem), err
 }

@@ -139,7 +139,7 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 	line(farmLine(s), false)
 	line(savingsLine(s), false)
 	if s.Trust != nil && shows(adminapi.WarnTrust) {
-		line(trustLine(*s.Trust), s.Trust.Modes[adminapi.TrustNone] > 0)
+		line(trustLine(*s.Trust), false)
 	}
 	if s.Hosted != nil && shows(adminapi.WarnCopies) {
 		line(hostedLine(*s.Hosted), false)
@@ -206,22 +206,9 @@ func savingsLine(s adminapi.FarmStatus) string {
 		formatSize(max(today.SavedBytes, 0)), formatSize(total.ServedBytes), formatSize(total.UpstreamBytes))
 }
 
-// trustLine returns a line with the trust modes of the members, the farm's CA, and the number of revoked nodes.
+// trustLine returns a line with the farm's CA and the number of revocations.
 func trustLine(t adminapi.FarmTrust) string {
-	var modes []string
-	for _, mode := range slices.Sorted(maps.Keys(t.Modes)) {
-		if len(t.Modes) > 1 {
-			mode = fmt.Sprintf("%s on %d", mode, t.Modes[mode])
-		}
-		modes = append(modes, mode)
-	}
-	line := "trust " + strings.Join(modes, ", ")
-	if t.CA != "" {
-		line += ": CA " + shortID(t.CA)
-	}
-	if !t.CertificateEnd.IsZero() {
-		line += ", first certificate expires " + formatTime(t.CertificateEnd)
-	}
+	line := "trust: CA " + shortID(t.CA)
 	if len(t.Revoked) > 0 {
 		line += ", " + plural(len(t.Revoked), "node") + " revoked"
 	}

@@ -176,7 +176,6 @@ func configFile(t *testing.T, upstream, extra string) (path, registry string) {
 		"peer: {listen: \"" + at[1] + "\", advertise: \"" + at[1] + "\"}\n" +
 		"gossip: {listen: \"" + at[2] + "\", advertise: \"" + at[2] + "\"}\n" +
 		"admin: {listen: \"" + at[3] + "\", socket: \"\"}\n" +
-		"trust: {mode: none}\n" +
 		"cache: {min_free: 1MiB}\n" + // the disk may be nearly full
 		"upstreams: {docker.io: {url: \"" + upstream + "\"}}\n" + extra
 	path = filepath.Join(dir, "p2pd.yaml")

@@ -93,9 +93,7 @@ func TestContradictionsInCertificatesAndTokensAreReported(t *testing.T) {
 			"applies only to registry.tls.mode files",
 		"registry: {tls: {cert_file: DIR/crt, key_file: DIR/admin}}": "registry.tls.cert_file: tls: ",
 		"registry: {tls: {cert_file: DIR/none, key_file: DIR/key}}":  "no such file",
-		"registry: {tls: {mode: farm}}\ntrust: {mode: none}": "registry.tls.mode: farm needs " +
-			"the farm's own CA",
-		"registry: {tls: {mode: on}}": "want off, files or farm",
+		"registry: {tls: {mode: on}}":                                "want off, files or farm",
 		"registry: {tls: on}": "registry.tls: want nested keys, " +
 			"such as mode",
 		"admin: {token_file: DIR/none}":  "admin.token_file: open ",

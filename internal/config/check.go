@@ -12,7 +12,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/node"
 )
@@ -42,19 +41,6 @@ func (l *loader) wrong(path, format string, args ...any) {
 
 // A setting is the path of a key and its value.
 type setting struct{ path, value string }
-
-// checkMode records a problem in l for each setting that is empty although mode equals needed, or is set although mode
-// differs. key names the mode's key in the messages.
-func (l *loader) checkMode(key, mode, needed string, settings ...setting) {
-	for _, s := range settings {
-		switch {
-		case mode == needed && s.value == "":
-			l.wrong(s.path, "is missing: %s %s needs it", key, needed)
-		case mode != needed && s.value != "":
-			l.wrong(s.path, "applies only to %s %s, but %s is %s", key, needed, key, mode)
-		}
-	}
-}
 
 // checkReadable returns an error if the file cannot be read.
 func checkReadable(path string) error {
@@ -87,32 +73,9 @@ func (l *loader) checkPaths() {
 	}
 }
 
-// checkTrust records the problems of the trust settings in l: keys that the mode does not use, and files of mode files
-// that are missing or unreadable. It also rejects a malformed trust.token, and one that is set together with
-// trust.token_file.
+// checkTrust rejects a malformed trust.token, and one that is set together with trust.token_file.
 func (l *loader) checkTrust() {
 	t := l.settings.Node.Trust
-	files := []setting{
-		{"trust.ca_file", t.Files.CA},
-		{"trust.cert_file", t.Files.Cert},
-		{"trust.key_file", t.Files.Key},
-		{"trust.gossip_key_file", t.Files.GossipKey},
-	}
-	l.checkMode("trust.mode", string(t.Mode), string(trust.FromFiles), files...)
-	for _, f := range files {
-		if t.Mode == trust.FromFiles && f.value != "" {
-			if err := checkReadable(f.value); err != nil {
-				l.wrong(f.path, "%v", err)
-			}
-		}
-	}
-	if t.Mode != trust.Auto {
-		l.checkMode("trust.mode", string(t.Mode), string(trust.Auto), setting{"trust.token", t.Token},
-			setting{"trust.token_file", t.TokenFile})
-	}
-	if len(t.Servers) > 0 && t.Mode != trust.FromFiles {
-		l.wrong("trust.servers", "applies only to trust.mode files; with auto, the token decides the role")
-	}
 	if t.Token != "" && t.TokenFile != "" {
 		l.wrong("trust.token_file", "trust.token is also set: use only one of them")
 	}
@@ -122,20 +85,23 @@ func (l *loader) checkTrust() {
 }
 
 // checkTLS records the problems of the registry.tls settings in l. Mode files needs a certificate file and a key file
-// that load as a pair; other modes allow neither. Mode farm needs trust.mode auto. registry.tls.mode must be set, if
-// only to off, when the registry listens on a non-loopback address.
+// that load as a pair; other modes allow neither. registry.tls.mode must be set, if only to off, when the registry
+// listens on a non-loopback address.
 func (l *loader) checkTLS() {
 	n := l.settings.Node
 	t := n.RegistryTLS
-	l.checkMode("registry.tls.mode", string(t.Mode), string(node.TLSFiles),
-		setting{"registry.tls.cert_file", t.CertFile}, setting{"registry.tls.key_file", t.KeyFile})
+	for _, s := range []setting{{"registry.tls.cert_file", t.CertFile}, {"registry.tls.key_file", t.KeyFile}} {
+		switch {
+		case t.Mode == node.TLSFiles && s.value == "":
+			l.wrong(s.path, "is missing: registry.tls.mode files needs it")
+		case t.Mode != node.TLSFiles && s.value != "":
+			l.wrong(s.path, "applies only to registry.tls.mode files, but registry.tls.mode is %s", t.Mode)
+		}
+	}
 	if t.Mode == node.TLSFiles && t.CertFile != "" && t.KeyFile != "" {
 		if _, err := tls.LoadX509KeyPair(t.CertFile, t.KeyFile); err != nil {
 			l.wrong("registry.tls.cert_file", "%v", err)
 		}
-	}
-	if t.Mode == node.TLSFarm && n.Trust.Mode != trust.Auto {
-		l.wrong("registry.tls.mode", "farm needs the farm's own CA, but trust.mode is %s: use files", n.Trust.Mode)
 	}
 	if t.Mode != "" || l.invalid["registry.tls.mode"] {
 		return

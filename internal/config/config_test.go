@@ -91,7 +91,7 @@ func TestThePackageReservesThePortForContainers(t *testing.T) {
 func TestTheExampleFileIsValid(t *testing.T) {
 	c := load(t, config.Sources{File: "testdata/farm.yaml"}).Node
 	if c.Zone != "rack-12" || len(c.Registry.Listen) != 1 ||
-		!reflect.DeepEqual(c.Trust, trust.Config{Mode: trust.Auto, TokenFile: "/etc/p2pd/token"}) ||
+		!reflect.DeepEqual(c.Trust, trust.Config{TokenFile: "/etc/p2pd/token"}) ||
 		c.PeerListen != "0.0.0.0:5947" || c.PeerAdvertise != "10.0.0.5:5947" || c.Gossip.Advertise != "10.0.0.5:5946" ||
 		c.AdminSocket != "/run/p2pd/p2pd.sock" || len(c.Gossip.Seeds) != 2 || c.Gossip.Seeds[1] != "10.0.0.12:5946" {
 		t.Errorf("Load(farm.yaml) = %+v", c)
@@ -109,7 +109,7 @@ func TestAllProblemsAreReportedAtOnce(t *testing.T) {
 	_, err := config.Load(config.Sources{
 		File: "testdata/bad.yaml",
 		Environ: []string{
-			"HOME=/root", "P2PD_ZONES=a", "P2PD_TRUST_MODE=all", "P2PD_RING_PARTITIONS=many",
+			"HOME=/root", "P2PD_ZONES=a", "P2PD_LOG_FORMAT=all", "P2PD_RING_PARTITIONS=many",
 			"P2PD_SERVICE_HOST=10.1.1.1",
 			"P2PD_PORT=tcp://10.1.1.1:5947", "P2PD_PORT_5947_TCP=tcp://10.1.1.1:5947",
 			"P2PD_UPSTREAMS_QUAY_IO_RATE=fast",
@@ -246,7 +246,7 @@ func TestEveryFlagIsRead(t *testing.T) {
 		"registry-container-port": "7",
 		"peer-advertise":          "127.0.0.2:2", "gossip-listen": "127.0.0.2:3", "gossip-advertise": "127.0.0.2:4",
 		"admin-listen": "127.0.0.2:5", "metrics-listen": "127.0.0.2:6", "admin-socket": "/tmp/s",
-		"join": "127.0.0.1,127.0.0.3:9", "trust": "auto", "token": serverToken,
+		"join": "127.0.0.1,127.0.0.3:9", "token": serverToken,
 		"cache-max-size": "10GiB", "log-level": "warn",
 	}
 	flags := pflag.NewFlagSet("p2pd", pflag.ContinueOnError)
@@ -270,34 +270,36 @@ func TestEveryFlagIsRead(t *testing.T) {
 		c.Gossip.Listen != "127.0.0.2:3" || c.AdminSocket != "/tmp/s" ||
 		!reflect.DeepEqual(c.Gossip.Seeds, []string{"127.0.0.1:5946", "127.0.0.3:9"}) ||
 		c.Store.MaxBytes != 10<<30 || all.Log.Level != slog.LevelWarn ||
-		!reflect.DeepEqual(c.Trust, trust.Config{Mode: trust.Auto, Token: serverToken}) {
+		!reflect.DeepEqual(c.Trust, trust.Config{Token: serverToken}) {
 		t.Errorf("Load of all flags = %+v", all)
 	}
 }
 
-func TestNodesUseCertificatesByDefault(t *testing.T) {
-	s := empty(t)
-	s.Flags = map[string]string{
-		"peer-listen": "0.0.0.0:5947", "peer-advertise": "10.0.0.1:5947", "join": "10.0.0.2,seed.example.com",
-		"token": serverToken,
+func TestAKeyOfTheFormerTrustModesIsRefusedWithAdvice(t *testing.T) {
+	flags := pflag.NewFlagSet("p2pd", pflag.ContinueOnError)
+	config.AddFlags(flags)
+	if err := flags.Parse([]string{"--config", file(t, ""), "--trust", "none"}); err != nil {
+		t.Fatal(err)
 	}
-	if c := load(t, s).Node; c.Trust.Mode != trust.Auto || c.Trust.Token != serverToken {
-		t.Errorf("Load gives trust %+v; want mode auto and the token", c.Trust)
+	sources := map[string]config.Sources{"--trust": config.Sources{}.FromFlags(flags)}
+	for _, key := range []string{"mode", "ca_file", "cert_file", "key_file", "gossip_key_file", "servers"} {
+		variable := "P2PD_TRUST_" + strings.ToUpper(key)
+		sources["trust."+key] = config.Sources{File: file(t, "trust: {"+key+": none}")}
+		sources[variable] = config.Sources{File: file(t, ""), Environ: []string{variable + "=none"}}
+	}
+	for name, s := range sources {
+		_, err := config.Load(s)
+		if err == nil || !strings.Contains(err.Error(), name+": no longer exists") ||
+			!strings.Contains(err.Error(), "p2pctl init") {
+			t.Errorf("Load with %s = %v; want an error that names it and p2pctl init", name, err)
+		}
 	}
 }
 
-func TestTrustFilesAndTokensNeedTheirMode(t *testing.T) {
-	full := file(t, "x")
-	all := "ca_file: " + full + ", cert_file: " + full + ", key_file: " + full + ", gossip_key_file: " + full
-	load(t, config.Sources{File: file(t, "trust: {mode: files, "+all+"}")})
+func TestTheTokenMustBeValidAndGivenOnce(t *testing.T) {
 	for text, want := range map[string]string{
-		"trust: {mode: files, ca_file: " + full + "}":             "trust.cert_file: is missing",
-		"trust: {" + all + "}":                                    "trust.key_file: applies only to trust.mode files",
-		"trust: {mode: none, token: t}":                           "trust.token: applies only to trust.mode auto",
-		"trust: {mode: files, token_file: /nowhere, " + all + "}": "trust.token_file: applies only to trust.mode auto",
-		"trust: {servers: [a]}":                                   "trust.servers: applies only to trust.mode files",
-		"trust: {token: t, token_file: /nowhere}":                 "trust.token_file: trust.token is also set",
-		"trust: {token: t}":                                       "trust.token: not a token",
+		"trust: {token: t, token_file: /nowhere}": "trust.token_file: trust.token is also set",
+		"trust: {token: t}":                       "trust.token: not a token",
 	} {
 		if _, err := config.Load(config.Sources{File: file(t, text)}); err == nil ||
 			!strings.Contains(err.Error(), want) {

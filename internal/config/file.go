@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strings"
 
 	"go.yaml.in/yaml/v4"
@@ -145,6 +146,8 @@ func (l *loader) entry(at origin, prefix, name string, value *yaml.Node) {
 		l.setNode(at, k, value)
 	case isSection:
 		l.section(at, value, path+".")
+	case slices.Contains(removedKeys(), path):
+		l.problems.add(at, path, removedAdvice)
 	default:
 		l.problems.add(at, path, "no such key"+suggestion(path))
 	}

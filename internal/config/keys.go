@@ -4,7 +4,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/farm/trust"
 	"github.com/pullonce/pullonce/node"
 )
 
@@ -171,12 +170,6 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 
 		{
-			Path: "trust.mode", Flag: "trust", field: wordField(&n.Trust.Mode, trust.Auto, trust.FromFiles, trust.None),
-			Help: "How nodes authenticate each other. auto: with tokens, from which the farm issues its own " +
-				"certificates. files: with certificates from your PKI. none: no authentication; any host that can " +
-				"reach the peer and gossip addresses can be a server.",
-		},
-		{
 			Path: "trust.token", Flag: "token", field: single(&n.Trust.Token, "token", anyText),
 			Help: "The token itself, instead of trust.token_file. Other users of the host can read it if you " +
 				"pass it on " +
@@ -188,30 +181,6 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 				"token decides the farm and the role of the node. A new token takes effect within seconds. A server " +
 				"needs the file at each start, and waits for it. An agent needs it only to join. " +
 				"Without a token and without join, the node is the only server of its own farm.",
-		},
-		{
-			Path: "trust.ca_file", field: pathField(&n.Trust.Files.CA),
-			Help: "For mode files: CA certificates, PEM. Nodes with a certificate from one of these CAs are members. " +
-				"Revocation lists (CRLs) of the CAs may follow in the same file.",
-		},
-		{
-			Path: "trust.cert_file", field: pathField(&n.Trust.Files.Cert),
-			Help: "For mode files: certificate chain of this node, PEM, valid for servers and clients. " +
-				"Its common name is the ID of the node. The file is reloaded when it changes.",
-		},
-		{
-			Path: "trust.key_file", field: pathField(&n.Trust.Files.Key),
-			Help: "For mode files: private key of the certificate, PEM.",
-		},
-		{
-			Path: "trust.gossip_key_file", field: pathField(&n.Trust.Files.GossipKey),
-			Help: "For mode files: key that encrypts gossip, 32 bytes in hex or base64. " +
-				"It must be the same on all nodes.",
-		},
-		{
-			Path: "trust.servers", field: list(&n.Trust.Servers, "node ID", anyText), Default: "all nodes",
-			Help: "For mode files: common names of the servers. All other nodes are agents. " +
-				"It must be the same on all nodes. Three or five are enough.",
 		},
 
 		{

@@ -182,11 +182,14 @@ func (l *loader) readEnvironment(vars map[string]string) {
 			}
 			k = l.find(isNamed)
 		}
-		if k == nil {
+		switch {
+		case k != nil:
+			l.setText(at, k, vars[name])
+		case isRemovedVariable(name):
+			l.problems.add(at, "", removedAdvice)
+		default:
 			l.problems.add(at, "", "no such key")
-			continue
 		}
-		l.setText(at, k, vars[name])
 	}
 }
 
@@ -213,9 +216,13 @@ func upstreamOf(variable string) string {
 func (l *loader) readFlags(flags map[string]string) {
 	for _, name := range slices.Sorted(maps.Keys(flags)) {
 		at := origin{kind: fromFlag, name: name}
-		if k := l.find(func(k Key) bool { return k.Flag == name }); k != nil && name != "" {
+		k := l.find(func(k Key) bool { return k.Flag == name })
+		switch {
+		case k != nil && name != "":
 			l.setText(at, k, flags[name])
-		} else {
+		case name == removedFlag:
+			l.problems.add(at, "", removedAdvice)
+		default:
 			l.problems.add(at, "", "no such flag")
 		}
 	}

@@ -46,7 +46,7 @@ func (s *Service) Register(registrar grpc.ServiceRegistrar) {
 	registrar.RegisterService(&service, s.server)
 }
 
-// callerID returns the node ID in the caller's certificate, or the claimed ID if there is no certificate.
+// callerID returns the node ID in the caller's certificate, or the claimed ID if this node calls itself.
 func callerID(ctx context.Context, claimed string) string {
 	certified, _ := peerid.From(ctx)
 	return cmp.Or(certified, claimed)

@@ -38,8 +38,6 @@ tests:
       - {series: 'p2pd_rollout_pin_remaining_seconds{job="p2pd", instance="bad"}', values: 4000-60x60}
       - {series: 'p2pd_monitor_alarms{job="p2pd", instance="good", kind="kept"}', values: 0x58 1 1}
       - {series: 'p2pd_monitor_alarms{job="p2pd", instance="bad", kind="kept"}', values: 1x60}
-      - {series: 'p2pd_trust_certificate_expiry_seconds{job="p2pd", instance="good"}', values: 500000x60}
-      - {series: 'p2pd_trust_certificate_expiry_seconds{job="p2pd", instance="bad"}', values: 400000x60}
       - {series: 'p2pd_monitor_alarms{job="p2pd", instance="good", kind="ring"}', values: 0x58 1 1}
       - {series: 'p2pd_monitor_alarms{job="p2pd", instance="bad", kind="ring"}', values: 1x60}
       - {series: 'p2pd_pulls_total{job="p2pd", instance="good", result="failed"}', values: 0+1x60}
@@ -64,6 +62,5 @@ tests:
           - {labels: '{alertname="PullonceEngineSilent", instance="bad"}', value: 1}
           - {labels: '{alertname="PulloncePinEnds", instance="bad"}', value: 1}
           - {labels: '{alertname="PullonceImageNotKept", instance="bad"}', value: 1}
-          - {labels: '{alertname="PullonceCertificateExpires", instance="bad"}', value: 1}
           - {labels: '{alertname="PullonceRingsDiffer", instance="bad"}', value: 1}
           - {labels: '{alertname="PulloncePullsFail", instance="bad"}', value: 1}

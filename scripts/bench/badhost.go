@@ -64,7 +64,7 @@ func measureBadHost(ctx context.Context, b *bench, s *sheet) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
-	f.hosts, f.admins, f.trust = f.hosts[:badFarmHosts], f.admins[:badFarmHosts], true
+	f.hosts, f.admins = f.hosts[:badFarmHosts], f.admins[:badFarmHosts]
 	for _, h := range append(slices.Clone(f.hosts), f.hubHost) {
 		if err := h.Shape(ctx, netfarm.NetworkLink{Rate: badFarmRate}); err != nil {
 			return err

@@ -228,7 +228,7 @@ type farm struct {
 	cfg   procfarm.Config
 }
 
-// farm starts a farm in a new, empty directory, without certificates.
+// farm starts a farm in a new, empty directory.
 func (b *bench) farm(ctx context.Context, nodes int, upstream string) (*farm, error) {
 	dir, err := b.folder("farm")
 	if err != nil {
@@ -239,7 +239,7 @@ func (b *bench) farm(ctx context.Context, nodes int, upstream string) (*farm, er
 
 func (b *bench) farmIn(ctx context.Context, dir string, nodes int, upstream string) (*farm, error) {
 	return b.start(ctx, procfarm.Config{
-		Nodes: nodes, Program: b.p2pd, Dir: dir, Upstream: upstream, NoTrust: true, Settings: cacheConfig,
+		Nodes: nodes, Program: b.p2pd, Dir: dir, Upstream: upstream, Settings: cacheConfig,
 	})
 }
 

@@ -32,13 +32,13 @@ func measureBusiest(ctx context.Context, r *speedRun, s *sheet) error {
 		return err
 	}
 	for range r.runs {
-		err := r.withHolder(ctx, r.launchCurrent, 1, true, func(farm *servers) error {
+		err := r.withHolder(ctx, r.launchCurrent, 1, func(farm *servers) error {
 			return r.busiest(ctx, farm.nodes, transfer)
 		})
 		if err != nil {
 			return err
 		}
-		cfg := r.farmConfig(1, true)
+		cfg := r.farmConfig(1)
 		alone, err := r.launchCurrent(ctx, cfg)
 		if err != nil {
 			return err

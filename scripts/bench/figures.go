@@ -26,11 +26,11 @@ func figures() []figure {
 		},
 		{
 			name: "farm-4", about: "4 nodes take a blob that one other node holds, each serving it to a client",
-			seconds: func(runs, _ int) int { return 10 + 32*runs }, measure: withSpeedRun(measureFarm(4)),
+			seconds: func(runs, _ int) int { return 10 + 16*runs }, measure: withSpeedRun(measureFarm(4)),
 		},
 		{
 			name: "farm-8", about: "8 nodes take a blob that one other node holds, each serving it to a client",
-			seconds: func(runs, _ int) int { return 10 + 45*runs }, measure: withSpeedRun(measureFarm(8)),
+			seconds: func(runs, _ int) int { return 10 + 23*runs }, measure: withSpeedRun(measureFarm(8)),
 		},
 		{
 			name: "stream", about: "one node takes a blob from another over TLS and serves it, against a bare program",
@@ -60,11 +60,11 @@ func figures() []figure {
 			name: "idle", about: "an idle node in a farm of 50",
 			seconds: func(runs, _ int) int { return 60 + 20*runs },
 			measure: func(ctx context.Context, b *bench, s *sheet) error {
-				return measureIdle(ctx, b, s, procfarm.Config{Nodes: 50, NoTrust: true})
+				return measureIdle(ctx, b, s, procfarm.Config{Nodes: 50})
 			},
 		},
 		{ // P10
-			name: "idle-5", about: "an idle node in a farm of 5 voters, with trust",
+			name: "idle-5", about: "an idle node in a farm of 5 voters",
 			seconds: func(runs, _ int) int { return 30 + 20*runs },
 			measure: func(ctx context.Context, b *bench, s *sheet) error {
 				return measureIdle(ctx, b, s, procfarm.Config{Nodes: 5})

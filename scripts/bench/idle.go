@@ -17,8 +17,7 @@ const (
 	idleTime   = 20 * time.Second
 )
 
-// measureIdle measures the memory and CPU time of the nodes of an idle farm. cfg sets the node count and whether they
-// use certificates.
+// measureIdle measures the memory and CPU time of the nodes of an idle farm.
 func measureIdle(ctx context.Context, b *bench, s *sheet, cfg procfarm.Config) (err error) {
 	memory := s.line("RssAnon, median of the nodes", "MiB", below(40))
 	largest := s.line("RssAnon, largest of the nodes", "MiB", nil)

@@ -29,7 +29,7 @@ func measureLargeLayer(ctx context.Context, b *bench, s *sheet) (err error) {
 		return err
 	}
 	f, err := b.start(ctx, procfarm.Config{
-		Nodes: 2, Program: b.p2pd, Dir: dir, Upstream: h.URL(), NoTrust: true,
+		Nodes: 2, Program: b.p2pd, Dir: dir, Upstream: h.URL(),
 		Settings: "cache: {max_size: 1GiB, min_free: 1%}\n",
 	})
 	if err != nil {

@@ -29,7 +29,6 @@ const (
 )
 
 // A shapedFarm is a farm of hosts with rate-limited links, and one more host that runs the stand-in for Docker Hub.
-// Its nodes have no certificates unless trust is set.
 type shapedFarm struct {
 	*netfarm.Farm
 	bench   *bench
@@ -38,7 +37,6 @@ type shapedFarm struct {
 	hosts   []*netfarm.Host
 	nodes   []*netfarm.Node
 	admins  []*adminclient.Client
-	trust   bool     // the nodes have certificates
 	env     []string // added to the environment of the nodes
 }
 
@@ -92,7 +90,7 @@ func (f *shapedFarm) addHost(ctx context.Context, name string, resolve map[strin
 func (f *shapedFarm) start(ctx context.Context) error {
 	for _, h := range f.hosts {
 		n, err := h.StartNode(ctx, netfarm.NodeSpec{
-			Program: f.bench.p2pd, Seeds: f.hosts[:3], Config: cacheConfig, Env: f.env, NoTrust: !f.trust,
+			Program: f.bench.p2pd, Seeds: f.hosts[:3], Config: cacheConfig, Env: f.env,
 		})
 		if err != nil {
 			return err

@@ -78,7 +78,7 @@ func measureFarUpstream(ctx context.Context, b *bench, s *sheet) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
-	f.hosts, f.trust = f.hosts[:slowHosts], true
+	f.hosts = f.hosts[:slowHosts]
 	if err := f.unshape(ctx); err != nil {
 		return err
 	}

@@ -63,40 +63,34 @@ func measureFarm(nodes int) func(context.Context, *speedRun, *sheet) error {
 		if err := r.buildBaseline(ctx); err != nil {
 			return err
 		}
-		for _, withTLS := range []bool{true, false} {
-			add := farmLines(s, nodes, withTLS)
-			for run := range r.runs {
-				var pulls [2]coldPull
-				for i := range 2 {
-					version := (run + i) % 2 // the one that goes first changes
-					launch := []launcher{r.launchCurrent, r.launchBaseline}[version]
-					var err error
-					if pulls[version], err = r.pullHeld(ctx, launch, nodes, withTLS); err != nil {
-						return err
-					}
+		add := farmLines(s, nodes)
+		for run := range r.runs {
+			var pulls [2]coldPull
+			for i := range 2 {
+				version := (run + i) % 2 // the one that goes first changes
+				launch := []launcher{r.launchCurrent, r.launchBaseline}[version]
+				var err error
+				if pulls[version], err = r.pullHeld(ctx, launch, nodes); err != nil {
+					return err
 				}
-				add(pulls[0], pulls[1])
 			}
+			add(pulls[0], pulls[1])
 		}
 		return nil
 	}
 }
 
 // farmLines adds the lines of a comparison, and returns a function that adds a pair of results.
-func farmLines(s *sheet, nodes int, withTLS bool) func(now, baseline coldPull) {
-	kind, most := "without TLS", 0.8
-	if withTLS {
-		kind, most = "with TLS", 0.75
-	}
+func farmLines(s *sheet, nodes int) func(now, baseline coldPull) {
 	var firstGoal *goal
 	if nodes == 4 {
 		firstGoal = atMost(50)
 	}
-	cpu := s.line("CPU ÷ "+baselineCommit+", "+kind, "", atMost(most))
-	wall := s.line("wall time ÷ "+baselineCommit+", "+kind, "", atMost(most))
-	cost := s.line("all nodes, per GiB delivered, "+kind, "CPU-s/GiB", nil)
-	speed := s.line("delivered to all clients together, "+kind, "GB/s", nil)
-	first := s.line("first byte of the slowest, "+kind, "ms", firstGoal)
+	cpu := s.line("CPU ÷ "+baselineCommit+", with TLS", "", atMost(0.75))
+	wall := s.line("wall time ÷ "+baselineCommit+", with TLS", "", atMost(0.75))
+	cost := s.line("all nodes, per GiB delivered, with TLS", "CPU-s/GiB", nil)
+	speed := s.line("delivered to all clients together, with TLS", "GB/s", nil)
+	first := s.line("first byte of the slowest, with TLS", "ms", firstGoal)
 	s.note("Kraken needed 3.5 to 13 s for the first byte")
 	return func(now, baseline coldPull) {
 		cpu(now.cost / baseline.cost)
@@ -113,7 +107,7 @@ func measureStream(ctx context.Context, r *speedRun, s *sheet) error {
 	nodes := s.line("two nodes", "CPU-s/GiB", nil)
 	bare := s.line("the bare program", "CPU-s/GiB", nil)
 	for range r.runs {
-		ours, err := r.pullHeld(ctx, r.launchCurrent, 1, true)
+		ours, err := r.pullHeld(ctx, r.launchCurrent, 1)
 		if err != nil {
 			return err
 		}
@@ -130,26 +124,25 @@ func measureStream(ctx context.Context, r *speedRun, s *sheet) error {
 
 // pullHeld lets the given number of nodes pull the blob from one more node that holds it. It fails if the farm reads
 // the upstream.
-func (r *speedRun) pullHeld(ctx context.Context, launch launcher, nodes int, withTLS bool) (p coldPull, err error) {
-	err = r.withHolder(ctx, launch, nodes, withTLS, func(farm *servers) error {
+func (r *speedRun) pullHeld(ctx context.Context, launch launcher, nodes int) (p coldPull, err error) {
+	err = r.withHolder(ctx, launch, nodes, func(farm *servers) error {
 		p, err = r.timePull(ctx, farm)
 		return errors.Join(err, notAgain(r.hub))
 	})
 	return p, err
 }
 
-func (r *speedRun) farmConfig(nodes int, withTLS bool) procfarm.Config {
+func (r *speedRun) farmConfig(nodes int) procfarm.Config {
 	return procfarm.Config{
-		Nodes: nodes, Dir: filepath.Join(r.dir, "farm"), Upstream: r.hub.URL(), NoTrust: !withTLS,
-		Settings: cacheConfig,
+		Nodes: nodes, Dir: filepath.Join(r.dir, "farm"), Upstream: r.hub.URL(), Settings: cacheConfig,
 	}
 }
 
 // withHolder calls use with a new farm whose first node has the blob, and whose other nodes are empty.
 func (r *speedRun) withHolder(
-	ctx context.Context, launch launcher, others int, withTLS bool, use func(*servers) error,
+	ctx context.Context, launch launcher, others int, use func(*servers) error,
 ) (err error) {
-	cfg := r.farmConfig(1, withTLS)
+	cfg := r.farmConfig(1)
 	defer func() { err = errors.Join(err, os.RemoveAll(cfg.Dir)) }()
 	// The first node pulls alone. In a farm, the blob's owner would get a copy too.
 	alone, err := launch(ctx, cfg)

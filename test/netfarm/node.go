@@ -38,8 +38,6 @@ type NodeSpec struct {
 	// Token is the token of the node. Without one, the first seed makes the farm, and gives the others its server
 	// token.
 	Token string
-	// NoTrust runs the node without certificates. All nodes of a farm must agree in this.
-	NoTrust bool
 	// FindsAddress leaves the addresses to advertise out of the configuration.
 	FindsAddress bool
 	// Socket listens at the registry's address. The node inherits it as from systemd, so clients wait while it
@@ -96,7 +94,7 @@ func (h *Host) expectEnv(spec NodeSpec) string {
 // joinEnv returns the variables that make a node found the farm or join it. A node stores no token that it was given,
 // so the host keeps the founder's token in a file for later starts.
 func (h *Host) joinEnv(ctx context.Context, spec NodeSpec) ([]string, error) {
-	if spec.NoTrust || len(spec.Seeds) == 0 {
+	if len(spec.Seeds) == 0 {
 		return nil, nil
 	}
 	if spec.Token != "" {
@@ -140,10 +138,6 @@ func (h *Host) writeNodeConfig(spec NodeSpec) (string, error) {
 	for i, seed := range spec.Seeds {
 		seeds[i] = fmt.Sprintf(`"%s:%d"`, seed.addr, gossipPort)
 	}
-	mode := "auto"
-	if spec.NoTrust {
-		mode = "none"
-	}
 	peer, gossip := fmt.Sprintf("%s:%d", h.addr, peerPort), fmt.Sprintf("%s:%d", h.addr, gossipPort)
 	if spec.FindsAddress {
 		peer, gossip = "", ""
@@ -156,8 +150,7 @@ peer: {advertise: %q}
 gossip: {advertise: %q}
 admin: {listen: "127.0.0.1:5080", socket: %s}
 join: [%s]
-trust: {mode: %s}
-%s`, h.name, h.dataDir(), peer, gossip, h.AdminSocket(), strings.Join(seeds, ", "), mode, spec.Config))
+%s`, h.name, h.dataDir(), peer, gossip, h.AdminSocket(), strings.Join(seeds, ", "), spec.Config))
 	if err != nil {
 		return "", fmt.Errorf("configure the node on %s: %w", h.name, err)
 	}

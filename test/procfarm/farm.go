@@ -44,8 +44,6 @@ type Config struct {
 	Network int
 	// FreePorts gives the nodes any free ports. By default they have the ports of p2pd, where these are free.
 	FreePorts bool
-	// NoTrust runs the nodes without tokens (trust.mode: none), so all are servers.
-	NoTrust bool
 }
 
 // A Farm is a set of p2pd processes. All have the same configuration file. Their names, addresses and paths come from

@@ -122,9 +122,6 @@ func (n *Node) environment() []string {
 	if !strings.Contains(n.cfg.Settings, "shutdown_grace") {
 		env = append(env, "P2PD_REGISTRY_SHUTDOWN_GRACE=1s")
 	}
-	if n.cfg.NoTrust {
-		return append(env, "P2PD_TRUST_MODE=none")
-	}
 	return append(env, "P2PD_TRUST_TOKEN_FILE="+filepath.Join(n.Dir, tokenFile))
 }
 

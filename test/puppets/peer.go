@@ -38,7 +38,7 @@ func (c *Crowd) newNetwork() (*peers.Network, error) {
 		dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}, Control: peers.SocketOptions}
 		return dialer.DialContext(ctx, "tcp", to)
 	}
-	return peers.New(cfg, peers.Options{Secure: handshaker(c.at)}, slog.New(slog.DiscardHandler))
+	return peers.New(cfg, handshaker(c.at), peers.Options{}, slog.New(slog.DiscardHandler))
 }
 
 // conn returns the connection from a puppet to a peer address.

@@ -117,9 +117,6 @@ func TestTheDocumentListsAllMetrics(t *testing.T) {
 			}
 			want = fmt.Appendf(want, "| `%s` | %s | %s | %s |\n", m[1], m[3], strings.Join(labels, ", "), m[2])
 		}
-		// The nodes of this farm lack the metric that only trust.mode files has.
-		want = append(want, "| `p2pd_trust_certificate_expiry_seconds` | gauge |  | "+
-			"Unix time at which this node's certificate expires. Only with trust.mode files. |\n"...)
 		if *updateMetrics {
 			if err := os.WriteFile(file, want, 0o644); err != nil {
 				t.Fatal(err)

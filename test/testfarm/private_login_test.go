@@ -3,6 +3,7 @@ package testfarm_test
 import (
 	"bytes"
 	"context"
+	"crypto/tls"
 	"io"
 	"net"
 	"net/http"
@@ -11,14 +12,17 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/farm/trust"
-	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/attacker"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// A tap passes connections on to a node's peer port, and records what other nodes send there.
+// A tap passes connections on to a node's peer port, and records what other nodes send there. It has the keys of all
+// nodes, so that it can read along: to each end it is the other one.
 type tap struct {
+	own     *attacker.Attacker
+	callers map[string]*attacker.Attacker // by node id
+
 	mu       sync.Mutex
 	recorded bytes.Buffer
 }
@@ -29,7 +33,12 @@ const tapPort, behindTap = "5948", "127.0.0.1:5947"
 // newTap puts a tap in front of a node. It ends with the test.
 func newTap(t *testing.T, f *testfarm.Farm, n *testfarm.Node) *tap {
 	t.Helper()
-	p, l := &tap{}, f.Listen(n.Host, ":"+tapPort)
+	p, l := &tap{own: n.Steal(), callers: map[string]*attacker.Attacker{}}, f.Listen(n.Host, ":"+tapPort)
+	for _, caller := range f.Nodes {
+		a := caller.Steal()
+		a.Network = n.Host
+		p.callers[a.ID()] = a
+	}
 	n.Config.PeerListen, n.Config.PeerAdvertise = behindTap, l.Addr().String()
 	n.Restart()
 	go func() {
@@ -38,16 +47,25 @@ func newTap(t *testing.T, f *testfarm.Farm, n *testfarm.Node) *tap {
 			if err != nil {
 				return
 			}
-			go p.pass(t.Context(), n, c)
+			go p.pass(t.Context(), c)
 		}
 	}()
 	return p
 }
 
 // pass copies one connection in both directions until either side closes it.
-func (p *tap) pass(ctx context.Context, n *testfarm.Node, from net.Conn) {
+func (p *tap) pass(ctx context.Context, raw net.Conn) {
+	cfg := p.own.TLS(attacker.ProtocolCalls)
+	cfg.NextProtos = append(cfg.NextProtos, attacker.ProtocolRaft)
+	cfg.ClientAuth = tls.RequireAnyClientCert
+	from := tls.Server(raw, cfg)
 	defer func() { _ = from.Close() }()
-	to, err := n.Host.DialContext(ctx, "tcp", behindTap)
+	if from.HandshakeContext(ctx) != nil {
+		return
+	}
+	state := from.ConnectionState()
+	caller := p.callers[state.PeerCertificates[0].Subject.CommonName]
+	to, err := caller.DialTLS(ctx, behindTap, state.NegotiatedProtocol)
 	if err != nil {
 		return
 	}
@@ -73,16 +91,13 @@ func (p *tap) heard(text string) bool {
 	return bytes.Contains(p.recorded.Bytes(), []byte(text))
 }
 
-// A client's login stays on its node, whatever the owners of the image's blobs record. The farm has no TLS here, so
-// that the test can read along.
+// A client's login stays on its node, whatever the owners of the image's blobs record.
 func TestNoOtherNodeGetsTheLoginOfAClient(t *testing.T) {
 	t.Parallel()
 	for name, basic := range map[string]bool{"with a token service": false, "without one": true} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
-				f := privateFarmAt(t, hub.Config{Basic: basic}, 3, false, func(_ int, c *node.Config) {
-					c.Trust = trust.Config{Mode: trust.None}
-				})
+				f := privateFarmAt(t, hub.Config{Basic: basic}, 3, false, nil)
 				var taps []*tap
 				for _, n := range f.Nodes {
 					taps = append(taps, newTap(t, f, n))

@@ -28,33 +28,26 @@ func replaceHost(f *testfarm.Farm, old *testfarm.Node, sameAddress bool) *testfa
 
 // Each blob is only on the newest hosts, and in the end half of the ring is gone (P1, P3, P13).
 func TestWhileAllHostsAreReplacedNoPullFailsAndEachBlobCrossesOnce(t *testing.T) {
-	t.Parallel()
-	for name, o := range map[string]testfarm.Options{
-		"with tokens": {Servers: 3, Agents: 4}, "without trust": {Servers: 3, NoTrust: true},
-	} {
-		t.Run(name, func(t *testing.T) {
-			testfarm.Test(t, func(t *testing.T) {
-				f := testfarm.Start(t, o)
-				sizes := map[oci.Digest]int{}
-				newest := f.Nodes[len(f.Nodes)-1]
-				for round, old := range slices.Clone(f.Nodes) {
-					for i, size := range []int{1000, 2000, mib + 1} {
-						d := put(t, f, uint64(122_000+10*round+i), size, "library/replaced")
-						sizes[d] = size
-						pullAt(t, "library/replaced", d, newest)
-					}
-					newest = replaceHost(f, old, round%2 == 1)
-					for d, size := range sizes {
-						pullAt(t, "library/replaced", d, newest)
-						if got := crossed(f, d); got != int64(size) {
-							t.Fatalf("after %d replacements the upstream has sent %d bytes of a blob of %d",
-								round+1, got, size)
-						}
-					}
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 4})
+		sizes := map[oci.Digest]int{}
+		newest := f.Nodes[len(f.Nodes)-1]
+		for round, old := range slices.Clone(f.Nodes) {
+			for i, size := range []int{1000, 2000, mib + 1} {
+				d := put(t, f, uint64(122_000+10*round+i), size, "library/replaced")
+				sizes[d] = size
+				pullAt(t, "library/replaced", d, newest)
+			}
+			newest = replaceHost(f, old, round%2 == 1)
+			for d, size := range sizes {
+				pullAt(t, "library/replaced", d, newest)
+				if got := crossed(f, d); got != int64(size) {
+					t.Fatalf("after %d replacements the upstream has sent %d bytes of a blob of %d",
+						round+1, got, size)
 				}
-			})
-		})
-	}
+			}
+		}
+	})
 }
 
 // Each host is replaced as soon as the last new one is ready, without any command (P5, P13).

@@ -63,7 +63,6 @@ type Farm struct {
 	HubHost *simnet.Host // has Docker Hub's DNS names and a public address
 	Outside *simnet.Host // a host in the farm's LAN that runs no node
 
-	// The tokens are zero in a farm without trust.
 	ServerToken, AgentToken token.Token
 
 	t         *testing.T
@@ -79,7 +78,6 @@ type Farm struct {
 // Options describe a farm.
 type Options struct {
 	Servers, Agents int
-	NoTrust         bool   // trust.mode none, in which every node is a server
 	Seed            uint64 // determines the node IDs, and so who owns which blob
 	Hub             hub.Config
 	Change          func(i int, c *node.Config) // changes the configuration of node i before it starts; may be nil
@@ -112,9 +110,6 @@ func New(t *testing.T, cfg hub.Config) *Farm {
 // Start adds the first nodes to a farm from New, and waits like the function Start. It ignores o.Hub.
 func (f *Farm) Start(o Options) {
 	f.t.Helper()
-	if o.NoTrust {
-		f.ServerToken, f.AgentToken = token.Token{}, token.Token{}
-	}
 	f.expect, f.seed = o.Servers, o.Seed
 	for i := range o.Servers + o.Agents {
 		add := f.Add
@@ -268,12 +263,8 @@ func (f *Farm) config(role token.Token) node.Config {
 	if servers := max(f.expect, len(f.Servers())+1); servers < 3 {
 		lines = append(lines, fmt.Sprintf("catalog: {expect: %d}", servers))
 	}
-	if role.IsZero() {
-		lines = append(lines, "trust: {mode: none}")
-	} else {
-		f.writeToken(filepath.Join(dir, "token"), role)
-		lines = append(lines, fmt.Sprintf("trust: {token_file: %q}", filepath.Join(dir, "token")))
-	}
+	f.writeToken(filepath.Join(dir, "token"), role)
+	lines = append(lines, fmt.Sprintf("trust: {token_file: %q}", filepath.Join(dir, "token")))
 	file := filepath.Join(dir, "p2pd.yaml")
 	f.check(os.WriteFile(file, []byte(strings.Join(lines, "\n")), 0o600))
 	loaded, err := config.Load(config.Sources{File: file, DiskBytes: baddisk.Size})

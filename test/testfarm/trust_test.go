@@ -20,6 +20,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/attacker"
 	"github.com/pullonce/pullonce/test/simnet"
@@ -55,7 +56,7 @@ func TestNoCallIsAnsweredWithoutACertificate(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		stray := f.Add(func(c *node.Config) {
-			c.Trust = trust.Config{Mode: trust.None}
+			c.Trust = trust.Config{Token: token.NewSecret().ServerToken().Text()}
 			c.Gossip.Seeds = []string{f.Nodes[0].GossipAddress(), f.Nodes[1].GossipAddress()}
 		})
 		f.Remove(stray)

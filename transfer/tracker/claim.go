@@ -115,7 +115,7 @@ func (t *Tracker) rivalsNamedBy(found []Holding, queried []member.Member) []memb
 		}
 		for _, id := range named {
 			m, ok := t.parts.Members.Lookup(id)
-			if ok && !seen[id] && !t.hasReplaced(m) {
+			if ok && !seen[id] {
 				seen[id] = true
 				more = append(more, m)
 			}

@@ -135,7 +135,7 @@ func (t *Tracker) whoMayKnow(d oci.Digest, everybody bool) []member.Member {
 	for _, m := range others {
 		_, listed := slices.BinarySearch(ids, m.ID)
 		hasReplicas := everybody && m.Server
-		if (listed || hasReplicas) && !t.hasReplaced(m) {
+		if listed || hasReplicas {
 			nodes = append(nodes, m)
 		}
 	}

@@ -52,13 +52,7 @@ func (t *Tracker) isOtherAndGone(id string) bool { return id != t.cfg.Self.ID &&
 
 func (t *Tracker) isGone(id string) bool {
 	m, ok := t.parts.Members.Lookup(id)
-	return !ok || !m.Alive() || t.hasReplaced(m)
-}
-
-// hasReplaced reports whether this node has taken over the address of m. Gossip needs seconds to notice that m is gone.
-// Without certificates, this node would receive its own calls to m until then.
-func (t *Tracker) hasReplaced(m member.Member) bool {
-	return m.ID != t.cfg.Self.ID && m.PeerAddr == t.cfg.Self.PeerAddr
+	return !ok || !m.Alive()
 }
 
 // reachesNobody reports whether the ring has other members, and all of them are lost or gone.

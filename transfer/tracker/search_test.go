@@ -19,6 +19,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/sleep"
 	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/test/certs"
 	"github.com/pullonce/pullonce/test/simnet"
 )
 
@@ -62,7 +63,7 @@ func must[T any](value T, err error) T {
 
 // startNodes starts the nodes a, b, c, d and self, which answer only pings. It returns the Network of self.
 func startNodes(t *testing.T, nodes sources) (members succession, self *peers.Network) {
-	lan := simnet.New()
+	lan, ca := simnet.New(), must(certs.New())
 	t.Cleanup(lan.Close)
 	for i, id := range []string{"a", "b", "c", "d", "self"} {
 		host := lan.AddHost(netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)}))
@@ -71,7 +72,8 @@ func startNodes(t *testing.T, nodes sources) (members succession, self *peers.Ne
 			ID: id, PeerAddr: host.IP().String() + ":1", State: member.Active, Egress: true,
 			Impaired: nodes[id].impaired,
 		}
-		n := must(peers.New(peers.Config{Self: m, Dial: peers.Dialer(process)}, peers.Options{},
+		identity := must(ca.Identity(id, peers.ProtocolCalls))
+		n := must(peers.New(peers.Config{Self: m, Dial: peers.Dialer(process)}, identity, peers.Options{},
 			slog.New(slog.DiscardHandler)))
 		t.Cleanup(n.Close)
 		server := grpc.NewServer(n.ServerOptions()...)

@@ -29,8 +29,6 @@ var (
 	ErrHasQuorum = errors.New("the catalog has a quorum, so it is not replaced")
 	// ErrBadBackup means that the data is not a backup, or is damaged or incomplete.
 	ErrBadBackup = errors.New("not a complete backup of a catalog")
-	// ErrTrustMode means that the farm's trust mode does not support the request.
-	ErrTrustMode = errors.New("not available in this trust mode")
 	// ErrNoFarm means that this node has not joined a farm yet.
 	ErrNoFarm = errors.New("this node does not belong to a farm yet")
 	// ErrRefused means that the state of the farm or of this node does not allow the change. The message says why.

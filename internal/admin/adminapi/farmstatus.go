@@ -120,12 +120,9 @@ const (
 	MaxQueryTimeout     = 30 * time.Second
 )
 
-// FarmTrust summarizes how the members that responded authenticate each other. The CA and the revocations are those of
-// the node that collected the status.
+// FarmTrust has the farm's CA and revocations, as the node that collected the status knows them.
 type FarmTrust struct {
-	Modes          map[string]int `json:"modes"` // number of members for each trust mode
-	CA             string         `json:"ca"`
-	CertificateEnd time.Time      `json:"certificate_end,omitzero"` // the earliest expiry; only in trust mode files
-	Revoked        List[string]   `json:"revoked"`
-	RevokedTokens  List[string]   `json:"revoked_tokens"`
+	CA            string       `json:"ca"`
+	Revoked       List[string] `json:"revoked"`
+	RevokedTokens List[string] `json:"revoked_tokens"`
 }

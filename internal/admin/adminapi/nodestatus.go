@@ -157,21 +157,15 @@ type Swarms struct {
 	Fetching int `json:"fetching"` // swarms of blobs that are not complete on this node
 }
 
-// TrustNone is the trust mode of a farm whose members do not authenticate each other.
-const TrustNone = "none"
-
 // NodeTrust describes a node's role, and what it knows of the farm's trust.
 type NodeTrust struct {
-	Mode   string `json:"mode"`     // trust.mode of the configuration
 	Server bool   `json:"server"`   // false for an agent
-	CA     string `json:"ca"`       // fingerprint of the farm's own CA; "" when there is none
+	CA     string `json:"ca"`       // fingerprint of the farm's CA; "" before the first token
 	Token  string `json:"token_id"` // of the agent token that the node's certificate came from
-	// Waiting says why the node has no certificate yet; "" when it has one or needs none.
-	Waiting string `json:"waiting,omitempty"`
-	// CertificateEnd is when the node's certificate expires. Certificates expire only in trust mode files.
-	CertificateEnd time.Time    `json:"certificate_end,omitzero"`
-	Revoked        List[string] `json:"revoked"`        // ids of revoked nodes, sorted
-	RevokedTokens  List[string] `json:"revoked_tokens"` // ids of removed agent tokens, sorted
+	// Waiting says why the node has no certificate yet; "" when it has one.
+	Waiting       string       `json:"waiting,omitempty"`
+	Revoked       List[string] `json:"revoked"`        // ids of revoked nodes, sorted
+	RevokedTokens List[string] `json:"revoked_tokens"` // ids of removed agent tokens, sorted
 }
 
 // NodeCatalog describes the catalog as one node knows it.

@@ -28,7 +28,7 @@ const (
 	WarnCatalog     = "catalog"     // members cannot use the catalog, or it has a problem
 	WarnCopies      = "copies"      // hosted blobs have too few replicas
 	WarnAccess      = "access"      // every client may change hosted images
-	WarnTrust       = "trust"       // certificates or revocations are outdated, or members are not authenticated
+	WarnTrust       = "trust"       // a member lacks a revocation
 	WarnClock       = "clock"       // the clock of a member is wrong
 	WarnNetwork     = "network"     // this node reaches no other member
 	WarnDisk        = "disk"        // a member's cache is reduced, because its disk is too full

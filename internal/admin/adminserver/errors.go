@@ -28,7 +28,6 @@ const (
 	codeNotServer    = "not_server"
 	codeRefused      = "refused"
 	codeTimeout      = "timeout"
-	codeTrustMode    = "trust_mode"
 	codeUnauthorized = "unauthorized"
 	codeUnknown      = "unknown"
 	codeUnreachable  = "unreachable"
@@ -54,7 +53,6 @@ var backendErrors = []struct {
 	{adminapi.ErrNoQuorum, http.StatusServiceUnavailable, codeNoQuorum},
 	{adminapi.ErrHasQuorum, http.StatusConflict, codeQuorum},
 	{adminapi.ErrBadBackup, http.StatusBadRequest, codeBadBackup},
-	{adminapi.ErrTrustMode, http.StatusConflict, codeTrustMode},
 	{adminapi.ErrNoFarm, http.StatusNotFound, codeNoFarm},
 	{adminapi.ErrUnknownID, http.StatusNotFound, codeUnknown},
 	{adminapi.ErrNotServer, http.StatusForbidden, codeNotServer},

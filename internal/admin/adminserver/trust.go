@@ -12,10 +12,10 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
-// Trust gives access to the farm's CA, tokens and revocations. It needs no quorum. Its methods fail with ErrTrustMode
-// in a farm without tokens, and all but FarmCA only work on a server.
+// Trust gives access to the farm's CA, tokens and revocations. It needs no quorum. All methods but FarmCA work only on
+// a server.
 type Trust interface {
-	// FarmCA returns the certificates of the farm's CA as PEM. It fails with ErrNoFarm before the node has joined.
+	// FarmCA returns the certificate of the farm's CA as PEM. It fails with ErrNoFarm before the node has joined.
 	FarmCA() (string, error)
 	// Secret returns the secret from which the farm's tokens are derived.
 	Secret() (token.Secret, error)

@@ -41,7 +41,7 @@ const agentTokenID = "0123456789ab"
 
 func newTrustFarm() *trustFarm {
 	f := &trustFarm{testFarm: newFarm(testMember{id: "a"}), secret: token.NewSecret()}
-	f.members[0].node.Trust = adminapi.NodeTrust{Mode: "auto", CA: "ab", Server: true, Revoked: []string{"z"}}
+	f.members[0].node.Trust = adminapi.NodeTrust{CA: "ab", Server: true, Revoked: []string{"z"}}
 	return f
 }
 
@@ -171,7 +171,6 @@ func TestBackendErrorsHaveCodes(t *testing.T) {
 		code   string
 	}{
 		{fmt.Errorf("revoke: %w", adminapi.ErrUnknownID), http.StatusNotFound, "unknown"},
-		{fmt.Errorf("revoke: %w: files", adminapi.ErrTrustMode), http.StatusConflict, "trust_mode"},
 		{adminapi.ErrNoQuorum, http.StatusServiceUnavailable, "no_quorum"},
 		{errors.New("disk on fire"), http.StatusInternalServerError, "failed"},
 	} {
@@ -336,15 +335,15 @@ func TestValidateRejectsWeakAdminTokens(t *testing.T) {
 // FuzzStatusOfAMember has an agent report any status. The operator still gets the farm's status, with the true trust
 // state.
 func FuzzStatusOfAMember(f *testing.F) {
-	mine := adminapi.NodeTrust{Mode: "auto", CA: "ab", Revoked: []string{"stolen"}}
+	mine := adminapi.NodeTrust{CA: "ab", Revoked: []string{"stolen"}}
 	seed, err := json.Marshal(adminapi.NodeStatus{
-		Trust: adminapi.NodeTrust{Mode: "auto", Server: true, Revoked: []string{"a"}},
+		Trust: adminapi.NodeTrust{Server: true, Revoked: []string{"a"}},
 	})
 	if err != nil {
 		f.Fatal(err)
 	}
 	f.Add(seed)
-	f.Add([]byte(`{"trust":{"mode":"files","epoch":9},"catalog":{},"hosted":{},"drain":{}}`))
+	f.Add([]byte(`{"trust":{"epoch":9},"catalog":{},"hosted":{},"drain":{}}`))
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		liar := testMember{id: "liar"}
 		if json.Unmarshal(raw, &liar.node) != nil {

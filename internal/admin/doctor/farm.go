@@ -16,9 +16,8 @@ import (
 )
 
 const (
-	maxSkew            = 5 * time.Second    // clocks with time synchronisation differ much less
-	certificateWarning = 5 * 24 * time.Hour // for certificates of the operator's PKI
-	maxNamed           = 10                 // members in one result
+	maxSkew  = 5 * time.Second // clocks with time synchronisation differ much less
+	maxNamed = 10              // members in one result
 )
 
 // Farm returns the results of the checks that need the probes of the node n: members, clocks,
@@ -150,29 +149,15 @@ func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result)
 	return results
 }
 
-// checkCertificate returns Failed when the node has not joined its farm or its certificate has
-// expired. It returns Warning when the certificate expires soon or the farm uses none.
+// checkCertificate returns Failed when the node has not joined its farm.
 func checkCertificate(t adminapi.NodeTrust) Result {
-	const replace = "replace the certificate in trust.cert_file"
-	end := t.CertificateEnd.UTC().Format("2006-01-02 15:04 UTC")
-	switch left := time.Until(t.CertificateEnd); {
-	case t.Mode == adminapi.TrustNone:
-		return Result{
-			"certificate", Warning, "members do not authenticate each other",
-			"set trust.mode to auto, unless you trust the whole network",
-		}
+	switch {
 	case t.Waiting != "":
 		return Result{"certificate", Failed, t.Waiting, "check join and trust.token_file, and that a server runs"}
-	case t.CertificateEnd.IsZero() && t.Server:
+	case t.Server:
 		return Result{"certificate", OK, "this node is a server", ""}
-	case t.CertificateEnd.IsZero():
-		return Result{"certificate", OK, "this node is an agent", ""}
-	case left <= 0:
-		return Result{"certificate", Failed, "expired " + end, replace}
-	case left < certificateWarning:
-		return Result{"certificate", Warning, "expires " + end, replace}
 	}
-	return Result{"certificate", OK, "valid until " + end, ""}
+	return Result{"certificate", OK, "this node is an agent", ""}
 }
 
 // checkInternet returns OK if any server reaches an upstream, and otherwise Failed. It uses the probes for this node,

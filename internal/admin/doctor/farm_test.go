@@ -3,7 +3,6 @@ package doctor_test
 import (
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/doctor"
@@ -36,12 +35,8 @@ func TestEachFaultIsNamedAloneWithAHint(t *testing.T) {
 		"quorum failed, certificate failed": func() {
 			c.State, n.Trust.Waiting = adminapi.CatalogNoQuorum, "waits for a token"
 		},
-		"certificate warning": func() { n.Trust.CertificateEnd = time.Now().AddDate(0, 0, 1) },
-		"certificate failed":  func() { n.Trust.CertificateEnd = time.Now().AddDate(0, 0, -1) },
 	} {
-		n = adminapi.NodeStatus{
-			ID: "a", Trust: adminapi.NodeTrust{CertificateEnd: time.Now().AddDate(0, 1, 0), Server: true},
-		}
+		n = adminapi.NodeStatus{ID: "a", Trust: adminapi.NodeTrust{Server: true}}
 		p = adminapi.Probes{
 			Members: []adminapi.MemberProbe{
 				{Member: member.Member{ID: "b", Egress: true}, ReachesBack: true, UDP: true},

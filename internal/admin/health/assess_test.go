@@ -53,16 +53,11 @@ func TestAlarmsAndLastingRingDifferencesDegradeTheFarm(t *testing.T) {
 		members[1].node.Alarms = []string{"disk full"} // once is enough
 		members[2].node.Alarms = []string{"clock is off"}
 		members[3].node.RingDisagreements = []string{"a"}
-		members[3].node.Trust.Mode = adminapi.TrustNone
 		s := assess(members...)
 		want := []adminapi.Warning{
 			{Kind: adminapi.WarnAlarm, Member: "b", Text: "disk full"},
 			{Kind: adminapi.WarnAlarm, Member: "c", Text: "clock is off"},
 			{Kind: adminapi.WarnRing, Member: "d", Text: "its ring has differed from that of a for more than a minute"},
-			{
-				Kind: adminapi.WarnTrust, Text: "trust mode is none on 1 of 4 members: " +
-					"anyone who can reach their ports is a server of the farm",
-			},
 		}
 		if !sameWarnings(s.Warnings, want) {
 			t.Errorf("warnings are\n%v\nwant\n%v", s.Warnings, want)

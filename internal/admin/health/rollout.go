@@ -85,3 +85,6 @@ func (s *assessment) checkPinEnds() {
 			next.Digest, formatTime(next.At)))
 	}
 }
+
+// formatTime returns t in UTC to the minute.
+func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC") }

@@ -47,10 +47,9 @@ type Config struct {
 	AddressFile string
 	// HoldDown is the time for which an absent member stays in the ring. Default 10 minutes.
 	HoldDown time.Duration
-	// Key is the AES-256 key for gossip, of 32 bytes. Without a key, gossip is not encrypted.
+	// Key is the AES-256 key for gossip, of 32 bytes. Nil means that the node does not have the farm's key yet: it
+	// neither sends nor accepts gossip until SetKey.
 	Key []byte
-	// AwaitsKey means that the node does not have the farm's key yet. It neither sends nor accepts gossip until SetKey.
-	AwaitsKey bool
 	// TLSHandler receives the TCP connections that start with a TLS handshake, with no byte consumed. It must not
 	// block, and must close the connection. Default nil: such connections are closed.
 	TLSHandler func(net.Conn)

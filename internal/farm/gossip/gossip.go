@@ -25,17 +25,18 @@ import (
 
 // Gossip takes part in the farm's gossip for this node. Create it with New and start it with Run.
 type Gossip struct {
-	cfg        Config
-	log        *slog.Logger
-	padding    int
-	keyring    *memberlist.Keyring
-	table      *table
-	known      *addressBook
-	departures memberlist.TransmitLimitedQueue // broadcasts about members that have left
-	ringHashes ringHashes
-	conflict   conflict
-	news       news
-	rejections *rejections
+	cfg         Config
+	log         *slog.Logger
+	padding     int
+	keyring     *memberlist.Keyring
+	placeholder []byte // the random key of a node that has started without Config.Key
+	table       *table
+	known       *addressBook
+	departures  memberlist.TransmitLimitedQueue // broadcasts about members that have left
+	ringHashes  ringHashes
+	conflict    conflict
+	news        news
+	rejections  *rejections
 
 	updateMu iolock.Mutex // held while this node's own entry or its key changes
 	meta     atomic.Pointer[[]byte]
@@ -60,11 +61,14 @@ func New(cfg Config, log *slog.Logger) (*Gossip, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("gossip: %w", err)
 	}
-	if cfg.AwaitsKey { // without any key, memberlist would accept plaintext gossip
-		cfg.Key = make([]byte, keyBytes)
-		_, _ = cryptorand.Read(cfg.Key) // never fails
+	var placeholder []byte
+	key := cfg.Key
+	if key == nil { // without any key, memberlist would accept plaintext gossip
+		placeholder = make([]byte, keyBytes)
+		_, _ = cryptorand.Read(placeholder) // never fails
+		key = placeholder
 	}
-	keyring, err := memberlist.NewKeyring(nil, cfg.Key)
+	keyring, err := memberlist.NewKeyring(nil, key)
 	if err != nil {
 		return nil, fmt.Errorf("gossip: %w", err)
 	}
@@ -73,6 +77,7 @@ func New(cfg Config, log *slog.Logger) (*Gossip, error) {
 		log:         log,
 		padding:     rand.IntN(maxPadding),
 		keyring:     keyring,
+		placeholder: placeholder,
 		table:       newTable(cfg.HoldDown),
 		known:       openAddressBook(cfg.AddressFile),
 		ringHashes:  ringHashes{different: make(map[string]hashDifference)},
@@ -240,12 +245,8 @@ func (g *Gossip) SetKey(key []byte) error {
 	return nil
 }
 
-// lacksKey reports whether this node still has the random placeholder key of Config.AwaitsKey, which no member accepts.
-func (g *Gossip) lacksKey() bool {
-	return g.cfg.AwaitsKey && bytes.Equal(g.keyring.GetPrimaryKey(), g.cfg.Key)
-}
-
-func (g *Gossip) isEncrypted() bool { return g.keyring.GetPrimaryKey() != nil }
+// lacksKey reports whether this node still has its placeholder key, which no member accepts.
+func (g *Gossip) lacksKey() bool { return bytes.Equal(g.keyring.GetPrimaryKey(), g.placeholder) }
 
 // UpdateSelf lets change modify this node's own entry, and announces the result to the farm. It does not wait until
 // other members have received it. ID and BootID cannot be changed, and the state must be Joining, Active or Draining.

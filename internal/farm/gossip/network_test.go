@@ -141,7 +141,7 @@ func (n *network) config(i int, seeds ...string) gossip.Config {
 	cfg.Name, cfg.Server, cfg.BootID = fmt.Sprint("host-", i), i < 3, "boot-1"
 	cfg.Zone = fmt.Sprintf("zone-%d", i%3)
 	cfg.PeerAddr = fmt.Sprintf("10.0.%d.%d:5947", i/250, i%250+1)
-	cfg.Seeds = seeds
+	cfg.Seeds, cfg.Key = seeds, key(1)
 	return cfg
 }
 

@@ -68,9 +68,6 @@ func (p *port) DialTimeout(address string, timeout time.Duration) (net.Conn, err
 	}
 	p.gossip.exchanges.Add(1)
 	conn = outgoingConn{conn, sync.OnceFunc(func() { p.gossip.exchanges.Add(-1) })}
-	if !p.gossip.isEncrypted() {
-		return conn, nil
-	}
 	return &checkedConn{Conn: conn, rejections: p.gossip.rejections}, nil
 }
 
@@ -88,15 +85,15 @@ func (p *port) Shutdown() error {
 	return err
 }
 
-// receivePackets forwards UDP packets to memberlist until the port is closed. With a key, it drops those that are not
-// encrypted gossip.
+// receivePackets forwards UDP packets to memberlist until the port is closed. It drops those that are not encrypted
+// gossip.
 func (p *port) receivePackets() {
 	for {
 		select {
 		case <-p.closed:
 			return
 		case packet := <-p.Transport.PacketCh():
-			if p.gossip.isEncrypted() && !bytes.HasPrefix(packet.Buf, []byte{encryptionVersion}) {
+			if !bytes.HasPrefix(packet.Buf, []byte{encryptionVersion}) {
 				p.gossip.rejections.count(foreignPacket, packet.From.String())
 				continue
 			}
@@ -140,10 +137,7 @@ func (p *port) dispatch(c *limitedConn) {
 		g.cfg.TLSHandler(&peekedConn{c.Conn, first})
 		return
 	}
-	var stream net.Conn = &peekedConn{c, first}
-	if g.isEncrypted() {
-		stream = &checkedConn{Conn: stream, rejections: g.rejections}
-	}
+	stream := &checkedConn{Conn: &peekedConn{c, first}, rejections: g.rejections}
 	select {
 	case p.streams <- stream:
 	case <-p.closing:

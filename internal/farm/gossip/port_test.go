@@ -28,7 +28,6 @@ import (
 
 func encryptedConfig(id string, seeds ...string) gossip.Config {
 	cfg := realConfig(id, seeds...)
-	cfg.Key = key(1)
 	return cfg
 }
 

@@ -1,7 +1,6 @@
 package gossip_test
 
 import (
-	"bytes"
 	"context"
 	"log/slog"
 	"net"
@@ -64,24 +63,23 @@ func waitFor(t *testing.T, what string, holds func() bool) {
 func realConfig(id string, seeds ...string) gossip.Config {
 	cfg := gossip.Default()
 	cfg.ID, cfg.Seeds, cfg.PeerAddr = id, seeds, "127.0.0.1:5947"
+	cfg.Key = key(1)
 	return cfg
 }
 
 func TestNodesMeetOverRealSocketsWithAKey(t *testing.T) {
 	// The library does not wait for its last goroutines; they end by themselves.
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
-	key := bytes.Repeat([]byte{7}, 32)
-	first := realConfig("a")
-	first.Key = key
-	a, stopA := runReal(t, first, slog.New(slog.DiscardHandler))
+	a, stopA := runReal(t, realConfig("a"), slog.New(slog.DiscardHandler))
 	_, port, err := net.SplitHostPort(a.Self().GossipAddr)
 	if err != nil {
 		t.Fatal(err)
 	}
 	second := realConfig("b", "localhost:"+port)
-	second.Key = key
 	b, stopB := runReal(t, second, slog.New(slog.DiscardHandler))
-	stranger, stopStranger := runReal(t, realConfig("c", a.Self().GossipAddr), slog.New(slog.DiscardHandler))
+	third := realConfig("c", a.Self().GossipAddr)
+	third.Key = key(2)
+	stranger, stopStranger := runReal(t, third, slog.New(slog.DiscardHandler))
 	waitFor(t, "a and b know each other", func() bool {
 		return len(a.RingMembers()) == 2 && len(b.RingMembers()) == 2
 	})

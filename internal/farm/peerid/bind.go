@@ -11,7 +11,7 @@ import (
 
 // Bind wraps conn so that its calls go only to the node with this id. When the certificate at the other end has another
 // id, a call fails with code Unavailable and sends nothing. An address proves nothing, because it comes from gossip,
-// which a member can forge. In a farm without trust there are no certificates, and every node gets the calls.
+// which a member can forge.
 func Bind(conn grpc.ClientConnInterface, id string) grpc.ClientConnInterface {
 	return boundConn{conn, grpc.PerRPCCredentials(expected(id))}
 }
@@ -41,12 +41,12 @@ type expected string
 // another node.
 func (e expected) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
 	info, _ := credentials.RequestInfoFromContext(ctx)
-	if h, ok := info.AuthInfo.(Holder); ok && h.PeerID() != "" && h.PeerID() != string(e) {
+	if h, ok := info.AuthInfo.(Holder); ok && h.PeerID() != string(e) {
 		return nil, status.Errorf(codes.Unavailable, "reached node %.64q, but the call is for %.64q",
 			h.PeerID(), string(e))
 	}
 	return nil, nil
 }
 
-// RequireTransportSecurity returns false, because farms without trust have none.
+// RequireTransportSecurity returns false, because the check sends no secret.
 func (expected) RequireTransportSecurity() bool { return false }

@@ -1,6 +1,5 @@
 // Package peerid returns the id of the node at the other end of a gRPC call, from the certificate of the connection, so
-// that no node can impersonate another. In a farm without trust there are no certificates, and every node's claimed id
-// is accepted.
+// that no node can impersonate another.
 //
 // Its functions are safe for concurrent use.
 package peerid
@@ -22,26 +21,26 @@ type Peer struct {
 // A Holder knows the id in the certificate of the other node. Connections implement it, and so does the
 // credentials.AuthInfo of a call.
 type Holder interface {
-	PeerID() string // "" when there is no certificate
+	PeerID() string
 }
 
-// From returns the id of the node that makes the call with this context. It reports false in a farm without trust.
+// From returns the id of the node that makes the call with this context. It reports false if the call does not come
+// from another node.
 func From(ctx context.Context) (id string, ok bool) {
 	p, ok := peer.FromContext(ctx)
 	if !ok {
 		return "", false
 	}
 	h, ok := p.AuthInfo.(Holder)
-	if !ok || h.PeerID() == "" {
+	if !ok {
 		return "", false
 	}
 	return h.PeerID(), true
 }
 
-// Check returns an error with code PermissionDenied when the caller's certificate has another id
-// than sender. In a farm without trust it returns nil.
+// Check returns an error with code PermissionDenied unless the caller's certificate has the id sender.
 func Check(ctx context.Context, sender string) error {
-	if id, ok := From(ctx); ok && id != sender {
+	if id, ok := From(ctx); !ok || id != sender {
 		return status.Errorf(codes.PermissionDenied, "node %.64q has sent a message in the name of %.64q", id, sender)
 	}
 	return nil

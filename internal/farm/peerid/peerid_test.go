@@ -36,12 +36,12 @@ func TestCheckRefusesTheIDOfAnotherNode(t *testing.T) {
 	}
 }
 
-func TestCheckAcceptsEveryIDWithoutACertificate(t *testing.T) {
-	for name, ctx := range map[string]context.Context{
-		"no call": t.Context(), "no certificate": with(t.Context(), nil), "an empty id": with(t.Context(), info("")),
-	} {
-		if err := peerid.Check(ctx, "b"); err != nil {
-			t.Errorf("Check() with %s = %v; want nil", name, err)
+func TestCheckRefusesACallWithoutACertificate(t *testing.T) {
+	for name, ctx := range map[string]context.Context{"no call": t.Context(), "no certificate": with(t.Context(), nil)} {
+		for _, sender := range []string{"b", ""} {
+			if err := peerid.Check(ctx, sender); status.Code(err) != codes.PermissionDenied {
+				t.Errorf("Check(%q) with %s = %v; want PermissionDenied", sender, name, err)
+			}
 		}
 	}
 }

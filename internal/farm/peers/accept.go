@@ -6,10 +6,8 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"strings"
 	"time"
 
-	"golang.org/x/net/http2"
 	"google.golang.org/grpc/credentials"
 	grpcpeer "google.golang.org/grpc/peer"
 
@@ -29,35 +27,10 @@ func (s serverCredentials) Clone() credentials.TransportCredentials {
 	return serverCredentials{s.TransportCredentials.Clone(), s.n}
 }
 
-// ServerHandshake checks an incoming connection before gRPC uses it. With TLS it does the handshake. Without, the first
-// bytes must be the HTTP/2 preface or streamGreeting. It passes a stream to Options.Streams and returns
-// ErrConnDispatched. All other connections are refused with an error, logged and counted, unless they closed without a
-// byte.
+// ServerHandshake does the TLS handshake of an incoming connection, and returns the connection if the peer has chosen
+// gRPC (by ALPN). It passes a Raft stream to Options.Streams and returns ErrConnDispatched. It logs and counts all
+// other connections as refused, except port checks.
 func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	if s.n.dialer != nil {
-		return s.tlsHandshake(raw)
-	}
-	c := newPlainConn(unwrap(raw), &arrivals{total: &s.n.received})
-	isStream, err := readGreeting(c, s.n.opts.Streams != nil)
-	if isStream && err == nil {
-		if err = handOver(raw, &replayConn{c.Conn, c.unread}, s.n.opts.Streams); err == nil {
-			return nil, nil, credentials.ErrConnDispatched
-		}
-	}
-	if err != nil {
-		if !errors.Is(err, io.EOF) {
-			s.n.refuse(raw.RemoteAddr(), err)
-		}
-		return nil, nil, err
-	}
-	out, info, err := s.TransportCredentials.ServerHandshake(c)
-	return out, connInfo{AuthInfo: info, open: c.open}, err
-}
-
-// tlsHandshake does the TLS handshake of an incoming connection, and returns the connection if the
-// peer has chosen gRPC (by ALPN). It passes a Raft stream to Options.Streams and returns
-// ErrConnDispatched. It logs and counts all other connections as refused, except port checks.
-func (s serverCredentials) tlsHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	ctx, cancel := context.WithTimeout(noContext{}, timing.Silence)
 	defer cancel()
 	c, protocol, sentBytes, err := s.n.dialer.server(ctx, unwrap(raw), &arrivals{total: &s.n.received})
@@ -98,8 +71,8 @@ func (noContext) Value(any) any { return nil }
 type connInfo struct {
 	credentials.AuthInfo
 	open context.Context //nolint:containedctx // it lives as long as the connection
-	peer peerid.Peer     // empty without TLS
-	use  *connUse        // only of an incoming connection with TLS
+	peer peerid.Peer
+	use  *connUse // only of an incoming connection
 }
 
 // PeerID implements peerid.Holder.
@@ -115,41 +88,4 @@ func AfterDisconnect(ctx context.Context, f func()) (stop func() bool) {
 		}
 	}
 	return func() bool { return true }
-}
-
-// frameHeader is the length of an HTTP/2 frame header in bytes. Its fourth byte is the frame's type.
-const frameHeader = 9
-
-// readGreeting checks the first bytes of a connection without TLS, and reports whether they are
-// streamGreeting. It accepts that greeting only if streams is true, and consumes it. The only other
-// valid start is that of HTTP/2, which stays in c for gRPC to read. A connection that closes
-// without a byte gives io.EOF.
-func readGreeting(c *plainConn, streams bool) (isStream bool, err error) {
-	front, n := make([]byte, len(http2.ClientPreface)+frameHeader), 0
-	for n < len(front) {
-		n, err = c.peek(front, n)
-		maybeHTTP2 := samePrefix(front[:n], http2.ClientPreface)
-		maybeStream := streams && samePrefix(front[:n], streamGreeting)
-		switch {
-		case streams && strings.HasPrefix(string(front[:n]), streamGreeting):
-			c.skip(len(streamGreeting))
-			return true, nil
-		case !maybeHTTP2 && !maybeStream:
-			return false, fmt.Errorf("%.24q is not the beginning of this protocol", front[:n])
-		case n == 0 && errors.Is(err, io.EOF):
-			return false, io.EOF
-		case err != nil && n < len(front):
-			return false, fmt.Errorf("wait for the first bytes: %w", err)
-		}
-	}
-	if header := front[len(http2.ClientPreface):]; http2.FrameType(header[3]) != http2.FrameSettings {
-		return false, fmt.Errorf("frame header %x is not that of a SETTINGS frame", header)
-	}
-	return false, nil
-}
-
-// samePrefix reports whether got and want are equal up to the length of the shorter one.
-func samePrefix(got []byte, want string) bool {
-	n := min(len(got), len(want))
-	return string(got[:n]) == want[:n]
 }

@@ -38,10 +38,8 @@ func (c Config) Validate() error {
 
 // Options are the optional parts of a Network.
 type Options struct {
-	// Secure does the TLS handshakes. Nil means plain connections: every node's claimed identity is accepted.
-	Secure Secure
-	// Streams takes over each incoming connection that DialStream has opened. It must not block. With Secure, the
-	// connection implements peerid.Holder. Nil means that such connections are refused.
+	// Streams takes over each incoming connection that DialStream has opened. It must not block. The connection
+	// implements peerid.Holder. Nil means that such connections are refused.
 	Streams func(net.Conn)
 	// Member returns the member with an ID, for the calls PingBack and Forward of other nodes. Nil means that none is
 	// known.

@@ -30,7 +30,7 @@ func (c *tallyConn) Write(p []byte) (int, error) {
 
 func TestOnlyAFastLinkGetsMoreConnectionsAndTheyCloseWhenIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := bufconn.Listen(1 << 20)
+		a, l := authority(t), bufconn.Listen(1<<20)
 		take := func(_ any, s grpc.ServerStream) error {
 			m := &bulk.Message{Head: &emptypb.Empty{}}
 			if err := s.RecvMsg(m); err != nil {
@@ -39,11 +39,11 @@ func TestOnlyAFastLinkGetsMoreConnectionsAndTheyCloseWhenIdle(t *testing.T) {
 			m.Free()
 			return s.SendMsg(&emptypb.Empty{})
 		}
-		s := grpc.NewServer(append(dialer(t, nil).ServerOptions(), grpc.UnknownServiceHandler(take))...)
+		s := grpc.NewServer(append(tlsNetwork(t, a, "server", nil).ServerOptions(), grpc.UnknownServiceHandler(take))...)
 		go func() { _ = s.Serve(Listener(l)) }()
 		defer s.Stop()
 		dialed := make(chan *tallyConn, 100)
-		n := dialer(t, func(ctx context.Context, _ string) (net.Conn, error) {
+		n := dialer(t, memberOf(t, a, "client"), func(ctx context.Context, _ string) (net.Conn, error) {
 			raw, err := l.DialContext(ctx)
 			c := &tallyConn{Conn: raw}
 			dialed <- c
@@ -59,7 +59,7 @@ func TestOnlyAFastLinkGetsMoreConnectionsAndTheyCloseWhenIdle(t *testing.T) {
 		send := func(gap time.Duration) {
 			for range 48 {
 				m := &bulk.Message{Head: &emptypb.Empty{}, Data: mem.BufferSlice{mem.SliceBuffer(data)}}
-				if err := c.Invoke(t.Context(), "/test/Take", m, &emptypb.Empty{}); err != nil {
+				if err := c.Invoke(t.Context(), "/pullonce.transfer.Transfer/Scatter", m, &emptypb.Empty{}); err != nil {
 					t.Fatal(err)
 				}
 				time.Sleep(gap)

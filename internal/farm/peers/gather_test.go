@@ -34,6 +34,7 @@ type tree struct {
 func newTree(t *testing.T) *tree {
 	t.Helper()
 	tr := &tree{forward: map[string]func(grpc.ServerStream) error{}}
+	a := authority(t)
 	listeners := map[string]*bufconn.Listener{}
 	for i := range 26 {
 		id := fmt.Sprint("m", i)
@@ -46,25 +47,25 @@ func newTree(t *testing.T) *tree {
 	for _, m := range tr.members {
 		cfg := Default()
 		cfg.Self, cfg.Dial = m, dial
-		n, err := New(cfg, Options{
+		n, err := New(cfg, memberOf(t, a, m.ID), Options{
 			Member: func(id string) (member.Member, bool) { return member.Member{ID: id, PeerAddr: id}, true },
 			Status: func(context.Context) ([]byte, error) { return []byte(m.ID), nil },
 		}, slog.New(slog.DiscardHandler))
 		if err != nil {
 			t.Fatal(err)
 		}
-		s := grpc.NewServer(grpc.StreamInterceptor(
+		s := grpc.NewServer(append(n.ServerOptions(), grpc.StreamInterceptor(
 			func(service any, s grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
 				if forward := tr.forward[m.ID]; forward != nil {
 					return forward(s)
 				}
 				return handle(service, s)
-			}))
+			}))...)
 		n.Register(s)
-		go func() { _ = s.Serve(listeners[m.ID]) }()
+		go func() { _ = s.Serve(Listener(listeners[m.ID])) }()
 		t.Cleanup(func() { n.Close(); s.Stop() })
 	}
-	tr.root = dialer(t, func(ctx context.Context, address string) (net.Conn, error) {
+	tr.root = dialer(t, memberOf(t, a, "client"), func(ctx context.Context, address string) (net.Conn, error) {
 		tr.dials.Add(1)
 		return dial(ctx, address)
 	})

@@ -15,8 +15,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/experimental"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
@@ -37,7 +35,7 @@ type Network struct {
 	cfg    Config
 	opts   Options
 	log    *slog.Logger
-	dialer *tlsDialer // nil without TLS
+	dialer *tlsDialer
 	frames bulk.FramePool
 
 	// Upload and Download limit the bytes of pieces and documents. The code that sends or receives them must call the
@@ -63,8 +61,8 @@ type Network struct {
 	closed bool
 }
 
-// New returns a Network without connections.
-func New(cfg Config, opts Options, log *slog.Logger) (*Network, error) {
+// New returns a Network without connections. secure does the handshakes of all that it opens or accepts.
+func New(cfg Config, secure Secure, opts Options, log *slog.Logger) (*Network, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
@@ -78,9 +76,7 @@ func New(cfg Config, opts Options, log *slog.Logger) (*Network, error) {
 		records:   lru.New[string, Status](maxRecords, timing.Remember),
 		responses: latency.Meter{Max: timing.MaxPatience / 4}, pauses: latency.Meter{Max: timing.MaxPatience / 4},
 	}
-	if opts.Secure != nil {
-		n.dialer = &tlsDialer{secure: opts.Secure, buffers: newIOBuffers(), onRefused: n.logHandshakeFailure}
-	}
+	n.dialer = &tlsDialer{secure: secure, buffers: newIOBuffers(), onRefused: n.logHandshakeFailure}
 	return n, nil
 }
 
@@ -208,32 +204,18 @@ func (n *Network) Conn(address string) (*Conn, error) {
 // newClient returns one gRPC connection of c, which closes its socket when it is idle for that long.
 func (n *Network) newClient(address string, c *Conn, idle time.Duration) (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///"+address,
-		grpc.WithTransportCredentials(n.credentials(address, c)),
-		grpc.WithPerRPCCredentials(checkCallee{tls: n.dialer != nil}),
-		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-			raw, err := n.cfg.Dial(ctx, address)
-			if err != nil || n.dialer != nil {
-				return raw, err
-			}
-			return newPlainConn(raw, &c.arrivals), nil
-		}),
+		grpc.WithTransportCredentials(clientCredentials{n.dialer, address, &c.arrivals}),
+		grpc.WithPerRPCCredentials(checkCallee{}),
+		grpc.WithContextDialer(n.cfg.Dial),
 		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(bulk.NewCodec()), grpc.MaxCallRecvMsgSize(MaxMessage)),
 		grpc.WithInitialWindowSize(window), grpc.WithInitialConnWindowSize(window),
-		grpc.WithReadBufferSize(n.readBufferSize()), grpc.WithWriteBufferSize(ioBuffer),
+		grpc.WithReadBufferSize(readBuffer), grpc.WithWriteBufferSize(writeBuffer),
 		experimental.WithBufferPool(&n.frames),
 		grpc.WithIdleTimeout(idle),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: timing.Silence}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: timing.Silence - pingAfter}),
 		grpc.WithDisableServiceConfig(),
 	)
-}
-
-// credentials returns the gRPC credentials for the connection c to address.
-func (n *Network) credentials(address string, c *Conn) credentials.TransportCredentials {
-	if n.dialer == nil {
-		return insecure.NewCredentials()
-	}
-	return clientCredentials{n.dialer, address, &c.arrivals}
 }
 
 // Connected reports whether the Network has a Conn for address. The peer may still be unreachable.

@@ -23,8 +23,10 @@ const (
 	// window is the HTTP/2 flow control window of a stream and of a connection. Setting only one of them would turn off
 	// gRPC's estimator and leave the other at 64 KiB.
 	window = 16 << 20
-	// ioBuffer is the most that gRPC reads from, or writes to, a socket at once.
-	ioBuffer = 512 << 10
+	// writeBuffer is the most that gRPC writes to a socket at once.
+	writeBuffer = 512 << 10
+	// readBuffer turns off gRPC's read buffer, which would only add a copy: a tlsConn reads many records at once itself.
+	readBuffer = 0
 	// idleTimeout is how long an unused connection stays open.
 	idleTimeout = 2 * time.Minute
 	// maxStreams limits the calls that one peer may have open at once: a few for each swarm, and its piece requests.
@@ -55,21 +57,12 @@ func (n *Network) ServerOptions() []grpc.ServerOption {
 		experimental.BufferPool(&n.frames),
 		grpc.MaxRecvMsgSize(MaxMessage), grpc.MaxHeaderListSize(maxHeader), grpc.MaxConcurrentStreams(maxStreams),
 		grpc.InitialWindowSize(window), grpc.InitialConnWindowSize(window),
-		grpc.ReadBufferSize(n.readBufferSize()), grpc.WriteBufferSize(ioBuffer),
+		grpc.ReadBufferSize(readBuffer), grpc.WriteBufferSize(writeBuffer),
 		grpc.KeepaliveParams(keepalive.ServerParameters{
 			MaxConnectionIdle: serverIdleTimeout, Time: 2 * timing.Silence, Timeout: timing.Silence,
 		}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: pingAfter / 2, PermitWithoutStream: true}),
 	)
-}
-
-// readBufferSize returns the size of gRPC's read buffer. A TLS connection reads many records at once itself: another
-// buffer would only add a copy.
-func (n *Network) readBufferSize() int {
-	if n.dialer != nil {
-		return 0
-	}
-	return ioBuffer
 }
 
 // SocketOptions sets the TCP options for connections between peers. Use it as net.Dialer.Control and as

@@ -197,3 +197,40 @@ func (c *recordConn) send() error {
 	c.batch, c.filled, c.broken = nil, 0, err
 	return err
 }
+
+// rawConnOf returns the socket of c, or nil if c is not a socket.
+func rawConnOf(c net.Conn) syscall.RawConn {
+	if s, ok := c.(syscall.Conn); ok {
+		if raw, err := s.SyscallConn(); err == nil {
+			return raw
+		}
+	}
+	return nil
+}
+
+// readReady waits until a socket is readable, takes a buffer from get and reads into it. It returns
+// the buffer, which the caller must put back, or nil when there was nothing to read. At the end of
+// the connection it returns io.EOF.
+func readReady(raw syscall.RawConn, get func() *[]byte, put func(*[]byte)) (buf *[]byte, n int, err error) {
+	waited := raw.Read(func(fd uintptr) bool {
+		buf = get()
+		for {
+			if n, err = syscall.Read(int(fd), *buf); err != syscall.EINTR { //nolint:errorlint // a plain errno
+				break
+			}
+		}
+		if err == syscall.EAGAIN { //nolint:errorlint // a plain errno
+			put(buf)
+			buf = nil
+			return false
+		}
+		return true
+	})
+	switch {
+	case waited != nil:
+		n, err = 0, waited
+	case err == nil && n == 0:
+		err = io.EOF
+	}
+	return buf, max(n, 0), err
+}

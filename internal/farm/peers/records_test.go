@@ -223,12 +223,13 @@ func TestABufferIsTakenOnlyWhenBytesHaveArrived(t *testing.T) {
 	l := listenTCP(t)
 	defer func() { _ = l.Close() }()
 	conns := make(chan net.Conn, 1)
+	server := tlsNetwork(t, a, "there", nil)
 	go func() {
 		c, err := l.Accept()
 		if err != nil {
 			return
 		}
-		secured, _, _, err := memberDialer(t, a, "there").server(t.Context(), c, nil)
+		secured, _, _, err := server.dialer.server(t.Context(), c, nil)
 		if err != nil {
 			t.Error(err)
 		}
@@ -238,7 +239,7 @@ func TestABufferIsTakenOnlyWhenBytesHaveArrived(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	here, err := memberDialer(t, a, "here").client(t.Context(), raw, "", ProtocolStream, nil)
+	here, err := tlsNetwork(t, a, "here", nil).dialer.client(t.Context(), raw, "", ProtocolStream, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

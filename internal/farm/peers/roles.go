@@ -127,12 +127,8 @@ func authorize(ctx context.Context, call string) error {
 	return status.Errorf(codes.PermissionDenied, "only servers may call %s", call)
 }
 
-// checkCallers returns the interceptors that apply Rule.FromServer and note which connections are in use. Without TLS
-// every node is a server.
+// checkCallers returns the interceptors that apply Rule.FromServer and note which connections are in use.
 func (n *Network) checkCallers() []grpc.ServerOption {
-	if n.dialer == nil {
-		return nil
-	}
 	unary := func(ctx context.Context, request any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 		if err := authorize(ctx, info.FullMethod); err != nil {
 			return nil, err
@@ -152,14 +148,11 @@ func (n *Network) checkCallers() []grpc.ServerOption {
 
 // checkCallee applies Rule.ToServer. It implements credentials.PerRPCCredentials, because gRPC calls those after it has
 // chosen the connection and before it sends a byte.
-type checkCallee struct{ tls bool }
+type checkCallee struct{}
 
 // GetRequestMetadata adds nothing to the call. Its error has code Unavailable, so that the caller tries the next
 // server.
-func (c checkCallee) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
-	if !c.tls {
-		return nil, nil
-	}
+func (checkCallee) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
 	request, _ := credentials.RequestInfoFromContext(ctx)
 	if rules[request.Method].ToServer && !isServer(request.AuthInfo) {
 		return nil, status.Errorf(codes.Unavailable, "%s requires a server, but the peer is an agent", request.Method)
@@ -167,5 +160,5 @@ func (c checkCallee) GetRequestMetadata(ctx context.Context, _ ...string) (map[s
 	return nil, nil
 }
 
-// RequireTransportSecurity returns false, because trust.mode none has no TLS.
-func (checkCallee) RequireTransportSecurity() bool { return false }
+// RequireTransportSecurity implements credentials.PerRPCCredentials.
+func (checkCallee) RequireTransportSecurity() bool { return true }

@@ -77,7 +77,7 @@ func TestAgentsTakeNoPartInRaft(t *testing.T) {
 		t.Error("a server took a stream of an agent")
 		_ = c.Close()
 	})
-	serve(t, agent, io.Discard, Options{Secure: memberOf(t, a, "agent-2"), Streams: func(c net.Conn) { _ = c.Close() }})
+	serve(t, memberOf(t, a, "agent-2"), agent, io.Discard, Options{Streams: func(c net.Conn) { _ = c.Close() }})
 
 	if _, err := tlsNetwork(t, a, "server-1", nil).DialStream(t.Context(), agent.Addr().String()); err == nil {
 		t.Error("DialStream from a server to an agent = nil; want an error")

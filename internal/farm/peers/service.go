@@ -1,7 +1,6 @@
 package peers
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -28,14 +27,13 @@ func (s service) Ping(context.Context, *peerspb.PingRequest) (*peerspb.PingReply
 	return &peerspb.PingReply{Node: s.n.cfg.Self.ID, TimeNs: time.Now().UnixNano()}, nil
 }
 
-// PingBack pings the caller at the address that gossip has for it, and reports whether it responds. A caller with a
-// certificate cannot name another node.
-func (s service) PingBack(ctx context.Context, r *peerspb.PingBackRequest) (*peerspb.PingBackReply, error) {
+// PingBack pings the caller at the address that gossip has for it, and reports whether it responds.
+func (s service) PingBack(ctx context.Context, _ *peerspb.PingBackRequest) (*peerspb.PingBackReply, error) {
 	if s.n.opts.Member == nil {
 		return &peerspb.PingBackReply{}, nil
 	}
 	caller, _ := peerid.From(ctx)
-	m, known := s.n.opts.Member(cmp.Or(caller, r.GetNode()))
+	m, known := s.n.opts.Member(caller)
 	return &peerspb.PingBackReply{Reached: known && s.n.Reachable(ctx, m)}, nil
 }
 
@@ -45,8 +43,7 @@ func (n *Network) PingBack(ctx context.Context, m member.Member) (reached bool, 
 	if err != nil {
 		return false, err
 	}
-	reply, err := peerspb.NewPeersClient(peerid.Bind(c, m.ID)).PingBack(ctx,
-		&peerspb.PingBackRequest{Node: n.cfg.Self.ID})
+	reply, err := peerspb.NewPeersClient(peerid.Bind(c, m.ID)).PingBack(ctx, &peerspb.PingBackRequest{})
 	return reply.GetReached(), err
 }
 
@@ -97,10 +94,9 @@ func (s service) Pulls(ctx context.Context, q *peerspb.PullsRequest) (*peerspb.P
 	return s.pulls(ctx, pulls.Query{ID: q.GetId(), Image: q.GetImage()})
 }
 
-// PrivatePulls implements peerspb.PeersServer. Without TLS anybody can call it, so it then reveals no more than Pulls.
+// PrivatePulls implements peerspb.PeersServer. Only servers can call it.
 func (s service) PrivatePulls(ctx context.Context, q *peerspb.PullsRequest) (*peerspb.PullsReply, error) {
-	_, certified := peerid.From(ctx)
-	return s.pulls(ctx, pulls.Query{ID: q.GetId(), Image: q.GetImage(), Private: certified})
+	return s.pulls(ctx, pulls.Query{ID: q.GetId(), Image: q.GetImage(), Private: true})
 }
 
 func (s service) pulls(ctx context.Context, q pulls.Query) (*peerspb.PullsReply, error) {

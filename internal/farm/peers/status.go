@@ -12,7 +12,6 @@ import (
 
 	"github.com/pullonce/pullonce/internal/chans"
 	"github.com/pullonce/pullonce/internal/farm/member"
-	"github.com/pullonce/pullonce/internal/farm/peerid"
 	"github.com/pullonce/pullonce/internal/farm/timing"
 	peerspb "github.com/pullonce/pullonce/proto/peers"
 )
@@ -176,10 +175,7 @@ func (n *Network) ping(ctx context.Context, address string) (id string, reply *p
 	if err != nil {
 		return "", nil, err
 	}
-	if certified, ok := responder.AuthInfo.(peerid.Holder); ok && certified.PeerID() != "" {
-		return certified.PeerID(), reply, nil
-	}
-	return reply.GetNode(), reply, nil
+	return responder.AuthInfo.(connInfo).peer.ID, reply, nil
 }
 
 // ClockOffset returns how much a node's clock is ahead of this host's clock; it is negative when the node's clock is

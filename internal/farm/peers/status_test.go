@@ -23,9 +23,9 @@ var probed = member.Member{ID: "server", PeerAddr: "server"}
 // prober returns a Network whose connections lead to the node "server", unless connect fails.
 func prober(t *testing.T, connect func(context.Context) error) *Network {
 	t.Helper()
-	l := bufconn.Listen(64 << 10)
-	open(t, l, io.Discard)
-	n := dialer(t, func(ctx context.Context, _ string) (net.Conn, error) {
+	a, l := authority(t), bufconn.Listen(64<<10)
+	openTLS(t, a, l, io.Discard, nil)
+	n := dialer(t, memberOf(t, a, "client"), func(ctx context.Context, _ string) (net.Conn, error) {
 		if err := connect(ctx); err != nil {
 			return nil, err
 		}

@@ -35,8 +35,7 @@ type Secure interface {
 type tlsDialer struct {
 	secure  Secure
 	buffers *ioBuffers
-	// onRefused is called when a handshake fails although the network works, for example because of a certificate. May
-	// be nil.
+	// onRefused is called when a handshake fails although the network works, for example because of a certificate.
 	onRefused func(address string, why error)
 }
 
@@ -81,7 +80,7 @@ func (d *tlsDialer) reportRefusal(ctx context.Context, address string, err error
 			return
 		}
 	}
-	if d.onRefused != nil && ctx.Err() == nil {
+	if ctx.Err() == nil {
 		d.onRefused(address, err)
 	}
 }

@@ -80,12 +80,11 @@ func TestManyConnectionsComeAndGoUnderLoad(t *testing.T) {
 			}
 		}
 	})
-	shared := memberDialer(t, a, "client")
+	shared := memberOf(t, a, "client")
 	for i := range 4 {
 		group.Go(func() {
 			for n := 1; ctx.Err() == nil; n++ {
-				p := dialer(t, nil)
-				p.dialer = shared
+				p := dialer(t, shared, nil)
 				if err := echoOnce(ctx, p, l.Addr().String(), n*(i+1)*7919%(600<<10), n%3 == 0); err != nil &&
 					ctx.Err() == nil {
 					t.Error(err)

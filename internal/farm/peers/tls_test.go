@@ -43,16 +43,10 @@ func memberOf(t testing.TB, a *certs.Authority, id string) *certs.Identity {
 	return m
 }
 
-// memberDialer does the handshakes of a member.
-func memberDialer(t testing.TB, a *certs.Authority, id string) *tlsDialer {
-	t.Helper()
-	return &tlsDialer{secure: memberOf(t, a, id), buffers: newIOBuffers()}
-}
-
 // openTLS serves a peer listener that accepts members of a's farm only.
 func openTLS(t testing.TB, a *certs.Authority, l net.Listener, log io.Writer, streams func(net.Conn)) *Network {
 	t.Helper()
-	return serve(t, l, log, Options{Secure: memberOf(t, a, "server"), Streams: streams})
+	return serve(t, memberOf(t, a, "server"), l, log, Options{Streams: streams})
 }
 
 // tlsNetwork returns the connections of a member. Nil means TCP.
@@ -62,8 +56,7 @@ func tlsNetwork(t testing.TB, a *certs.Authority, id string, l *bufconn.Listener
 	if l != nil {
 		dial = func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }
 	}
-	p := dialer(t, dial)
-	p.dialer = memberDialer(t, a, id)
+	p := dialer(t, memberOf(t, a, id), dial)
 	t.Cleanup(p.Close)
 	return p
 }
@@ -75,7 +68,7 @@ func TestAStreamIsRecognizedByItsProtocol(t *testing.T) {
 	e := openTLS(t, a, l, io.Discard, func(c net.Conn) { taken <- c })
 	client := tlsNetwork(t, a, "client", nil)
 	dial := func() (net.Conn, error) { return client.DialStream(t.Context(), l.Addr().String()) }
-	here, there := echoed(t, dial, taken, "after it")
+	here, there := echoed(t, dial, taken)
 	for want, c := range map[string]net.Conn{"server": here, "client": there} {
 		if h, ok := c.(peerid.Holder); !ok || h.PeerID() != want {
 			t.Errorf("the stream to %s does not say so", want)
@@ -97,7 +90,7 @@ func TestATLSStreamOutlivesTheHandshakeDeadline(t *testing.T) {
 		client := tlsNetwork(t, a, "client", l)
 		here, there := echoed(t, func() (net.Conn, error) {
 			return client.DialStream(t.Context(), "server")
-		}, taken, "after it")
+		}, taken)
 		go func() {
 			time.Sleep(10 * timing.Silence)
 			_, _ = io.WriteString(here, "late")
@@ -150,7 +143,7 @@ func TestRefusedTLSConnectionsAreCountedAndLoggedOnceAMinute(t *testing.T) {
 		greeting := "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 		outsiders := []string{
 			"GET / HTTP/1.1\r\nHost: x\r\n\r\n", strings.Repeat("\x00", 64), greeting + strings.Repeat("\x00", 64),
-			streamGreeting, "\x16\x03\x01\x00\x05hello", "\x16\x03\x01\xff\xff" + strings.Repeat("x", 70_000),
+			"\x16\x03\x01\x00\x05hello", "\x16\x03\x01\xff\xff" + strings.Repeat("x", 70_000),
 			"\x17\x03\x03\x00\x10" + strings.Repeat("x", 16),
 		}
 		for _, sent := range outsiders {
@@ -253,7 +246,6 @@ func TestAPeerWhoseCertificateIsRefusedIsUnreachable(t *testing.T) {
 				if reverse {
 					e.dialer.secure = gullible{memberOf(t, other, "client")}
 				}
-				e.dialer.onRefused = e.logHandshakeFailure
 				began := time.Now()
 				if e.Reachable(t.Context(), member.Member{ID: "server", PeerAddr: "server"}) {
 					t.Error("a node of another farm is reachable")
@@ -340,11 +332,10 @@ func TestIdleTLSConnectionsCostLittle(t *testing.T) {
 	const connections = 200
 	a, l := authority(t), listenTCP(t)
 	openTLS(t, a, l, io.Discard, nil)
-	shared := memberDialer(t, a, "client")
+	shared := memberOf(t, a, "client")
 	before := inUse()
 	for range connections {
-		p := dialer(t, nil)
-		p.dialer = shared
+		p := dialer(t, shared, nil)
 		t.Cleanup(p.Close)
 		ping(t, p, l.Addr().String())
 	}
@@ -358,12 +349,12 @@ func TestIdleTLSConnectionsCostLittle(t *testing.T) {
 func TestPingBackGoesToTheCallerOnly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, l, asked := authority(t), bufconn.Listen(64<<10), make(chan string, 1)
-		serve(t, l, io.Discard,
-			Options{Secure: memberOf(t, a, "server"), Member: func(id string) (member.Member, bool) {
+		serve(t, memberOf(t, a, "server"), l, io.Discard,
+			Options{Member: func(id string) (member.Member, bool) {
 				asked <- id
 				return member.Member{}, false
 			}})
-		// The request names "client", the certificate "liar".
+		// The Network calls itself "client", but its certificate says "liar".
 		reached, err := tlsNetwork(t, a, "liar", l).PingBack(t.Context(),
 			member.Member{ID: "server", PeerAddr: "server"})
 		if err != nil || reached {

@@ -60,7 +60,7 @@ func pieceServer(b *testing.B, n *Network, f *os.File, l net.Listener) {
 	}
 	s := grpc.NewServer(n.ServerOptions()...)
 	s.RegisterService(&grpc.ServiceDesc{
-		ServiceName: "bench", HandlerType: (*any)(nil),
+		ServiceName: "pullonce.transfer.Transfer", HandlerType: (*any)(nil),
 		Methods: []grpc.MethodDesc{{MethodName: "Piece", Handler: handle}},
 	}, nil)
 	served := make(chan error, 1)
@@ -94,20 +94,14 @@ func benchFile(b *testing.B) *os.File {
 // the same file by HTTPS. Both ends are in this process.
 func BenchmarkWire(b *testing.B) {
 	a := authority(b)
-	for _, withTLS := range []bool{false, true} {
-		b.Run(fmt.Sprintf("grpc/tls=%t", withTLS), func(b *testing.B) { benchCalls(b, a, withTLS) })
-	}
+	b.Run("grpc", func(b *testing.B) { benchCalls(b, a) })
 	b.Run("https", func(b *testing.B) { benchHTTPS(b, a) })
 }
 
-func benchCalls(b *testing.B, a *certs.Authority, withTLS bool) {
+func benchCalls(b *testing.B, a *certs.Authority) {
 	f, l := benchFile(b), listenTCP(b)
-	e, p := dialer(b, nil), dialer(b, nil)
-	if withTLS {
-		e.dialer, p.dialer = memberDialer(b, a, "server"), memberDialer(b, a, "client")
-	}
+	e, p := tlsNetwork(b, a, "server", nil), tlsNetwork(b, a, "client", nil)
 	pieceServer(b, e, f, l)
-	b.Cleanup(p.Close)
 	c, err := p.Conn(l.Addr().String())
 	if err != nil {
 		b.Fatal(err)
@@ -118,7 +112,8 @@ func benchCalls(b *testing.B, a *certs.Authority, withTLS bool) {
 		for i := from; i < to; i++ {
 			g.Go(func() error {
 				m := &bulk.Message{Head: &wrapperspb.Int32Value{}}
-				if err := c.Invoke(ctx, "/bench/Piece", wrapperspb.Int32(int32(i)), m); err != nil {
+				err := c.Invoke(ctx, "/pullonce.transfer.Transfer/Piece", wrapperspb.Int32(int32(i)), m)
+				if err != nil {
 					return err
 				}
 				defer m.Free()

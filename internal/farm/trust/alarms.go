@@ -20,7 +20,6 @@ const (
 	tokenFileAlarm   alarm = "trust.token_file is not used"
 	enrollmentAlarm  alarm = "no certificate for this node's token"
 	diskAlarm        alarm = "a restart would lose a certificate or revocations"
-	filesAlarm       alarm = "changed certificate files are not used"
 	registryAlarm    alarm = "the registry has no certificate"
 	foreignSeedAlarm alarm = "this node is alone"
 )
@@ -56,12 +55,8 @@ func (t *Trust) report(kind alarm, err error) {
 	}
 }
 
-// Joined returns nil if the node has a certificate of its farm or needs none. Otherwise the error says what the node is
-// waiting for.
+// Joined returns nil if the node has a certificate of its farm. Otherwise the error says what the node is waiting for.
 func (t *Trust) Joined() error {
-	if t.cfg.Mode == None {
-		return nil
-	}
 	// A node may have run once without join, as in the quick start. The farm that it created then counts as joined only
 	// if it has other members.
 	aloneInOwnFarm := t.identity.SelfMade && t.cfg.HasJoin && t.isAlone()
@@ -90,7 +85,7 @@ func (t *Trust) tokenAdvice() error {
 // Alarms returns the problems that an operator has to solve.
 func (t *Trust) Alarms() []string {
 	var texts []string
-	kinds := []alarm{tokenFileAlarm, diskAlarm, filesAlarm, registryAlarm}
+	kinds := []alarm{tokenFileAlarm, diskAlarm, registryAlarm}
 	if err := t.Joined(); err != nil {
 		texts = append(texts, err.Error())
 	} else {

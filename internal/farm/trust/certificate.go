@@ -25,10 +25,12 @@ const (
 	roleAgent  = "agent"
 )
 
+const gossipKeyBytes = 32
+
 // A holder is the node that a verified certificate belongs to.
 type holder struct {
 	peerid.Peer
-	token string // id of the agent token; "" for a server, and in mode FromFiles
+	token string // id of the agent token; "" for a server
 }
 
 // credentials are what a member needs to talk to others. They are immutable, and are replaced as a whole.
@@ -37,9 +39,7 @@ type credentials struct {
 	token     string // id of the agent token that own came from
 	gossipKey []byte
 	caPEM     []byte
-	ca        *x509.Certificate // nil in mode FromFiles
-	// verify checks the certificates of another node. It does not look at the farm's revocations.
-	verify func(chain []*x509.Certificate) (holder, error)
+	ca        *x509.Certificate
 }
 
 // newCredentials builds a node's credentials from DER certificates. It verifies that the CA has the fingerprint farm,
@@ -59,14 +59,12 @@ func newCredentials(farm string, key *ecdsa.PrivateKey, caDER, certificate, goss
 	if len(gossipKey) != gossipKeyBytes {
 		return nil, fmt.Errorf("the gossip key has %d bytes", len(gossipKey))
 	}
-	ca := chain[1]
 	return &credentials{
 		own:       tls.Certificate{Certificate: [][]byte{certificate}, PrivateKey: key, Leaf: chain[0]},
 		token:     own.token,
 		gossipKey: gossipKey,
 		caPEM:     pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: caDER}),
-		ca:        ca,
-		verify:    func(chain []*x509.Certificate) (holder, error) { return verifyNode(ca, chain) },
+		ca:        chain[1],
 	}, nil
 }
 

@@ -31,7 +31,7 @@ func (r replay) Read(p []byte) (int, error) { return r.received.Read(p) }
 // openInMemory opens a node that has always the same key, and that cannot store anything.
 func openInMemory(t testing.TB, emptyDir string, tok token.Token) *Trust {
 	t.Helper()
-	cfg := Config{Dir: emptyDir, Mode: Auto, Token: tok.Text(), NewKey: func() (*ecdsa.PrivateKey, error) {
+	cfg := Config{Dir: emptyDir, Token: tok.Text(), NewKey: func() (*ecdsa.PrivateKey, error) {
 		return ecdsa.ParseRawPrivateKey(elliptic.P256(), bytes.Repeat([]byte{1}, 32))
 	}}
 	node, err := Open(cfg, Parts{Changed: func() {}}, slog.New(slog.DiscardHandler))

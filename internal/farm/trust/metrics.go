@@ -12,10 +12,8 @@ func (t *Trust) Collector() prometheus.Collector {
 		return prometheus.NewDesc("p2pd_trust_"+name, help, labels, nil)
 	}
 	return &collector{
-		trust:   t,
-		refused: describe("refused_total", "Refused connections and requests, by reason.", "reason"),
-		expiry: describe("certificate_expiry_seconds",
-			"Unix time at which this node's certificate expires. Only with trust.mode files."),
+		trust:       t,
+		refused:     describe("refused_total", "Refused connections and requests, by reason.", "reason"),
 		connections: describe("connections", "Open connections with members."),
 		handshakes:  describe("handshakes", "Incoming connections whose handshake is in progress."),
 		started: describe("started_handshakes_total", "TLS handshakes that have begun, including those that failed.",
@@ -25,13 +23,13 @@ func (t *Trust) Collector() prometheus.Collector {
 }
 
 type collector struct {
-	trust                                                          *Trust
-	refused, expiry, connections, handshakes, started, revocations *prometheus.Desc
+	trust                                                  *Trust
+	refused, connections, handshakes, started, revocations *prometheus.Desc
 }
 
 // Describe implements prometheus.Collector.
 func (c *collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{c.refused, c.expiry, c.connections, c.handshakes, c.started, c.revocations} {
+	for _, d := range []*prometheus.Desc{c.refused, c.connections, c.handshakes, c.started, c.revocations} {
 		ch <- d
 	}
 }
@@ -49,9 +47,6 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	counter(c.started, t.handshaker.Outgoing.Load(), "out")
 	gauge := func(d *prometheus.Desc, value int64) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, float64(value))
-	}
-	if t.cfg.Mode == FromFiles {
-		gauge(c.expiry, t.Certificate().NotAfter.Unix())
 	}
 	gauge(c.connections, int64(len(t.connections.all())))
 	gauge(c.handshakes, int64(t.memberSlots.Len()+t.joinSlots.Len()))

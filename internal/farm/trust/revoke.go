@@ -31,7 +31,7 @@ const (
 )
 
 // RevokeNode permanently revokes an agent. It notifies all live members and returns how many it could not reach; those
-// catch up later. It needs no quorum. The error may be ErrNoTokens or ErrNotServer.
+// catch up later. It needs no quorum. The error may be ErrNotServer.
 func (t *Trust) RevokeNode(ctx context.Context, id string) (missed int, err error) {
 	return t.revoke(ctx, entry{node: id})
 }
@@ -43,8 +43,8 @@ func (t *Trust) RevokeToken(ctx context.Context, id string) (missed int, err err
 
 // revoke signs e, applies it locally and sends it to all live members. It returns how many of them it could not reach.
 func (t *Trust) revoke(ctx context.Context, e entry) (int, error) {
-	if err := t.checkIssuer(); err != nil {
-		return 0, err
+	if t.issuer == nil {
+		return 0, ErrNotServer
 	}
 	if e == (entry{}) {
 		return 0, errors.New("revoke: no id")

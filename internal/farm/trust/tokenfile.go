@@ -20,7 +20,7 @@ const tokenPoll = time.Second
 // WatchToken blocks until the token file holds a valid token that differs from the one in use, and then returns true.
 // It returns false when ctx ends.
 func (t *Trust) WatchToken(ctx context.Context) bool {
-	if t.cfg.Mode != Auto || t.cfg.TokenFile == "" || t.cfg.Token != "" {
+	if t.cfg.TokenFile == "" || t.cfg.Token != "" {
 		<-ctx.Done()
 		return false
 	}

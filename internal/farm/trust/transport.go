@@ -89,7 +89,7 @@ func (t *Trust) admit(c *connection, chain []*x509.Certificate) error {
 
 // verify returns the holder of a certificate chain, or an error if the chain is invalid or its holder is revoked.
 func (t *Trust) verify(chain []*x509.Certificate) (holder, error) {
-	other, err := t.credentials.Load().verify(chain)
+	other, err := verifyNode(t.credentials.Load().ca, chain)
 	if err != nil {
 		return holder{}, err
 	}

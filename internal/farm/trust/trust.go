@@ -5,7 +5,6 @@ import (
 	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -22,8 +21,6 @@ import (
 var (
 	// ErrSetup means that a setting or a file is wrong, so restarting the node does not help.
 	ErrSetup = errors.New("trust is not set up")
-	// ErrNoTokens means that the request needs mode Auto.
-	ErrNoTokens = errors.New("the farm has no tokens")
 	// ErrNotServer means that the request needs the farm's secret.
 	ErrNotServer = errors.New("this node is an agent: run the command on a server")
 )
@@ -37,9 +34,9 @@ type Trust struct {
 	before, identity identity // as Open found it on disk, and as Open left it
 	key              *ecdsa.PrivateKey
 	token            token.Token // from the configuration; zero if there was none at Open
-	issuer           *issuer     // nil except on a server in mode Auto
+	issuer           *issuer     // nil except on a server
 
-	credentials atomic.Pointer[credentials] // nil before an agent has joined, and in mode None
+	credentials atomic.Pointer[credentials] // nil before an agent has joined
 	enrolling   atomic.Int32                // certificate requests in flight
 	revocations revocations
 	connections connections
@@ -57,8 +54,8 @@ type Trust struct {
 // because another process may be using the directory. The caller locks the directory, acts on ChangedFarm and
 // LostCatalog, and then calls Save.
 func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
-	if err := cfg.Validate(); err != nil {
-		return nil, err
+	if cfg.Dir == "" {
+		return nil, errors.New("trust: no data directory")
 	}
 	t := &Trust{
 		cfg: cfg, parts: parts, log: log,
@@ -81,23 +78,15 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
 	if t.key, err = ecdsa.ParseRawPrivateKey(elliptic.P256(), t.identity.Key); err != nil {
 		return nil, damaged(cfg.Dir, identityFile, err)
 	}
-	switch cfg.Mode {
-	case Auto:
-		err = t.openWithToken()
-	case FromFiles:
-		err = t.openWithFiles()
-	case None:
-		t.identity.ID, t.identity.Server = token.NodeID(&t.key.PublicKey), true
-	}
-	if err != nil {
+	if err := t.applyToken(); err != nil {
 		return nil, err
 	}
 	return t, nil
 }
 
-// openWithToken applies the configured token. Without a valid one the node stays in its farm: an agent uses its stored
+// applyToken applies the configured token. Without a valid one the node stays in its farm: an agent uses its stored
 // certificate, and a server waits for its token.
-func (t *Trust) openWithToken() (err error) {
+func (t *Trust) applyToken() (err error) {
 	if t.cfg.Token != "" {
 		if t.token, err = token.Parse(t.cfg.Token); err != nil {
 			return fmt.Errorf("%w: trust.token: %w", ErrSetup, err)
@@ -105,11 +94,10 @@ func (t *Trust) openWithToken() (err error) {
 	} else {
 		t.token = t.readTokenFile()
 	}
-	hasFarm := t.identity.Farm != "" && t.identity.Farm != filesFarm
 	switch {
 	case !t.token.IsZero():
 		t.identity = t.identity.withToken(t.token)
-	case !hasFarm && !t.cfg.HasJoin:
+	case t.identity.Farm == "" && !t.cfg.HasJoin:
 		own := token.NewSecret().ServerToken()
 		t.identity = t.identity.withToken(own)
 		t.identity.ServerToken, t.identity.SelfMade = own.Text(), true
@@ -155,7 +143,7 @@ func (t *Trust) loadCredentials() error {
 // lacksServerToken reports whether a server has started without its token, in which case it runs as a node that has not
 // joined. It keeps its identity and its catalog, so that it is the same server when the token is back.
 func (t *Trust) lacksServerToken() bool {
-	return t.cfg.Mode == Auto && t.identity.Server && t.token.IsZero() && t.identity.ServerToken == ""
+	return t.identity.Server && t.token.IsZero() && t.identity.ServerToken == ""
 }
 
 // ChangedFarm reports whether the data directory belonged to another farm until this start.
@@ -190,22 +178,16 @@ func (t *Trust) Save() error {
 	return nil
 }
 
-// Run enrolls an agent, serves join requests, propagates revocations and watches the operator's files, until ctx ends.
+// Run enrolls an agent, serves join requests and propagates revocations, until ctx ends.
 func (t *Trust) Run(ctx context.Context) error {
 	if t.lacksServerToken() {
 		t.log.Warn("server has no token, and serves pulls alone until it is back", slog.String("file", t.cfg.TokenFile))
 	}
 	var work sync.WaitGroup
-	switch t.cfg.Mode {
-	case Auto:
-		work.Go(func() { t.enrollUntilDone(ctx) })
-		work.Go(func() { t.serveNewcomers(ctx) })
-		work.Go(func() { t.syncRevocations(ctx) })
-		work.Go(func() { t.watchForOtherFarm(ctx) })
-	case FromFiles:
-		work.Go(func() { t.watchFiles(ctx) })
-	case None:
-	}
+	work.Go(func() { t.enrollUntilDone(ctx) })
+	work.Go(func() { t.serveNewcomers(ctx) })
+	work.Go(func() { t.syncRevocations(ctx) })
+	work.Go(func() { t.watchForOtherFarm(ctx) })
 	work.Wait()
 	return nil
 }
@@ -216,25 +198,17 @@ func (t *Trust) ID() string { return t.identity.ID }
 // IsServer reports whether this node is a server. It returns false while a server is waiting for its token.
 func (t *Trust) IsServer() bool { return t.identity.Server && !t.lacksServerToken() }
 
-// Farm returns the fingerprint of the farm's CA. It returns "" before the first token, and in modes other than Auto.
-func (t *Trust) Farm() string {
-	if t.cfg.Mode != Auto || t.identity.Farm == filesFarm {
-		return ""
-	}
-	return t.identity.Farm
-}
+// Farm returns the fingerprint of the farm's CA, or "" before the first token.
+func (t *Trust) Farm() string { return t.identity.Farm }
 
 // TokenID returns the id of the agent token that this node's certificate came from, or "".
 func (t *Trust) TokenID() string { return t.current().token }
 
-// GossipKey returns the key that encrypts gossip. There is none before an agent has joined, and in mode None.
+// GossipKey returns the key that encrypts gossip. There is none before an agent has joined.
 func (t *Trust) GossipKey() []byte { return t.current().gossipKey }
 
-// CAPEM returns the certificates of the farm's CAs, or nil.
+// CAPEM returns the certificate of the farm's CA, or nil.
 func (t *Trust) CAPEM() []byte { return t.current().caPEM }
-
-// Certificate returns this node's certificate, or nil.
-func (t *Trust) Certificate() *x509.Certificate { return t.current().own.Leaf }
 
 // current returns the node's credentials, which are empty while it has none.
 func (t *Trust) current() *credentials {
@@ -244,20 +218,10 @@ func (t *Trust) current() *credentials {
 	return &credentials{}
 }
 
-// Secret returns the farm's secret, from which tokens are made. The error is ErrNoTokens or ErrNotServer.
+// Secret returns the farm's secret, from which tokens are made. The error is ErrNotServer.
 func (t *Trust) Secret() (token.Secret, error) {
-	if err := t.checkIssuer(); err != nil {
-		return token.Secret{}, err
+	if t.issuer == nil {
+		return token.Secret{}, ErrNotServer
 	}
 	return t.issuer.secret, nil
-}
-
-func (t *Trust) checkIssuer() error {
-	if t.cfg.Mode != Auto {
-		return fmt.Errorf("%w: trust.mode is %s", ErrNoTokens, t.cfg.Mode)
-	}
-	if t.issuer == nil {
-		return ErrNotServer
-	}
-	return nil
 }

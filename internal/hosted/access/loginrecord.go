@@ -44,11 +44,10 @@ func (a *Authority) UsersThrough(ctx context.Context, node string) ([]string, er
 
 // recordLogin writes to the catalog that a user has logged in through a member, once a day. It blocks until the record
 // is written, so no member uses a login that is not recorded. After recordTimeout it gives up and logs a warning,
-// because users must be able to log in without a quorum. After a failure it skips this record for recordRetry. It does
-// nothing when node is "".
+// because users must be able to log in without a quorum. After a failure it skips this record for recordRetry.
 func (a *Authority) recordLogin(ctx context.Context, node, user string) {
 	key, now := loginKeys+node+"/"+user, time.Now()
-	if _, isRecorded := a.recorded.Get(key); isRecorded || node == "" { // nodes have no ID in a farm without trust
+	if _, isRecorded := a.recorded.Get(key); isRecorded {
 		return
 	}
 	// Otherwise a member could avoid the record by cancelling the call.

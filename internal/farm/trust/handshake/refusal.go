@@ -18,7 +18,6 @@ const (
 	WrongCA        Reason = "authority"       // the farm's CA did not sign the certificate
 	WrongNode      Reason = "other_node"      // a different member is at the address
 	Revoked        Reason = "revoked"         // the node is revoked
-	Expired        Reason = "expired"         // the certificate has expired, or is not valid yet
 	BadCertificate Reason = "bad_certificate" // the certificate is not a node's
 	NoCertificate  Reason = "no_certificate"  // the other side has sent no certificate
 	OldVersion     Reason = "tls_version"     // the other side does not speak TLS 1.3
@@ -35,7 +34,7 @@ const (
 // Reasons returns all reasons.
 func Reasons() []Reason {
 	return []Reason{
-		WrongCA, WrongNode, Revoked, Expired, BadCertificate, NoCertificate, OldVersion,
+		WrongCA, WrongNode, Revoked, BadCertificate, NoCertificate, OldVersion,
 		WrongProtocol, NotTLS, TimedOut, NoRoom, Disconnected, Failed, BadToken, BadRequest,
 	}
 }

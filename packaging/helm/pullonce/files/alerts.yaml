@@ -92,13 +92,6 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no space for a pinned or running image"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#kept
-      - alert: PullonceCertificateExpires
-        expr: p2pd_trust_certificate_expiry_seconds - time() < 5 * 86400
-        for: 15m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} has a certificate that expires within five days"
-          runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#trust
       - alert: PullonceRingsDiffer
         expr: p2pd_monitor_alarms{kind="ring"} > 0
         for: 10m
