@@ -25,7 +25,7 @@ func (x *exchange) markStalled() {
 func (x *exchange) setBypassed(id string) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.bypassed = id
+	x.neighbours.bypassed = id
 	x.noteImpaired()
 }
 
@@ -72,7 +72,7 @@ func (x *exchange) gapEnd(from, to int) int {
 // caller holds mu.
 func (x *exchange) endOfGap(from, to int) int {
 	missing := x.missing()
-	if x.bypassed != "" {
+	if x.neighbours.bypassed != "" {
 		for to > from && !missing(to-1) {
 			to--
 		}
@@ -88,5 +88,5 @@ func (x *exchange) endOfGap(from, to int) int {
 func (x *exchange) isBypassing() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	return x.bypassed != ""
+	return x.neighbours.bypassed != ""
 }

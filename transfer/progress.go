@@ -1,9 +1,11 @@
 package transfer
 
 import (
+	"math"
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/internal/farm/timing"
 	"github.com/pullonce/pullonce/internal/progress"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
@@ -57,27 +59,24 @@ func (t *meterTable) follow(follower *progress.Meter, name string) (stop func())
 	}
 }
 
-// meter returns the meter of the blob's progress on this node.
-func (x *exchange) meter() *progress.Meter { return progress.From(x.ctx) }
-
-// noteWaiting counts it as progress when the blob is waiting for one of this node's limits. The caller holds mu.
-func (x *exchange) noteWaiting() {
-	uploadFrom := progress.Report{Moved: x.start.Add(x.queue.credit.from)}
-	x.sendMeter.Add(uploadFrom)
-	x.meter().Add(uploadFrom)
-	x.meter().Add(progress.Report{Moved: x.start.Add(x.credit.from)})
-
-	needsPieces := !x.role.passive && !x.role.source && len(x.requests) == 0
-	othersUseBudget := x.requestable(x.list.PieceSize()) == 0
-	if needsPieces && othersUseBudget {
-		x.meter().Note()
+// limitWait records on m that a blob is queued for a bandwidth limit, and returns for how long. While the limit allows
+// a piece, it returns the longest duration, because there is nothing to wait for.
+func limitWait(limit peers.Limiter, m *progress.Meter) time.Duration {
+	delay := limit.Delay()
+	if delay == 0 {
+		return math.MaxInt64
 	}
+	m.Add(progress.Report{Moved: time.Now().Add(delay)})
+	return delay
 }
 
 // sendProgress returns the progress of this node's uploads. A neighbour that gets a busy response is queued behind
 // them.
 func (r *resources) sendProgress() progress.Report {
 	report := r.sendMeter.Report()
+	if r.peers.Upload.Delay() > 0 {
+		report.Moved = time.Now()
+	}
 	if !r.sending.isIdle() {
 		report.Open, report.Timeout = time.Now(), timing.GiveUp // only whole pieces can be seen leaving
 	}

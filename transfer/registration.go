@@ -18,8 +18,6 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/progress"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
-	"github.com/pullonce/pullonce/transfer/piece"
-	"github.com/pullonce/pullonce/transfer/swarm"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -396,104 +394,4 @@ func (r *registration) readReports() {
 			return
 		}
 	}
-}
-
-// addRegistration adds a registering node to the swarm, with the outbox for replies to it. It returns the node's record
-// and the neighbours that it should connect to.
-func (x *exchange) addRegistration(
-	q *transferpb.RegisterRequest, out *outbox[*transferpb.RegisterReply],
-) (*neighbour, []string, error) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if x.closed {
-		return nil, nil, status.Error(codes.Unavailable, "leaving")
-	}
-	n, err := x.neighbours.add(x.sender(q.GetNode()))
-	if err != nil {
-		return nil, nil, status.Error(codes.InvalidArgument, "no address")
-	}
-	if len(n.registrations) > 0 && q.GetNeighbours() == 0 {
-		x.register.Leave(n.handle) // it has started again, and needs its earlier neighbours and pieces once more
-	}
-	n.registrations = append(n.registrations, out)
-	x.openRegister()
-	want := x.neighboursToOffer(q)
-	x.register.Seeder().Pace(n.handle, pacedScatters(q.GetDownloadLimit(), x.list.PieceSize()))
-	if !x.isImpaired(n.node.ID) {
-		return n, x.neighbours.ids(x.register.Join(n.handle, x.isNear(n), piecesOf(q, x.list), want)), nil
-	}
-	neighbours := x.register.Join(n.handle, x.isNear(n), nil, want) // others need its pieces from here
-	x.register.Seeder().RemoveTarget(n.handle)
-	return n, x.neighbours.ids(neighbours), nil
-}
-
-// neighboursToOffer returns how many more neighbours the sender of q gets.
-func (x *exchange) neighboursToOffer(q *transferpb.RegisterRequest) int {
-	return max(minNeighbours, swarm.NeighboursFor(x.list.Count())-int(q.GetNeighbours()))
-}
-
-// removeRegistration removes a stream of a registered node, and the node from the register with its last stream.
-func (x *exchange) removeRegistration(n *neighbour, out *outbox[*transferpb.RegisterReply]) {
-	out.close()
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	n.registrations = slices.DeleteFunc(n.registrations, func(o *outbox[*transferpb.RegisterReply]) bool {
-		return o == out
-	})
-	if len(n.registrations) == 0 {
-		x.register.Leave(n.handle)
-	}
-	x.notify()
-}
-
-// noteReport processes a later request of a registered node. A node that needs more neighbours gets them through out. A
-// node that has the whole blob is recorded as a holder.
-func (x *exchange) noteReport(n *neighbour, out *outbox[*transferpb.RegisterReply], q *transferpb.RegisterRequest) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if q.GetMore() {
-		more := x.register.More(n.handle, x.neighboursToOffer(q))
-		out.put(&transferpb.RegisterReply{Neighbours: x.neighbours.ids(more)})
-	}
-	if q.GetComplete() {
-		x.register.Join(n.handle, x.isNear(n), piece.FullBitmap(x.list.Count()), 0)
-	}
-	x.notify()
-}
-
-// openRegister creates the register of the swarm's nodes, with this node and its pieces, if there is none. The caller
-// holds mu.
-func (x *exchange) openRegister() {
-	if x.register != nil {
-		return
-	}
-	cfg := swarm.DefaultRegister(x.list.Count())
-	// With few scatters at once, each arrives sooner on a slow network link and is passed on sooner.
-	cfg.Seeder.Slots, cfg.Seeder.PerPeer = scatterSlots, scattersPerNode
-	cfg.Connected = func(a, b swarm.Peer) bool { // known only for this node's own connections
-		if a != selfHandle && b != selfHandle {
-			return false
-		}
-		n := x.neighbours.byHandle[max(a, b)]
-		return n != nil && x.peers.Connected(n.node.PeerAddr)
-	}
-	x.register = swarm.NewRegister(cfg, newRand())
-	x.register.JoinOwner(selfHandle, x.fetcher.Bitmap())
-	if x.role.hasOwnPieces() { // otherwise other nodes have these pieces as well
-		x.seedPieces()
-	}
-}
-
-// piecesOf returns the pieces that a registering node has, or nil when they belong to another piece list than want or
-// are malformed.
-func piecesOf(q *transferpb.RegisterRequest, want *piece.List) *piece.Bitmap {
-	list, err := decodeList(q.GetList())
-	if err != nil || list.ID() != want.ID() {
-		return nil
-	}
-	have, err := piece.BitmapFromBytes(list.Count(), q.GetHave())
-	if err != nil {
-		return nil
-	}
-	return have
 }

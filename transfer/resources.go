@@ -56,7 +56,7 @@ func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 		origins:    origins{blobs: lru.New[oci.Digest, *blobOrigin](maxOrigins, 0)},
 		meters:     meterTable{byName: make(map[string]*sharedMeter)},
 		pieceTimes: latency.Meter{Max: timing.MaxPatience},
-		sending:    sendWindow{limit: cfg.Budget / 4, to: make(map[string]int64)}, // enough for any network
+		sending:    sendWindow{limit: cfg.Budget / 4, to: make(map[string]backlog)}, // enough for any network
 		partners:   recent.NewSet[string](timing.Remember),
 		hashing:    make(chan struct{}, 2*runtime.GOMAXPROCS(0)),
 		writing:    semaphore.NewWeighted(max(cfg.Budget/8, peers.MaxMessage)),
@@ -123,6 +123,11 @@ func (r *resources) countUpstream(d oci.Digest, n int) {
 		r.origins.add(d, "", int64(n))
 		r.counters.upstreamBytes.Add(int64(n))
 	}
+}
+
+func (r *resources) countSent(pieceSize int64) {
+	r.counters.sentBytes.Add(pieceSize)
+	r.counters.piecesSent.Add(1)
 }
 
 // countReceived counts bytes that came from a peer in a zone.

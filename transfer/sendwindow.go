@@ -12,72 +12,109 @@ import (
 //
 // As in TCP's slow start, it begins with two pieces and grows with what the network link has carried in about the last
 // second. A larger window would build a queue on a slow network link, delaying every piece and this node's own
-// requests. A receiver that is slow or hangs can take only half of it.
+// requests. One receiver can take only half of it.
+//
+// A piece that takes twice the usual time is overdue. It no longer counts against the window, and its receiver gets no
+// other piece until it has left.
 type sendWindow struct {
-	limit int64 // bytes that are never exceeded
+	limit int64 // the largest window in bytes. With overdue pieces, twice as much may be in flight
 
 	mu        sync.Mutex
 	all       int64
-	to        map[string]int64 // by node id
-	busySince time.Time        // when all was last 0
-	lastDone  time.Time        // when a piece has last left, or busySince if that is later
-	carried   float64          // bytes that had left shortly before lastDone
+	to        map[string]backlog // by node id
+	busySince time.Time          // when all was last 0
+	lastSent  time.Time          // when a piece has last left
+	carried   float64            // bytes that had left shortly before lastSent
+	usual     time.Duration      // moving average of the time that a piece needs to leave
+}
+
+// A backlog is the bytes in flight to one node.
+type backlog struct{ onTime, overdue int64 }
+
+// A flight is one piece in a sendWindow.
+type flight struct {
+	node      string
+	size      int64
+	began     time.Time
+	isOverdue bool
 }
 
 // free returns how many more pieces may be sent now.
 func (w *sendWindow) free(pieceSize int64) int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	size := w.size(pieceSize)
-	room := size
-	for _, bytes := range w.to {
-		room -= min(bytes, size/2)
-	}
-	return max(0, int(min(room, w.limit-w.all)/max(pieceSize, 1)))
+	return int(w.room(w.size(pieceSize)) / max(pieceSize, 1))
 }
 
 // admits reports whether a piece may be sent to a node now.
 func (w *sendWindow) admits(node string, pieceSize int64) bool {
 	w.mu.Lock()
-	hasItsShare := w.to[node] > 0 && w.to[node]+pieceSize > w.size(pieceSize)/2
-	w.mu.Unlock()
-	return !hasItsShare && w.free(pieceSize) > 0
+	defer w.mu.Unlock()
+	size, b := w.size(pieceSize), w.to[node]
+	hasItsShare := b.onTime > 0 && b.onTime+pieceSize > size/2
+	return !hasItsShare && b.overdue == 0 && w.room(size) >= pieceSize
 }
 
-// size returns the window in bytes. While no piece leaves, it grows by one piece a second, because the receivers may be
-// the cause. The caller holds mu.
+// size returns the window in bytes. The caller holds mu.
 func (w *sendWindow) size(pieceSize int64) int64 {
-	pieceSize = max(pieceSize, BlockSize)
-	size := 2 * max(pieceSize, int64(w.carriedNow()))
-	if w.all > 0 {
-		size += pieceSize * int64(time.Since(w.lastDone)/time.Second)
+	return min(2*max(pieceSize, BlockSize, int64(w.carriedNow())), w.limit)
+}
+
+// room returns the unused bytes of a window of that size. The caller holds mu.
+func (w *sendWindow) room(size int64) int64 {
+	room := size
+	for _, b := range w.to {
+		room -= min(b.onTime, size/2)
 	}
-	return min(size, w.limit)
+	return max(0, min(room, 2*w.limit-w.all))
 }
 
 func (w *sendWindow) carriedNow() float64 {
-	return w.carried * math.Exp(-time.Since(w.lastDone).Seconds())
+	return w.carried * math.Exp(-time.Since(w.lastSent).Seconds())
 }
 
-// begin counts n bytes as in flight to a node, until end is called.
-func (w *sendWindow) begin(node string, n int64) {
+// begin counts a piece as in flight until end is called. It returns after how long the piece is overdue.
+func (w *sendWindow) begin(f flight) time.Duration {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.all == 0 {
-		w.carried, w.lastDone, w.busySince = w.carriedNow(), time.Now(), time.Now()
+		w.busySince = f.began
 	}
-	w.all += n
-	w.to[node] += n
+	w.add(f.node, f.size, 0)
+	return min(max(timing.MinPatience, 2*w.usual), timing.MaxPatience)
 }
 
-func (w *sendWindow) end(node string, n int64) {
+func (w *sendWindow) markOverdue(f flight) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.carried, w.lastDone = w.carriedNow()+float64(n), time.Now()
-	w.all -= n
-	w.to[node] -= n
-	if w.to[node] == 0 {
+	w.add(f.node, -f.size, f.size)
+}
+
+// end removes a piece. Only one that was sent says something about the network link.
+func (w *sendWindow) end(f flight, isSent bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if isSent {
+		w.carried, w.lastSent = w.carriedNow()+float64(f.size), time.Now()
+		w.usual += (time.Since(f.began) - w.usual) / 4
+	}
+	if f.isOverdue {
+		w.add(f.node, 0, -f.size)
+	} else {
+		w.add(f.node, -f.size, 0)
+	}
+}
+
+// add changes the backlog of a node. The caller holds mu.
+func (w *sendWindow) add(node string, onTime, overdue int64) {
+	w.all += onTime + overdue
+	b := w.to[node]
+	b.onTime += onTime
+	b.overdue += overdue
+	if b == (backlog{}) {
 		delete(w.to, node)
+	} else {
+		w.to[node] = b
 	}
 }
 

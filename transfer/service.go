@@ -72,7 +72,7 @@ func (mgr *Manager) handlePiece(ctx context.Context, q *transferpb.PieceRequest)
 	if s == nil {
 		return absent, nil
 	}
-	return s.current().sendPiece(ctx, q)
+	return s.current().uploads.sendPiece(ctx, q)
 }
 
 // handleScatter checks and stores a piece that a node has sent without a request.
@@ -87,12 +87,11 @@ func (mgr *Manager) handleScatter(ctx context.Context, b *bulk.Message) (*transf
 		return &transferpb.ScatterReply{}, nil
 	}
 	defer done()
-	wait := mgr.peers.Download.Spend(int64(b.Data.Len())) // a refused piece has used bandwidth too
 	s := mgr.servingSwarm(ctx, q.GetDigest())
 	if s == nil {
 		return &transferpb.ScatterReply{}, nil
 	}
-	return s.current().receiveScatter(ctx, b, wait, s.route.find(q.GetNode()) != nil), nil
+	return s.current().downloads.receiveScatter(ctx, b, s.route.find(q.GetNode()) != nil), nil
 }
 
 // Exchange tells a neighbour which pieces this node has and gets, and learns the same of the neighbour, until either
@@ -114,7 +113,7 @@ func (mgr *Manager) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	if s == nil || first.GetNode().GetId() == "" {
 		return status.Error(codes.NotFound, "not in this swarm")
 	}
-	return s.current().acceptNeighbour(stream, first)
+	return s.current().streams.accept(stream, first)
 }
 
 // servingSwarm returns the swarm of a blob that another node has named. For a whole or partial blob on disk it starts a

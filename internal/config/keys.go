@@ -322,7 +322,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		{
 			Path: "limits.memory", field: single(&n.Transfer.Budget, sizeUnit, bytesAtLeast(16<<20)),
 			Help: "Maximum total size of the pieces that are being received. Outgoing pieces may use an additional " +
-				"quarter of this. Blobs that pass through without being cached have a separate limit of the same " +
+				"half of this. Blobs that pass through without being cached have a separate limit of the same " +
 				"size. At least 16MiB.",
 		},
 

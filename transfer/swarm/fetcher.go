@@ -140,10 +140,13 @@ func (f *Fetcher) Bitmap() *piece.Bitmap { return f.has.Clone() }
 // Outstanding returns the number of pieces in flight that are not overdue.
 func (f *Fetcher) Outstanding() int { return len(f.pending.all) - f.pending.overdue }
 
+// HasCandidates reports whether a neighbour has a piece that this node neither has nor waits for.
+func (f *Fetcher) HasCandidates() bool { return f.order.count > 0 }
+
 // Expect records that a piece will arrive without a request: a peer scatters it, or the upstream
 // sends it. The blob must have such a piece. It counts as outstanding and is not requested until it
 // is overdue. Expect returns false and changes nothing when the node has the piece or already waits
-// for it; the scatter should then be refused.
+// for it.
 func (f *Fetcher) Expect(piece int, now time.Duration) bool {
 	if f.has.Has(piece) || f.pending.ways[piece] > 0 {
 		return false

@@ -77,13 +77,13 @@ func (r *Register) JoinOwner(p Peer, have *piece.Bitmap) {
 // most want and at most RegisterConfig.Neighbours. They learn of the node by its first message. A node that joins again
 // keeps its neighbours, adds pieces and gets new neighbours. The result is valid until the next call.
 //
-// Pieces are scattered only to nodes of the owner's zone, because a scattered piece can coincide with a request for it
-// and would then cross zones twice.
-func (r *Register) Join(p Peer, sameZone bool, have *piece.Bitmap, want int) []Peer {
+// isTarget says whether pieces are scattered to a new node. It should be false outside of the owner's zone, because a
+// scattered piece can coincide with a request for it and would then cross zones twice.
+func (r *Register) Join(p Peer, isTarget bool, have *piece.Bitmap, want int) []Peer {
 	m, ok := r.members[p]
 	if !ok {
 		m = r.enter(p)
-		if sameZone {
+		if isTarget {
 			r.seeder.AddTarget(p, nil)
 		}
 	}

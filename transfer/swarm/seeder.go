@@ -47,8 +47,7 @@ type Seeder struct {
 	head     int           // all pieces before this index of queue are in out
 	targets  []target
 	indexOf  map[Peer]int
-	paced    map[Peer]int // see Pace
-	cursor   int          // index in targets at which the search for the next target starts
+	cursor   int // index in targets at which the search for the next target starts
 	scatters []scatter
 	result   []Scatter // of Next
 	lost     []Scatter // result of Overdue
@@ -66,7 +65,7 @@ type scatter struct {
 // NewSeeder returns a Seeder that has no pieces to scatter and no targets. Add and AddTarget add them.
 func NewSeeder(cfg SeederConfig, rng *rand.Rand) *Seeder {
 	s := &Seeder{
-		cfg: cfg, rng: rng, indexOf: map[Peer]int{}, paced: map[Peer]int{}, to: make([]Peer, cfg.Pieces),
+		cfg: cfg, rng: rng, indexOf: map[Peer]int{}, to: make([]Peer, cfg.Pieces),
 		mine: piece.NewBitmap(cfg.Pieces), out: piece.NewBitmap(cfg.Pieces), heard: piece.NewBitmap(cfg.Pieces),
 		again: piece.NewBitmap(cfg.Pieces),
 	}
@@ -188,7 +187,7 @@ func (s *Seeder) nextWaiting() (i int, again, ok bool) {
 func (s *Seeder) Acked(p Peer, piece int, now time.Duration) {
 	s.delivered = true
 	if j := s.find(p, piece); j >= 0 {
-		s.measure(s.scatters[j], now)
+		s.usual.add(now - s.scatters[j].sent)
 		s.drop(j)
 	}
 	if i, ok := s.indexOf[p]; ok {
@@ -255,7 +254,7 @@ func (s *Seeder) expire(now time.Duration) {
 			continue
 		}
 		s.lost = append(s.lost, p.Scatter)
-		s.measure(p, now)
+		s.usual.add(now - p.sent)
 		s.Failed(p.Peer, p.Piece, now)
 	}
 }
@@ -265,18 +264,8 @@ func (s *Seeder) hasIdleTarget(p Peer) bool {
 	return slices.ContainsFunc(s.targets, func(t target) bool { return t.id != p && t.unacked == 0 })
 }
 
-// measure adds the duration of a scatter to the usual time. It ignores scatters to paced peers.
-func (s *Seeder) measure(p scatter, now time.Duration) {
-	if s.paced[p.Peer] == 0 {
-		s.usual.add(now - p.sent)
-	}
-}
-
 // deadline returns the time at which a scatter has stalled. after is the result of stallAfter.
 func (s *Seeder) deadline(p scatter, after time.Duration) time.Duration {
-	if s.paced[p.Peer] > 0 {
-		after = max(after, s.cfg.StallAfter)
-	}
 	return p.touched + after + s.slack
 }
 
@@ -311,14 +300,9 @@ func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
 // saves upload bandwidth for pieces that no other node has: while there are targets and scatters are in flight or
 // queued, it rejects requests, unless lastResort says that p has no other source.
 //
-// A target may always have a piece that was never sent, which Admit then records as scattered to it. A rate-limited
-// target (see Pace) may also have a piece whose scatter failed.
+// A target may always have a piece that was never sent, which Admit then records as scattered to it.
 func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
-	again := s.paced[p] > 0 && s.again.Has(piece) // a later scatter of the same piece would waste p's download limit
-	if _, ok := s.indexOf[p]; ok && (again || !s.out.Has(piece)) {
-		if again {
-			s.again.Clear(piece)
-		}
+	if s.Target(p) && !s.out.Has(piece) {
 		s.out.Set(piece)
 		s.to[piece] = p
 		return true

@@ -28,15 +28,6 @@ func (s *Seeder) AddTarget(p Peer, have *piece.Bitmap) {
 	s.swap(last, other)
 }
 
-// Pace records that p delays its acknowledgements to stay within a download limit. p gets at most n scatters at once,
-// and each may take SeederConfig.StallAfter. p need not be a target yet. An n of 0 ends the pacing.
-func (s *Seeder) Pace(p Peer, n int) {
-	delete(s.paced, p)
-	if n > 0 {
-		s.paced[p] = n
-	}
-}
-
 // Target reports whether p is a target.
 func (s *Seeder) Target(p Peer) bool { _, ok := s.indexOf[p]; return ok }
 
@@ -76,9 +67,6 @@ func (s *Seeder) target(now time.Duration) *target {
 		i := (s.cursor + k) % len(s.targets)
 		t := &s.targets[i]
 		if t.blockedUntil > now || t.unacked >= s.perPeer() {
-			continue
-		}
-		if most := s.paced[t.id]; most > 0 && t.unacked >= most {
 			continue
 		}
 		if found < 0 || t.unacked < s.targets[found].unacked {

@@ -1,0 +1,299 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/swarm"
+)
+
+// An announcer runs the Exchange streams, on which neighbours tell each other which pieces they have.
+type announcer struct {
+	*pieceTable
+	neighbours *neighbourTable
+	slots      *uploadSlots
+	uploads    *uploader
+	observer   observer
+
+	offered    bool     // a leader has offered neighbours before
+	spare      []string // nodes that were offered as neighbours and not needed so far
+	wasSeeding bool     // what the neighbours were last told
+}
+
+// choose returns the nodes to connect to when a leader has offered some. For a small blob, which needs few neighbours,
+// it prefers this node's neighbours in other swarms, because they probably pull the same image and are already
+// connected. The caller holds mu.
+func (a *announcer) choose(offered []string) []string {
+	wanted := swarm.NeighboursFor(a.list.Count())
+	if wanted == maxNeighbours || a.offered {
+		return offered
+	}
+	shared := slices.DeleteFunc(a.partners.Keys(), a.isInOtherZone)
+	shared = shared[max(0, len(shared)-wanted):]
+	fresh := min(len(offered), max(1, wanted-len(shared))) // one at least, or the swarm could fall apart
+	a.offered, a.spare = true, offered[fresh:]
+	return slices.Concat(shared, offered[:fresh])
+}
+
+// findNeighbours gets more neighbours when package swarm needs them. When no piece arrives, it also allows requests to
+// other zones. The caller holds mu.
+func (a *announcer) findNeighbours(now time.Duration) {
+	isStarving := a.fetcher.Starving(now)
+	if isStarving {
+		a.neighbours.useStandby(a.fetcher)
+	}
+	if a.role.passive || !a.fetcher.NeedsPeers(now) {
+		return
+	}
+	hasEnough := a.fetcher.Peers()+a.neighbours.connecting() >= swarm.NeighboursFor(a.list.Count())
+	switch {
+	case hasEnough && !isStarving:
+	case len(a.spare) > 0:
+		a.connect(a.spare)
+		a.spare = nil
+	default:
+		a.observer.needsNeighbours()
+	}
+}
+
+// connect opens an Exchange stream to each of the members that is not a neighbour yet. Errors are only logged, because
+// other nodes have the pieces as well. The caller holds mu.
+func (a *announcer) connect(ids []string) {
+	for _, id := range ids[:min(len(ids), swarm.MaxNeighbours)] {
+		m, ok := a.members.Lookup(id)
+		if !ok || id == a.cfg.Self.ID || a.closed {
+			continue
+		}
+		n, err := a.neighbours.add(m)
+		if err != nil || len(n.exchanges) > 0 || n.dialing {
+			continue
+		}
+		n.dialing = true
+		a.group.Go(func() {
+			err := a.call(n)
+			a.mu.Lock()
+			n.dialing = false
+			a.mu.Unlock()
+			if a.ctx.Err() == nil {
+				a.log.Debug("neighbour has left", slog.String("peer", n.node.ID), slog.Any("error", err))
+			}
+		})
+	}
+}
+
+// call opens an Exchange stream to a neighbour and uses it until either side ends it. It always returns an error.
+func (a *announcer) call(n *neighbour) error {
+	ctx, cancel := context.WithCancel(a.ctx)
+	defer cancel()
+	stream, err := transferpb.NewTransferClient(n.call()).Exchange(ctx)
+	if err != nil {
+		return err
+	}
+	own, announced := a.firstHaves()
+	if err := stream.Send(own); err != nil {
+		return err
+	}
+	first, err := stream.Recv()
+	if err != nil {
+		return err
+	}
+	return a.talk(n, stream, first, announced)
+}
+
+// accept serves the Exchange stream that a node has opened, until either side ends it. first is the node's first
+// message.
+func (a *announcer) accept(stream transferpb.Transfer_ExchangeServer, first *transferpb.Haves) error {
+	a.mu.Lock()
+	n, err := a.neighbours.add(a.sender(first.GetNode()))
+	a.mu.Unlock()
+	if err != nil {
+		return status.Error(codes.InvalidArgument, "no address")
+	}
+	own, announced := a.firstHaves()
+	if err := stream.Send(own); err != nil {
+		return err
+	}
+	err = a.talk(n, stream, first, announced)
+	if errors.Is(err, errOutboxClosed) || errors.Is(err, io.EOF) {
+		return nil
+	}
+	return err
+}
+
+// firstHaves returns the first message of an Exchange stream, and the pieces in it: all that this node has.
+func (a *announcer) firstHaves() (*transferpb.Haves, *piece.Bitmap) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	id, have, h := a.list.ID(), a.fetcher.Bitmap(), a.haves(nil)
+	h.Digest, h.List, h.Header = a.list.Digest().String(), id[:], encodeHeader(a.list.Header())
+	h.Bitmap, h.Node = have.Bytes(), encodeNode(a.cfg.Self)
+	return h, have
+}
+
+// haves returns the message that announces new pieces. The caller holds mu.
+func (a *announcer) haves(pieces []uint32) *transferpb.Haves {
+	return &transferpb.Haves{Load: int32(a.slots.load()), Seeding: a.uploads.isSeeding(), Pieces: pieces}
+}
+
+// haveStream is either side of an Exchange stream.
+type haveStream interface {
+	Send(*transferpb.Haves) error
+	Recv() (*transferpb.Haves, error)
+	Context() context.Context
+}
+
+// talk runs an Exchange stream until either side ends it. first is the neighbour's first message, and announced are the
+// pieces in this node's. It always returns an error.
+func (a *announcer) talk(n *neighbour, stream haveStream, first *transferpb.Haves, announced *piece.Bitmap) error {
+	out, err := a.join(n, first, announced)
+	if err != nil {
+		return err
+	}
+	defer a.leave(n, out)
+	ended := make(chan error, 2)
+	a.group.Go(func() { ended <- out.sendAll(stream.Context(), stream.Send) })
+	a.group.Go(func() {
+		h, err := stream.Recv()
+		for ; err == nil; h, err = stream.Recv() {
+			a.noteHaves(n, h)
+		}
+		ended <- err
+	})
+	select { // the goroutines end with the stream
+	case err := <-ended:
+		return err
+	case <-a.ctx.Done():
+		return errOutboxClosed
+	}
+}
+
+// join adds n as a neighbour with the pieces in its first message, and returns the outbox for messages to it. The
+// outbox starts with the pieces that have arrived since this node's first message.
+func (a *announcer) join(
+	n *neighbour, first *transferpb.Haves, announced *piece.Bitmap,
+) (*outbox[*transferpb.Haves], error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.closed {
+		return nil, errOutboxClosed
+	}
+	have, err := a.compatiblePieces(first)
+	if err != nil {
+		return nil, status.Error(codes.FailedPrecondition, err.Error())
+	}
+	sameZone := a.neighbours.isNear(n)
+	offered := have
+	n.standby = nil
+	if !sameZone && !a.role.gateway {
+		n.standby, offered = have, nil
+	}
+	if !a.fetcher.AddPeer(n.handle, swarm.PeerInfo{OtherZone: !sameZone, Seeding: first.GetSeeding()}, offered) {
+		return nil, status.Error(codes.ResourceExhausted, "too many neighbours")
+	}
+	a.fetcher.Load(n.handle, int(first.GetLoad()))
+	a.neighbours.checkHealth(n, a.fetcher)
+	a.partners.Add(n.node.ID)
+	if have.Full() && sameZone && !n.impaired {
+		a.uploads.noteHolder(n)
+	}
+	out := newOutbox[*transferpb.Haves]()
+	if pieces := addedPieces(announced, a.fetcher.Bitmap()); len(pieces) > 0 {
+		out.put(a.haves(pieces))
+	}
+	n.exchanges = append(n.exchanges, out)
+	a.notify()
+	return out, nil
+}
+
+func addedPieces(before, after *piece.Bitmap) (pieces []uint32) {
+	for i := after.Next(0); i >= 0; i = after.Next(i + 1) {
+		if !before.Has(i) {
+			pieces = append(pieces, uint32(i))
+		}
+	}
+	return pieces
+}
+
+var errIncompatibleList = errors.New("the blob has another piece list here")
+
+// compatiblePieces returns the pieces in a neighbour's first message, or an error when this node could not check them.
+// Both piece lists must be the same, or one side must have the whole blob, which proves its list, with pieces of the
+// same size. The caller holds mu.
+func (a *announcer) compatiblePieces(first *transferpb.Haves) (*piece.Bitmap, error) {
+	h := first.GetHeader()
+	if h.GetSize() != a.list.Size() || h.GetPieceSize() != a.list.PieceSize() {
+		return nil, errIncompatibleList
+	}
+	have, err := piece.BitmapFromBytes(a.list.Count(), first.GetBitmap())
+	if err != nil {
+		return nil, err
+	}
+	if !a.isList(first.GetList()) && !have.Full() {
+		return nil, errIncompatibleList
+	}
+	return have, nil
+}
+
+// leave ends one stream of the neighbour n. When it was the last one, n is no longer a neighbour, and this node
+// requests the pieces that n was to send from others.
+func (a *announcer) leave(n *neighbour, out *outbox[*transferpb.Haves]) {
+	out.close()
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	n.exchanges = slices.DeleteFunc(n.exchanges, func(o *outbox[*transferpb.Haves]) bool { return o == out })
+	if len(n.exchanges) == 0 {
+		a.fetcher.RemovePeer(n.handle)
+		a.notify()
+	}
+}
+
+// noteHaves records the pieces that a neighbour has announced, its load, and whether it still has pieces that no other
+// node has.
+func (a *announcer) noteHaves(n *neighbour, h *transferpb.Haves) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	pieces := h.GetPieces()
+	if n.standby == nil {
+		a.fetcher.Have(n.handle, pieces)
+	} else {
+		for _, i := range pieces {
+			if int64(i) < int64(n.standby.Len()) {
+				n.standby.Set(int(i))
+			}
+		}
+	}
+	a.fetcher.Load(n.handle, int(h.GetLoad()))
+	a.fetcher.SetSeeding(n.handle, h.GetSeeding())
+	if !n.impaired {
+		a.uploads.noteElsewhere(n, pieces)
+	}
+	a.notify()
+}
+
+// announcePieces tells the neighbours which pieces are new here, and when this node starts or stops seeding. The caller
+// holds mu.
+func (a *announcer) announcePieces(now time.Duration) {
+	send := func(n *neighbour, pieces []uint32) {
+		if len(n.exchanges) > 0 {
+			n.exchanges[0].put(a.haves(pieces))
+		}
+	}
+	for _, b := range a.fetcher.Haves(now) {
+		send(a.neighbours.byHandle[b.Peer], slices.Clone(b.Pieces))
+	}
+	if seeding := a.uploads.isSeeding(); seeding != a.wasSeeding {
+		a.wasSeeding = seeding
+		for _, n := range a.neighbours.byHandle {
+			send(n, nil)
+		}
+	}
+}

@@ -1,0 +1,341 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"math"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/mem"
+
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+	"github.com/pullonce/pullonce/internal/farm/timing"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/progress"
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/swarm"
+)
+
+// A downloader gets pieces from other nodes: it requests them, and receives those that are scattered.
+type downloader struct {
+	*pieceTable
+	neighbours *neighbourTable
+	uploads    *uploader
+	observer   observer
+
+	requests map[swarm.Request]openRequest
+}
+
+type openRequest struct {
+	cancel        context.CancelFunc
+	sent          time.Duration
+	releaseBudget func() // stops counting the piece in resources.receiving; it may be called more than once
+}
+
+var (
+	errBusy     = errors.New("peer is busy")
+	errNoPiece  = errors.New("peer does not have the piece")
+	errNotSaved = errors.New("piece not saved") // the fault is on this node
+)
+
+// firstRequests is how many pieces are requested before the first has arrived. More would delay the one that the client
+// needs.
+const firstRequests = 2
+
+// requestPieces starts the requests that package swarm has chosen, and cancels those that it no longer needs. It
+// returns how long the download limit delays the next request. The caller holds mu.
+func (d *downloader) requestPieces(now time.Duration) time.Duration {
+	d.noteProgress(now)
+	d.cancelUnneeded() // first, because Next may repeat one of these requests
+	for _, r := range d.fetcher.Next(now, d.requestLimit()) {
+		d.request(r)
+	}
+	d.cancelUnneeded()
+	if d.role.passive || !d.fetcher.HasCandidates() {
+		return math.MaxInt64
+	}
+	// A blob that waits for one of this node's limits has not stalled.
+	if len(d.requests) == 0 && d.requestable(d.list.PieceSize()) == 0 {
+		d.meter().Note()
+	}
+	return limitWait(d.peers.Download, d.meter())
+}
+
+// requestLimit returns how many more pieces may be requested now. The download limit applies here, before a piece is
+// chosen, because a request that waited for it would count as overdue and be sent to a second neighbour.
+func (d *downloader) requestLimit() int {
+	if d.role.passive {
+		return 0
+	}
+	limit := min(d.requestable(d.list.PieceSize()), d.peers.Download.Allows(d.list.PieceSize()))
+	if d.fetcher.Count() == 0 {
+		limit = min(limit, max(0, firstRequests-d.fetcher.Outstanding()))
+	}
+	return limit
+}
+
+// noteProgress tells the scheduler and the blob's meter which requests are still receiving data. It also frees the
+// memory budget of requests to silent peers.
+func (d *downloader) noteProgress(now time.Duration) {
+	usual := d.pieceTimes.Recent() // of all swarms, because a small blob has too few pieces to measure it
+	for r, open := range d.requests {
+		n := d.neighbours.byHandle[r.Peer]
+		if min(now-open.sent, n.conn.Load().Silent()) > timing.MinPatience {
+			open.releaseBudget()
+		}
+		d.meter().Add(progress.Report{Moved: n.conn.Load().LastData()})
+		isUnusual := usual > 0 && now-open.sent > 4*usual
+		if n.isActive() && !isUnusual {
+			d.fetcher.Progress(r.Peer, r.Piece, now)
+		}
+	}
+}
+
+func (d *downloader) cancelUnneeded() {
+	for _, unneeded := range d.fetcher.Cancels() {
+		for r, open := range d.requests {
+			if r.Peer == unneeded.Peer && r.Piece == unneeded.Piece {
+				open.cancel()
+				delete(d.requests, r)
+			}
+		}
+	}
+}
+
+// request starts a goroutine that fetches, checks and stores a piece. The caller holds mu.
+func (d *downloader) request(r swarm.Request) {
+	n := d.neighbours.byHandle[r.Peer]
+	ctx, cancel := context.WithCancel(d.ctx)
+	_, size := d.list.Bounds(r.Piece)
+	d.peers.Download.Spend(size)
+	d.receiving.Add(size)
+	open := openRequest{cancel: cancel, sent: d.now(), releaseBudget: sync.OnceFunc(func() { d.receiving.Add(-size) })}
+	d.requests[r] = open
+	d.group.Go(func() {
+		defer cancel()
+		err := d.fetchPiece(ctx, n, r)
+		open.releaseBudget()
+		if errors.Is(err, errBusy) || errors.Is(err, errNoPiece) {
+			d.peers.Download.Refund(size)
+		}
+		if err != nil && ctx.Err() == nil {
+			d.logBadPiece(n.node.ID, r.Piece, err)
+		}
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		defer d.notify()
+		if err == nil {
+			d.pieceTimes.Observe(d.now() - open.sent)
+			d.noteStored(r.Piece, r.Peer, true)
+		}
+		if ctx.Err() != nil {
+			return // d.requests may have a later request for the same piece
+		}
+		delete(d.requests, r)
+		if err != nil {
+			d.requestFailed(n, r, err)
+		}
+	})
+}
+
+// fetchPiece fetches one piece from a neighbour, checks it and stores it. requestFailed handles its errors.
+func (d *downloader) fetchPiece(ctx context.Context, n *neighbour, r swarm.Request) error {
+	id := d.list.ID()
+	head := &transferpb.PieceReply{}
+	reply := &bulk.Message{Head: head}
+	err := n.call().Invoke(ctx, transferpb.Transfer_Piece_FullMethodName, &transferpb.PieceRequest{
+		Digest: d.list.Digest().String(), List: id[:], Piece: int32(r.Piece), Node: d.cfg.Self.ID,
+		OnlySource: r.LastResort, Urgent: r.Urgent(),
+	}, reply)
+	if err != nil {
+		return err
+	}
+	defer reply.Free()
+	d.mu.Lock()
+	d.fetcher.Load(r.Peer, int(head.GetLoad()))
+	d.mu.Unlock()
+	switch head.GetStatus() {
+	case transferpb.PieceReply_STATUS_OK:
+		return d.savePiece(ctx, r.Piece, reply.Data, n)
+	case transferpb.PieceReply_STATUS_BUSY:
+		d.meter().Add(decodeProgress(head.GetProgress()))
+		return errBusy
+	default:
+		return errNoPiece
+	}
+}
+
+// requestFailed tells package swarm why a piece did not come, so that it is requested from another neighbour. The
+// sender of a wrong piece is blamed, see blameForPiece. The caller holds mu.
+func (d *downloader) requestFailed(n *neighbour, r swarm.Request, err error) {
+	now := d.now()
+	switch {
+	case isMismatch(err):
+		d.blameForPiece(n, r.Piece)
+	case errors.Is(err, errBusy):
+		d.fetcher.Busy(r.Peer, r.Piece, now, 0)
+	case errors.Is(err, errNoPiece):
+		d.fetcher.Failed(r.Peer, r.Piece, swarm.Gone, now)
+	default:
+		d.fetcher.Failed(r.Peer, r.Piece, swarm.Broken, now)
+	}
+}
+
+// receiveScatter checks and stores a piece that a node has scattered. isLeader says that this node has registered with
+// the sender; other senders must be neighbours.
+func (d *downloader) receiveScatter(ctx context.Context, b *bulk.Message, isLeader bool) *transferpb.ScatterReply {
+	q := b.Head.(*transferpb.ScatterRequest)
+	i, size := int(q.GetPiece()), int64(b.Data.Len())
+	from, had := d.expectScatter(q, isLeader)
+	if from == nil {
+		return &transferpb.ScatterReply{Had: had}
+	}
+	d.receiving.Add(size)
+	defer d.receiving.Add(-size)
+	err := d.awaitMidstate(ctx, i)
+	if err == nil {
+		err = d.savePiece(ctx, i, b.Data, from)
+	}
+	d.logBadPiece(from.node.ID, i, err)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if err == nil {
+		d.noteStored(i, from.handle, false)
+		return &transferpb.ScatterReply{Accepted: true}
+	}
+	d.fetcher.Unexpect(i)
+	if isMismatch(err) {
+		d.blameForPiece(from, i)
+	}
+	return &transferpb.ScatterReply{}
+}
+
+// expectScatter records that a scattered piece is arriving, so that it is not requested. It returns the sender, or nil
+// to refuse the piece. had reports that the piece is here already.
+func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isLeader bool) (from *neighbour, had bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	i := int(q.GetPiece())
+	if !d.isList(q.GetList()) || i < 0 || i >= d.list.Count() {
+		return nil, false
+	}
+	if d.closed || d.fetcher.Has(i) {
+		return nil, d.fetcher.Has(i)
+	}
+	from = d.neighbours.byID[q.GetNode()]
+	if from == nil && isLeader {
+		if m, ok := d.members.Lookup(q.GetNode()); ok {
+			from, _ = d.neighbours.add(m) // it fails only while this node stops
+		}
+	}
+	if from == nil || d.fetcher.Blocked(from.handle) {
+		return nil, false
+	}
+	d.fetcher.Expect(i, d.now()) // a request for the piece is cancelled when the piece is stored
+	return from, false
+}
+
+// awaitMidstate blocks until piece i can be checked, for a limited time. A scatter may arrive before the midstate,
+// which is sent on another stream.
+func (d *downloader) awaitMidstate(ctx context.Context, i int) error {
+	deadline := time.NewTimer(d.peers.Patience() + d.peers.CPUDelay())
+	defer deadline.Stop()
+	for {
+		grown := d.list.Grown()
+		if i < d.list.Known() {
+			return nil
+		}
+		select {
+		case <-grown:
+		case <-d.ctx.Done():
+			return errNoPiece
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-deadline.C:
+			return errNoPiece
+		}
+	}
+}
+
+// savePiece checks a piece that a peer has sent, requested or scattered, and stores it. It blocks while too many pieces
+// are being hashed or written. An *oci.MismatchError is the sender's fault, and errNotSaved is not.
+func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice, from *neighbour) error {
+	_, size := d.list.Bounds(i)
+	if int64(data.Len()) != size {
+		return &oci.MismatchError{Digest: d.list.Digest(), Piece: i}
+	}
+	if err := d.writing.Acquire(ctx, size); err != nil {
+		return errors.Join(errNotSaved, err)
+	}
+	defer d.writing.Release(size)
+	d.mu.Lock()
+	zone := from.node.Zone
+	d.mu.Unlock()
+	d.countReceived(size, zone)
+	d.counters.piecesReceived.Add(1)
+	parts := make([][]byte, len(data)) // as they have arrived: joining them would be a copy
+	for k, part := range data {
+		parts[k] = part.ReadOnlyData()
+	}
+	if err := d.hashPiece(ctx, d.list, i, parts); err != nil {
+		return err
+	}
+	// Duplicates do not count towards the blob's origin.
+	if list, held := d.content.get(); list == d.list && held.partial != nil && !held.partial.Has(i) {
+		d.origins.add(list.Digest(), from.node.ID, size)
+	}
+	if err := d.content.writePiece(d.list, i, parts...); err != nil {
+		return errors.Join(errNotSaved, err)
+	}
+	return nil
+}
+
+// noteStored records that piece i is checked and stored, and tells the observer when the blob is complete. from is the
+// node that has sent the piece; selfHandle stands for the upstream and the disk. requested is false for a piece that
+// was scattered. The caller holds mu.
+func (d *downloader) noteStored(i int, from swarm.Peer, requested bool) {
+	d.meter().Note()
+	var isNew bool
+	if requested {
+		isNew = d.fetcher.Received(from, i, d.now())
+	} else {
+		isNew = d.fetcher.Stored(i, d.now())
+	}
+	if !isNew {
+		d.counters.duplicates.Add(1)
+	}
+	if from == selfHandle || d.role.gateway {
+		d.uploads.seed(i)
+	}
+	if d.fetcher.Complete() && !d.closed {
+		d.role.source = true
+		d.observer.blobComplete()
+	}
+	d.notify()
+}
+
+// logBadPiece logs and counts a wrong piece. It logs a piece that could not be stored, unless the piece list has
+// changed. It ignores all other errors.
+func (d *downloader) logBadPiece(node string, i int, err error) {
+	switch {
+	case isMismatch(err):
+		d.counters.mismatches.Add(1)
+		d.log.Warn("peer sent a piece that does not match", slog.String("peer", node), slog.Int("piece", i))
+	case errors.Is(err, errNotSaved) && !errors.Is(err, errOtherList):
+		d.log.Warn("cannot store a piece", slog.Int("piece", i), slog.Any("error", err))
+	}
+}
+
+// blameForPiece records that the neighbour n has sent a wrong piece i, and requests no more pieces from it. The last
+// piece is an exception, because it also fails when the piece list is false: n is excluded only after it has sent a
+// wrong last piece twice. blameForPiece also tells the observer, which may end the swarm. The caller holds mu.
+func (d *downloader) blameForPiece(n *neighbour, i int) {
+	why := swarm.Mismatch
+	if i == d.list.Count()-1 && !n.sentWrongLast {
+		why, n.sentWrongLast = swarm.Gone, true
+	}
+	d.fetcher.Failed(n.handle, i, why, d.now())
+	d.observer.receivedWrongPiece(d.list, i, n.node.ID)
+}

@@ -1,0 +1,26 @@
+package transfer
+
+import (
+	"fmt"
+	"testing"
+	"time"
+)
+
+// P4.
+func TestOverduePiecesFreeTheSendWindowWithinABound(t *testing.T) {
+	const limit = 4 * BlockSize
+	w := &sendWindow{limit: limit, to: make(map[string]backlog)}
+	var sent int64
+	for i := 0; i < 100 && w.admits(fmt.Sprint(i), BlockSize); i++ {
+		f := flight{node: fmt.Sprint(i), size: BlockSize, began: time.Now()}
+		w.begin(f)
+		w.markOverdue(f)
+		sent += f.size
+		if w.admits(f.node, BlockSize) {
+			t.Errorf("node %s has an overdue piece and gets another one", f.node)
+		}
+	}
+	if sent != 2*limit {
+		t.Errorf("silent nodes got %d bytes; want %d", sent, 2*limit)
+	}
+}

@@ -1,0 +1,278 @@
+package transfer
+
+import (
+	"context"
+	"log/slog"
+	"math"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/mem"
+
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+	"github.com/pullonce/pullonce/internal/farm/timing"
+	"github.com/pullonce/pullonce/internal/sleep"
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/swarm"
+)
+
+// An uploader sends pieces to other nodes: it serves their requests, and scatters the pieces that only this node has to
+// the nodes that have registered here. Only sendPiece and sendScatter are called without mu.
+type uploader struct {
+	*pieceTable
+	neighbours *neighbourTable
+	slots      *uploadSlots
+
+	register  *swarm.Register // the nodes that have registered here; nil before the first
+	scatters  map[swarm.Scatter]context.CancelFunc
+	busyUntil time.Duration // until then, a node that was told "busy" is expected to retry
+}
+
+// sendPiece serves a neighbour's request for a piece. The status of the reply says whether it has the piece, this node
+// is busy, or the piece is not here.
+func (u *uploader) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*bulk.Message, error) {
+	// An immediate "busy" would make the neighbour poll, and a long wait for the limit would look like a stall.
+	if err := sleep.For(ctx, min(u.peers.Upload.Delay(), timing.MinPatience)); err != nil {
+		return nil, err
+	}
+	head := &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_ABSENT}
+	reply := &bulk.Message{Head: head}
+	up := u.admit(ctx, q, head)
+	if up == nil {
+		head.Progress = encodeProgress(u.sendProgress())
+		return reply, nil
+	}
+	buf, err := u.readPiece(ctx, int(q.GetPiece()))
+	if err != nil {
+		up.abandon()
+		u.log.Warn("cannot read a piece", slog.Any("error", err))
+		return reply, nil
+	}
+	if ctx.Err() != nil { // gRPC would never put the buffer back
+		up.abandon()
+		u.recycle(buf)
+		return nil, ctx.Err()
+	}
+	u.countSent(up.size)
+	head.Status = transferpb.PieceReply_STATUS_OK
+	reply.Data = mem.BufferSlice{mem.NewBuffer(buf, up)}
+	return reply, nil
+}
+
+// admit begins the upload of a requested piece, or returns nil. It sets the load in head, and the status if this node
+// is busy.
+func (u *uploader) admit(ctx context.Context, q *transferpb.PieceRequest, head *transferpb.PieceReply) *upload {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	i, to := int(q.GetPiece()), u.neighbours.byID[q.GetNode()]
+	if u.closed || to == nil || !u.isList(q.GetList()) || !u.fetcher.Has(i) {
+		return nil
+	}
+	_, size := u.list.Bounds(i)
+	isUrgent := q.GetUrgent() || q.GetOnlySource()
+	up := u.slots.begin(ctx, to, size, func(shares *swarm.Uploads) bool {
+		if !shares.Admit(to.handle, isUrgent, u.now()) {
+			return false
+		}
+		// The seeder comes last, because it counts the piece as sent.
+		if u.isSeeding() && !u.register.Seeder().Admit(to.handle, i, q.GetOnlySource()) {
+			shares.Done(to.handle)
+			return false
+		}
+		return true
+	})
+	head.Load = int32(u.slots.load())
+	if up == nil {
+		head.Status, u.busyUntil = transferpb.PieceReply_STATUS_BUSY, u.now()+timing.ServeFor
+		u.counters.busy.Add(1)
+		limitWait(u.peers.Upload, u.meter())
+	}
+	return up
+}
+
+func (u *uploader) expectsRetry() bool { return u.now() < u.busyUntil }
+
+// openRegister returns the register of the swarm's nodes. The first call creates it, with this node and its pieces.
+func (u *uploader) openRegister() *swarm.Register {
+	if u.register != nil {
+		return u.register
+	}
+	cfg := swarm.DefaultRegister(u.list.Count())
+	// With few scatters at once, each arrives sooner on a slow network link and is passed on sooner.
+	cfg.Seeder.Slots, cfg.Seeder.PerPeer = scatterSlots, scattersPerNode
+	cfg.Connected = func(a, b swarm.Peer) bool { // known only for this node's own connections
+		if a != selfHandle && b != selfHandle {
+			return false
+		}
+		n := u.neighbours.byHandle[max(a, b)]
+		return n != nil && u.peers.Connected(n.node.PeerAddr)
+	}
+	u.register = swarm.NewRegister(cfg, newRand())
+	u.register.JoinOwner(selfHandle, u.fetcher.Bitmap())
+	u.seedAll()
+	return u.register
+}
+
+// mayScatter reports whether nodes have registered here, and this node gets pieces that they cannot get elsewhere.
+func (u *uploader) mayScatter() bool { return u.register != nil && u.role.hasOwnPieces() }
+
+// isSeeding reports whether this node still has pieces that were never sent to another node.
+func (u *uploader) isSeeding() bool {
+	return u.mayScatter() && !u.register.Seeder().Done() && u.register.Seeder().HasTargets()
+}
+
+// seed queues a piece that no other node has for a scatter.
+func (u *uploader) seed(i int) {
+	if u.register != nil {
+		u.register.Seeder().Add(i)
+	}
+}
+
+// seedAll queues the pieces that are here. The seeder skips those that a registered node has.
+func (u *uploader) seedAll() {
+	if !u.mayScatter() {
+		return
+	}
+	have := u.fetcher.Bitmap()
+	for i := have.Next(0); i >= 0; i = have.Next(i + 1) {
+		u.seed(i)
+	}
+}
+
+func (u *uploader) setSlack(slack time.Duration) {
+	if u.register != nil {
+		u.register.Seeder().SetSlack(slack)
+	}
+}
+
+// noteHolder records that a neighbour has the whole blob.
+func (u *uploader) noteHolder(n *neighbour) {
+	if u.register != nil {
+		u.register.Join(n.handle, false, piece.FullBitmap(u.list.Count()), 0)
+	}
+}
+
+// noteElsewhere records that a neighbour has these pieces, so that they are no longer scattered.
+func (u *uploader) noteElsewhere(n *neighbour, pieces []uint32) {
+	if u.register == nil {
+		return
+	}
+	u.register.Have(n.handle, pieces)
+	u.register.Seeder().Elsewhere(pieces)
+	// The receiver of a scatter announces the piece before it replies.
+	u.cancelScatters(func(p swarm.Scatter) bool {
+		return p.Peer != n.handle && slices.Contains(pieces, uint32(p.Piece))
+	})
+}
+
+func (u *uploader) stopScattersTo(n *neighbour) {
+	if u.register != nil {
+		u.register.Seeder().RemoveTarget(n.handle)
+		u.cancelScatters(func(p swarm.Scatter) bool { return p.Peer == n.handle })
+	}
+}
+
+func (u *uploader) cancelScatters(match func(swarm.Scatter) bool) {
+	for p, cancel := range u.scatters {
+		if match(p) {
+			cancel()
+		}
+	}
+}
+
+// scatterPieces starts to scatter pieces that no other node has yet, each to one registered node. A piece whose scatter
+// is overdue goes to a second node, and the slower scatter is cancelled. It returns when to call it again.
+func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
+	if !u.mayScatter() {
+		return math.MaxInt64
+	}
+	s, slots := u.register.Seeder(), u.slots.free(u.list.PieceSize())
+	for p := range u.scatters {
+		if u.neighbours.byHandle[p.Peer].isActive() {
+			s.Progress(p.Peer, p.Piece, now)
+		}
+		if p.Piece == 0 && u.neighbours.registered() == 1 {
+			slots = 0 // a client waits for this piece, and further ones would share its connection
+		}
+	}
+	for _, p := range s.Next(now, slots) {
+		u.scatter(p)
+	}
+	s.Overdue() // overdue calls keep running
+	wait = math.MaxInt64
+	if u.isSeeding() {
+		wait = limitWait(u.peers.Upload, u.meter()) // heartbeats pass this progress on to the nodes that wait
+	}
+	if at, ok := s.NextWake(now); ok {
+		wait = min(wait, at-now)
+	}
+	return wait
+}
+
+// scatter starts a goroutine that sends a piece to a registered node, and reports the result to the seeder.
+func (u *uploader) scatter(p swarm.Scatter) {
+	n, s := u.neighbours.byHandle[p.Peer], u.register.Seeder()
+	if u.scatters[p] != nil { // an overdue scatter of this piece to this node still runs
+		return
+	}
+	if !u.fetcher.Has(p.Piece) {
+		s.Refused(p.Peer, p.Piece, true, u.now())
+		return
+	}
+	_, size := u.list.Bounds(p.Piece)
+	up := u.slots.begin(u.ctx, n, size, func(shares *swarm.Uploads) bool {
+		if shares.Exhausted(p.Peer) {
+			return false
+		}
+		shares.Force(p.Peer)
+		return true
+	})
+	if up == nil {
+		s.Refused(p.Peer, p.Piece, false, u.now())
+		return
+	}
+	ctx, cancel := context.WithCancel(u.ctx)
+	u.scatters[p] = cancel
+	u.group.Go(func() {
+		defer cancel()
+		reply, err := u.sendScatter(ctx, n, p.Piece)
+		up.end(err == nil) // not in the buffer's Put: a call that fails early never puts the buffer back
+		u.mu.Lock()
+		defer u.mu.Unlock()
+		delete(u.scatters, p)
+		switch now := u.now(); {
+		case err != nil && ctx.Err() != nil: // another node has the piece
+			s.Refused(p.Peer, p.Piece, true, now)
+		case err != nil:
+			s.Failed(p.Peer, p.Piece, now)
+		case reply.GetAccepted():
+			u.meter().Note() // other nodes get the piece from its receiver
+			s.Acked(p.Peer, p.Piece, now)
+			u.register.Have(p.Peer, []uint32{uint32(p.Piece)})
+			u.cancelScatters(func(other swarm.Scatter) bool { return other.Piece == p.Piece })
+		default:
+			s.Refused(p.Peer, p.Piece, reply.GetHad(), now)
+		}
+		u.notify()
+	})
+}
+
+// sendScatter sends piece i to a registered node and returns its reply.
+func (u *uploader) sendScatter(ctx context.Context, n *neighbour, i int) (*transferpb.ScatterReply, error) {
+	buf, err := u.readPiece(ctx, i)
+	if err != nil {
+		return nil, err
+	}
+	u.countSent(int64(len(*buf)))
+	u.counters.scatters.Add(1)
+	id := u.list.ID()
+	msg := &bulk.Message{
+		Head: &transferpb.ScatterRequest{
+			Digest: u.list.Digest().String(), List: id[:], Piece: int32(i), Node: u.cfg.Self.ID,
+		},
+		Data: mem.BufferSlice{mem.NewBuffer(buf, recycler{u.resources})},
+	}
+	reply := &transferpb.ScatterReply{}
+	return reply, n.call().Invoke(ctx, transferpb.Transfer_Scatter_FullMethodName, msg, reply)
+}
