@@ -63,6 +63,7 @@ nav:
       - CHANGELOG.md
   - Internals:
       - docs/architecture.md
+      - docs/protocol.md
       - docs/adr/README.md
       - Promises: test/PROMISES.md
       - CONTRIBUTING.md

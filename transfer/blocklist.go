@@ -53,10 +53,10 @@ func (b *blocklist) hasFalseList(of oci.Digest) bool {
 
 // blameSender adds the node that sent a false piece list to the blocklist, and returns a FalseError that names it. node
 // is "" if the list did not come from a peer.
-func (mgr *Manager) blameSender(d oci.Digest, node string) error {
-	mgr.counters.falseLists.Add(1)
+func (r *resources) blameSender(d oci.Digest, node string) error {
+	r.counters.falseLists.Add(1)
 	if node != "" {
-		mgr.blocklist.senders.Add(suspect{d, node})
+		r.blocklist.senders.Add(suspect{d, node})
 	}
 	return &tracker.FalseError{Node: node, Err: &oci.MismatchError{Digest: d, Piece: -1}}
 }
@@ -68,51 +68,51 @@ func isMismatch(err error) bool {
 
 // receivedWrongPiece implements observer. A wrong piece is the sender's fault, except in two cases that show the piece
 // list to be false. If this node is registered with the sender, it fails over to the next owner.
-func (s *blobSwarm) receivedWrongPiece(list *piece.List, i int, node string) {
-	chainIsOpen := i == list.Count()-1 && node == s.listSender() // the list's own sender cannot close it
-	ownerDisagrees := s.content.isRestored(list) && s.route.find(node) != nil
+func (b *localBlob) receivedWrongPiece(list *piece.List, i int, node string) {
+	chainIsOpen := i == list.Count()-1 && node == b.listSender() // the list's own sender cannot close it
+	ownerDisagrees := b.content.isRestored(list) && b.route.find(node) != nil
 	if chainIsOpen || ownerDisagrees {
-		s.piecesDoNotLeadToDigest(list)
+		b.piecesDoNotLeadToDigest(list)
 		return
 	}
-	if s.route.leave(node, fmt.Errorf("%w: it sends pieces that do not match", tracker.ErrDeclined)) {
-		s.manager.blocklist.addOwner(s.digest, node)
+	if b.route.leave(node, fmt.Errorf("%w: it sends pieces that do not match", tracker.ErrDeclined)) {
+		b.blocklist.addOwner(b.digest, node)
 	}
 }
 
 // piecesDoNotLeadToDigest ends the swarm and blocklists the sender of the list, so that clients retry with a different
 // list. No node is blocklisted for a list that was restored from disk. It does nothing if the list has been replaced,
 // or if the blob is whole or has failed.
-func (s *blobSwarm) piecesDoNotLeadToDigest(list *piece.List) {
-	if current, _ := s.content.get(); current != list || s.isWhole() || s.failure() != nil {
+func (b *localBlob) piecesDoNotLeadToDigest(list *piece.List) {
+	if current, _ := b.content.get(); current != list || b.isWhole() || b.life.failure() != nil {
 		return
 	}
-	sender := s.listSender()
-	if s.content.isRestored(list) {
+	sender := b.listSender()
+	if b.content.isRestored(list) {
 		sender = "" // it has sent the same header, but maybe not the false midstates
 	}
-	s.abort(s.manager.blameSender(s.digest, sender))
+	b.life.end(b.blameSender(b.digest, sender))
 }
 
 // listSender returns the node that has sent the piece list, or "" when the list is this node's own or comes from its
 // disk. The issuer that a list names proves nothing: any node can forge it.
-func (s *blobSwarm) listSender() string {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.listFrom
+func (b *localBlob) listSender() string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.listFrom
 }
 
 // ownerCallsListFalse ends the swarm because the owner says that its piece list does not lead to the digest. The pieces
 // are deleted, and the clients start again. When the list came from that owner, another node issues the next one.
-func (s *blobSwarm) ownerCallsListFalse(owner string) {
-	list, _ := s.content.get()
-	if list == nil || s.isWhole() || s.failure() != nil {
+func (b *localBlob) ownerCallsListFalse(owner string) {
+	list, _ := b.content.get()
+	if list == nil || b.isWhole() || b.life.failure() != nil {
 		return
 	}
-	from := s.listSender()
+	from := b.listSender()
 	if from == owner {
-		s.manager.blocklist.addOwner(s.digest, owner)
+		b.blocklist.addOwner(b.digest, owner)
 	}
-	s.log.Warn("owner reported a false piece list", slog.String("peer", owner), slog.String("sender", from))
-	s.abort(&tracker.FalseError{Node: from, Err: &oci.MismatchError{Digest: s.digest, Piece: -1}})
+	b.log.Warn("owner reported a false piece list", slog.String("peer", owner), slog.String("sender", from))
+	b.life.end(&tracker.FalseError{Node: from, Err: &oci.MismatchError{Digest: b.digest, Piece: -1}})
 }

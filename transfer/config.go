@@ -86,10 +86,6 @@ type Upstream interface {
 	//
 	// When the blob ends before off, the error is an *oci.MismatchError.
 	Blob(ctx context.Context, r UpstreamAccess, d oci.Digest, off, n int64) (Body, error)
-	// MeasureBlob reads a whole blob and returns the number of bytes that match its digest. expected is the size
-	// according to a manifest, or 0. It fails with the upstream's error, and with an *oci.MismatchError when the
-	// upstream sends different content.
-	MeasureBlob(ctx context.Context, r UpstreamAccess, d oci.Digest, expected int64) (int64, error)
 }
 
 // An UpstreamAccess is a repository together with the credential for reading a blob from it.

@@ -5,16 +5,18 @@
 // the pieces, sending each to one node. The nodes then exchange verified pieces as scheduled by package swarm. When the
 // owner is silent or down, its successor takes over and reads only the pieces that no live node has (ADR 39).
 //
-// Start reading in fetch.go, which has the steps of a fetch in order. Three files handle faults: supervisor.go detects
-// a stalled or slow source, takeover.go replaces it, and passthrough.go serves clients when the node cannot store a
-// blob.
+// docs/protocol.md specifies the states and the calls. Start reading in blobswarm.go, which has the states, and go on
+// with fetch.go. takeover.go replaces a lost or slow root, and passthrough.go serves clients when the node cannot store
+// a blob.
 //
-// A blob's swarm has these parts, each of which depends only on those below it:
+// A blob's swarm has these parts, each of which uses only those below it:
 //
-//   - blobSwarm is this node's part in the swarm: it searches for a source, and lives until nobody needs the blob.
-//   - upstreamReader reads missing pieces from the upstream; ownerCall registers with the owner.
-//   - exchange requests, checks, and sends pieces; it belongs to one piece list.
-//   - content is the blob's data on this node: a partial or a whole file.
+//   - Handle and registration are its users: a client of this node, and another node.
+//   - blobSwarm owns the state, and starts the parts below.
+//   - upstreamReader reads missing pieces from the upstream; ownerCall registers with another node.
+//   - localBlob is the node's copy of the blob. It has an exchange, which moves the pieces of one piece list, and a
+//     content, which is a partial or a whole file.
+//   - demand records who needs the blob, route the path to the root, and lifetime why the swarm has ended.
 //
 // Package tracker orders the sources, and package mirror implements the pull itself. A Manager is safe for concurrent
 // use.

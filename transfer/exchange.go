@@ -257,12 +257,11 @@ func (x *exchange) noteReport(n *neighbour, out *outbox[*transferpb.RegisterRepl
 	x.notify()
 }
 
-// isUsed reports whether another node takes part in the swarm with this one: it has registered here, or gets or awaits
-// a piece.
+// isUsed reports whether another node gets or awaits a piece from this one.
 func (x *exchange) isUsed() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	return x.neighbours.registered() > 0 || x.slots.isSending() || x.uploads.expectsRetry()
+	return x.slots.isSending() || x.uploads.expectsRetry()
 }
 
 // close cancels all requests and ends all streams. It may be called twice. The other methods may still be called, but

@@ -2,6 +2,7 @@ package transfer
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"runtime"
@@ -10,7 +11,6 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/oci"
-	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 const (
@@ -25,12 +25,14 @@ const (
 // when one does not saturate the network link. It never requests a byte twice, and cancels no request while it is in
 // use, because the bytes of an aborted response are already spent. It is not safe for concurrent use.
 type feed struct {
-	u         *upstreamReader
+	*upstreams
+	open      func(ctx context.Context, from int, n int64) (Body, error) // requests n bytes from a piece on
+	speed     *speedometer
 	x         *exchange
 	to        int             // the first piece that is not read
 	ctx       context.Context //nolint:containedctx // of the requests; it ends with close
 	cancel    context.CancelFunc
-	group     sync.WaitGroup
+	readers   sync.WaitGroup
 	requests  []*upstreamRequest
 	requested int // all pieces before this one have been requested
 	width     int // connections in use
@@ -53,92 +55,15 @@ type upstreamRequest struct {
 	taken    int
 }
 
-// openFeed sends the first request for the pieces [from, to); a to of -1 means to the end of a blob of unknown size.
-// The response creates the piece list if there is none. It returns nil without an error when there is nothing left to
-// read. The caller closes the feed.
-func (u *upstreamReader) openFeed(ctx context.Context, from, to int) (*feed, error) {
-	most := max(1, u.s.manager.connectionsTo(u.s.repository()))
-	if x := u.s.current(); x != nil && x.isBypassing() { // a trial measures one connection
-		most = 1
-	}
-	to, n := u.firstRequest(from, to, most)
-	if to == from {
-		return nil, nil //nolint:nilnil // there is nothing to read
-	}
-	ctx, cancel := context.WithCancel(ctx)
-	sent := time.Now()
-	body, err := u.open(ctx, from, n)
-	if err != nil {
-		cancel()
-		return nil, err
-	}
-	x := u.s.current()
-	if to < 0 {
-		to = x.list.Count()
-	}
-	f := &feed{u: u, x: x, to: to, ctx: ctx, cancel: cancel, width: 1, firstStored: make(chan struct{})}
-	f.depth = waitingPieces(u.s.manager.feeds.Add(1))
-	if f.depth < shortRequest || body.Skip > 0 {
-		// Many blobs saturate the network link together. Without ranges, every request would start at byte 0.
-		most = 1
-	}
-	f.pacer = newPacer(most, time.Since(sent))
-	end := to
-	if body.End >= 0 && body.End < x.list.Size() {
-		end = int(body.End / x.list.PieceSize())
-	}
-	f.start(&upstreamRequest{from: from, to: min(to, end)}, body)
-	f.requested = min(to, end)
-	return f, nil
-}
-
 // waitingPieces returns how many pieces of one request may wait in memory while feeds blobs are read at once.
 func waitingPieces(feeds int64) int { return int(min(shortRequest, 4*shortRequest/max(feeds, 1))) }
-
-// firstRequest plans the first upstream request for the pieces [from, to); a to of -1 means to the end.
-//
-// The caller must read the pieces [from, end). end is less than to when pieces have arrived meanwhile, and equals from
-// when nothing is left to read. n is the request's length in bytes, or -1 for the rest of the blob. When connections is
-// above 1, a long read starts with only longRequest pieces, so that other connections can read the rest.
-func (u *upstreamReader) firstRequest(from, to, connections int) (end int, n int64) {
-	x := u.s.current()
-	if x == nil {
-		return to, u.firstBytes(connections)
-	}
-	if to < 0 {
-		to = x.list.Count()
-	}
-	end = x.gapEnd(from, to)
-	last := end
-	if end-from >= 2*longRequest && connections > 1 {
-		last = from + longRequest
-	}
-	if last >= x.list.Count() {
-		return end, -1
-	}
-	off, _ := x.list.Bounds(from)
-	behind, _ := x.list.Bounds(last)
-	return end, behind - off
-}
-
-// firstBytes returns how many bytes the first upstream request should fetch of a blob that has no piece list yet. The
-// result covers longRequest pieces, so that other connections can fetch the rest in parallel. It is -1, meaning the
-// whole blob, if the blob is small or connections is below 2.
-func (u *upstreamReader) firstBytes(connections int) int64 {
-	size := u.s.manifestSize()
-	first := longRequest * piece.SizeFor(size)
-	if size < 2*first || connections < 2 {
-		return -1
-	}
-	return first
-}
 
 // start reads the pieces of r in a new goroutine, from body or, if body is empty, from a new upstream request.
 func (f *feed) start(r *upstreamRequest, body Body) {
 	r.pieces, r.width = make(chan *[]byte, f.depth), f.width
 	f.running.Add(1)
 	f.requests = append(f.requests, r)
-	f.group.Go(func() {
+	f.readers.Go(func() {
 		defer close(r.pieces)
 		defer f.running.Add(-1)
 		r.err = f.read(r, body)
@@ -155,7 +80,7 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 			end, _ = f.x.list.Bounds(r.to)
 		}
 		var err error
-		if body, err = f.u.open(f.ctx, r.from, end-off); err != nil {
+		if body, err = f.open(f.ctx, r.from, end-off); err != nil {
 			return err
 		}
 	}
@@ -163,7 +88,7 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 	defer stop()
 	defer func() { _ = body.Close() }()
 	for i := r.from; i < r.to; i++ {
-		buf, err := f.u.readOne(countingReader{body, f}, f.x.list, i)
+		buf, err := f.readOne(countingReader{body, f}, i)
 		if err != nil {
 			return err
 		}
@@ -173,7 +98,7 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 		select {
 		case r.pieces <- buf:
 		case <-f.ctx.Done():
-			f.u.recycleUpstream(buf)
+			f.recycleUpstream(buf)
 			return f.ctx.Err()
 		}
 		// Clients wait for this piece, and reading ahead would compete with it for the processors.
@@ -188,6 +113,23 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 	return nil
 }
 
+// readOne reads piece i from an open response, in a buffer that recycleUpstream takes back.
+func (f *feed) readOne(body io.Reader, i int) (*[]byte, error) {
+	_, n := f.x.list.Bounds(i)
+	buf := f.buffer(n)
+	f.buffered.Add(n)
+	m, err := io.ReadFull(body, *buf)
+	f.countUpstream(f.x.list.Digest(), m)
+	if err == nil || n == 0 {
+		return buf, nil
+	}
+	f.recycleUpstream(buf)
+	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
+		err = fmt.Errorf("upstream ended within piece %d of %s: %w", i, f.x.list.Digest(), oci.ErrUnavailable)
+	}
+	return nil, err
+}
+
 // A countingReader counts the bytes that arrive for a feed.
 type countingReader struct {
 	io.Reader
@@ -197,7 +139,7 @@ type countingReader struct {
 func (r countingReader) Read(p []byte) (int, error) {
 	n, err := r.Reader.Read(p)
 	r.feed.arrived.Add(int64(n))
-	r.feed.u.state.speed.add(n)
+	r.feed.speed.add(n)
 	return n, err
 }
 
@@ -237,7 +179,7 @@ func (f *feed) next(ctx context.Context) (*[]byte, error) {
 		f.requests = f.requests[1:]
 		f.requestMore()
 	}
-	return nil, fmt.Errorf("upstream gave fewer pieces of %s than it has: %w", f.u.s.digest, oci.ErrUnavailable)
+	return nil, fmt.Errorf("upstream gave fewer pieces of %s than it has: %w", f.x.list.Digest(), oci.ErrUnavailable)
 }
 
 // requestMore sends the next requests: one when the current one is nearly read, or as many as there are connections. It
@@ -274,7 +216,7 @@ func (f *feed) hasFreeConnection() bool {
 		return open == 0
 	}
 	// A request that is complete leaves its connection to the next one, while its pieces wait for the earlier ones.
-	hasMemory := open < f.width || f.u.buffered.Load() < f.u.cfg.Budget/4
+	hasMemory := open < f.width || f.buffered.Load() < f.cfg.Budget/4
 	return hasMemory && f.running.Load() < int64(f.width)
 }
 
@@ -292,11 +234,11 @@ func (f *feed) close() {
 	f.cancel()
 	for _, r := range f.requests {
 		for buf := range r.pieces {
-			f.u.recycleUpstream(buf)
+			f.recycleUpstream(buf)
 		}
 	}
-	f.group.Wait()
-	f.u.s.manager.feeds.Add(-1)
+	f.readers.Wait()
+	f.feeds.Add(-1)
 }
 
 const (

@@ -51,9 +51,9 @@ func (h *Handle) Source() Source {
 	switch {
 	case h.through != nil:
 		return h.through.source()
-	case h.swarm.isWhole():
+	case h.swarm.local.isWhole():
 		return FromDisk
-	case h.swarm.reading.isActive():
+	case h.swarm.reader.Load() != nil:
 		return FromUpstream
 	}
 	return FromPeer
@@ -66,10 +66,10 @@ func (h *Handle) Size(ctx context.Context) (int64, error) {
 			h.size, err = h.through.size(ctx)
 			return err
 		}
-		if err := h.swarm.await(ctx, h.swarm.listed); err != nil {
+		if err := h.swarm.life.await(ctx, h.swarm.local.listed); err != nil {
 			return err
 		}
-		h.size = h.swarm.current().list.Size()
+		h.size = h.swarm.local.current().list.Size()
 		return nil
 	})
 	return h.size, err
@@ -103,13 +103,13 @@ func (h *Handle) Done(ctx context.Context) error {
 		if h.through != nil {
 			return h.through.load(ctx, math.MaxInt64)
 		}
-		return h.swarm.await(ctx, h.swarm.whole)
+		return h.swarm.life.await(ctx, h.swarm.local.whole)
 	})
 }
 
 // Stored blocks until the store has accepted or rejected the whole blob. Only a Handle with Want.Ahead may call it.
 func (h *Handle) Stored(ctx context.Context) error {
-	return h.do(ctx, func(ctx context.Context) error { return h.swarm.await(ctx, h.swarm.stored) })
+	return h.do(ctx, func(ctx context.Context) error { return h.swarm.life.await(ctx, h.swarm.stored) })
 }
 
 // Close releases the blob. The fetch continues for timing.Linger. Close may be called twice.
@@ -146,11 +146,11 @@ func (h *Handle) try(ctx context.Context, operation func(context.Context) error)
 	if s == nil {
 		return operation(ctx)
 	}
-	defer progress.From(ctx).Follow(s.meter())()
+	defer progress.From(ctx).Follow(s.life.meter())()
 	own, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(s.ctx, func() {
-		if !s.isWhole() {
+	defer context.AfterFunc(s.life.ctx, func() {
+		if !s.local.isWhole() {
 			cancel()
 		}
 	})()
@@ -160,9 +160,9 @@ func (h *Handle) try(ctx context.Context, operation func(context.Context) error)
 	case ctx.Err() != nil && err != nil:
 		return context.Cause(ctx)
 	case errors.Is(err, context.Canceled), errors.Is(err, blobstore.ErrClosed):
-		return cmp.Or(s.failure(), err)
+		return cmp.Or(s.life.failure(), err)
 	case errors.Is(err, blobstore.ErrDropped):
-		return cmp.Or[error](s.failure(), errOtherList)
+		return cmp.Or[error](s.life.failure(), errOtherList)
 	}
 	return err
 }
@@ -187,8 +187,8 @@ func (h *Handle) prepareRetry(err error) bool {
 		return true
 	case errors.Is(err, errOtherList):
 		h.closeReader()
-		h.swarm.content.files.RLock() // until the new list is in place
-		defer h.swarm.content.files.RUnlock()
+		h.swarm.local.content.files.RLock() // until the new list is in place
+		defer h.swarm.local.content.files.RUnlock()
 		return true
 	case isFalse:
 		next, err := h.manager.swarm(h.want)
@@ -223,17 +223,17 @@ func (h *Handle) ready(ctx context.Context, off int64) error {
 		return h.checkSize(h.through.list.Size())
 	}
 	s := h.swarm
-	if err := s.await(ctx, s.listed); err != nil {
+	if err := s.life.await(ctx, s.local.listed); err != nil {
 		return err
 	}
-	x := s.current()
+	x := s.local.current()
 	if err := h.checkSize(x.list.Size()); err != nil {
 		return err
 	}
-	_, data := s.content.get()
+	_, data := s.local.content.get()
 	// Only the digest proves that the blob ends before off.
-	if s.isWhole() || data.partial == nil || off >= x.list.Size() {
-		return s.await(ctx, s.whole)
+	if s.local.isWhole() || data.partial == nil || off >= x.list.Size() {
+		return s.life.await(ctx, s.local.whole)
 	}
 	x.setWanted(off)
 	_, err := data.partial.Readable(ctx, off)
@@ -265,7 +265,7 @@ func (h *Handle) writeSome(ctx context.Context, w io.Writer, off, end int64) (in
 	if h.reader.whole != nil {
 		return end, h.reader.whole.WriteRange(ctx, w, off, end-off)
 	}
-	if x := h.reader.x; !h.swarm.isWhole() {
+	if x := h.reader.x; !h.swarm.local.isWhole() {
 		step := piecesPerStep * x.list.PieceSize()
 		if x.peers.Download.Rate() > 0 { // under a limit, each of the few requests must serve the client
 			step = x.list.PieceSize()
@@ -282,21 +282,21 @@ func (h *Handle) openReader() (err error) {
 	if h.reader != nil {
 		return nil
 	}
-	c := h.swarm.content
+	c := h.swarm.local.content
 	c.files.RLock()
 	defer c.files.RUnlock()
 	list, data := c.get()
 	if err := h.checkSize(list.Size()); err != nil {
 		return err
 	}
-	r := &blobReader{x: h.swarm.current()}
+	r := &blobReader{x: h.swarm.local.current()}
 	switch {
 	case data.blob != nil:
 		r.whole, err = data.blob.NewReader()
 	case data.partial != nil:
 		r.partial, err = data.partial.OpenReader()
 	default:
-		err = h.swarm.failure()
+		err = h.swarm.life.failure()
 	}
 	if err == nil {
 		h.reader = r
@@ -329,7 +329,7 @@ func (h *Handle) closeReader() {
 func (h *Handle) leaveSwarm() {
 	h.closeReader()
 	if h.swarm != nil {
-		h.swarm.addUser(-1)
+		h.swarm.demand.release()
 		h.swarm = nil
 	}
 }

@@ -78,12 +78,6 @@ type speedometer struct {
 	bytes int64
 }
 
-func (m *speedometer) reset() {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.first, m.bytes = time.Time{}, 0
-}
-
 func (m *speedometer) add(n int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -8,7 +8,6 @@ import (
 	"maps"
 	"slices"
 	"sync"
-	"sync/atomic"
 
 	"golang.org/x/sync/semaphore"
 
@@ -17,7 +16,6 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/timing"
 	"github.com/pullonce/pullonce/internal/lru"
 	"github.com/pullonce/pullonce/internal/oci"
-	"github.com/pullonce/pullonce/internal/recent"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -28,30 +26,16 @@ type Manager struct {
 	transferpb.UnimplementedTransferServer
 	*resources
 
-	tracker     *tracker.Tracker
-	upstream    Upstream
-	connections func(oci.Repository) int
-	hosted      func(oci.Repository) bool
-	credentials tracker.Credentials
+	upstreams   *upstreams
 	setImpaired func(bool)
-
-	health     *health
-	blocklist  *blocklist
-	unstorable *recent.Set[oci.Digest]       // blobs that the disk has recently rejected
-	passing    *semaphore.Weighted           // limits the bytes of pieces that are passed through
-	measured   *lru.Cache[oci.Digest, int64] // sizes that the digest has proven, of blobs whose size was in doubt
-	queue      *readQueue
-	feeds      atomic.Int64 // blobs that are being read from the upstream
-	blobLimit  *tracker.FallbackLimit
-	passLimit  *tracker.FallbackLimit
-	started    chan struct{} // has a value when a swarm has started
-	running    chan struct{} // closed when Run has begun
+	passing     *semaphore.Weighted // limits the bytes of pieces that are passed through
+	passLimit   *tracker.FallbackLimit
+	started     chan struct{} // has a value when a swarm has started
+	running     chan struct{} // closed when Run has begun
 
 	mu     sync.Mutex
-	ctx    context.Context //nolint:containedctx // of Run: swarms outlive the requests that started them
-	active map[oci.Digest]*blobSwarm
-	// Ended swarms whose files are still open; the next swarm of the blob waits for them.
-	closing map[oci.Digest]*blobSwarm
+	ctx    context.Context           //nolint:containedctx // of Run: swarms outlive the requests that started them
+	latest map[oci.Digest]*blobSwarm // until its files are closed
 }
 
 // New returns a Manager, which does nothing until Run is called.
@@ -59,17 +43,15 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Manager, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
+	r := newResources(cfg, parts, log)
 	return &Manager{
-		resources: newResources(cfg, parts, log), tracker: parts.Tracker, upstream: parts.Upstream,
-		connections: parts.Connections, hosted: parts.Hosted, credentials: parts.Credentials,
-		setImpaired: parts.SetImpaired,
-		health:      &health{store: parts.Store, log: log, changed: make(chan struct{}, 1)},
-		started:     make(chan struct{}, 1),
-		unstorable:  recent.NewSet[oci.Digest](timing.Remember), passing: semaphore.NewWeighted(cfg.Budget),
-		blocklist: newBlocklist(), measured: lru.New[oci.Digest, int64](maxMeasured, timing.Distrust),
-		queue:     newReadQueue(cfg.Budget),
-		blobLimit: tracker.NewFallbackLimit(), passLimit: tracker.NewFallbackLimit(),
-		running: make(chan struct{}), active: make(map[oci.Digest]*blobSwarm), closing: make(map[oci.Digest]*blobSwarm),
+		resources: r, setImpaired: parts.SetImpaired,
+		upstreams: &upstreams{
+			resources: r, upstream: parts.Upstream, connections: parts.Connections, queue: newReadQueue(cfg.Budget),
+			measured: lru.New[oci.Digest, int64](maxMeasured, timing.Distrust),
+		},
+		passing: semaphore.NewWeighted(cfg.Budget), passLimit: tracker.NewFallbackLimit(),
+		started: make(chan struct{}, 1), running: make(chan struct{}), latest: make(map[oci.Digest]*blobSwarm),
 	}, nil
 }
 
@@ -107,7 +89,7 @@ func (mgr *Manager) closeUnused() {
 		}
 	}
 	for _, s := range mgr.swarms() {
-		if x := s.current(); x != nil {
+		if x := s.local.current(); x != nil {
 			x.addAddresses(used)
 		}
 	}
@@ -131,6 +113,8 @@ func (w Want) access() UpstreamAccess {
 	return UpstreamAccess{Repository: w.Repository, Node: w.node, Token: w.token}
 }
 
+func (w Want) fromUpstream() upstreamBlob { return upstreamBlob{access: w.access(), digest: w.Digest} }
+
 // passesThrough reports whether the blob is passed through when the disk cannot store it. Other nodes fail over to the
 // successor instead.
 func (w Want) passesThrough() bool { return !w.Ahead && w.node == "" }
@@ -149,35 +133,47 @@ func (mgr *Manager) Get(w Want) (*Handle, error) {
 	return &Handle{manager: mgr, want: w, swarm: s}, nil
 }
 
-// swarm returns the swarm of a blob, and starts it if there is none. It also starts a new one when the upstream has
-// refused all clients of the old one. The caller counts as a user until it calls addUser(-1).
-func (mgr *Manager) swarm(w Want) (*blobSwarm, error) {
+// swarm returns the swarm of a blob, and starts one if the last cannot take another user. The caller counts as a user
+// until it calls demand.release.
+func (mgr *Manager) swarm(w Want) (s *blobSwarm, err error) {
 	mgr.mu.Lock()
 	defer mgr.mu.Unlock()
-	s := mgr.active[w.Digest]
-	if s != nil && !s.want(w) {
-		delete(mgr.active, w.Digest)
-		mgr.closing[w.Digest] = s
-		s = nil
-	}
-	if s == nil {
-		if mgr.ctx == nil || mgr.ctx.Err() != nil {
-			return nil, fmt.Errorf("get %s: %w", w.Digest, ErrStopped)
-		}
-		if err := mgr.checkStorable(w.Digest); err != nil {
+	s = mgr.latest[w.Digest]
+	if s == nil || s.life.hasEnded() || !s.demand.add(w) {
+		if s, err = mgr.startSwarm(w); err != nil {
 			return nil, err
 		}
-		s = newBlobSwarm(mgr.ctx, mgr, w.Digest)
-		s.want(w)
-		s.previous = mgr.closing[w.Digest]
-		mgr.active[w.Digest] = s
-		mgr.group.Go(s.run)
-		chans.Notify(mgr.started)
 	}
-	s.addUser(+1)
 	if !w.Ahead && !w.serveOnly {
-		s.markWanted()
+		s.demand.markWanted()
 	}
+	return s, nil
+}
+
+// startSwarm starts a swarm with w as its first user. The caller holds mu.
+func (mgr *Manager) startSwarm(w Want) (*blobSwarm, error) {
+	if mgr.ctx == nil || mgr.ctx.Err() != nil {
+		return nil, fmt.Errorf("get %s: %w", w.Digest, ErrStopped)
+	}
+	if err := mgr.checkStorable(w.Digest); err != nil {
+		return nil, err
+	}
+	var previous <-chan struct{}
+	if last := mgr.latest[w.Digest]; last != nil {
+		previous = last.closed
+	}
+	s := newBlobSwarm(mgr.ctx, mgr.resources, mgr.upstreams, w.Digest)
+	s.demand.add(w)
+	mgr.latest[w.Digest] = s
+	mgr.group.Go(func() {
+		s.run(previous)
+		mgr.mu.Lock()
+		defer mgr.mu.Unlock()
+		if mgr.latest[w.Digest] == s {
+			delete(mgr.latest, w.Digest)
+		}
+	})
+	chans.Notify(mgr.started)
 	return s, nil
 }
 
@@ -196,7 +192,7 @@ func (mgr *Manager) checkStorable(d oci.Digest) error {
 func (mgr *Manager) find(d oci.Digest) *blobSwarm {
 	mgr.mu.Lock()
 	defer mgr.mu.Unlock()
-	if s := mgr.active[d]; s != nil && s.ctx.Err() == nil {
+	if s := mgr.latest[d]; s != nil && !s.life.hasEnded() {
 		return s
 	}
 	return nil
@@ -206,32 +202,7 @@ func (mgr *Manager) find(d oci.Digest) *blobSwarm {
 func (mgr *Manager) swarms() []*blobSwarm {
 	mgr.mu.Lock()
 	defer mgr.mu.Unlock()
-	return slices.Collect(maps.Values(mgr.active))
-}
-
-// retire removes a swarm from the table, so that the next client gets a new one, and reports whether it did. If
-// condition is not nil, it must return true; it runs under the lock, so no client can join meanwhile.
-func (mgr *Manager) retire(s *blobSwarm, condition func() bool) bool {
-	mgr.mu.Lock()
-	defer mgr.mu.Unlock()
-	if condition != nil && !condition() {
-		return false
-	}
-	if mgr.active[s.digest] == s {
-		delete(mgr.active, s.digest)
-		mgr.closing[s.digest] = s
-	}
-	return true
-}
-
-// release lets the next swarm of a blob open its files, now that s has closed them.
-func (mgr *Manager) release(s *blobSwarm) {
-	mgr.mu.Lock()
-	defer mgr.mu.Unlock()
-	if mgr.closing[s.digest] == s {
-		delete(mgr.closing, s.digest)
-	}
-	close(s.closed)
+	return slices.Collect(maps.Values(mgr.latest))
 }
 
 // enter registers background work that outlives its request. The work must use the context life, which ends with Run,
@@ -246,30 +217,6 @@ func (mgr *Manager) enter() (life context.Context, done func(), err error) {
 	return mgr.ctx, mgr.group.Done, nil
 }
 
-// isHosted reports whether a repository belongs to the farm and has no upstream.
-func (mgr *Manager) isHosted(repo oci.Repository) bool {
-	return mgr.hosted != nil && repo != (oci.Repository{}) && mgr.hosted(repo)
-}
-
-// connectionsTo returns how many ranges of one blob of a repository may be read at once. 0 means that its upstream does
-// not support ranges, and a negative result that its upstream is not configured.
-func (mgr *Manager) connectionsTo(repo oci.Repository) int {
-	if mgr.connections == nil {
-		return mgr.cfg.UpstreamConnections
-	}
-	return mgr.connections(repo)
-}
-
-// pullToken returns the token with which another node can read a blob from the upstream for r, or "" when none is
-// needed. An error means that only this node can read the repository. It may call the upstream's token service. On
-// behalf of another node, it returns that node's token.
-func (mgr *Manager) pullToken(ctx context.Context, r UpstreamAccess) (string, error) {
-	if mgr.credentials == nil || r.Node != "" || mgr.isHosted(r.Repository) {
-		return r.Token, nil
-	}
-	return mgr.credentials.PullToken(ctx, r.Repository)
-}
-
 // Corrupted tells the manager that the store has found a wrong piece on disk and deleted it, or the whole blob if i is
 // -1. A swarm that serves the blob as a whole ends, and the next client gets a new one. Otherwise the swarm fetches
 // piece i again. In every case the change is announced to the blob's owner.
@@ -279,11 +226,11 @@ func (mgr *Manager) Corrupted(d oci.Digest, i int) {
 	if s == nil {
 		return
 	}
-	if _, data := s.content.get(); data.blob != nil || i < 0 {
-		s.abort(errEnded) // the next swarm sees the store as it is now
+	if _, data := s.local.content.get(); data.blob != nil || i < 0 {
+		s.life.end(errEnded) // the next swarm sees the store as it is now
 		return
 	}
-	if x := s.current(); x != nil {
+	if x := s.local.current(); x != nil {
 		x.drop(i)
 	}
 }
@@ -291,8 +238,8 @@ func (mgr *Manager) Corrupted(d oci.Digest, i int) {
 // Deleted tells the manager that an operator has deleted a blob. A swarm that still serves it from its open file ends.
 // The change is announced to the blob's owner.
 func (mgr *Manager) Deleted(d oci.Digest) {
-	if s := mgr.find(d); s != nil && s.isWhole() {
-		s.abort(errEnded)
+	if s := mgr.find(d); s != nil && s.local.isWhole() {
+		s.life.end(errEnded)
 	}
 	mgr.tracker.BlobChanged(d)
 }
@@ -304,7 +251,7 @@ func (mgr *Manager) Pieces(d oci.Digest) (list *piece.List, have *piece.Bitmap, 
 	if s == nil {
 		return nil, nil, false
 	}
-	x := s.current()
+	x := s.local.current()
 	if x == nil {
 		return nil, nil, false
 	}
@@ -314,14 +261,14 @@ func (mgr *Manager) Pieces(d oci.Digest) (list *piece.List, have *piece.Bitmap, 
 // IsReceiving reports whether this node downloads the blob now.
 func (mgr *Manager) IsReceiving(d oci.Digest) bool {
 	s := mgr.find(d)
-	return s != nil && !s.isWhole() && !s.isServeOnly()
+	return s != nil && !s.local.isWhole() && s.demand.isStarted()
 }
 
 // Unfinished returns the blobs that have a swarm on this node and are not whole here.
 func (mgr *Manager) Unfinished() []oci.Digest {
 	var out []oci.Digest
 	for _, s := range mgr.swarms() {
-		if !s.isWhole() {
+		if !s.local.isWhole() {
 			out = append(out, s.digest)
 		}
 	}

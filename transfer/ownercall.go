@@ -19,8 +19,15 @@ import (
 // An ownerCall is this node's registration with another node, which leads the swarm of the blob or is this node's
 // parent in it.
 type ownerCall struct {
-	s      *blobSwarm
+	*resources
 	owner  member.Member
+	life   *lifetime
+	demand *demand
+	route  *route
+	local  *localBlob
+	stored <-chan struct{} // closed when the blob has gone to the store
+	opened chan<- bool     // gets isDistant when the stream is open
+
 	leader *leader
 	stream transferpb.Transfer_RegisterClient
 	x      *exchange // of the owner's piece list; nil until that has come
@@ -33,8 +40,7 @@ type ownerCall struct {
 // When the blob is whole, the registration stays open until the swarm ends, so that the owner can send others to this
 // node.
 func (c *ownerCall) register(ctx context.Context, without []string, token string) error {
-	s := c.s
-	streamCtx, leave := context.WithCancelCause(s.ctx)
+	streamCtx, leave := context.WithCancelCause(c.life.ctx)
 	c.leader = &leader{id: c.owner.ID, leave: leave, more: make(chan struct{}, 1)}
 
 	stopCancelling := context.AfterFunc(ctx, func() { leave(nil) })
@@ -45,24 +51,24 @@ func (c *ownerCall) register(ctx context.Context, without []string, token string
 		return fmt.Errorf("%w: %w", tracker.ErrInterrupted, err)
 	}
 
-	s.route.add(c.leader)
-	s.changeRole(func(r *role) { r.gateway = c.isDistant() })
+	c.route.add(c.leader)
+	c.opened <- c.isDistant()
 	ended := make(chan error, 1)
-	s.manager.group.Go(func() {
+	c.group.Go(func() {
 		err := c.receive(streamCtx)
-		s.route.remove(c.leader)
+		c.route.remove(c.leader)
 		leave(nil)
 		ended <- err
 	})
 	return c.report(ctx, ended)
 }
 
-func (c *ownerCall) isDistant() bool { return c.owner.Zone != c.s.manager.cfg.Self.Zone }
+func (c *ownerCall) isDistant() bool { return c.owner.Zone != c.cfg.Self.Zone }
 
 // open starts the stream and sends the first request: the blob, this node, and the pieces that it has.
 func (c *ownerCall) open(ctx context.Context, without []string, token string) error {
-	s, repo := c.s, c.s.repository()
-	conn, err := s.manager.conn(c.owner)
+	repo := c.demand.access().Repository
+	conn, err := c.conn(c.owner)
 	if err != nil {
 		return err
 	}
@@ -70,18 +76,18 @@ func (c *ownerCall) open(ctx context.Context, without []string, token string) er
 		return err
 	}
 	q := &transferpb.RegisterRequest{
-		Ahead: !s.wanted.Load(), Digest: s.digest.String(), Upstream: repo.Upstream, Repository: repo.Path,
-		Size: s.manifestSize(),
-		Node: encodeNode(s.manager.cfg.Self), Lost: without, Tried: s.route.triedNodes(),
-		RingHash: s.manager.members.View().Hash(),
-		Token:    token, DownloadLimit: s.manager.peers.Download.Rate(), Delegated: s.route.isParent(c.owner.ID),
+		Ahead: !c.demand.wanted.Load(), Digest: c.local.digest.String(), Upstream: repo.Upstream, Repository: repo.Path,
+		Size: c.demand.manifestSize(),
+		Node: encodeNode(c.cfg.Self), Lost: without, Tried: c.route.triedNodes(),
+		RingHash: c.members.View().Hash(),
+		Token:    token, DownloadLimit: c.peers.Download.Rate(), Delegated: c.route.isParent(c.owner.ID),
 	}
-	if x := s.current(); x != nil {
+	if x := c.local.current(); x != nil {
 		q.Neighbours = int32(x.neighbourCount())
 		q.List, q.Midstates, q.Have = encodeHeader(x.list.Header()), x.list.Midstates(1), x.pieces().Bytes()
 	}
 	if q.Delegated {
-		q.Neighbours += int32(s.route.neighbourCount())
+		q.Neighbours += int32(c.route.neighbourCount())
 	}
 	return c.stream.Send(q)
 }
@@ -89,28 +95,36 @@ func (c *ownerCall) open(ctx context.Context, without []string, token string) er
 // report sends status updates to the owner until the blob is whole or the call has ended. It ignores errors of Send,
 // because they mean that the stream has ended, and receive returns the cause.
 func (c *ownerCall) report(ctx context.Context, ended <-chan error) error {
-	wanted := c.s.firstWanted
-	for !c.s.isWhole() {
+	wanted := c.demand.firstWanted
+	for !c.local.isWhole() {
 		select {
 		case err := <-ended:
 			return err
-		case <-c.s.whole:
+		case <-c.local.whole:
 		case <-wanted:
 			_ = c.stream.Send(&transferpb.RegisterRequest{Wanted: true})
 			wanted = nil
 		case <-c.leader.more:
 			_ = c.stream.Send(&transferpb.RegisterRequest{
-				More: true, Neighbours: int32(c.s.current().neighbourCount()),
+				More: true, Neighbours: int32(c.local.current().neighbourCount()),
 			})
 		case <-ctx.Done():
-			if !c.s.isWhole() {
+			if !c.local.isWhole() {
 				c.leader.leave(nil)
 				return <-ended // a late list of this owner must not replace that of the next one
 			}
 		}
 	}
-	_ = c.stream.Send(&transferpb.RegisterRequest{Complete: true})
+	c.group.Go(c.reportComplete)
 	return nil
+}
+
+// reportComplete releases the owner once the store has verified the blob. Until then, a piece that an earlier fetch has
+// left on disk may turn out to be corrupt, and must come from the swarm again.
+func (c *ownerCall) reportComplete() {
+	if c.life.await(c.stream.Context(), c.stored) == nil && c.local.current().pieces().Full() {
+		_ = c.stream.Send(&transferpb.RegisterRequest{Complete: true})
+	}
 }
 
 // receive processes the owner's replies until the call ends. It never returns nil.
@@ -123,7 +137,7 @@ func (c *ownerCall) receive(ctx context.Context) error {
 		if err != nil {
 			return fmt.Errorf("%w: %w", tracker.ErrInterrupted, err)
 		}
-		c.s.manager.peers.MarkAlive(c.owner.ID)
+		c.peers.MarkAlive(c.owner.ID)
 		if err := c.handle(ctx, reply); err != nil {
 			return err
 		}
@@ -132,24 +146,23 @@ func (c *ownerCall) receive(ctx context.Context) error {
 
 // handle processes one reply of the owner. An error ends the call.
 func (c *ownerCall) handle(ctx context.Context, r *transferpb.RegisterReply) error {
-	s := c.s
 	switch {
 	case r.GetDeclined():
 		return tracker.ErrDeclined
 	case r.GetError() != nil:
-		err := peers.DecodeError(r.GetError(), c.owner.Label(), s.digest)
+		err := peers.DecodeError(r.GetError(), c.owner.Label(), c.local.digest)
 		if isMismatch(err) {
-			s.ownerCallsListFalse(c.owner.ID)
+			c.local.ownerCallsListFalse(c.owner.ID)
 		}
 		return err
 	case r.GetRedirect() != "":
 		return c.moved(r)
-	case s.isWhole():
+	case c.local.isWhole():
 		return nil
 	case r.GetProgress() != nil:
 		return c.noteHeartbeat(r)
 	case r.GetIsInline():
-		return s.receiveInline(ctx, c.owner, r.GetInline())
+		return c.receiveInline(ctx, r.GetInline())
 	case r.GetList() != nil:
 		if err := c.useList(r.GetList()); err != nil {
 			return err
@@ -160,23 +173,22 @@ func (c *ownerCall) handle(ctx context.Context, r *transferpb.RegisterReply) err
 
 // extendSwarm adds the midstates and the neighbours of a reply to the exchange.
 func (c *ownerCall) extendSwarm(r *transferpb.RegisterReply) error {
-	s := c.s
-	if c.x == nil || s.isWhole() {
+	if c.x == nil || c.local.isWhole() {
 		return nil
 	}
-	if c.x != s.current() {
+	if c.x != c.local.current() {
 		return fmt.Errorf("%w: the blob has another piece list now", tracker.ErrDeclined)
 	}
 	if err := c.x.addMidstates(int(r.GetMidstatesFrom()), r.GetMidstates()); err != nil {
-		if s.content.isRestored(c.x.list) {
-			s.piecesDoNotLeadToDigest(c.x.list) // otherwise a false list would stay on disk and fail every pull
+		if c.local.content.isRestored(c.x.list) {
+			c.local.piecesDoNotLeadToDigest(c.x.list) // otherwise a false list would stay on disk and fail every pull
 		}
 		return fmt.Errorf("%w: %w", tracker.ErrDeclined, err)
 	}
 	if len(r.GetMidstates()) > 0 {
-		s.meter().Note()
+		c.life.meter().Note()
 	}
-	if offered := append(r.GetNeighbours(), s.route.takeNeighbours()...); len(offered) > 0 {
+	if offered := append(r.GetNeighbours(), c.route.takeNeighbours()...); len(offered) > 0 {
 		c.x.offerNeighbours(offered)
 	}
 	return nil
@@ -185,11 +197,10 @@ func (c *ownerCall) extendSwarm(r *transferpb.RegisterReply) error {
 // noteHeartbeat records the progress and the chain of waiting nodes in the owner's heartbeat. It returns a MovedError
 // to this node itself if it must break a cycle of waiting nodes.
 func (c *ownerCall) noteHeartbeat(r *transferpb.RegisterReply) error {
-	s := c.s
-	s.meter().Add(decodeProgress(r.GetProgress()))
-	breaksCycle := s.route.noteChain(c.leader, r.GetWaitsFor(), r.GetThrottled() || c.isDistant())
-	if breaksCycle && !s.isSource() {
-		return &tracker.MovedError{Node: s.manager.cfg.Self.ID}
+	c.life.meter().Add(decodeProgress(r.GetProgress()))
+	breaksCycle := c.route.noteChain(c.leader, r.GetWaitsFor(), r.GetThrottled() || c.isDistant())
+	if breaksCycle && !c.local.isSource() {
+		return &tracker.MovedError{Node: c.cfg.Self.ID}
 	}
 	return nil
 }
@@ -197,42 +208,40 @@ func (c *ownerCall) noteHeartbeat(r *transferpb.RegisterReply) error {
 // useList makes the owner's piece list that of the blob. Only the most recently added source may replace an existing
 // list.
 func (c *ownerCall) useList(h *transferpb.ListHeader) error {
-	s := c.s
 	list, err := decodeList(h)
-	if err == nil && list.Digest() != s.digest {
+	if err == nil && list.Digest() != c.local.digest {
 		err = fmt.Errorf("the list is for %s", list.Digest())
 	}
 	if err != nil {
 		return fmt.Errorf("%w: %w", tracker.ErrDeclined, err)
 	}
-	current, _ := s.content.get()
-	isNewest := s.route.leader() == c.owner.ID && !s.isSource()
+	current, _ := c.local.content.get()
+	isNewest := c.route.leader() == c.owner.ID && !c.local.isSource()
 	if current != nil && current.ID() != list.ID() && !isNewest {
 		return fmt.Errorf("%w: %w", tracker.ErrDeclined, errIncompatibleList)
 	}
-	if err := s.useList(list, c.owner.ID); err != nil {
+	if err := c.local.useList(list, c.owner.ID); err != nil {
 		return err
 	}
-	c.x = s.current()
+	c.x = c.local.current()
 	return nil
 }
 
 // moved converts a redirect to a MovedError. It also merges the owner's members, because the redirect may come from
 // another ring.
 func (c *ownerCall) moved(r *transferpb.RegisterReply) error {
-	s := c.s
 	if len(r.GetMembers()) > 0 {
-		s.manager.members.Merge(r.GetMembers())
+		c.members.Merge(r.GetMembers())
 	}
-	s.route.addNeighbours(r.GetNeighbours())
+	c.route.addNeighbours(r.GetNeighbours())
 	switch {
 	case r.GetDelegated():
-		s.route.setParent(r.GetRedirect())
+		c.route.setParent(r.GetRedirect())
 	case c.x == nil: // otherwise it has handed over, and keeps its pieces
-		s.manager.tracker.Forget(s.digest, c.owner.ID)
-		s.route.addTried(c.owner.ID)
+		c.tracker.Forget(c.local.digest, c.owner.ID)
+		c.route.addTried(c.owner.ID)
 	}
-	if slices.Contains(s.manager.blocklist.about(s.digest), r.GetRedirect()) {
+	if slices.Contains(c.blocklist.about(c.local.digest), r.GetRedirect()) {
 		return fmt.Errorf("%w: it redirects to a node that has sent wrong bytes", tracker.ErrDeclined)
 	}
 	return &tracker.MovedError{Node: r.GetRedirect()}
@@ -240,30 +249,18 @@ func (c *ownerCall) moved(r *transferpb.RegisterReply) error {
 
 // receiveInline verifies and stores a small blob that the owner has sent in one message, after waiting for the download
 // rate limit. If the digest does not match, it blames the owner and returns an error.
-func (s *blobSwarm) receiveInline(ctx context.Context, owner member.Member, data []byte) error {
-	n := int64(len(data))
-	s.manager.origins.add(s.digest, owner.ID, n)
-	s.manager.countReceived(n, owner.Zone)
-	wait := s.manager.peers.Download.Spend(n)
-	s.meter().Add(progress.Report{Moved: time.Now().Add(wait)})
+func (c *ownerCall) receiveInline(ctx context.Context, data []byte) error {
+	d, n := c.local.digest, int64(len(data))
+	c.origins.add(d, c.owner.ID, n)
+	c.countReceived(n, c.owner.Zone)
+	wait := c.peers.Download.Spend(n)
+	c.life.meter().Add(progress.Report{Moved: time.Now().Add(wait)})
 	if err := sleep.For(ctx, wait); err != nil {
 		return err
 	}
-	if oci.FromBytes(s.digest.Algorithm(), data) != s.digest {
-		s.log.Error("owner sent another blob", slog.String("peer", owner.ID))
-		return s.manager.blameSender(s.digest, owner.ID)
+	if oci.FromBytes(d.Algorithm(), data) != d {
+		c.local.log.Error("owner sent another blob", slog.String("peer", c.owner.ID))
+		return c.blameSender(d, c.owner.ID)
 	}
-	if x := s.current(); x != nil && x.list.Count() == 1 && x.list.Size() == n {
-		// Readers wait for the one piece of a partial blob that an earlier fetch has left.
-		if err := x.content.writePiece(x.list, 0, data); err != nil {
-			return err
-		}
-		x.noteStored(0, selfHandle, false)
-		return nil
-	}
-	if err := s.manager.store.Put(ctx, s.digest, data, s.origin()); err != nil {
-		return s.checkDisk(err)
-	}
-	s.manager.tracker.BlobChanged(s.digest)
-	return s.openWhole()
+	return c.local.put(ctx, data, c.demand.origin())
 }

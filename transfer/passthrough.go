@@ -139,7 +139,7 @@ func (p *passThrough) issueList(ctx context.Context, first chunk) (err error) {
 	case size < 0 && inManifest > 0:
 		size = inManifest
 	case size < 0, manifestDiffers:
-		if size, err = p.manager.measure(ctx, p.want.access(), p.want.Digest, inManifest); err != nil {
+		if size, err = p.manager.upstreams.measure(ctx, p.want.fromUpstream(), inManifest); err != nil {
 			return err
 		}
 	}
@@ -203,7 +203,7 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 func (p *passThrough) openUpstream(ctx context.Context, off, n int64) (chunk, error) {
 	own, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(ctx, cancel)
-	body, err := p.manager.openUpstream(own, p.want.access(), p.want.Digest, off, -1)
+	body, err := p.manager.upstreams.open(own, p.want.fromUpstream(), off, -1)
 	stop()
 	if err != nil {
 		cancel()
@@ -255,7 +255,7 @@ func (mgr *Manager) readInOrder(ctx context.Context, w Want, off, n int64) (chun
 		return chunk{}, err
 	}
 	defer func() { _ = h.Close() }()
-	defer h.swarm.keepFor(timing.Linger) // a blob that is larger than the cache lives only as long as its swarm
+	defer h.swarm.demand.keepFor(timing.Linger) // a blob that is larger than the cache lives only as long as its swarm
 	size, err := h.Size(ctx)
 	if err != nil {
 		return chunk{}, err

@@ -15,9 +15,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 	"github.com/pullonce/pullonce/internal/farm/peers"
-	"github.com/pullonce/pullonce/internal/farm/timing"
 	"github.com/pullonce/pullonce/internal/oci"
-	"github.com/pullonce/pullonce/internal/progress"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -34,28 +32,28 @@ func (f *firstChunk) keep(c chunk, err error) error {
 }
 
 // requestRange requests n bytes at off from another node. Its errors are those of tracker.Search.Remote.
-func (mgr *Manager) requestRange(
+func (r *resources) requestRange(
 	ctx context.Context, m member.Member, w Want, mode transferpb.RangeRequest_Mode, off, n int64,
 ) (chunk, error) {
-	conn, err := mgr.conn(m)
+	conn, err := r.conn(m)
 	if err != nil {
 		return chunk{}, err
 	}
-	if err := mgr.peers.Download.Wait(ctx, n); err != nil {
+	if err := r.peers.Download.Wait(ctx, n); err != nil {
 		return chunk{}, err
 	}
-	token, _ := mgr.pullToken(ctx, w.access()) // without one, the node can still send what it has
+	token, _ := r.pullToken(ctx, w.access()) // without one, the node can still send what it has
 	head := &transferpb.PieceReply{}
 	reply := &bulk.Message{Head: head}
 	err = conn.Invoke(ctx, transferpb.Transfer_Range_FullMethodName, &transferpb.RangeRequest{
 		Digest: w.Digest.String(), Upstream: w.Repository.Upstream, Repository: w.Repository.Path,
-		Size: w.Size, Offset: off, Length: n, Token: token, Node: mgr.cfg.Self.ID, Mode: mode,
+		Size: w.Size, Offset: off, Length: n, Token: token, Node: r.cfg.Self.ID, Mode: mode,
 	}, reply)
 	if err != nil {
 		return chunk{}, fmt.Errorf("%w: %w", tracker.ErrInterrupted, err)
 	}
 	defer reply.Free()
-	mgr.peers.MarkAlive(m.ID)
+	r.peers.MarkAlive(m.ID)
 
 	got := int64(reply.Data.Len())
 	switch {
@@ -66,8 +64,8 @@ func (mgr *Manager) requestRange(
 	case got > n:
 		return chunk{}, fmt.Errorf("%w: %s sent %d of %d bytes", tracker.ErrDeclined, m.Label(), got, n)
 	}
-	mgr.origins.add(w.Digest, m.ID, got)
-	mgr.countReceived(got, m.Zone)
+	r.origins.add(w.Digest, m.ID, got)
+	r.countReceived(got, m.Zone)
 	return chunk{data: reply.Data.Materialize(), size: head.GetSize(), sender: m.ID}, nil
 }
 
@@ -116,7 +114,7 @@ func (mgr *Manager) readRange(ctx context.Context, q *transferpb.RangeRequest) (
 
 // readUnstored returns n bytes from off, or fewer at the end of the blob, straight from the upstream.
 func (mgr *Manager) readUnstored(ctx context.Context, w Want, off, n int64) (chunk, error) {
-	body, err := mgr.openUpstream(ctx, w.access(), w.Digest, off, n)
+	body, err := mgr.upstreams.open(ctx, w.fromUpstream(), off, n)
 	if err != nil {
 		return chunk{}, err
 	}
@@ -131,83 +129,4 @@ func (mgr *Manager) readUpTo(body io.Reader, d oci.Digest, n int64) ([]byte, err
 	_, err := data.ReadFrom(io.LimitReader(body, n))
 	mgr.countUpstream(d, data.Len())
 	return data.Bytes(), err
-}
-
-func (mgr *Manager) hasEgress() bool {
-	self, ok := mgr.members.Lookup(mgr.cfg.Self.ID)
-	return !ok || self.Egress
-}
-
-// egressProxy returns a node through which this one can read the upstream, if it has no egress itself. That is needed
-// only when no node with egress can store the blob. It falls back to a silent node if there is no other, because it may
-// only be busy.
-func (mgr *Manager) egressProxy() (proxy member.Member, ok bool) {
-	if mgr.hasEgress() {
-		return proxy, false
-	}
-	for id := range mgr.members.View().IDs() {
-		m, _ := mgr.members.Lookup(id)
-		if !m.Egress {
-			continue
-		}
-		if m.Alive() && mgr.peers.StatusOf(id) == peers.Responsive {
-			return m, true
-		}
-		proxy, ok = m, true
-	}
-	return proxy, ok
-}
-
-// openThrough is like Upstream.Blob, but reads through the node proxy.
-func (mgr *Manager) openThrough(ctx context.Context, proxy member.Member, w Want, off, n int64) (Body, error) {
-	r := &proxyReader{off: off, end: off + n}
-	if n < 0 {
-		r.end = maxBlobBytes
-	}
-	r.request = func(off, n int64) (chunk, error) {
-		defer progress.From(ctx).Open(timing.GiveUp)()
-		defer progress.From(ctx).Note()
-		return mgr.requestRange(ctx, proxy, w, transferpb.RangeRequest_MODE_UPSTREAM, off, n)
-	}
-	size, err := r.fill()
-	body := Body{ReadCloser: io.NopCloser(r), End: r.end, Size: size}
-	if n < 0 {
-		body.End = size
-	}
-	return body, err
-}
-
-// A proxyReader reads a range of a blob with one request for each block.
-type proxyReader struct {
-	request  func(off, n int64) (chunk, error)
-	off, end int64 // of the bytes that were not requested yet
-	unread   []byte
-}
-
-func (r *proxyReader) Read(p []byte) (int, error) {
-	if len(r.unread) == 0 && r.off < r.end {
-		if _, err := r.fill(); err != nil {
-			return 0, err
-		}
-	}
-	if len(r.unread) == 0 {
-		return 0, io.EOF
-	}
-	n := copy(p, r.unread)
-	r.unread = r.unread[n:]
-	return n, nil
-}
-
-// fill requests the next block, and returns the blob's size.
-func (r *proxyReader) fill() (size int64, err error) {
-	n := min(BlockSize, r.end-r.off)
-	c, err := r.request(r.off, n)
-	if err != nil {
-		return 0, err
-	}
-	r.unread, r.off = c.data, r.off+int64(len(c.data))
-	if int64(len(c.data)) < n || r.off == c.size {
-		r.end = r.off
-	}
-	return c.size, nil
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -49,6 +50,8 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 		return status.Error(codes.Unavailable, "not running")
 	}
 	defer done()
+	mgr.counters.registrations.Add(1)
+	defer mgr.counters.registrations.Add(-1)
 	mgr.tracker.Heard(q.GetNode().GetId(), q.GetRingHash())
 	mgr.tracker.Forget(d, append(q.GetTried(), q.GetNode().GetId())...) // the sender does not have the blob either
 	if q.GetList() != nil && mgr.find(d) == nil {
@@ -61,7 +64,8 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	if moved != "" {
 		return stream.Send(mgr.redirect(moved, d, q))
 	}
-	defer s.addUser(-1)
+	release := sync.OnceFunc(s.demand.release)
+	defer release()
 	delegation, leave := s.children.admit(mgr.resources, q)
 	if delegation != nil {
 		return stream.Send(delegation)
@@ -71,11 +75,11 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 		manager: mgr, swarm: s, stream: stream, out: newOutbox[*transferpb.RegisterReply](),
 		joined: make(chan struct{}), ended: make(chan struct{}), handover: s.route.nextHandover(),
 	}
-	mgr.group.Go(r.readReports)
+	mgr.group.Go(func() { r.readReports(release) })
 	return r.serve(stream.Context(), q)
 }
 
-// swarmFor returns this node's swarm for a registering node, which counts as a user until the caller calls addUser(-1).
+// swarmFor returns this node's swarm for a registering node, which counts as a user until the caller releases it.
 // It starts the swarm if necessary. When another node leads the swarm, holds the blob or owns it, it returns that node
 // as moved.
 func (mgr *Manager) swarmFor(
@@ -102,7 +106,7 @@ func (mgr *Manager) leaderFor(d oci.Digest, repo oci.Repository, q *transferpb.R
 	caller := q.GetNode()
 	without := slices.Concat(q.GetLost(), q.GetTried(), mgr.tracker.Lost(), []string{caller.GetId()})
 	if s := mgr.find(d); s != nil {
-		if s.isSource() || q.GetDelegated() {
+		if s.local.isSource() || q.GetDelegated() {
 			return ""
 		}
 		s.stopWaitingFor(q)
@@ -218,10 +222,10 @@ func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest)
 	if err := r.sendHeartbeat(); err != nil { // at once: what follows may have to wait for the upstream
 		return err
 	}
-	if err := r.await(ctx, r.swarm.listed); err != nil {
+	if err := r.await(ctx, r.swarm.local.listed); err != nil {
 		return sendError(r.stream, err)
 	}
-	list, _ := r.swarm.content.get()
+	list, _ := r.swarm.local.content.get()
 	if list.Size() <= r.manager.cfg.InlineMax && list.Count() == 1 { // the list of another node may have smaller pieces
 		return r.sendInline(ctx)
 	}
@@ -241,8 +245,8 @@ func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 		case <-step:
 		case <-ctx.Done():
 			return ctx.Err()
-		case <-r.swarm.ctx.Done():
-			return r.swarm.await(ctx, step)
+		case <-r.swarm.life.ctx.Done():
+			return r.swarm.life.await(ctx, step)
 		case <-r.handover.done:
 			return &tracker.MovedError{Node: r.handover.to}
 		case <-r.nextHeartbeat:
@@ -258,13 +262,13 @@ func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 func (r *registration) sendHeartbeat() error {
 	s := r.swarm
 	r.nextHeartbeat = s.route.nextChange()
-	reply := &transferpb.RegisterReply{Progress: encodeProgress(s.meter().Report())}
-	if !s.isSource() {
+	reply := &transferpb.RegisterReply{Progress: encodeProgress(s.life.meter().Report())}
+	if !s.local.isSource() {
 		reply.WaitsFor, reply.Throttled = s.route.chain()
 	}
 	// A successor knows the midstates of pieces that it has not read yet, so a wait for those says nothing about its
 	// network link.
-	isSuccessor := s.isSource() && !s.isWhole() && s.listSender() != ""
+	isSuccessor := s.local.isSource() && !s.local.isWhole() && s.local.listSender() != ""
 	reply.Throttled = reply.Throttled || isSuccessor || r.manager.peers.Upload.Rate() > 0
 	return r.stream.Send(reply)
 }
@@ -289,10 +293,10 @@ func sendError(stream transferpb.Transfer_RegisterServer, err error) error {
 
 // sendInline waits until a small blob is whole here and the upload limit allows it, and sends it in one message.
 func (r *registration) sendInline(ctx context.Context) error {
-	if err := r.await(ctx, r.swarm.whole); err != nil {
+	if err := r.await(ctx, r.swarm.local.whole); err != nil {
 		return sendError(r.stream, err)
 	}
-	x := r.swarm.current()
+	x := r.swarm.local.current()
 	buf, err := x.readPiece(ctx, 0)
 	if err != nil {
 		return sendError(r.stream, err)
@@ -300,7 +304,7 @@ func (r *registration) sendInline(ctx context.Context) error {
 	defer r.manager.recycle(buf)
 	n := int64(len(*buf))
 	if wait := r.manager.peers.Upload.Spend(n); wait > 0 {
-		r.swarm.meter().Add(progress.Report{Moved: time.Now().Add(wait)})
+		r.swarm.life.meter().Add(progress.Report{Moved: time.Now().Add(wait)})
 		ready := make(chan struct{})
 		timer := time.AfterFunc(wait, func() { close(ready) })
 		defer timer.Stop()
@@ -314,7 +318,7 @@ func (r *registration) sendInline(ctx context.Context) error {
 
 // join adds the node to the swarm and queues the first reply: the piece list, midstates and neighbours.
 func (r *registration) join(q *transferpb.RegisterRequest) error {
-	x := r.swarm.current()
+	x := r.swarm.local.current()
 	n, neighbours, err := x.addRegistration(q, r.out)
 	if err != nil {
 		return err
@@ -363,17 +367,19 @@ func (r *registration) talk(ctx context.Context) error {
 		case <-r.handover.done:
 			return sendError(r.stream, &tracker.MovedError{Node: r.handover.to})
 		case <-r.x.ctx.Done():
-			return sendError(r.stream, cmp.Or[error](r.swarm.failure(), errEnded))
+			return sendError(r.stream, cmp.Or[error](r.swarm.life.failure(), errEnded))
 		case <-r.out.closed:
-			return sendError(r.stream, cmp.Or[error](r.swarm.failure(), errEnded))
+			return sendError(r.stream, cmp.Or[error](r.swarm.life.failure(), errEnded))
 		}
 	}
 }
 
-// readReports processes the later requests of a registered node until the stream ends. It
-// raises the blob's priority when a client there waits for it, and sends more neighbours on request. It records a node
-// that has the whole blob as a holder in the tracker.
-func (r *registration) readReports() {
+// readReports processes the later requests of a registered node until the stream ends. It raises the blob's priority
+// when a client there waits for it, and sends more neighbours on request.
+//
+// When the node has the whole blob, readReports records it as a holder, and calls release. The node stays registered
+// but is no user any more, or two nodes that have registered with each other would keep their swarms forever.
+func (r *registration) readReports(release func()) {
 	defer close(r.ended)
 	for {
 		q, err := r.stream.Recv()
@@ -381,8 +387,11 @@ func (r *registration) readReports() {
 			return
 		}
 		if q.GetWanted() {
-			r.swarm.markWanted()
+			r.swarm.demand.markWanted()
 			continue
+		}
+		if q.GetComplete() {
+			release()
 		}
 		select {
 		case <-r.joined:

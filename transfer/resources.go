@@ -24,23 +24,31 @@ import (
 	"github.com/pullonce/pullonce/internal/progress"
 	"github.com/pullonce/pullonce/internal/recent"
 	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // resources are the limits and services that all swarms of this node share.
 type resources struct {
-	cfg        Config
-	store      *blobstore.Store
-	peers      *peers.Network
-	members    Members
-	log        *slog.Logger
-	counters   counters
-	origins    origins
-	meters     meterTable
-	sendMeter  progress.Meter      // of the pieces that this node sends
-	partners   *recent.Set[string] // nodes that have recently been neighbours in any swarm
-	pieceTimes latency.Meter       // from request to arrival, in all swarms
-	start      time.Time
-	group      sync.WaitGroup // all goroutines that Run waits for
+	cfg         Config
+	store       *blobstore.Store
+	peers       *peers.Network
+	members     Members
+	tracker     *tracker.Tracker
+	hosted      func(oci.Repository) bool
+	credentials tracker.Credentials
+	health      *health
+	blocklist   *blocklist
+	unstorable  *recent.Set[oci.Digest] // blobs that the disk has recently rejected
+	blobLimit   *tracker.FallbackLimit
+	log         *slog.Logger
+	counters    counters
+	origins     origins
+	meters      meterTable
+	sendMeter   progress.Meter      // of the pieces that this node sends
+	partners    *recent.Set[string] // nodes that have recently been neighbours in any swarm
+	pieceTimes  latency.Meter       // from request to arrival, in all swarms
+	start       time.Time
+	group       sync.WaitGroup // all goroutines that Run waits for
 
 	receiving atomic.Int64        // bytes of pieces in flight from peers
 	buffered  atomic.Int64        // bytes of pieces from the upstream in memory
@@ -53,6 +61,10 @@ type resources struct {
 func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 	return &resources{
 		cfg: cfg, store: parts.Store, peers: parts.Peers, members: parts.Members, log: log, start: time.Now(),
+		tracker: parts.Tracker, hosted: parts.Hosted, credentials: parts.Credentials,
+		health:    &health{store: parts.Store, log: log, changed: make(chan struct{}, 1)},
+		blocklist: newBlocklist(), unstorable: recent.NewSet[oci.Digest](timing.Remember),
+		blobLimit:  tracker.NewFallbackLimit(),
 		origins:    origins{blobs: lru.New[oci.Digest, *blobOrigin](maxOrigins, 0)},
 		meters:     meterTable{byName: make(map[string]*sharedMeter)},
 		pieceTimes: latency.Meter{Max: timing.MaxPatience},
@@ -146,9 +158,10 @@ type counters struct {
 	piecesSent, piecesReceived, scatters, busy         atomic.Int64
 	duplicates, mismatches, takeovers, falseLists      atomic.Int64
 	trials, passedThrough, coldRangeBytes              atomic.Int64
+	registrations                                      atomic.Int64
 }
 
-// Stats are totals since the start of the node, except for Swarms and Fetching.
+// Stats are totals since the start of the node, except for the last three.
 type Stats struct {
 	UpstreamBytes      int64 // received from upstreams
 	SentBytes          int64 // pieces sent to peers
@@ -170,6 +183,7 @@ type Stats struct {
 	RefusedConnections int64 // incoming peer connections that were refused
 	Swarms             int   // swarms that this node takes part in now
 	Fetching           int   // of these, blobs that are not whole on this node
+	Registrations      int   // calls of Register that this node serves now
 }
 
 // Stats returns the totals of the manager, the tracker and the connections.
@@ -183,10 +197,11 @@ func (mgr *Manager) Stats() Stats {
 		Takeovers:  c.takeovers.Load(), Fallbacks: mgr.tracker.Fallbacks(), FalseLists: c.falseLists.Load(),
 		Trials: c.trials.Load(), PassedThrough: c.passedThrough.Load(), Lost: network.Lost,
 		RefusedConnections: network.Refused, ColdRangeBytes: c.coldRangeBytes.Load(),
+		Registrations: int(c.registrations.Load()),
 	}
 	for _, b := range mgr.swarms() {
 		s.Swarms++
-		if !b.isWhole() {
+		if !b.local.isWhole() {
 			s.Fetching++
 		}
 	}
@@ -202,4 +217,24 @@ func (r *resources) hashPiece(ctx context.Context, list *piece.List, i int, part
 	}
 	defer func() { <-r.hashing }()
 	return list.Check(i, parts...)
+}
+
+// isHosted reports whether a repository belongs to the farm and has no upstream.
+func (r *resources) isHosted(repo oci.Repository) bool {
+	return r.hosted != nil && repo != (oci.Repository{}) && r.hosted(repo)
+}
+
+func (r *resources) hasEgress() bool {
+	self, ok := r.members.Lookup(r.cfg.Self.ID)
+	return !ok || self.Egress
+}
+
+// pullToken returns the token with which another node can read a blob from the upstream for a, or "" when none is
+// needed. An error means that only this node can read the repository. It may call the upstream's token service. On
+// behalf of another node, it returns that node's token.
+func (r *resources) pullToken(ctx context.Context, a UpstreamAccess) (string, error) {
+	if r.credentials == nil || a.Node != "" || r.isHosted(a.Repository) {
+		return a.Token, nil
+	}
+	return r.credentials.PullToken(ctx, a.Repository)
 }

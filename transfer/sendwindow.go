@@ -15,7 +15,7 @@ import (
 // requests. One receiver can take only half of it.
 //
 // A piece that takes twice the usual time is overdue. It no longer counts against the window, and its receiver gets no
-// other piece until it has left.
+// other piece for a while.
 type sendWindow struct {
 	limit int64 // the largest window in bytes. With overdue pieces, twice as much may be in flight
 
@@ -29,7 +29,14 @@ type sendWindow struct {
 }
 
 // A backlog is the bytes in flight to one node.
-type backlog struct{ onTime, overdue int64 }
+type backlog struct {
+	onTime, overdue int64
+	pausedUntil     time.Time // counts only while a piece is overdue
+}
+
+// overduePause is how long a node with an overdue piece gets no other. It must end, because gRPC can lose the buffer of
+// a cancelled call, whose piece then stays overdue although its receiver is healthy.
+const overduePause = 5 * time.Second
 
 // A flight is one piece in a sendWindow.
 type flight struct {
@@ -52,7 +59,8 @@ func (w *sendWindow) admits(node string, pieceSize int64) bool {
 	defer w.mu.Unlock()
 	size, b := w.size(pieceSize), w.to[node]
 	hasItsShare := b.onTime > 0 && b.onTime+pieceSize > size/2
-	return !hasItsShare && b.overdue == 0 && w.room(size) >= pieceSize
+	isPaused := b.overdue > 0 && time.Now().Before(b.pausedUntil)
+	return !hasItsShare && !isPaused && w.room(size) >= pieceSize
 }
 
 // size returns the window in bytes. The caller holds mu.
@@ -87,6 +95,9 @@ func (w *sendWindow) begin(f flight) time.Duration {
 func (w *sendWindow) markOverdue(f flight) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+	b := w.to[f.node]
+	b.pausedUntil = time.Now().Add(overduePause)
+	w.to[f.node] = b
 	w.add(f.node, -f.size, f.size)
 }
 
@@ -111,7 +122,7 @@ func (w *sendWindow) add(node string, onTime, overdue int64) {
 	b := w.to[node]
 	b.onTime += onTime
 	b.overdue += overdue
-	if b == (backlog{}) {
+	if b.onTime == 0 && b.overdue == 0 {
 		delete(w.to, node)
 	} else {
 		w.to[node] = b

@@ -3,6 +3,7 @@ package transfer
 import (
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -23,4 +24,17 @@ func TestOverduePiecesFreeTheSendWindowWithinABound(t *testing.T) {
 	if sent != 2*limit {
 		t.Errorf("silent nodes got %d bytes; want %d", sent, 2*limit)
 	}
+}
+
+func TestAPieceThatNeverLeavesStopsItsReceiverOnlyForAWhile(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &sendWindow{limit: 4 * BlockSize, to: make(map[string]backlog)}
+		f := flight{node: "a", size: BlockSize, began: time.Now()}
+		w.begin(f)
+		w.markOverdue(f)
+		time.Sleep(overduePause)
+		if !w.admits(f.node, BlockSize) {
+			t.Errorf("the node gets no piece %v after one was overdue", overduePause)
+		}
+	})
 }

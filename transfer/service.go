@@ -72,7 +72,7 @@ func (mgr *Manager) handlePiece(ctx context.Context, q *transferpb.PieceRequest)
 	if s == nil {
 		return absent, nil
 	}
-	return s.current().uploads.sendPiece(ctx, q)
+	return s.local.current().uploads.sendPiece(ctx, q)
 }
 
 // handleScatter checks and stores a piece that a node has sent without a request.
@@ -91,7 +91,7 @@ func (mgr *Manager) handleScatter(ctx context.Context, b *bulk.Message) (*transf
 	if s == nil {
 		return &transferpb.ScatterReply{}, nil
 	}
-	return s.current().downloads.receiveScatter(ctx, b, s.route.find(q.GetNode()) != nil), nil
+	return s.local.current().downloads.receiveScatter(ctx, b, s.route.find(q.GetNode()) != nil), nil
 }
 
 // Exchange tells a neighbour which pieces this node has and gets, and learns the same of the neighbour, until either
@@ -113,7 +113,7 @@ func (mgr *Manager) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	if s == nil || first.GetNode().GetId() == "" {
 		return status.Error(codes.NotFound, "not in this swarm")
 	}
-	return s.current().streams.accept(stream, first)
+	return s.local.current().streams.accept(stream, first)
 }
 
 // servingSwarm returns the swarm of a blob that another node has named. For a whole or partial blob on disk it starts a
@@ -133,11 +133,11 @@ func (mgr *Manager) servingSwarm(ctx context.Context, digest string) *blobSwarm 
 		if err != nil {
 			return nil
 		}
-		s.addUser(-1)
+		s.demand.release()
 	}
 	ctx, cancel := context.WithTimeout(ctx, timing.MaxPatience)
 	defer cancel()
-	if s.await(ctx, s.listed) != nil {
+	if s.life.await(ctx, s.local.listed) != nil {
 		return nil
 	}
 	return s
@@ -154,7 +154,7 @@ func (mgr *Manager) parseTarget(digest, upstream, path string) (oci.Digest, oci.
 	if err != nil {
 		return oci.Digest{}, oci.Repository{}, err
 	}
-	if !mgr.isHosted(repo) && mgr.connectionsTo(repo) < 0 {
+	if !mgr.isHosted(repo) && mgr.upstreams.connectionsTo(repo) < 0 {
 		return oci.Digest{}, oci.Repository{}, fmt.Errorf("%w: upstream %.100q is not configured",
 			oci.ErrNameUnknown, upstream)
 	}

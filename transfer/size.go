@@ -3,7 +3,6 @@ package transfer
 import (
 	"context"
 	"fmt"
-	"log/slog"
 
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/transfer/piece"
@@ -24,16 +23,16 @@ const (
 // manifest and list disagree, or none of them is usable. announced is the upstream's size, negative for none. list may
 // be nil.
 func (u *upstreamReader) isDoubtful(list *piece.List, announced int64) bool {
-	if u.measured.Load() {
+	if u.sizeIsProven.Load() {
 		return false
 	}
-	inManifest := u.s.manifestSize()
+	inManifest := u.demand.manifestSize()
 	if list != nil {
 		upstreamDiffers := announced >= 0 && announced != list.Size()
 		manifestDiffers := inManifest > 0 && inManifest != list.Size()
 		return upstreamDiffers || manifestDiffers
 	}
-	if _, wasMeasured := u.s.manager.measured.Get(u.s.digest); wasMeasured {
+	if _, wasMeasured := u.measured.Get(u.local.digest); wasMeasured {
 		return true
 	}
 	if announced < 0 {
@@ -42,34 +41,19 @@ func (u *upstreamReader) isDoubtful(list *piece.List, announced int64) bool {
 	return inManifest > 0 && inManifest != announced
 }
 
-// measure finds out the size of a blob by reading all of it from the upstream, and caches the result.
-func (mgr *Manager) measure(ctx context.Context, r UpstreamAccess, d oci.Digest, inManifest int64) (int64, error) {
-	if size, known := mgr.measured.Get(d); known {
-		return size, nil
-	}
-	size, err := mgr.upstream.MeasureBlob(ctx, r, d, inManifest)
-	if err != nil {
-		return 0, fmt.Errorf("size of %s: %w", d, err)
-	}
-	mgr.measured.Set(d, size)
-	mgr.log.Info("blob was measured, because its size was in doubt", slog.String("digest", d.String()),
-		slog.Int64("bytes", size))
-	return size, nil
-}
-
-// measure settles the size of the blob. Without a piece list, it issues one with that size.
-// If list has another size, it ends the swarm, and the clients start again.
-func (u *upstreamReader) measure(ctx context.Context, r UpstreamAccess, list *piece.List) error {
-	size, err := u.s.manager.measure(ctx, r, u.s.digest, u.s.manifestSize())
+// proveSize measures the blob. Without a piece list, it issues one with that size. If list has another size, it ends
+// the swarm, and the clients start again.
+func (u *upstreamReader) proveSize(ctx context.Context, list *piece.List) error {
+	size, err := u.measure(ctx, u.blob(), u.demand.manifestSize())
 	if err != nil {
 		return err
 	}
 	if list != nil && list.Size() != size {
-		u.s.piecesDoNotLeadToDigest(list)
+		u.local.piecesDoNotLeadToDigest(list)
 		return fmt.Errorf("%s has %d bytes, its piece list says %d: %w",
-			u.s.digest, size, list.Size(), &oci.MismatchError{Digest: u.s.digest, Piece: -1})
+			u.local.digest, size, list.Size(), &oci.MismatchError{Digest: u.local.digest, Piece: -1})
 	}
-	u.measured.Store(true)
+	u.sizeIsProven.Store(true)
 	if list != nil {
 		return nil
 	}
@@ -81,12 +65,12 @@ func (u *upstreamReader) measure(ctx context.Context, r UpstreamAccess, list *pi
 func (u *upstreamReader) issueList(size int64) error {
 	u.sizeFromManifest = size < 0
 	if u.sizeFromManifest {
-		size = u.s.manifestSize()
+		size = u.demand.manifestSize()
 	}
-	if err := checkMaxSize(u.s.digest, size); err != nil {
+	if err := checkMaxSize(u.local.digest, size); err != nil {
 		return err
 	}
-	return u.s.useList(piece.Common(u.s.digest, size), "")
+	return u.local.useList(piece.Common(u.local.digest, size), "")
 }
 
 // checkMaxSize returns oci.ErrUnavailable when a blob of size bytes is too large for a piece list.

@@ -6,8 +6,6 @@ import (
 
 	"github.com/pullonce/pullonce/internal/chans"
 	"github.com/pullonce/pullonce/internal/farm/timing"
-	"github.com/pullonce/pullonce/internal/oci"
-	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 const (
@@ -17,12 +15,10 @@ const (
 	// minCrawlBytes is the least that must have arrived for a rate. A source that sends nothing is silent or stalled
 	// instead.
 	minCrawlBytes = 64 << 10
-	// nearlyDone is the share of pieces above which a fetch is completed even if no client is waiting.
-	nearlyDone = 0.9
 )
 
-// supervise runs the manager's periodic work until ctx is done. About every timing.Tick it checks all swarms for stalls
-// and disuse, so that they need no timers of their own. It also sends their heartbeats, announces changes of this
+// supervise runs the manager's periodic work until ctx is done. About every timing.Tick it makes all swarms check
+// themselves, so that they need no timers of their own. It also sends their heartbeats, announces changes of this
 // node's health, and closes the connections to nodes that have left.
 func (mgr *Manager) supervise(ctx context.Context) {
 	announced := false
@@ -30,7 +26,7 @@ func (mgr *Manager) supervise(ctx context.Context) {
 	for ctx.Err() == nil {
 		swarms := mgr.swarms()
 		for _, s := range swarms {
-			s.supervise()
+			chans.Notify(s.ticks)
 		}
 		if time.Since(lastHeartbeat) >= timing.Heartbeat {
 			lastHeartbeat = time.Now()
@@ -65,96 +61,6 @@ func (mgr *Manager) awaitTick(ctx context.Context, isIdle bool) {
 	case <-mgr.health.changed:
 	case <-time.After(period):
 		mgr.peers.NotePause(time.Since(due))
-	}
-}
-
-// supervise is the periodic check of one swarm. It aborts the swarm if it is no longer used. While the blob is
-// incomplete, it also checks for a hung disk and for stalled or slow sources, so that the download can fail over.
-func (s *blobSwarm) supervise() {
-	if s.ctx.Err() != nil { // it has ended, and waits for a disk that hangs
-		return
-	}
-	if s.isUnused() && s.manager.retire(s, s.isUnused) {
-		s.abort(errAbandoned)
-		return
-	}
-	x := s.current()
-	if x != nil {
-		x.notify() // neighbours may have fallen silent
-	}
-	switch {
-	case s.isWhole():
-	case s.manager.store.Hangs():
-		_ = s.checkDisk(errDiskHangs)
-	case s.isServeOnly():
-	case s.isSource():
-		s.superviseNeighbours(x)
-	default:
-		s.superviseLeader(x)
-	}
-}
-
-// isUnused reports whether no client and no other node has needed the swarm for long enough to end it. Only the
-// supervisor calls it.
-func (s *blobSwarm) isUnused() bool {
-	isFetching := !s.isServeOnly() && !chans.IsClosed(s.stored)
-	inUse := false
-	if x := s.current(); x != nil {
-		isNearlyDone := isFetching && float64(x.pieces().Count()) >= nearlyDone*float64(x.list.Count())
-		servesPart := !isFetching && !s.isWhole() && x.neighbourCount() > 0
-		inUse = x.isUsed() || isNearlyDone || servesPart
-	}
-
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.users > 0 || inUse {
-		s.lastUsed = later(s.lastUsed, time.Now())
-	}
-	if isFetching {
-		return time.Since(s.lastUsed) > timing.Linger
-	}
-	return time.Since(s.lastUsed) > timing.ServeFor
-}
-
-// superviseNeighbours makes a source fall back to the upstream for pieces that its neighbours have but fail to send.
-func (s *blobSwarm) superviseNeighbours(x *exchange) {
-	patience := 2*s.manager.peers.Patience() + s.manager.peers.CPUDelay()
-	if s.isHosted() { // there is no upstream, so this ends the fetch
-		patience = timing.Silence
-	}
-	if x != nil && time.Since(s.meter().Report().Moved) > patience {
-		x.markStalled()
-	}
-	chans.Notify(s.reading.gaps)
-}
-
-// superviseLeader notifies the search when a swarm that another node leads has stalled or is too slow.
-func (s *blobSwarm) superviseLeader(x *exchange) {
-	chain, throttled := s.route.chain()
-	if len(chain) == 0 {
-		return
-	}
-	delay := tracker.Delay{Node: chain[len(chain)-1]}
-	hasLimit := throttled || s.manager.peers.Download.Rate() > 0
-	progress := s.meter().Report()
-	progress.Timeout += timing.Silence // a root that waits for the upstream gets the time to report its error
-	switch {
-	case time.Now().After(progress.Deadline(timing.Silence)):
-		root, _ := s.manager.members.Lookup(delay.Node)
-		delay.Stalled = oci.FarmError("the node " + root.Label() + " sends nothing")
-	case x == nil || hasLimit || s.isHosted(), s.manager.sending.isBacklogged():
-		// The rate says nothing about the root here: a backlog, for example, delays this node's own requests.
-		s.crawl = crawlWatch{}
-		return
-	default:
-		var crawls bool
-		if delay.Rate, crawls = s.crawl.measure(x, s.manager.isImpaired(delay.Node)); !crawls {
-			return
-		}
-	}
-	select {
-	case s.delays <- delay:
-	default: // the search is busy, and the next check notifies it again
 	}
 }
 
@@ -200,11 +106,4 @@ func (w *crawlWatch) measure(x *exchange, rootIsImpaired bool) (rate float64, cr
 	rate = float64(now.received-before.received) / waited.Seconds()
 	isNearlyDone := float64(have.Len()-have.Count())*pieceSize < rate*patience.Seconds()
 	return rate, rate < crawlRate && !isNearlyDone
-}
-
-func later(a, b time.Time) time.Time {
-	if b.After(a) {
-		return b
-	}
-	return a
 }

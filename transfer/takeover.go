@@ -22,24 +22,20 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// takeOver continues the swarm of the nodes in found, which have parts of the blob. It uses the piece list with the
-// most midstates, and connects to the nodes. It also notifies the nodes that it replaces, which may still be reading
-// the blob.
-func (s *blobSwarm) takeOver(found []tracker.Holding, a tracker.Attempt) error {
-	for _, id := range s.leftBehind(a) {
-		s.announceTakeOver(id, false)
-	}
-	if s.manager.blocklist.hasFalseList(s.digest) {
+// continueWith continues the swarm of the nodes in found, which have parts of the blob. It uses the piece list with the
+// most midstates, and connects to the nodes.
+func (b *localBlob) continueWith(found []tracker.Holding) error {
+	if b.blocklist.hasFalseList(b.digest) {
 		// The list has spread through the swarm, and this node would inherit it from one node after the other.
 		return nil
 	}
 	found = slices.DeleteFunc(found, func(h tracker.Holding) bool {
-		mine, _ := s.content.get()
+		mine, _ := b.content.get()
 		if mine == nil || !contradicts(h.List, mine) {
 			return false
 		}
 		// If this node's list is the false one, the upstream's bytes show that.
-		s.log.Warn("part of a blob ignored: its midstates differ", slog.String("peer", h.Node.ID))
+		b.log.Warn("part of a blob ignored: its midstates differ", slog.String("peer", h.Node.ID))
 		return true
 	})
 	if len(found) == 0 {
@@ -47,12 +43,12 @@ func (s *blobSwarm) takeOver(found []tracker.Holding, a tracker.Attempt) error {
 	}
 	most := slices.MaxFunc(found, func(a, b tracker.Holding) int { return a.List.Known() - b.List.Known() })
 	best := most.List
-	if mine, _ := s.content.get(); mine == nil || mine.ID() == best.ID() || mine.Known() < best.Known() {
-		if err := s.useList(best, most.Node.ID); err != nil {
+	if mine, _ := b.content.get(); mine == nil || mine.ID() == best.ID() || mine.Known() < best.Known() {
+		if err := b.useList(best, most.Node.ID); err != nil {
 			return fmt.Errorf("continue with the piece list that %s has: %w", most.Node.Label(), err)
 		}
 	}
-	x := s.current()
+	x := b.current()
 	elsewhere := piece.NewBitmap(x.list.Count())
 	var nodes []string
 	for _, h := range found {
@@ -65,7 +61,7 @@ func (s *blobSwarm) takeOver(found []tracker.Holding, a tracker.Attempt) error {
 		}
 	}
 	x.setElsewhere(elsewhere)
-	s.log.Info("taking over a swarm", slog.Int("midstates", best.Known()), slog.Int("nodes", len(nodes)))
+	b.log.Info("taking over a swarm", slog.Int("midstates", best.Known()), slog.Int("nodes", len(nodes)))
 	x.connect(nodes)
 	return nil
 }
@@ -73,17 +69,17 @@ func (s *blobSwarm) takeOver(found []tracker.Holding, a tracker.Attempt) error {
 // leftBehind returns the nodes that this one replaces: the ring's owner if the search has skipped it, and the root of a
 // swarm that this node is still registered in.
 func (s *blobSwarm) leftBehind(a tracker.Attempt) []string {
-	if !s.manager.hasEgress() && !s.isHosted() { // it depends on those nodes, and replaces none
+	if !s.hasEgress() && !s.demand.isHosted() { // it depends on those nodes, and replaces none
 		return nil
 	}
 	var ids []string
-	if owner := s.manager.members.View().Owner(s.digest); slices.Contains(a.Without, owner) {
+	if owner := s.members.View().Owner(s.digest); slices.Contains(a.Without, owner) {
 		ids = append(ids, owner)
 	}
 	if chain, _ := s.route.chain(); len(chain) > 0 {
 		ids = append(ids, chain[len(chain)-1])
 	}
-	return slices.DeleteFunc(slices.Compact(ids), func(id string) bool { return id == s.manager.cfg.Self.ID })
+	return slices.DeleteFunc(slices.Compact(ids), func(id string) bool { return id == s.cfg.Self.ID })
 }
 
 // contradicts reports whether two lists have the same header, but different midstates for one piece.
@@ -96,28 +92,23 @@ func contradicts(a, b *piece.List) bool {
 // cut off, so the call is retried for as long as the swarm lives; otherwise the node would resume reading when it comes
 // back.
 func (s *blobSwarm) announceTakeOver(id string, outrun bool) {
-	life, done, err := s.manager.enter()
-	if err != nil {
-		return
-	}
-	s.manager.counters.takeovers.Add(1)
-	request := &transferpb.TakeOverRequest{Digest: s.digest.String(), Node: s.manager.cfg.Self.ID, Outrun: outrun}
-	go func() {
-		defer done()
+	s.counters.takeovers.Add(1)
+	request := &transferpb.TakeOverRequest{Digest: s.digest.String(), Node: s.cfg.Self.ID, Outrun: outrun}
+	s.group.Go(func() {
 		for {
-			m, ok := s.manager.members.Lookup(id)
-			if !ok || m.State == member.Left || s.manager.sendTakeOver(life, m, request) == nil {
+			m, ok := s.members.Lookup(id)
+			if !ok || m.State == member.Left || s.sendTakeOver(s.node, m, request) == nil {
 				return
 			}
-			if sleep.For(s.ctx, timing.Heartbeat) != nil || !s.isSource() {
+			if sleep.For(s.life.ctx, timing.Heartbeat) != nil || !s.local.isSource() {
 				return
 			}
 		}
-	}()
+	})
 }
 
-func (mgr *Manager) sendTakeOver(ctx context.Context, to member.Member, request *transferpb.TakeOverRequest) error {
-	conn, err := mgr.conn(to)
+func (r *resources) sendTakeOver(ctx context.Context, to member.Member, request *transferpb.TakeOverRequest) error {
+	conn, err := r.conn(to)
 	if err != nil {
 		return err
 	}
@@ -139,7 +130,10 @@ func (mgr *Manager) TakeOver(ctx context.Context, q *transferpb.TakeOverRequest)
 	mgr.tracker.AddPart(d, q.GetNode())
 	wasReading := false
 	if s := mgr.find(d); s != nil {
-		wasReading = s.reading.stop(&tracker.MovedError{Node: q.GetNode()})
+		if reader := s.reader.Load(); reader != nil {
+			wasReading = true
+			reader.stop(&tracker.MovedError{Node: q.GetNode()})
+		}
 		if wasReading || q.GetOutrun() {
 			s.route.handOver(q.GetNode())
 		}
@@ -162,26 +156,26 @@ var errTrialLost = errors.New("the upstream is not clearly faster than the swarm
 // root from a slow network. If the upstream is clearly faster in its first second, this node takes over and the root
 // stops. Otherwise the read ends with errTrialLost.
 func (s *blobSwarm) tryUpstream(ctx context.Context, crawl tracker.Delay) error {
-	end, ok := s.manager.health.beginTrial()
+	end, ok := s.health.beginTrial()
 	if !ok {
 		return errTrialLost
 	}
-	claim, err := s.manager.tracker.Claim(ctx, tracker.ClaimRequest{Digest: s.digest, HasPieces: true, Final: true})
+	claim, err := s.tracker.Claim(ctx, tracker.ClaimRequest{Digest: s.digest, HasPieces: true, Final: true})
 	if err != nil {
 		end(false)
 		return err
 	}
-	s.manager.counters.trials.Add(1)
-	x := s.current()
+	s.counters.trials.Add(1)
+	x := s.local.current()
 	x.setBypassed(crawl.Node)
-	s.reading.speed.reset()
+	speed := &speedometer{}
 
 	ctx, cancel := context.WithCancelCause(ctx)
 	var judge sync.WaitGroup
 	judge.Go(func() {
-		rate := s.reading.speed.await(ctx)
-		won := rate >= trialGain*crawl.Rate
-		end(won || s.isWhole()) // a trial that the end of the blob has cut short shows nothing
+		rate := speed.await(ctx)
+		won := rate > trialGain*crawl.Rate // an upstream that sends nothing never wins
+		end(won || s.local.isWhole())      // a trial that the end of the blob has cut short shows nothing
 		s.log.Info("upstream tried beside a slow swarm", slog.String("peer", crawl.Node), slog.Bool("faster", won),
 			slog.Int64("swarm_rate", int64(crawl.Rate)), slog.Int64("upstream_rate", int64(rate)))
 		if won {
@@ -191,7 +185,7 @@ func (s *blobSwarm) tryUpstream(ctx context.Context, crawl tracker.Delay) error 
 		x.setBypassed("")
 		cancel(errTrialLost)
 	})
-	err = s.readUpstream(ctx, claim)
+	err = s.readUpstream(ctx, claim, speed)
 	cancel(nil)
 	judge.Wait()
 	return err

@@ -146,12 +146,14 @@ func (u *Upstreams) Blob(
 	ctx context.Context, r transfer.UpstreamAccess, d oci.Digest, off, n int64,
 ) (transfer.Body, error) {
 	var s *upstream.Stream
-	_, err := u.readBlob(ctx, r, d, func(c *upstream.Client) (size int64, err error) {
-		if s, err = c.Stream(ctx, r.Repository.Path, d, off, n); err != nil {
-			return 0, err
-		}
-		return s.Size(), nil
-	})
+	k := blobKey(r.Repository, d)
+	repoLink, err := u.tryIdentities(ctx, k, rights{credentials: true, remote: r.Node != "", token: r.Token},
+		func(_ identity, c *upstream.Client) (_ entry, err error) {
+			if s, err = c.Stream(ctx, r.Repository.Path, d, off, n); err != nil {
+				return entry{}, err
+			}
+			return entry{Digest: d, Size: s.Size()}, nil
+		})
 	switch {
 	case errors.Is(err, upstream.ErrStorage): // unlike ErrUnavailable, this ends all attempts
 		//nolint:errorlint // it must not be ErrUnavailable
@@ -162,43 +164,21 @@ func (u *Upstreams) Blob(
 	case err != nil:
 		return transfer.Body{}, err
 	}
+	u.confirmRepoLink(ctx, k, repoLink)
 	return transfer.Body{ReadCloser: s, End: s.End(), Size: s.Size(), Skip: s.Skip()}, nil
 }
 
-// MeasureBlob implements transfer.Upstream: it reads the whole blob and returns the number of bytes that match the
-// digest. inManifest is the size in a manifest, or 0.
-func (u *Upstreams) MeasureBlob(
-	ctx context.Context, r transfer.UpstreamAccess, d oci.Digest, inManifest int64,
-) (int64, error) {
-	return u.readBlob(ctx, r, d, func(c *upstream.Client) (int64, error) {
-		return c.MeasureBlob(ctx, r.Repository.Path, d, inManifest)
-	})
-}
-
-// readBlob calls read with the identities that r permits, and returns the blob's size from the first call that
-// succeeds.
-//
-// That success confirms the repository link, which a server caches unless it needs a proof. An agent does not cache it,
-// so that it queries a server. Otherwise no server would know the repository link, and other hosts could not use the
-// blob while the upstream is down (P3).
-func (u *Upstreams) readBlob(
-	ctx context.Context, r transfer.UpstreamAccess, d oci.Digest, read func(*upstream.Client) (int64, error),
-) (int64, error) {
-	k := blobKey(r.Repository, d)
-	repoLink, err := u.tryIdentities(ctx, k, rights{credentials: true, remote: r.Node != "", token: r.Token},
-		func(_ identity, c *upstream.Client) (entry, error) {
-			size, err := read(c)
-			return entry{Digest: d, Size: size}, err
-		})
-	if err != nil || !u.cfg.Server || u.needsProof(ctx, k) {
-		return repoLink.Size, err
+// confirmRepoLink caches a repository link that a download has confirmed, unless it needs a proof. An agent does not
+// cache it, so that it queries a server. Otherwise no server would know the repository link, and other hosts could not
+// use the blob while the upstream is down (P3).
+func (u *Upstreams) confirmRepoLink(ctx context.Context, k cacheKey, repoLink entry) {
+	if !u.cfg.Server || u.needsProof(ctx, k) {
+		return
 	}
-	size := repoLink.Size
 	if known, _ := u.cache.get(k); known.Size > 0 { // some upstreams report a wrong size for range requests
 		repoLink.Size = known.Size
 	}
 	u.cache.set(k, repoLink)
-	return size, nil
 }
 
 // Prepare gets the token that a request for a blob of repo will need, so that the request itself starts sooner. It

@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"fmt"
 	"hash"
+	"io"
 	"strings"
 )
 
@@ -146,4 +147,28 @@ func Strings[T fmt.Stringer](values []T) []string {
 		texts[i] = v.String()
 	}
 	return texts
+}
+
+// Measure reads r until the bytes so far match d, and returns their number. r may have more bytes, and may announce
+// another size. expected is the size according to a manifest, or 0. If r ends first, the error is a *MismatchError.
+func (d Digest) Measure(r io.Reader, expected int64) (size int64, err error) {
+	hash, buffer := d.New(), make([]byte, 64<<10)
+	// Compare after each read, because a reader that expects more bytes would try to resume its download.
+	for hex.EncodeToString(hash.Sum(nil)) != d.Hex() {
+		if err == io.EOF {
+			return 0, &MismatchError{Digest: d, Piece: -1}
+		}
+		if err != nil {
+			return 0, err
+		}
+		p := buffer
+		if size < expected {
+			p = p[:min(int64(len(p)), expected-size)]
+		}
+		var n int
+		n, err = r.Read(p)
+		_, _ = hash.Write(p[:n])
+		size += int64(n)
+	}
+	return size, nil
 }

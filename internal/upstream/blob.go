@@ -3,7 +3,6 @@ package upstream
 import (
 	"bufio"
 	"context"
-	"encoding/hex"
 	"errors"
 	"io"
 	"net/http"
@@ -59,24 +58,11 @@ func (c *Client) MeasureBlob(ctx context.Context, path string, d oci.Digest, man
 		return 0, err
 	}
 	defer func() { _ = s.Close() }()
-	hash, buffer := d.New(), make([]byte, 64<<10)
-	// The digest is compared after each read, or the Stream would try to resume a blob whose announced size is too
-	// large.
-	for hex.EncodeToString(hash.Sum(nil)) != d.Hex() {
-		p := buffer
-		if s.offset < manifestSize {
-			p = p[:min(int64(len(p)), manifestSize-s.offset)]
-		}
-		n, err := s.Read(p)
-		if err == io.EOF {
-			return 0, s.wrapError(&oci.MismatchError{Digest: d, Piece: -1})
-		}
-		if err != nil {
-			return 0, err
-		}
-		_, _ = hash.Write(p[:n])
+	size, err := d.Measure(s, manifestSize)
+	if _, isMismatch := errors.AsType[*oci.MismatchError](err); isMismatch {
+		return 0, s.wrapError(err)
 	}
-	return s.offset, nil
+	return size, err
 }
 
 // mayBePage reports whether the headers of a response to a request for a blob look like those of a web page.

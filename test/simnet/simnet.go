@@ -171,6 +171,13 @@ func (h *Host) Reconnect() {
 	h.network.wakePathWaiters()
 }
 
+// IsConnected reports whether the host's traffic reaches others; see Disconnect.
+func (h *Host) IsConnected() bool {
+	h.network.mu.Lock()
+	defer h.network.mu.Unlock()
+	return !h.disconnected
+}
+
 // delay returns the one-way delay to another host.
 func (h *Host) delay(to *Host) time.Duration {
 	if h == to {

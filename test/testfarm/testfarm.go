@@ -211,11 +211,15 @@ func (f *Farm) add(role token.Token, on *simnet.Host, change func(*node.Config))
 	return n
 }
 
-// stopAll stops all nodes at once, so that none spends time on the departure of the others.
+// stopAll checks for leftovers. It then stops all nodes at once, so that none spends time on the departure of the
+// others.
 func (f *Farm) stopAll() {
-	var stopping sync.WaitGroup
 	for _, n := range f.everAdded {
 		n.Disk.Repair()
+	}
+	f.checkLeftovers()
+	var stopping sync.WaitGroup
+	for _, n := range f.everAdded {
 		stopping.Go(n.Stop)
 	}
 	stopping.Wait()

@@ -5,9 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"sync"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -16,55 +15,19 @@ import (
 	"github.com/pullonce/pullonce/transfer/piece"
 )
 
-// readState is the state of an upstream read that other goroutines need to see.
-type readState struct {
-	gaps  chan struct{} // has a value when pieces that other nodes were to send may have to be read
-	speed speedometer
-
-	mu     sync.Mutex
-	cancel context.CancelCauseFunc // of the upstreamReader; nil when none runs
-	slot   *queueSlot              // held while the upstream is read; nil otherwise
-}
-
-// change lets f modify the state while no other goroutine uses it.
-func (s *readState) change(f func(*readState)) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	f(s)
-}
-
-// isActive reports whether this node reads the blob from the upstream, or is queued to do so.
-func (s *readState) isActive() bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.cancel != nil
-}
-
-// stop ends the read with an error, and reports whether there was one.
-func (s *readState) stop(why error) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.cancel == nil {
-		return false
-	}
-	s.cancel(why)
-	return true
-}
-
 // An upstreamReader reads the pieces of a blob that no other node has from the upstream, in order, and issues the
 // blob's piece list if there is none.
 type upstreamReader struct {
-	*resources
-	s     *blobSwarm
-	state *readState
-	queue *readQueue
+	*upstreams
+	local  *localBlob
+	demand *demand
+	stop   context.CancelCauseFunc // ends the context of run
+	gaps   chan struct{}           // has a value when pieces that other nodes were to send may have to be read
+	speed  *speedometer
 
+	slot             *queueSlot  // held while pieces are read
 	sizeFromManifest bool        // the piece list has the size of a manifest, because the upstream announces none
-	measured         atomic.Bool // the digest has proven the size of the piece list
-}
-
-func newUpstreamReader(s *blobSwarm) *upstreamReader {
-	return &upstreamReader{resources: s.manager.resources, s: s, state: &s.reading, queue: s.manager.queue}
+	sizeIsProven     atomic.Bool // the digest has proven the size of the piece list
 }
 
 // errNobody says that no member has a hosted blob, which has no upstream.
@@ -73,15 +36,16 @@ var errNobody = oci.FarmError("no reachable node has the blob")
 // run reads every piece that no live node has, until the blob is whole here. It returns errNobody when a hosted blob
 // has a gap.
 func (u *upstreamReader) run(ctx context.Context) error {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	u.state.change(func(s *readState) { s.cancel = cancel })
-	defer u.state.change(func(s *readState) { s.cancel = nil })
 	err := u.fillGaps(ctx)
-	if u.s.isWhole() {
+	if u.local.isWhole() {
 		return nil
 	}
 	return cmp.Or(context.Cause(ctx), err)
+}
+
+// blob returns what the reader requests now.
+func (u *upstreamReader) blob() upstreamBlob {
+	return upstreamBlob{access: u.demand.access(), digest: u.local.digest, slot: u.slot}
 }
 
 // fillGaps reads missing pieces from the upstream until the blob is whole. While other nodes are expected to send all
@@ -89,19 +53,19 @@ func (u *upstreamReader) run(ctx context.Context) error {
 func (u *upstreamReader) fillGaps(ctx context.Context) error {
 	for {
 		from, to, ok := 0, -1, true
-		if x := u.s.current(); x != nil {
+		if x := u.local.current(); x != nil {
 			if err := u.hashBacklog(ctx, x); err != nil {
 				return err
 			}
 			from, to, ok = x.gap()
 		}
-		if ok && u.s.isHosted() {
-			return fmt.Errorf("pieces from %d on of %s: %w", from, u.s.digest, errNobody)
+		if ok && u.demand.isHosted() {
+			return fmt.Errorf("pieces from %d on of %s: %w", from, u.local.digest, errNobody)
 		}
 		if ok {
 			if err := u.readPieces(ctx, from, to); err != nil {
-				if list, _ := u.s.content.get(); u.sizeFromManifest && ctx.Err() == nil {
-					_ = u.measure(ctx, u.s.access(), list) // the manifest may be wrong
+				if list, _ := u.local.content.get(); u.sizeFromManifest && ctx.Err() == nil {
+					_ = u.proveSize(ctx, list) // the manifest may be wrong
 				}
 				return err
 			}
@@ -110,9 +74,9 @@ func (u *upstreamReader) fillGaps(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
-		case <-u.s.whole:
+		case <-u.local.whole:
 			return nil
-		case <-u.state.gaps:
+		case <-u.gaps:
 		}
 	}
 }
@@ -152,9 +116,89 @@ func (u *upstreamReader) readPieces(ctx context.Context, from, to int) error {
 		return err
 	}
 	defer f.close()
-	w := &pieceWriter{u: u, x: f.x, slot: slot, next: from}
+	w := &pieceWriter{queue: u.queue, x: f.x, slot: slot, next: from}
 	err = u.useFeed(ctx, f, w)
 	return cmp.Or(w.wait(), err)
+}
+
+// openFeed sends the first request for the pieces [from, to); a to of -1 means to the end of a blob of unknown size.
+// The response creates the piece list if there is none. It returns nil without an error when there is nothing left to
+// read. The caller closes the feed.
+func (u *upstreamReader) openFeed(ctx context.Context, from, to int) (*feed, error) {
+	most := max(1, u.connectionsTo(u.demand.access().Repository))
+	if x := u.local.current(); x != nil && x.isBypassing() { // a trial measures one connection
+		most = 1
+	}
+	to, n := u.firstRequest(from, to, most)
+	if to == from {
+		return nil, nil //nolint:nilnil // there is nothing to read
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	sent := time.Now()
+	body, err := u.request(ctx, from, n)
+	if err != nil {
+		cancel()
+		return nil, err
+	}
+	x := u.local.current()
+	if to < 0 {
+		to = x.list.Count()
+	}
+	f := &feed{
+		upstreams: u.upstreams, x: x, open: u.request, speed: u.speed,
+		to: to, ctx: ctx, cancel: cancel, width: 1, firstStored: make(chan struct{}),
+	}
+	f.depth = waitingPieces(u.feeds.Add(1))
+	if f.depth < shortRequest || body.Skip > 0 {
+		// Many blobs saturate the network link together. Without ranges, every request would start at byte 0.
+		most = 1
+	}
+	f.pacer = newPacer(most, time.Since(sent))
+	end := to
+	if body.End >= 0 && body.End < x.list.Size() {
+		end = int(body.End / x.list.PieceSize())
+	}
+	f.start(&upstreamRequest{from: from, to: min(to, end)}, body)
+	f.requested = min(to, end)
+	return f, nil
+}
+
+// firstRequest plans the first upstream request for the pieces [from, to); a to of -1 means to the end.
+//
+// The caller must read the pieces [from, end). end is less than to when pieces have arrived meanwhile, and equals from
+// when nothing is left to read. n is the request's length in bytes, or -1 for the rest of the blob. When connections is
+// above 1, a long read starts with only longRequest pieces, so that other connections can read the rest.
+func (u *upstreamReader) firstRequest(from, to, connections int) (end int, n int64) {
+	x := u.local.current()
+	if x == nil {
+		return to, u.firstBytes(connections)
+	}
+	if to < 0 {
+		to = x.list.Count()
+	}
+	end = x.gapEnd(from, to)
+	last := end
+	if end-from >= 2*longRequest && connections > 1 {
+		last = from + longRequest
+	}
+	if last >= x.list.Count() {
+		return end, -1
+	}
+	off, _ := x.list.Bounds(from)
+	behind, _ := x.list.Bounds(last)
+	return end, behind - off
+}
+
+// firstBytes returns how many bytes the first upstream request should fetch of a blob that has no piece list yet. The
+// result covers longRequest pieces, so that other connections can fetch the rest in parallel. It is -1, meaning the
+// whole blob, if the blob is small or connections is below 2.
+func (u *upstreamReader) firstBytes(connections int) int64 {
+	size := u.demand.manifestSize()
+	first := longRequest * piece.SizeFor(size)
+	if size < 2*first || connections < 2 {
+		return -1
+	}
+	return first
 }
 
 // useFeed checks the feed's pieces and passes them to w.
@@ -189,7 +233,7 @@ func (u *upstreamReader) useFeed(ctx context.Context, f *feed, w *pieceWriter) e
 // A pieceWriter stores one piece from the upstream while its caller hashes the next. Hashing in order cannot be spread
 // over processors, so its goroutine must do nothing else.
 type pieceWriter struct {
-	u     *upstreamReader
+	queue *readQueue
 	x     *exchange
 	slot  *queueSlot
 	group errgroup.Group
@@ -199,11 +243,13 @@ type pieceWriter struct {
 // start begins to store the next piece, and takes over its buffer. The caller has called wait before.
 func (w *pieceWriter) start(buf *[]byte) {
 	w.group.Go(func() error {
-		defer w.u.recycleUpstream(buf)
-		if err := w.u.storePiece(w.x, w.next, *buf); err != nil {
+		defer w.x.recycleUpstream(buf)
+		if err := w.x.content.writePiece(w.x.list, w.next, *buf); err != nil {
 			return err
 		}
-		w.u.queue.notePiece(w.slot)
+		w.x.noteStored(w.next, selfHandle, false)
+		w.x.listGrew()
+		w.queue.notePiece(w.slot)
 		w.next++
 		return nil
 	})
@@ -214,52 +260,52 @@ func (w *pieceWriter) wait() error { return w.group.Wait() }
 
 // enterQueue blocks until the blob may be read from the upstream. The caller calls leave after the read.
 func (u *upstreamReader) enterQueue(ctx context.Context) (slot *queueSlot, leave func(), err error) {
-	size, upstream := u.s.manifestSize(), u.s.repository().Upstream
-	slot = u.queue.enqueue(upstream, size > 0 && size <= smallBlob, &u.s.wanted)
+	size, upstream := u.demand.manifestSize(), u.demand.access().Repository.Upstream
+	slot = u.queue.enqueue(upstream, size > 0 && size <= smallBlob, &u.demand.wanted)
 	if slot.isWaiting() {
-		stop := u.meters.follow(u.s.meter(), upstream)
+		stop := u.meters.follow(u.local.life.meter(), upstream)
 		err = u.queue.await(ctx, slot)
 		stop()
 	}
 	if err != nil {
 		return nil, nil, err
 	}
-	u.state.change(func(s *readState) { s.slot = slot })
+	u.slot = slot
 	allReads, release := u.meters.acquire(upstream)
-	unfollow := allReads.Follow(u.s.meter())
+	unfollow := allReads.Follow(u.local.life.meter())
 	return slot, func() {
 		unfollow()
 		release()
-		u.state.change(func(s *readState) { s.slot = nil })
+		u.slot = nil
 		u.queue.leave(slot)
 	}, nil
 }
 
-// open requests n bytes from the upstream, starting at piece from, or the rest of the blob if n is negative. If there
+// request requests n bytes from the upstream, starting at piece from, or the rest of the blob if n is negative. If there
 // is no piece list, it issues one with the size in the response. When sizes disagree, it measures the blob first. The
 // caller closes the body.
-func (u *upstreamReader) open(ctx context.Context, from int, n int64) (Body, error) {
-	x, access := u.s.current(), u.s.access()
+func (u *upstreamReader) request(ctx context.Context, from int, n int64) (Body, error) {
+	x, blob := u.local.current(), u.blob()
 	var list *piece.List
 	var off int64
 	if x != nil {
 		list = x.list
 		off, _ = list.Bounds(from)
 	}
-	body, err := u.s.manager.openUpstream(ctx, access, u.s.digest, off, n)
-	if isMismatch(err) && list != nil && !u.measured.Load() {
-		return Body{}, errors.Join(err, u.measure(ctx, access, list))
+	body, err := u.open(ctx, blob, off, n)
+	if isMismatch(err) && list != nil && !u.sizeIsProven.Load() {
+		return Body{}, errors.Join(err, u.proveSize(ctx, list))
 	}
 	if err != nil {
 		return Body{}, err
 	}
-	u.s.confirm(access.Repository)
+	u.demand.confirm(blob.access.Repository)
 	if u.isDoubtful(list, body.Size) {
 		_ = body.Close() // the upstream may allow only one connection
-		if err := u.measure(ctx, access, list); err != nil {
+		if err := u.proveSize(ctx, list); err != nil {
 			return Body{}, err
 		}
-		return u.open(ctx, from, n)
+		return u.request(ctx, from, n)
 	}
 	if list != nil {
 		return body, nil
@@ -267,8 +313,8 @@ func (u *upstreamReader) open(ctx context.Context, from int, n int64) (Body, err
 	// The disk may hang, and an open request keeps clients waiting.
 	defer context.AfterFunc(ctx, func() { _ = body.Close() })()
 	err = u.issueList(body.Size)
-	if err == nil && u.s.isWhole() {
-		err = fmt.Errorf("read %s: %w", u.s.digest, blobstore.ErrWhole) // something else has stored it in the meantime
+	if err == nil && u.local.isWhole() {
+		err = fmt.Errorf("read %s: %w", u.local.digest, blobstore.ErrWhole) // something else has stored it in the meantime
 	}
 	if err != nil {
 		_ = body.Close()
@@ -288,44 +334,18 @@ func (u *upstreamReader) checkPiece(x *exchange, h *piece.Hasher, i int, data []
 	case i == h.Next():
 		err = h.Piece(data)
 	default:
-		err = fmt.Errorf("piece %d of %s: only %d can be checked: %w", i, u.s.digest, known, oci.ErrUnavailable)
+		err = fmt.Errorf("piece %d of %s: only %d can be checked: %w", i, u.local.digest, known, oci.ErrUnavailable)
 	}
 	if err != nil && i < known && !u.isOwnList(x) {
-		u.s.piecesDoNotLeadToDigest(x.list)
+		u.local.piecesDoNotLeadToDigest(x.list)
 		return err
 	}
 	if err != nil {
-		return fmt.Errorf("upstream %s: %w", u.s.repository().Upstream, err)
+		return fmt.Errorf("upstream %s: %w", u.demand.access().Repository.Upstream, err)
 	}
 	return nil
 }
 
 func (u *upstreamReader) isOwnList(x *exchange) bool {
-	return u.s.listSender() == "" && !x.content.isRestored(x.list)
-}
-
-func (u *upstreamReader) storePiece(x *exchange, i int, data []byte) error {
-	if err := x.content.writePiece(x.list, i, data); err != nil {
-		return err
-	}
-	x.noteStored(i, selfHandle, false)
-	x.listGrew()
-	return nil
-}
-
-// readOne reads piece i of list from an open response, in a buffer that recycleUpstream takes back.
-func (u *upstreamReader) readOne(body io.Reader, list *piece.List, i int) (*[]byte, error) {
-	_, n := list.Bounds(i)
-	buf := u.buffer(n)
-	u.buffered.Add(n)
-	m, err := io.ReadFull(body, *buf)
-	u.countUpstream(list.Digest(), m)
-	if err == nil || n == 0 {
-		return buf, nil
-	}
-	u.recycleUpstream(buf)
-	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		err = fmt.Errorf("upstream ended within piece %d of %s: %w", i, u.s.digest, oci.ErrUnavailable)
-	}
-	return nil, err
+	return u.local.listSender() == "" && !x.content.isRestored(x.list)
 }

@@ -1,0 +1,187 @@
+package transfer
+
+import (
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/chans"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A demand records who needs a blob, and through which repositories it can be fetched for them. Its users are the
+// clients of this node, and the registered nodes that have not stored the blob yet.
+type demand struct {
+	hosted func(oci.Repository) bool
+	queue  *readQueue
+
+	started     chan struct{} // closed when the blob must be fetched, and not only served
+	firstWanted chan struct{} // closed when wanted is set
+	wanted      atomic.Bool   // a client, here or on another node, waits for the blob: it is not only fetched ahead
+
+	mu       sync.Mutex
+	accesses []UpstreamAccess // repositories and tokens to try, in order
+	refused  int              // how many of accesses the upstream has rejected; the next one is in use
+	// Repositories that the upstream or the catalog has confirmed to this node as containing the blob.
+	confirmed []oci.Repository
+	size      int64 // bytes, as a manifest says; 0 when not known
+	users     int
+	lastUsed  time.Time
+	closed    bool
+}
+
+func newDemand(hosted func(oci.Repository) bool, queue *readQueue) *demand {
+	return &demand{hosted: hosted, queue: queue, started: make(chan struct{}), firstWanted: make(chan struct{})}
+}
+
+// add adds a user until release is called. It returns false when the demand is closed, or when the upstream has refused
+// all earlier users. The caller then needs a new swarm.
+func (d *demand) add(w Want) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	allRefused := len(d.accesses) > 0 && d.refused >= len(d.accesses)
+	if d.closed || (allRefused && !w.serveOnly) {
+		return false
+	}
+	d.users++
+	if w.serveOnly {
+		return true
+	}
+	if !slices.Contains(d.accesses, w.access()) {
+		d.accesses = append(d.accesses, w.access())
+	}
+	ownClient := w.node == ""
+	if d.size == 0 || (ownClient && w.Size > 0) {
+		d.size = w.Size
+	}
+	if ownClient && d.hosted(w.Repository) {
+		d.addConfirmed(w.Repository) // the caller has checked the catalog
+	}
+	closeOnce(d.started)
+	return true
+}
+
+// release removes a user that add has added.
+func (d *demand) release() {
+	d.keepFor(0)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.users--
+}
+
+// keepFor counts the blob as used for some time from now.
+func (d *demand) keepFor(duration time.Duration) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if until := time.Now().Add(duration); until.After(d.lastUsed) {
+		d.lastUsed = until
+	}
+}
+
+// closeIfIdle closes the demand if it has had no user for some time, and reports whether it did.
+func (d *demand) closeIfIdle(duration time.Duration) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.closed = d.closed || (d.users == 0 && time.Since(d.lastUsed) > duration)
+	return d.closed
+}
+
+// closeUnlessStarted closes the demand if nobody wants the blob fetched, and reports whether it did.
+func (d *demand) closeUnlessStarted() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.closed = d.closed || !d.isStarted()
+	return d.closed
+}
+
+func (d *demand) isStarted() bool { return chans.IsClosed(d.started) }
+
+// markWanted records that a client is waiting for the blob, which gives it priority over prefetched blobs.
+func (d *demand) markWanted() {
+	if d.wanted.CompareAndSwap(false, true) {
+		close(d.firstWanted)
+		d.queue.admit()
+	}
+}
+
+// access returns the repository and token with which the blob is fetched now. It is empty until the demand has started.
+func (d *demand) access() UpstreamAccess {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if len(d.accesses) == 0 {
+		return UpstreamAccess{}
+	}
+	return d.accesses[min(d.refused, len(d.accesses)-1)]
+}
+
+func (d *demand) isHosted() bool { return d.hosted(d.access().Repository) }
+
+// nextAccess switches the fetch to the next repository and token that err may not apply to, and returns false when none
+// is left. After a rejection any other entry qualifies, but after an upstream failure only one with a different
+// repository does.
+func (d *demand) nextAccess(err error) bool {
+	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
+	hasFailed := isLimited || errors.Is(err, oci.ErrUpstreamFailed)
+	if !hasFailed && !isRepositoryError(err) {
+		return false
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for d.refused++; d.refused < len(d.accesses); d.refused++ {
+		isSameRepository := func(r UpstreamAccess) bool { return r.Repository == d.accesses[d.refused].Repository }
+		if !hasFailed || !slices.ContainsFunc(d.accesses[:d.refused], isSameRepository) {
+			return true
+		}
+	}
+	return false
+}
+
+// isRepositoryError reports whether err is about the repository through which a blob is fetched, or about the rights of
+// the client. The blob may still be fetched through another repository or for another client. That includes a hosted
+// blob that no node has, because an upstream may have the same digest.
+func isRepositoryError(err error) bool {
+	return errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrNameUnknown) || errors.Is(err, errNobody) ||
+		errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied)
+}
+
+// confirm records that the upstream has sent the blob through repo, which proves that repo contains it.
+func (d *demand) confirm(repo oci.Repository) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.addConfirmed(repo)
+}
+
+func (d *demand) addConfirmed(repo oci.Repository) {
+	if !slices.Contains(d.confirmed, repo) {
+		d.confirmed = append(d.confirmed, repo)
+	}
+}
+
+// origin returns what the store records about the blob's source. Another node can name any repository, so only a
+// confirmed one is in it.
+func (d *demand) origin() blobstore.Origin {
+	repo := d.access().Repository
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if !slices.Contains(d.confirmed, repo) {
+		return blobstore.Origin{}
+	}
+	return blobstore.Origin{Repository: repo}
+}
+
+// manifestSize returns the blob's size in bytes according to a manifest, or 0 if it is unknown.
+func (d *demand) manifestSize() int64 {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.size
+}
+
+// closeOnce closes c if it is still open. It must not be called concurrently for one channel.
+func closeOnce(c chan struct{}) {
+	if !chans.IsClosed(c) {
+		close(c)
+	}
+}

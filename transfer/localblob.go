@@ -1,0 +1,268 @@
+package transfer
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/chans"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+var errDiskHangs = fmt.Errorf("%w: %w", blobstore.ErrNotStored, blobstore.ErrHangs)
+
+// A localBlob is this node's copy of a blob: its piece list, its data, and the exchange that moves its pieces. It
+// replaces all three together when the swarm gets another list, and ends the swarm when a list turns out to be false.
+type localBlob struct {
+	*resources
+	digest  oci.Digest
+	log     *slog.Logger
+	life    *lifetime
+	route   *route
+	content *content
+
+	listed chan struct{} // closed when there is a piece list
+	whole  chan struct{} // closed when every piece is here and checked
+
+	mu       sync.Mutex // no method of an exchange is called with it
+	exchange *exchange
+	listFrom string // see listSender
+	role     role
+	closed   bool
+}
+
+func newLocalBlob(r *resources, d oci.Digest, life *lifetime, route *route, log *slog.Logger) *localBlob {
+	b := &localBlob{
+		resources: r, digest: d, log: log, life: life, route: route,
+		listed: make(chan struct{}), whole: make(chan struct{}),
+	}
+	b.content = &content{r: r, digest: d, checkDisk: b.checkDisk}
+	return b
+}
+
+// current returns the exchange of the current piece list, or nil before there is a list.
+func (b *localBlob) current() *exchange {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.exchange
+}
+
+func (b *localBlob) pieceCount() int {
+	if x := b.current(); x != nil {
+		return x.pieces().Count()
+	}
+	return 0
+}
+
+// isWhole reports whether this node has every piece, checked.
+func (b *localBlob) isWhole() bool { return chans.IsClosed(b.whole) }
+
+// isSource reports whether this node is the root of the swarm: it reads the upstream, or has the whole blob.
+func (b *localBlob) isSource() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.role.source || b.isWhole()
+}
+
+// setRole sets the role of the current exchange and of later ones. Only the swarm's own goroutine calls it, so roles
+// arrive in order.
+func (b *localBlob) setRole(r role) {
+	b.mu.Lock()
+	b.role = r
+	x := b.exchange
+	b.mu.Unlock()
+	if x != nil {
+		x.setRole(r)
+	}
+}
+
+// blobComplete implements observer.
+func (b *localBlob) blobComplete() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	closeOnce(b.whole)
+}
+
+// needsNeighbours implements observer.
+func (b *localBlob) needsNeighbours() { b.route.requestNeighbours() }
+
+// checkDisk returns err, and ends the swarm if err means that the disk cannot store the blob. Clients then fall back to
+// a pass-through, and other nodes fail over to the successor.
+func (b *localBlob) checkDisk(err error) error {
+	if errors.Is(err, blobstore.ErrNotStored) {
+		b.unstorable.Add(b.digest)
+		b.life.end(err)
+		chans.Notify(b.health.changed)
+	}
+	return err
+}
+
+// openStored opens the whole or partial blob on disk, and starts the exchange of its pieces. It does nothing when the
+// disk has none that can be read.
+func (b *localBlob) openStored() error {
+	blob, err := b.store.Open(b.digest)
+	if err == nil {
+		return b.useWhole(blob)
+	}
+	if !errors.Is(err, oci.ErrNotFound) {
+		b.log.Warn("cannot read a blob, fetching it again", slog.Any("error", err))
+	}
+	partial, err := b.store.FindPartial(b.digest)
+	if err != nil {
+		return nil
+	}
+	b.content.files.Lock()
+	defer b.content.files.Unlock()
+	list := partial.List()
+	if list.Computed() < list.Known() {
+		b.content.restored.Store(list)
+	}
+	return b.replace(list, "", blobData{partial: partial})
+}
+
+// useList makes list the piece list of the blob and opens the partial blob for it. If the store has the whole blob by
+// now, it uses that instead. from is the node that has sent the list; "" for one of this node.
+func (b *localBlob) useList(list *piece.List, from string) error {
+	err := b.openPartial(list, from)
+	if errors.Is(err, blobstore.ErrWhole) { // something else has stored it in the meantime
+		return b.openWhole()
+	}
+	return b.checkDisk(err)
+}
+
+// openWhole serves the swarm from a blob that has just become whole in the store.
+func (b *localBlob) openWhole() error {
+	blob, err := b.store.Open(b.digest)
+	if err != nil {
+		return fmt.Errorf("open %s, which is whole: %w: %w", b.digest, oci.ErrUnavailable, err)
+	}
+	return b.useWhole(blob)
+}
+
+// openPartial is useList for a blob that is not whole. With the same list as before it only adds the midstates. With
+// another one it deletes the pieces of the old list, unless they are complete.
+func (b *localBlob) openPartial(list *piece.List, from string) error {
+	b.content.files.Lock()
+	defer b.content.files.Unlock()
+	current, data := b.content.get()
+	switch {
+	case current == nil:
+	case current.ID() == list.ID():
+		b.mu.Lock()
+		b.listFrom = cmp.Or(b.listFrom, from)
+		b.mu.Unlock()
+		return b.current().addMidstates(1, list.Midstates(1))
+	case b.isWhole(), data.partial != nil && data.partial.Complete():
+		return nil // the exchange reports the last piece after it is stored
+	}
+	if data.partial != nil {
+		data.partial.Drop() // pieces of two lists never mix
+	}
+	partial, err := b.store.OpenPartial(list)
+	if err != nil {
+		return fmt.Errorf("open partial blob %s: %w", b.digest, err)
+	}
+	return b.replace(partial.List(), from, blobData{partial: partial})
+}
+
+// useWhole serves the swarm from a whole blob in the store. It takes ownership of blob.
+func (b *localBlob) useWhole(blob *blobstore.Blob) error {
+	list, err := blob.EnsureList(b.life.ctx)
+	if err != nil {
+		_ = blob.Close()
+		return err
+	}
+	b.content.files.Lock()
+	defer b.content.files.Unlock()
+	return b.replace(list, "", blobData{blob: blob})
+}
+
+// replace sets a new piece list and its data, and starts a new exchange for it. It closes the old exchange and deletes
+// the old partial blob. A blob that is whole already keeps its list. replace takes ownership of data. The caller holds
+// content.files exclusively.
+func (b *localBlob) replace(list *piece.List, from string, data blobData) error {
+	if _, old := b.content.get(); old.partial != nil && old.partial != data.partial {
+		old.partial.Drop() // first: its readers must not take the new list as a proof of the old pieces
+	}
+	b.mu.Lock()
+	if b.closed {
+		b.mu.Unlock()
+		data.close()
+		return errEnded
+	}
+	if _, have := b.content.get(); have.isWhole() {
+		b.mu.Unlock()
+		data.close()
+		return nil
+	}
+	x := newExchange(b.life.ctx, b.content, list, data.pieces(list), b, b.role, b.log)
+	previous, old := b.exchange, b.content.set(list, data)
+	b.exchange, b.listFrom = x, from
+	b.mu.Unlock()
+	if previous != nil {
+		previous.close()
+	}
+	old.close()
+	b.group.Go(x.run)
+	closeOnce(b.listed)
+	if x.pieces().Full() {
+		b.blobComplete()
+	}
+	return nil
+}
+
+// put stores a small blob that has arrived in one message, and has been verified.
+func (b *localBlob) put(ctx context.Context, data []byte, origin blobstore.Origin) error {
+	if x := b.current(); x != nil && x.list.Count() == 1 && x.list.Size() == int64(len(data)) {
+		// Readers wait for the one piece of a partial blob that an earlier fetch has left.
+		if err := b.content.writePiece(x.list, 0, data); err != nil {
+			return err
+		}
+		x.noteStored(0, selfHandle, false)
+		return nil
+	}
+	if err := b.store.Put(ctx, b.digest, data, origin); err != nil {
+		return b.checkDisk(err)
+	}
+	b.tracker.BlobChanged(b.digest)
+	return b.openWhole()
+}
+
+// commit moves a complete partial blob to its final place on disk, and announces it.
+func (b *localBlob) commit(origin blobstore.Origin) error {
+	_, data := b.content.get()
+	if data.partial == nil {
+		return nil
+	}
+	if err := data.partial.Commit(origin); err != nil {
+		return err
+	}
+	b.tracker.BlobChanged(b.digest)
+	return nil
+}
+
+// close closes the exchange and the files of an ended swarm. The verified pieces stay on disk for a later fetch, unless
+// their list does not lead to the digest.
+func (b *localBlob) close() {
+	b.mu.Lock()
+	x := b.exchange
+	b.closed = true
+	b.mu.Unlock()
+	if x != nil {
+		x.close()
+	}
+	cause := b.life.failure()
+	if falseList, ok := errors.AsType[*tracker.FalseError](cause); ok {
+		b.log.Error("piece list does not match the digest, dropping its pieces", slog.String("peer", falseList.Node))
+	}
+	if _, data := b.content.get(); data.partial != nil && !b.isWhole() {
+		discard(data.partial, cause)
+	}
+	b.content.close()
+}
