@@ -30,7 +30,6 @@ const (
 type RangeRequest_Mode int32
 
 const (
-	// A block for a client that reads ranges. The node may read it from the upstream out of order, unchecked.
 	RangeRequest_MODE_UNSPECIFIED RangeRequest_Mode = 0
 	// The sender cannot store the blob: the node fetches all of it, and responds when these bytes have arrived.
 	RangeRequest_MODE_IN_ORDER RangeRequest_Mode = 1
@@ -855,9 +854,9 @@ type RangeRequest struct {
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
 	Upstream      string                 `protobuf:"bytes,2,opt,name=upstream,proto3" json:"upstream,omitempty"`
 	Repository    string                 `protobuf:"bytes,3,opt,name=repository,proto3" json:"repository,omitempty"`
-	Size          int64                  `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"` // bytes of the blob, as its repository has confirmed. Only a hint in the other modes
+	Size          int64                  `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"` // bytes of the blob, as the manifest says; 0 when not known
 	Offset        int64                  `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`
-	Length        int64                  `protobuf:"varint,6,opt,name=length,proto3" json:"length,omitempty"` // at most 1 MiB; 4 MiB in the other modes, whose reply ends with the blob
+	Length        int64                  `protobuf:"varint,6,opt,name=length,proto3" json:"length,omitempty"` // at most 4 MiB. The reply is shorter at the end of the blob
 	Token         string                 `protobuf:"bytes,7,opt,name=token,proto3" json:"token,omitempty"`    // as in RegisterRequest
 	Node          string                 `protobuf:"bytes,8,opt,name=node,proto3" json:"node,omitempty"`      // id of the sender
 	Mode          RangeRequest_Mode      `protobuf:"varint,9,opt,name=mode,proto3,enum=pullonce.transfer.RangeRequest_Mode" json:"mode,omitempty"`
@@ -959,15 +958,13 @@ func (x *RangeRequest) GetMode() RangeRequest_Mode {
 }
 
 type PieceReply struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Status PieceReply_Status      `protobuf:"varint,1,opt,name=status,proto3,enum=pullonce.transfer.PieceReply_Status" json:"status,omitempty"`
-	Load   int32                  `protobuf:"varint,2,opt,name=load,proto3" json:"load,omitempty"`
-	Error  *peers.Error           `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
-	// Of Range: call this node instead. "" with the status absent: the blob comes from its swarm.
-	Redirect      string    `protobuf:"bytes,4,opt,name=redirect,proto3" json:"redirect,omitempty"`
-	Progress      *Progress `protobuf:"bytes,5,opt,name=progress,proto3" json:"progress,omitempty"` // with the status busy: of the uploads that go first
-	Size          int64     `protobuf:"varint,6,opt,name=size,proto3" json:"size,omitempty"`        // of Range: bytes of the whole blob
-	Data          []byte    `protobuf:"bytes,15,opt,name=data,proto3" json:"data,omitempty"`        // last field, so that it can follow the head uncopied
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Status        PieceReply_Status      `protobuf:"varint,1,opt,name=status,proto3,enum=pullonce.transfer.PieceReply_Status" json:"status,omitempty"`
+	Load          int32                  `protobuf:"varint,2,opt,name=load,proto3" json:"load,omitempty"`
+	Error         *peers.Error           `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	Progress      *Progress              `protobuf:"bytes,5,opt,name=progress,proto3" json:"progress,omitempty"` // with the status busy: of the uploads that go first
+	Size          int64                  `protobuf:"varint,6,opt,name=size,proto3" json:"size,omitempty"`        // of Range: bytes of the whole blob
+	Data          []byte                 `protobuf:"bytes,15,opt,name=data,proto3" json:"data,omitempty"`        // last field, so that it can follow the head uncopied
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1021,13 +1018,6 @@ func (x *PieceReply) GetError() *peers.Error {
 		return x.Error
 	}
 	return nil
-}
-
-func (x *PieceReply) GetRedirect() string {
-	if x != nil {
-		return x.Redirect
-	}
-	return ""
 }
 
 func (x *PieceReply) GetProgress() *Progress {
@@ -1374,13 +1364,12 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x04Mode\x12\x14\n" +
 	"\x10MODE_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rMODE_IN_ORDER\x10\x01\x12\x11\n" +
-	"\rMODE_UPSTREAM\x10\x02\"\xdd\x02\n" +
+	"\rMODE_UPSTREAM\x10\x02\"\xc1\x02\n" +
 	"\n" +
 	"PieceReply\x12<\n" +
 	"\x06status\x18\x01 \x01(\x0e2$.pullonce.transfer.PieceReply.StatusR\x06status\x12\x12\n" +
 	"\x04load\x18\x02 \x01(\x05R\x04load\x12+\n" +
-	"\x05error\x18\x03 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x1a\n" +
-	"\bredirect\x18\x04 \x01(\tR\bredirect\x127\n" +
+	"\x05error\x18\x03 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x127\n" +
 	"\bprogress\x18\x05 \x01(\v2\x1b.pullonce.transfer.ProgressR\bprogress\x12\x12\n" +
 	"\x04size\x18\x06 \x01(\x03R\x04size\x12\x12\n" +
 	"\x04data\x18\x0f \x01(\fR\x04data\"S\n" +

@@ -45,8 +45,8 @@ type TransferClient interface {
 	// Piece requests one piece. The reply is written by a codec of its own that does not copy the bytes; on the wire it
 	// is this message.
 	Piece(ctx context.Context, in *PieceRequest, opts ...grpc.CallOption) (*PieceReply, error)
-	// Range requests bytes of a blob outside of its swarm. The status is absent when they must come from the swarm or
-	// from another node.
+	// Range requests bytes of a blob for a node that cannot take part in its swarm. The status is absent when the called
+	// node cannot serve them in the requested mode.
 	Range(ctx context.Context, in *RangeRequest, opts ...grpc.CallOption) (*PieceReply, error)
 	// Scatter sends a piece that was not requested: the owner sends each piece to one node.
 	Scatter(ctx context.Context, in *ScatterRequest, opts ...grpc.CallOption) (*ScatterReply, error)
@@ -142,8 +142,8 @@ type TransferServer interface {
 	// Piece requests one piece. The reply is written by a codec of its own that does not copy the bytes; on the wire it
 	// is this message.
 	Piece(context.Context, *PieceRequest) (*PieceReply, error)
-	// Range requests bytes of a blob outside of its swarm. The status is absent when they must come from the swarm or
-	// from another node.
+	// Range requests bytes of a blob for a node that cannot take part in its swarm. The status is absent when the called
+	// node cannot serve them in the requested mode.
 	Range(context.Context, *RangeRequest) (*PieceReply, error)
 	// Scatter sends a piece that was not requested: the owner sends each piece to one node.
 	Scatter(context.Context, *ScatterRequest) (*ScatterReply, error)
