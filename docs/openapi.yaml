@@ -228,13 +228,6 @@ components:
       properties:
         ca:
           type: string
-        certificate_end:
-          format: date-time
-          type: string
-        modes:
-          additionalProperties:
-            type: integer
-          type: object
         revoked:
           items:
             type: string
@@ -244,7 +237,6 @@ components:
             type: string
           type: array
       required:
-      - modes
       - ca
       - revoked
       - revoked_tokens
@@ -845,11 +837,6 @@ components:
       properties:
         ca:
           type: string
-        certificate_end:
-          format: date-time
-          type: string
-        mode:
-          type: string
         revoked:
           items:
             type: string
@@ -865,7 +852,6 @@ components:
         waiting:
           type: string
       required:
-      - mode
       - server
       - ca
       - token_id
