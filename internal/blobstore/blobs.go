@@ -266,9 +266,6 @@ func (b *blobs) install(l *piece.List, file string, m metadata) error {
 // move writes the metadata file of d and then renames file to the blob's final path. Both changes are durable when it
 // returns. On a disk error it rolls both back.
 func (b *blobs) move(d oci.Digest, file string, m metadata) error {
-	if err := b.dir.MakeDirs(blobDir(d)); err != nil {
-		return err
-	}
 	if err := b.dir.Replace(metadataPath(d), m.marshal(), true); err != nil {
 		return err
 	}
@@ -381,6 +378,9 @@ func (b *blobs) changeMetadata(d oci.Digest, change func(metadata) metadata) (fo
 	}
 	before := e.snapshot()
 	after := change(before)
+	if after.Hosted && b.forgetIfDeleted(d) { // the caller relies on the file from now on
+		return false, nil
+	}
 	if err = b.setMetadata(e, after); err != nil && after.Hosted == before.Hosted {
 		b.rememberMetadata(e, after, stamp{})
 		return true, nil

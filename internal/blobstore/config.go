@@ -45,7 +45,7 @@ type Config struct {
 	// MayEvict returns the subset of the given blobs that the farm can spare. Run calls it before evicting, but it is
 	// bypassed when a new blob needs space immediately. Nil allows all.
 	MayEvict func(context.Context, []oci.Digest) []oci.Digest
-	// OnEvict is called after a whole blob was evicted. It must not block. No lock is held.
+	// OnEvict is called after a whole blob was evicted, or found deleted. It must not block. No lock is held.
 	OnEvict func(oci.Digest)
 	// OnSpare is like OnEvict, but for a blob that MayEvict approved and that is kept anyway, because it was pinned or
 	// stored again in the meantime.

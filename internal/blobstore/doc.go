@@ -6,7 +6,7 @@
 //	partials.go  partial blobs; partial.go is one of them     partialreader.go     reads while a blob arrives
 //	records.go   small values of other packages               eviction/            disk budget and eviction order
 //	upload/      blobs that clients and peers send            index/, disk/        bbolt cache; files
-//	hardlinks.go blobs that p2pengine has mounted
+//	hardlinks.go blobs that p2pengine has mounted             deleted.go           files that an operator has deleted
 //
 // To change the eviction order, start in eviction/order.go. A cold tier, such as S3, would start in blobs.go: Evict
 // would move the file there, and Open would restore it.

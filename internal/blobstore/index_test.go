@@ -2,7 +2,6 @@ package blobstore_test
 
 import (
 	"bytes"
-	"errors"
 	"os"
 	"path/filepath"
 	"testing"
@@ -76,7 +75,7 @@ func TestAnOpenStoreSurvivesThatItsFilesAreRemoved(t *testing.T) {
 	if _, err := s.Open(blobstoretest.Digest(data)); err == nil {
 		t.Error("Open of a removed file = nil; want an error")
 	}
-	if err := pull(t, s, data); !errors.Is(err, blobstore.ErrNotStored) {
-		t.Errorf("pull after the directories were removed = %v; want ErrNotStored", err)
+	if err := pull(t, s, data); err != nil {
+		t.Errorf("pull after the directories were removed = %v; want nil", err)
 	}
 }

@@ -88,10 +88,12 @@ func (s *Store) refillIndex() error {
 	return nil
 }
 
-// cleanUp deletes expired partial blobs and uploads, evicts, and clears the alarm once the disk is writable again.
+// cleanUp deletes expired partial blobs and uploads, forgets deleted blobs, evicts, and clears the alarm once the disk
+// is writable again.
 func (s *Store) cleanUp(ctx context.Context) {
 	s.partials.expire()
 	s.uploads.Expire()
+	s.blobs.forgetDeleted()
 	s.blobs.refreshHardLinks()
 	s.space.Evict(ctx)
 	if s.alarm.message() != "" && s.diskWorks() {

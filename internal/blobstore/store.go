@@ -247,6 +247,7 @@ func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 func (s *Store) commitFile(l *piece.List, file string, o Origin) error {
 	d := l.Digest()
 	defer s.locks.lock(d)()
+	s.blobs.forgetIfDeleted(d)
 	if e, err := s.blobs.find(d); err == nil {
 		return s.blobs.setMetadata(e, e.snapshot().withOrigin(o))
 	}

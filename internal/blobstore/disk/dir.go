@@ -72,9 +72,17 @@ func (d *Dir) Close() error {
 // Path returns name joined to the directory's path, for libraries that open files themselves.
 func (d *Dir) Path(name string) string { return path.Join(d.path, name) }
 
-// Open opens a file with the flags of os.OpenFile.
+// Open opens a file with the flags of os.OpenFile. With os.O_CREATE it also creates missing directories, because an
+// operator may delete them at any time.
 func (d *Dir) Open(name string, flag int) (*os.File, error) {
 	defer d.Watch()()
+	f, err := d.calls.Open(d.root, name, flag)
+	if flag&os.O_CREATE == 0 || !errors.Is(err, fs.ErrNotExist) {
+		return f, err
+	}
+	if err := d.MakeDirs(path.Dir(name)); err != nil {
+		return nil, err
+	}
 	return d.calls.Open(d.root, name, flag)
 }
 

@@ -71,9 +71,6 @@ func parseState(raw []byte) (state, error) {
 // first bytes, so a power cut may lose an empty upload. The upload of a peer has no state file, so
 // that the next start deletes it.
 func (u *Upload) create() (err error) {
-	if err := u.store.dir.MakeDirs(folder); err != nil {
-		return err
-	}
 	u.file, err = u.store.dir.Open(dataPath(u.ID()), os.O_RDWR|os.O_CREATE|os.O_EXCL)
 	if err != nil || u.session.fromPeer {
 		return err
