@@ -98,8 +98,9 @@ func (s *blobSwarm) fetchHere(ctx context.Context, a tracker.Attempt) error {
 		return s.local.checkDisk(err)
 	}
 	claim, err := s.tracker.Claim(ctx, tracker.ClaimRequest{
-		Digest: s.digest, HasPieces: s.local.current() != nil, Without: a.Without, Everybody: s.demand.isHosted(), Final: a.Final,
-		Avoid: slices.Concat(s.blocklist.about(s.digest), a.Stalled),
+		Digest: s.digest, HasPieces: s.local.current() != nil, Without: a.Without, Final: a.Final,
+		Everybody: s.demand.isHosted(),
+		Avoid:     slices.Concat(s.blocklist.about(s.digest), a.Stalled),
 	})
 	if err != nil {
 		return err
@@ -124,7 +125,8 @@ func (s *blobSwarm) readUpstream(ctx context.Context, claim *tracker.Claim, spee
 	ctx, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
 	reader := &upstreamReader{
-		upstreams: s.upstreams, local: s.local, demand: s.demand, stop: stop, speed: speed, gaps: make(chan struct{}, 1),
+		upstreams: s.upstreams, local: s.local, demand: s.demand, stop: stop, speed: speed,
+		gaps: make(chan struct{}, 1),
 	}
 	s.readers <- reader
 	err := reader.run(ctx)

@@ -81,7 +81,7 @@ func newSetup(a *app) *cobra.Command {
 	}
 	cmd.Flags().BoolVar(&o.undo, "undo", false,
 		"remove the node from the engine's configuration; works without a running node")
-	cmd.Flags().BoolVar(&o.proxy, "proxy", false, "turn Docker's registry proxy on, or off with --undo; the mirror stays")
+	cmd.Flags().BoolVar(&o.proxy, "proxy", false, "turn Docker's proxy on, or off with --undo; the mirror stays")
 	cmd.Flags().BoolVarP(&o.yes, "yes", "y", false, "with --proxy: restart Docker without asking")
 	cmd.Flags().BoolVar(&o.fastStart, "fast-start", false, "turn fast start on, or off with --undo; the mirror stays")
 	cmd.Flags().Var(&o.originals, "original-layers",

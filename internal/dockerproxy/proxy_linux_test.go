@@ -282,7 +282,8 @@ func TestAProxyWithBadFilesTunnelsAllButTheHostedPrefix(t *testing.T) {
 		if isIntercepted(mustServe(t, client, "GET", "https://"+mirrored+path, "", "registry "+path+" token")) {
 			t.Errorf("with a bad %s, the proxy opens TLS", name)
 		}
-		if _, _, err := send(client, "GET", "https://farm.internal/v2/", ""); !strings.Contains(fmt.Sprint(err), "setup") {
+		_, _, err := send(client, "GET", "https://farm.internal/v2/", "")
+		if !strings.Contains(fmt.Sprint(err), "setup") {
 			t.Errorf("with a bad %s, a hosted name gives %v; want the advice to run setup", name, err)
 		}
 	}

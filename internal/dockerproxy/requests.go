@@ -77,7 +77,7 @@ func (p *Proxy) writeError(w http.ResponseWriter, r *http.Request, err error) {
 // newHosted returns the handler for the farm's own registry. The node recognizes its requests by their Host header.
 func (p *Proxy) newHosted(node string) http.Handler {
 	transport := newTransport()
-	transport.DisableKeepAlives = true // an upload cannot be repeated if a restart of the node has closed its connection
+	transport.DisableKeepAlives = true // an upload cannot be repeated when an idle connection was closed
 	forward := p.forward("http", node, transport)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !strings.HasPrefix(r.URL.Path, "/v2/") {

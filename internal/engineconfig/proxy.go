@@ -277,7 +277,7 @@ func (i dockerInfo) restartEffects() []string {
 	const restarts = "Docker restarts."
 	switch {
 	case i.Swarm.LocalNodeState == "active":
-		return []string{restarts, "Its Swarm tasks stop. Drain this node first: docker node update --availability drain"}
+		return []string{restarts, "Its Swarm tasks stop. Drain this node first, with docker node update."}
 	case i.ContainersRunning == 0:
 		return []string{restarts, "It runs no container."}
 	case i.LiveRestoreEnabled:
@@ -375,7 +375,8 @@ func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
 func (e Engine) UndoProxy(ctx context.Context, plan ProxyPlan) error {
 	defer removeEmptyProxyDir()
 	e = e.forProxy("systemctl daemon-reload && systemctl try-restart docker")
-	if _, err := writeAll(append(plan.Changes, Change{Path: e.recordPath(), Before: Content{Exists: true}})); err != nil {
+	record := Change{Path: e.recordPath(), Before: Content{Exists: true}}
+	if _, err := writeAll(append(plan.Changes, record)); err != nil {
 		return err
 	}
 	if !plan.RestartsDocker {

@@ -69,8 +69,8 @@ func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func
 	}
 }
 
-// checkEgress returns an error if the proxy cannot reach a registry that dockerd's earlier settings reach. The proxy has
-// another user, whom a firewall or the mode of a CA file can stop.
+// checkEgress returns an error if the proxy cannot reach a registry that dockerd's earlier settings reach. The proxy
+// has another user, whom a firewall or the mode of a CA file can stop.
 func checkEgress(ctx context.Context, m Mirror, earlier proxySettings) error {
 	config, err := dockerproxy.ReadConfig(dockerproxy.Dir)
 	if err != nil {
@@ -103,7 +103,8 @@ func pingRegistry(ctx context.Context, proxy httpproxy.Config, registry string, 
 		TLSClientConfig:   &tls.Config{InsecureSkipVerify: true},
 		DisableKeepAlives: true,
 	}}
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+dockerproxy.Address(registry)+"/v2/", nil)
+	base := "https://" + dockerproxy.Address(registry) + "/v2/"
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, base, http.NoBody)
 	if err != nil {
 		return err
 	}

@@ -116,10 +116,10 @@ var bans = []ban{
 			"Listen", "ListenPacket", "ListenConfig", "Dial", "DialTimeout", "DialUDP", "Dialer", "DefaultResolver",
 			"Interfaces", "InterfaceAddrs",
 		},
-		// The last three are clients that p2pctl runs.
+		// The last four are no part of a node: clients that p2pctl runs, and Docker's proxy.
 		[]string{
 			"internal/hostnet", "cmd", "scripts", "test", "internal/admin/adminclient", "internal/admin/doctor",
-			"internal/engineconfig",
+			"internal/engineconfig", "internal/dockerproxy",
 		},
 		"a node uses its hostnet.Network",
 	},

@@ -44,8 +44,8 @@ func TestTheRegistryProxyIsHardToLose(t *testing.T) {
 		}},
 		{"a proxy that cannot reach the registries is undone too", func(*testing.T) {
 			h := f.hosts[0]
-			h.run("mkdir /etc/systemd/system/p2pd-proxy.service.d && printf '[Service]\\nInaccessiblePaths=/etc/ssl\\n' " +
-				">/etc/systemd/system/p2pd-proxy.service.d/test.conf")
+			h.run("mkdir /etc/systemd/system/p2pd-proxy.service.d && printf '[Service]\\n" +
+				"InaccessiblePaths=/etc/ssl\\n' >/etc/systemd/system/p2pd-proxy.service.d/test.conf")
 			h.mustSay("! "+proxyOn+" --wait 15s", "root can reach docker.io", "the files are restored")
 			h.run("rm -r /etc/systemd/system/p2pd-proxy.service.d")
 		}},
@@ -157,7 +157,9 @@ func (f *proxyFarm) startCompanyProxy(t *testing.T) *companyProxy {
 		ip, _, _ := strings.Cut(found, " ")
 		return at.Dial(ctx, network, net.JoinHostPort(ip, port))
 	}
-	plain := &httputil.ReverseProxy{Rewrite: func(*httputil.ProxyRequest) {}, Transport: &http.Transport{DialContext: dial}}
+	plain := &httputil.ReverseProxy{
+		Rewrite: func(*httputil.ProxyRequest) {}, Transport: &http.Transport{DialContext: dial},
+	}
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		r.Header.Set("Authorization", r.Header.Get("Proxy-Authorization"))
 		if _, password, _ := r.BasicAuth(); password != "pass-w0rd" {

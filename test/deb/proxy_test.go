@@ -270,8 +270,8 @@ func (f *proxyFarm) pushesReachTheRegistry(t *testing.T) {
 		h.mustSay("docker pull "+old.name, old.Digest.String())
 
 		h.run("docker push " + old.name)
-		token := h.run(fmt.Sprintf(`curl -fsS 'https://ghcr.io:444/token?service=registry.docker.io&scope=repository:%s:pull'`+
-			` | sed 's/.*"token":"\([^"]*\)".*/\1/'`, old.repo))
+		token := h.run(fmt.Sprintf(`curl -fsS 'https://ghcr.io:444/token?service=registry.docker.io&`+
+			`scope=repository:%s:pull' | sed 's/.*"token":"\([^"]*\)".*/\1/'`, old.repo))
 		h.mustSay(fmt.Sprintf("curl -fsSI -H 'Authorization: Bearer %s' https://ghcr.io/v2/%s/manifests/1",
 			strings.TrimSpace(token), old.repo), strings.Fields(pushed)[1])
 	}

@@ -48,7 +48,7 @@ func TestAnUpstreamThatFailsWinsNoTrial(t *testing.T) {
 		d := putOwnedBy(t, f, holder, 1, 12*mib)
 		pullAt(t, appRepo, d, holder)
 		holder.Host.SetNetworkLink(simnet.NetworkLink{Up: 5 * mbit})
-		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.Status, Status: http.StatusBadGateway})
+		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Status, Status: http.StatusBadGateway})
 
 		pullAt(t, appRepo, d, f.Others(holder)...)
 		var trials, takeovers int64

@@ -37,7 +37,8 @@ func TestCheckRefusesTheIDOfAnotherNode(t *testing.T) {
 }
 
 func TestCheckRefusesACallWithoutACertificate(t *testing.T) {
-	for name, ctx := range map[string]context.Context{"no call": t.Context(), "no certificate": with(t.Context(), nil)} {
+	contexts := map[string]context.Context{"no call": t.Context(), "no certificate": with(t.Context(), nil)}
+	for name, ctx := range contexts {
 		for _, sender := range []string{"b", ""} {
 			if err := peerid.Check(ctx, sender); status.Code(err) != codes.PermissionDenied {
 				t.Errorf("Check(%q) with %s = %v; want PermissionDenied", sender, name, err)

@@ -39,7 +39,8 @@ func TestOnlyAFastLinkGetsMoreConnectionsAndTheyCloseWhenIdle(t *testing.T) {
 			m.Free()
 			return s.SendMsg(&emptypb.Empty{})
 		}
-		s := grpc.NewServer(append(tlsNetwork(t, a, "server", nil).ServerOptions(), grpc.UnknownServiceHandler(take))...)
+		options := tlsNetwork(t, a, "server", nil).ServerOptions()
+		s := grpc.NewServer(append(options, grpc.UnknownServiceHandler(take))...)
 		go func() { _ = s.Serve(Listener(l)) }()
 		defer s.Stop()
 		dialed := make(chan *tallyConn, 100)
@@ -59,7 +60,8 @@ func TestOnlyAFastLinkGetsMoreConnectionsAndTheyCloseWhenIdle(t *testing.T) {
 		send := func(gap time.Duration) {
 			for range 48 {
 				m := &bulk.Message{Head: &emptypb.Empty{}, Data: mem.BufferSlice{mem.SliceBuffer(data)}}
-				if err := c.Invoke(t.Context(), "/pullonce.transfer.Transfer/Scatter", m, &emptypb.Empty{}); err != nil {
+				err := c.Invoke(t.Context(), "/pullonce.transfer.Transfer/Scatter", m, &emptypb.Empty{})
+				if err != nil {
 					t.Fatal(err)
 				}
 				time.Sleep(gap)

@@ -25,7 +25,7 @@ const (
 	window = 16 << 20
 	// writeBuffer is the most that gRPC writes to a socket at once.
 	writeBuffer = 512 << 10
-	// readBuffer turns off gRPC's read buffer, which would only add a copy: a tlsConn reads many records at once itself.
+	// readBuffer turns off gRPC's read buffer, which would only add a copy: a tlsConn reads many records at once.
 	readBuffer = 0
 	// idleTimeout is how long an unused connection stays open.
 	idleTimeout = 2 * time.Minute
