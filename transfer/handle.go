@@ -314,7 +314,7 @@ func (h *Handle) closeReader() {
 	case r.whole != nil:
 		_ = r.whole.Close()
 	default:
-		_, done, err := h.manager.enter()
+		done, err := h.manager.enter()
 		if err != nil {
 			_ = r.partial.Close()
 			return

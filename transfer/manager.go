@@ -205,16 +205,16 @@ func (mgr *Manager) swarms() []*blobSwarm {
 	return slices.Collect(maps.Values(mgr.latest))
 }
 
-// enter registers background work that outlives its request. The work must use the context life, which ends with Run,
-// and call done when it finishes, because Run waits for it.
-func (mgr *Manager) enter() (life context.Context, done func(), err error) {
+// enter registers background work that outlives its request. The work must call done when it finishes, because Run
+// waits for it. It returns ErrStopped if the manager is not running.
+func (mgr *Manager) enter() (done func(), err error) {
 	mgr.mu.Lock()
 	defer mgr.mu.Unlock()
 	if mgr.ctx == nil || mgr.ctx.Err() != nil {
-		return nil, nil, ErrStopped
+		return nil, ErrStopped
 	}
 	mgr.group.Add(1)
-	return mgr.ctx, mgr.group.Done, nil
+	return mgr.group.Done, nil
 }
 
 // Corrupted tells the manager that the store has found a wrong piece on disk and deleted it, or the whole blob if i is

@@ -281,9 +281,9 @@ func (u *upstreamReader) enterQueue(ctx context.Context) (slot *queueSlot, leave
 	}, nil
 }
 
-// request requests n bytes from the upstream, starting at piece from, or the rest of the blob if n is negative. If there
-// is no piece list, it issues one with the size in the response. When sizes disagree, it measures the blob first. The
-// caller closes the body.
+// request asks the upstream for n bytes, starting at piece from, or for the rest of the blob if n is negative. If
+// there is no piece list, it issues one with the size in the response. When sizes disagree, it measures the blob first.
+// The caller closes the body.
 func (u *upstreamReader) request(ctx context.Context, from int, n int64) (Body, error) {
 	x, blob := u.local.current(), u.blob()
 	var list *piece.List
@@ -314,7 +314,8 @@ func (u *upstreamReader) request(ctx context.Context, from int, n int64) (Body, 
 	defer context.AfterFunc(ctx, func() { _ = body.Close() })()
 	err = u.issueList(body.Size)
 	if err == nil && u.local.isWhole() {
-		err = fmt.Errorf("read %s: %w", u.local.digest, blobstore.ErrWhole) // something else has stored it in the meantime
+		// Something else has stored it in the meantime.
+		err = fmt.Errorf("read %s: %w", u.local.digest, blobstore.ErrWhole)
 	}
 	if err != nil {
 		_ = body.Close()

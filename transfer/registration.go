@@ -45,7 +45,7 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	if err != nil || q.GetNode().GetId() == "" {
 		return status.Error(codes.InvalidArgument, "no digest, repository or node")
 	}
-	_, done, err := mgr.enter()
+	done, err := mgr.enter()
 	if err != nil {
 		return status.Error(codes.Unavailable, "not running")
 	}

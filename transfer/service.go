@@ -63,7 +63,7 @@ func (mgr *Manager) handlePiece(ctx context.Context, q *transferpb.PieceRequest)
 		return nil, err
 	}
 	absent := &bulk.Message{Head: &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_ABSENT}}
-	_, done, err := mgr.enter()
+	done, err := mgr.enter()
 	if err != nil {
 		return absent, nil
 	}
@@ -82,7 +82,7 @@ func (mgr *Manager) handleScatter(ctx context.Context, b *bulk.Message) (*transf
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
 	}
-	_, done, err := mgr.enter()
+	done, err := mgr.enter()
 	if err != nil {
 		return &transferpb.ScatterReply{}, nil
 	}
@@ -104,7 +104,7 @@ func (mgr *Manager) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	if err := peerid.Check(stream.Context(), first.GetNode().GetId()); err != nil {
 		return err
 	}
-	_, done, err := mgr.enter()
+	done, err := mgr.enter()
 	if err != nil {
 		return status.Error(codes.Unavailable, "not running")
 	}

@@ -1120,7 +1120,7 @@ func (x *ScatterRequest) GetData() []byte {
 type ScatterReply struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Accepted bool                   `protobuf:"varint,1,opt,name=accepted,proto3" json:"accepted,omitempty"`
-	// Not accepted, and need not be scattered again: the node has the piece, has it coming, or requests it later.
+	// Not accepted, and need not be scattered again: the node has the piece.
 	Had           bool `protobuf:"varint,2,opt,name=had,proto3" json:"had,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
