@@ -70,7 +70,7 @@ func newExchange(
 	neighbours := newNeighbourTable(c.r)
 	slots := &uploadSlots{resources: c.r, freed: t.changed, shares: swarm.NewUploads(c.r.cfg.UploadSlots)}
 	uploads := &uploader{
-		pieceTable: t, neighbours: neighbours, slots: slots, scatters: make(map[swarm.Scatter]context.CancelFunc),
+		pieceTable: t, neighbours: neighbours, slots: slots, scatters: make(map[swarm.Scatter]openScatter),
 	}
 	return &exchange{
 		pieceTable: t, neighbours: neighbours, slots: slots, uploads: uploads, cancel: cancel,

@@ -24,6 +24,7 @@ type sendWindow struct {
 	to        map[string]backlog // by node id
 	busySince time.Time          // when all was last 0
 	lastSent  time.Time          // when a piece has last left
+	newest    time.Time          // the latest start of a piece that has left
 	carried   float64            // bytes that had left shortly before lastSent
 	usual     time.Duration      // moving average of the time that a piece needs to leave
 }
@@ -108,6 +109,9 @@ func (w *sendWindow) end(f flight, isSent bool) {
 	if isSent {
 		w.carried, w.lastSent = w.carriedNow()+float64(f.size), time.Now()
 		w.usual += (time.Since(f.began) - w.usual) / 4
+		if f.began.After(w.newest) {
+			w.newest = f.began
+		}
 	}
 	if f.isOverdue {
 		w.add(f.node, 0, -f.size)
@@ -127,6 +131,13 @@ func (w *sendWindow) add(node string, onTime, overdue int64) {
 	} else {
 		w.to[node] = b
 	}
+}
+
+// hasSentLater reports whether a piece that started after t has left.
+func (w *sendWindow) hasSentLater(t time.Time) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.newest.After(t)
 }
 
 // isIdle reports whether no piece is in flight.

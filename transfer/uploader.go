@@ -25,8 +25,13 @@ type uploader struct {
 	slots      *uploadSlots
 
 	register  *swarm.Register // the nodes that have registered here; nil before the first
-	scatters  map[swarm.Scatter]context.CancelFunc
+	scatters  map[swarm.Scatter]openScatter
 	busyUntil time.Duration // until then, a node that was told "busy" is expected to retry
+}
+
+type openScatter struct {
+	upload *upload
+	cancel context.CancelFunc
 }
 
 // sendPiece serves a neighbour's request for a piece. The status of the reply says whether it has the piece, this node
@@ -174,9 +179,9 @@ func (u *uploader) stopScattersTo(n *neighbour) {
 }
 
 func (u *uploader) cancelScatters(match func(swarm.Scatter) bool) {
-	for p, cancel := range u.scatters {
+	for p, open := range u.scatters {
 		if match(p) {
-			cancel()
+			open.cancel()
 		}
 	}
 }
@@ -188,9 +193,11 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 		return math.MaxInt64
 	}
 	s, slots := u.register.Seeder(), u.slots.free(u.list.PieceSize())
-	for p := range u.scatters {
+	for p, open := range u.scatters {
 		if u.neighbours.byHandle[p.Peer].isActive() {
 			s.Progress(p.Peer, p.Piece, now)
+		} else if open.upload.isOvertaken() {
+			s.RemoveTarget(p.Peer) // the call continues, and the node can still request pieces
 		}
 		if p.Piece == 0 && u.neighbours.registered() == 1 {
 			slots = 0 // a client waits for this piece, and further ones would share its connection
@@ -213,7 +220,7 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 // scatter starts a goroutine that sends a piece to a registered node, and reports the result to the seeder.
 func (u *uploader) scatter(p swarm.Scatter) {
 	n, s := u.neighbours.byHandle[p.Peer], u.register.Seeder()
-	if u.scatters[p] != nil { // an overdue scatter of this piece to this node still runs
+	if _, ok := u.scatters[p]; ok { // an overdue scatter of this piece to this node still runs
 		return
 	}
 	if !u.fetcher.Has(p.Piece) {
@@ -233,7 +240,7 @@ func (u *uploader) scatter(p swarm.Scatter) {
 		return
 	}
 	ctx, cancel := context.WithCancel(u.ctx)
-	u.scatters[p] = cancel
+	u.scatters[p] = openScatter{up, cancel}
 	u.group.Go(func() {
 		defer cancel()
 		reply, err := u.sendScatter(ctx, n, p.Piece)

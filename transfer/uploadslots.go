@@ -70,7 +70,7 @@ type upload struct {
 	slots *uploadSlots
 	to    swarm.Peer
 
-	// slots.mu guards these.
+	// slots.mu guards the fields that change.
 	flight
 	timer  *time.Timer // calls expire
 	unhook func() bool
@@ -98,6 +98,18 @@ func (u *upload) expire() {
 	s.shares.Done(u.to)
 	s.sending.markOverdue(u.flight)
 	chans.Notify(s.freed)
+}
+
+// isOvertaken reports whether the piece is overdue although a later one has left. The cause is then its receiver, and
+// not this node's network link.
+func (u *upload) isOvertaken() bool {
+	if time.Since(u.began) < timing.MinPatience {
+		return false // the usual case takes no lock
+	}
+	s := u.slots
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return u.isOverdue && s.sending.hasSentLater(u.began)
 }
 
 func (u *upload) abandon() { u.end(false) }
