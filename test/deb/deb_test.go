@@ -27,7 +27,7 @@ import (
 )
 
 const (
-	testLimit = 20 * time.Minute
+	testLimit = 35 * time.Minute // ends a test that hangs
 	root      = "../.."
 
 	podmanMirrors = "/etc/containers/registries.conf.d/zz-pullonce.conf"

@@ -90,6 +90,7 @@ func TestTheStartPageForDockerHosts(t *testing.T) {
 
 	start := page.Next("docker pull")
 	for _, h := range hosts {
+		h.run("echo 127.0.0.1 localhost >>/etc/hosts")
 		h.run(startDocker)
 		h.run("cp /packages/pullonce_1_*.deb /root")
 		h.run(follow(start))
