@@ -48,7 +48,7 @@ func TestASwarmUnderLowLimitsKeepsThemAndReadsTheUpstreamOnce(t *testing.T) {
 				}
 				took := startPulls(t, allAtOnce(t, blobs), f.Agents()...)()
 
-				const burst = peers.MaxMessage + mib
+				const burst = peers.MaxMessage + 3*mib // pieces that start at the same moment are counted afterwards
 				all, limit := int64(c.count*c.size), max(c.upload, c.download)
 				least, most := timeFor(all-burst, limit), timeFor(all, limit)*3/2
 				if took < least || took > most {
