@@ -14,6 +14,7 @@ lint:
     - RPC_RESPONSE_STANDARD_NAME
     - SERVICE_SUFFIX
 breaking:
+  ignore: [proto/unpack] # fast start is experimental
   use: # what is on the wire may only grow
     - WIRE
     - ENUM_VALUE_NO_DELETE

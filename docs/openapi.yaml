@@ -173,8 +173,6 @@ components:
           $ref: '#/components/schemas/FarmCatalog'
         degraded:
           type: boolean
-        farm:
-          type: string
         hidden_pins:
           type: integer
         hosted:
@@ -211,7 +209,6 @@ components:
           type: array
       required:
       - schema_version
-      - farm
       - asked_at
       - self
       - summary
@@ -390,8 +387,6 @@ components:
       type: object
     MemberList:
       properties:
-        farm:
-          type: string
         members:
           items:
             $ref: '#/components/schemas/member.Member'
@@ -402,7 +397,6 @@ components:
           type: string
       required:
       - schema_version
-      - farm
       - self
       - members
       type: object
@@ -646,8 +640,6 @@ components:
           $ref: '#/components/schemas/Drain'
         engine:
           $ref: '#/components/schemas/imageapi.EngineStatus'
-        farm:
-          type: string
         hosted:
           $ref: '#/components/schemas/Hosted'
         id:
@@ -715,7 +707,6 @@ components:
       - name
       - server
       - boot_id
-      - farm
       - version
       - zone
       - state
@@ -752,8 +743,6 @@ components:
           $ref: '#/components/schemas/Drain'
         engine:
           $ref: '#/components/schemas/imageapi.EngineStatus'
-        farm:
-          type: string
         hosted:
           $ref: '#/components/schemas/Hosted'
         id:
@@ -818,7 +807,6 @@ components:
       - name
       - server
       - boot_id
-      - farm
       - version
       - zone
       - state

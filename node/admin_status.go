@@ -45,7 +45,7 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 	}
 	usage, moved := n.store.Usage(), n.transfers.Stats()
 	s := adminapi.NodeStatus{
-		ID: n.id, Name: self.Name, BootID: n.boot, Farm: n.cfg.Farm, Version: n.cfg.Version, Zone: n.cfg.Zone,
+		ID: n.id, Name: self.Name, BootID: n.boot, Version: n.cfg.Version, Zone: n.cfg.Zone,
 		State: string(self.State), Started: n.started, UptimeSeconds: int64(time.Since(n.started).Seconds()),
 		InPod: n.cfg.InPod, OnAnyNode: n.cfg.OnAnyNode, Trust: o.trustStatus(),
 		Addresses: adminapi.Addresses{

@@ -35,7 +35,6 @@ import (
 type Config struct {
 	DataDir string // directory for everything that the node stores
 	Name    string // of the node; under another name the data directory gets a new identity. Default "": the host name
-	Farm    string // name of the farm. Default "pullonce"
 	Zone    string // location of the host. Default "": none
 	Version string // of the program. Default "dev"
 
@@ -122,7 +121,7 @@ func Default(dir string) Config {
 	registry := registryapi.Default()
 	registry.Listen = []string{"127.0.0.1:5000"}
 	return Config{
-		DataDir: dir, Farm: "pullonce", Version: "dev", Network: hostnet.OS{},
+		DataDir: dir, Version: "dev", Network: hostnet.OS{},
 		Registry:   registry,
 		PeerListen: "[::]:5947", AdminListen: "127.0.0.1:5080",
 		Partitions: ring.DefaultPartitions, Gossip: gossip.Default(),

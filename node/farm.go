@@ -27,8 +27,7 @@ func (n *Node) listenForPeers(ctx context.Context) (member.Member, error) {
 func (n *Node) openGossip(self member.Member) (err error) {
 	cfg := n.cfg.Gossip
 	cfg.ID, cfg.BootID, cfg.Name, cfg.Server = self.ID, self.BootID, self.Name, self.Server
-	cfg.Zone, cfg.PeerAddr = self.Zone, self.PeerAddr
-	cfg.Farm, cfg.Version = n.cfg.Farm, n.cfg.Version
+	cfg.Zone, cfg.PeerAddr, cfg.Version = self.Zone, self.PeerAddr, n.cfg.Version
 	cfg.Egress = n.cfg.Egress != EgressNo
 	cfg.Key, cfg.TLSHandler, cfg.Blocked = n.trust.GossipKey(), n.trust.ServeJoin, n.trust.Blocks
 	n.gossip, err = gossip.New(cfg, n.log)

@@ -66,9 +66,10 @@ type setupOptions struct {
 
 // addFlags adds the flags that setup and join share.
 func (o *setupOptions) addFlags(flags *pflag.FlagSet) {
-	flags.BoolVar(&o.proxy, "proxy", false, "also turn on Docker's proxy, for private images and all registries")
+	flags.BoolVar(&o.proxy, "proxy", false,
+		"also turn on Docker's proxy, for private images and all registries (experimental)")
 	flags.BoolVarP(&o.yes, "yes", "y", false, "restart the engine without asking")
-	flags.BoolVar(&o.fastStart, "fast-start", false, "turn on fast start")
+	flags.BoolVar(&o.fastStart, "fast-start", false, "turn on fast start (experimental)")
 	flags.Var(&o.originals, "original-layers", "with --fast-start: skip makes pulls faster but breaks save and push")
 	flags.BoolVar(&o.containers, "containers", false, "also open the node to containers")
 	flags.BoolVar(&o.dryRun, "dry-run", false, "only show the change")

@@ -112,7 +112,7 @@ func (n fileNode) replaceCatalog(force bool, format string, args ...any) error {
 func (n fileNode) Ready() error { return nil }
 
 func (n fileNode) NodeStatus() adminapi.NodeStatus {
-	s := adminapi.NodeStatus{ID: "alpha-1f", Farm: "lab"}
+	s := adminapi.NodeStatus{ID: "alpha-1f"}
 	n.mustRead("node.json", &s)
 	n.mustRead("trust.json", &s.Trust)
 	return s

@@ -195,7 +195,7 @@ func farmLine(s adminapi.FarmStatus) string {
 	if t.Answered < t.Members {
 		members += fmt.Sprintf(" (%d responded)", t.Answered)
 	}
-	line := fmt.Sprintf("farm %s: %s, %s cached in %s", s.Farm, members, formatSize(t.Bytes), plural(t.Blobs, "blob"))
+	line := fmt.Sprintf("farm: %s, %s cached in %s", members, formatSize(t.Bytes), plural(t.Blobs, "blob"))
 	if t.Peers.Unencrypted > 0 {
 		line += ", layers unencrypted on " + plural(t.Peers.Unencrypted, "host")
 	}

@@ -156,10 +156,14 @@ func (d *demo) pullTwice(ctx context.Context, f *farm, s *standIn) (*report, err
 // maxControl is the longest time that the demo spends on pulls without a farm.
 const maxControl = 45 * time.Second
 
-// addControl has the same number of hosts pull from a stand-in directly, and adds their time to r. It does nothing if
+// addControl has the same number of hosts pull from a stand-in directly, and adds their time to r. It skips that if
 // the link has no limit, or would need more than maxControl.
 func (d *demo) addControl(ctx context.Context, r *report, image *images.Image) error {
-	if d.rate == 0 || float64(r.PulledBytes)/float64(d.rate) > maxControl.Seconds() {
+	if d.rate == 0 {
+		return nil
+	}
+	if seconds := float64(r.PulledBytes) / float64(d.rate); seconds > maxControl.Seconds() {
+		d.say("The comparison without Pullonce is left out, because it would take at least %.0f s.\n", seconds)
 		return nil
 	}
 	h, err := hub.Start(hub.Config{Rate: d.rate, AuthOff: true})

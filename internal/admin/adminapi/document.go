@@ -37,7 +37,6 @@ func (l List[T]) MarshalJSON() ([]byte, error) {
 // MemberList lists the members that a node knows, without their status.
 type MemberList struct {
 	Document
-	Farm    string              `json:"farm"`
 	Self    string              `json:"self"`    // id of the responding node
 	Members List[member.Member] `json:"members"` // ordered by id
 }

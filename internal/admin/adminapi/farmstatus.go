@@ -14,7 +14,6 @@ import (
 // Trust, Catalog and Hosted summarize the members that responded; each is nil if no member reports it.
 type FarmStatus struct {
 	Document
-	Farm    string    `json:"farm"`
 	AskedAt time.Time `json:"asked_at"`
 	Self    string    `json:"self"` // id of the node that collected the status
 	// Summary says in one sentence that all is well, or what is wrong and what to do.

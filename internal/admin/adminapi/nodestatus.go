@@ -13,7 +13,6 @@ type NodeStatus struct {
 	Name          string    `json:"name"`
 	Server        bool      `json:"server"`  // false on an agent
 	BootID        string    `json:"boot_id"` // changes with every start
-	Farm          string    `json:"farm"`
 	Version       string    `json:"version"`
 	Zone          string    `json:"zone"`
 	State         string    `json:"state"` // joining, active or draining

@@ -51,7 +51,7 @@ func newFarm(members ...testMember) *testFarm {
 		if m.state == "" {
 			m.state = member.Active
 		}
-		m.node.ID, m.node.Farm, m.node.State = m.id, "test", string(m.state)
+		m.node.ID, m.node.State = m.id, string(m.state)
 		if m.node.Upstream.Upstreams == nil {
 			m.node.Upstream.Upstreams = map[string]adminapi.UpstreamStats{}
 		}

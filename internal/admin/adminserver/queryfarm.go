@@ -32,7 +32,7 @@ func QueryFarm(ctx context.Context, farm Farm, timeout time.Duration) (*adminapi
 // queryFarm is QueryFarm. With private, which may be nil, it also names the repositories of pulls that were sent away.
 func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Duration) (*adminapi.FarmStatus, error) {
 	self := farm.NodeStatus()
-	s := &adminapi.FarmStatus{Farm: self.Farm, AskedAt: time.Now().UTC(), Self: self.ID}
+	s := &adminapi.FarmStatus{AskedAt: time.Now().UTC(), Self: self.ID}
 	members := farm.Members()
 	statuses, waited := gatherMembers(ctx, farm, members, timeout/2)
 	queryCtx, cancel := context.WithTimeout(ctx, timeout-waited)

@@ -43,8 +43,8 @@ func TestQueryFarmReturnsWhenAllMembersHaveAnswered(t *testing.T) {
 		if took != 300*time.Millisecond {
 			t.Errorf("QueryFarm took %v; want the slowest member's 300ms", took)
 		}
-		if s.Self != "c" || s.Farm != "test" {
-			t.Errorf("QueryFarm() = self %q, farm %q; want c, test", s.Self, s.Farm)
+		if s.Self != "c" {
+			t.Errorf("QueryFarm() = self %q; want c", s.Self)
 		}
 		var ids []string
 		for _, m := range s.Members {

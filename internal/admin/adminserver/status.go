@@ -85,7 +85,7 @@ func (h *Handler) nodeStatus(context.Context, *http.Request) (adminapi.Response,
 func (h *Handler) members(context.Context, *http.Request) (adminapi.Response, error) {
 	self := h.node.NodeStatus()
 	members := slices.SortedFunc(slices.Values(h.node.Members()), byID)
-	return &adminapi.MemberList{Farm: self.Farm, Self: self.ID, Members: members}, nil
+	return &adminapi.MemberList{Self: self.ID, Members: members}, nil
 }
 
 // version returns the release of this node.

@@ -468,8 +468,7 @@ func FuzzLoad(f *testing.F) {
 		if err != nil {
 			return
 		}
-		if err := c.Node.Validate(); err != nil ||
-			c.Node.Farm == "" || c.Node.Transfer.Budget <= 0 || c.Node.Peers.Upload < 0 {
+		if err := c.Node.Validate(); err != nil || c.Node.Transfer.Budget <= 0 || c.Node.Peers.Upload < 0 {
 			t.Fatalf("Load(%q, %q) passed %+v", text, environ, c)
 		}
 	})

@@ -104,8 +104,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "peer.encrypt_layers", field: single(&n.Peers.EncryptLayers, "true or false", parseBool),
-			Help: "With false on both hosts, large layers travel between them unencrypted, which needs less CPU. " +
-				"Anybody on the path can then read them, including private ones.",
+			Help: "Experimental. With false on both hosts, large layers travel between them unencrypted, " +
+				"which needs less CPU. Anybody on the path can then read them, including private ones.",
 		},
 
 		{
@@ -243,12 +243,13 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "fast_start.expected", field: switchField(&n.Rollout.ExpectFastStart, "yes", "no"),
-			Help: "With `yes`, `p2pctl status` warns while this host lacks [fast start](fast-start.md). " +
-				"The chart sets it.",
+			Help: "Experimental. With `yes`, `p2pctl status` warns while this host lacks " +
+				"[fast start](fast-start.md). The chart sets it.",
 		},
 		{
 			Path: "fast_start.exclude", field: list(&n.FastStartExclude, "repositories", imageName),
-			Help: "Repositories whose layers this host's engine unpacks itself. The chart lists the agent's own image.",
+			Help: "Experimental. Repositories whose layers this host's engine unpacks itself. " +
+				"The chart lists the agent's own image.",
 		},
 		{
 			Path:  "hosted.gc_interval",
