@@ -85,3 +85,14 @@ func TestAnAnswerForOtherMediaTypesKeepsNoDigestFromBeforeAWarm(t *testing.T) {
 		t.Errorf("the answer after the warm = %+v; want %s, for outages only", got, warmed.Digest)
 	}
 }
+
+// P3.
+func TestAWarmKeepsItsDigestForClientsThatAcceptFewerMediaTypes(t *testing.T) {
+	m, warmed := newTestMirror(t), entryOf("1", time.Second)
+	onlyOCI := manifestKey(testRepo, latest, []string{oci.MediaTypeOCIIndex, oci.MediaTypeOCIManifest})
+	m.cache.set(onlyOCI, warmed)
+	m.Images().ExpireTag(oci.Image{Repository: testRepo, Tag: latest.Tag, Digest: warmed.Digest}, time.Now())
+	if got, _ := m.cache.get(onlyOCI); got.Digest != warmed.Digest || !got.Expired {
+		t.Errorf("the entry after the warm = %+v; want %s, for outages only", got, warmed.Digest)
+	}
+}

@@ -283,9 +283,13 @@ func (c Images) ExpireTag(image oci.Image, at time.Time) {
 	if c.m.cfg.IsHosted(image.Repository) {
 		return
 	}
-	// A newer entry for one class says nothing about the others.
 	for k, e := range c.m.cache.classes(image.Repository, image.Tag) {
-		if !e.At.After(at) {
+		switch {
+		case e.At.After(at): // a newer entry for one class says nothing about the others
+		case e.Digest == image.Digest && !e.Gone: // clients of this class need it in an outage
+			e.Expired = true
+			c.m.cache.set(k, e)
+		default:
 			c.m.cache.remove(k)
 		}
 	}
