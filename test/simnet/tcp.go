@@ -5,6 +5,7 @@ import (
 	"io"
 	"net"
 	"os"
+	"sync"
 	"syscall"
 	"time"
 )
@@ -18,6 +19,9 @@ const (
 	keepaliveTimeout  = 10 * keepaliveInterval
 )
 
+// streams holds empty buffers. An idle connection keeps none, because a large farm has tens of thousands of them.
+var streams = sync.Pool{New: func() any { return new(bytes.Buffer) }}
+
 // A conn is one end of a connection. Its goroutine, send, carries what it writes to its peer.
 type conn struct {
 	network *Network
@@ -26,8 +30,8 @@ type conn struct {
 	peer    *conn
 
 	// stream holds the written bytes that the peer has not read yet: first the segments in sent, which are on the wire
-	// or have arrived, and then unsent bytes that wait for the link.
-	stream bytes.Buffer
+	// or have arrived, and then unsent bytes that wait for the link. It is nil while there are none.
+	stream *bytes.Buffer
 	sent   []segment
 	unsent int
 
@@ -178,21 +182,47 @@ func (c *conn) wakeAll() {
 func (c *conn) Read(b []byte) (int, error) {
 	c.network.mu.Lock()
 	defer c.network.mu.Unlock()
+	if len(b) == 0 {
+		return 0, c.readRefused()
+	}
+	if err := c.awaitBytes(); err != nil {
+		return 0, err
+	}
+	return c.peer.deliver(b), nil
+}
+
+// AwaitReadable blocks until Read would not, as poll does for a socket. A reader then needs no buffer while it waits.
+func (c *conn) AwaitReadable() {
+	c.network.mu.Lock()
+	defer c.network.mu.Unlock()
+	_ = c.awaitBytes() // Read returns the error
+}
+
+// readRefused returns an error if the connection is closed or its read deadline has passed.
+func (c *conn) readRefused() error {
+	switch {
+	case c.closed:
+		return c.opError("read", net.ErrClosed)
+	case hasPassed(c.readDeadline):
+		return c.opError("read", os.ErrDeadlineExceeded)
+	}
+	return nil
+}
+
+// awaitBytes blocks until bytes have arrived, or returns the error of Read.
+func (c *conn) awaitBytes() error {
 	for {
-		if c.closed {
-			return 0, c.opError("read", net.ErrClosed)
-		}
-		if hasPassed(c.readDeadline) {
-			return 0, c.opError("read", os.ErrDeadlineExceeded)
-		}
-		if n := c.peer.deliver(b); n > 0 || len(b) == 0 {
-			return n, nil
+		if err := c.readRefused(); err != nil {
+			return err
 		}
 		next := c.readEnd
 		if len(c.peer.sent) > 0 {
 			next = c.peer.sent[0].arrival
+			if hasPassed(next) {
+				return nil
+			}
 		} else if hasPassed(c.readEnd) {
-			return 0, c.readErr
+			return c.readErr
 		}
 		c.network.wait(c.readable.next(), nil, earlier(next, c.readDeadline))
 	}
@@ -208,9 +238,11 @@ func (c *conn) deliver(b []byte) (n int) {
 			c.sent = c.sent[1:]
 		}
 	}
-	if n > 0 {
-		c.wakeIfBlocked()
+	if c.stream.Len() == 0 {
+		streams.Put(c.stream)
+		c.stream = nil
 	}
+	c.wakeIfBlocked()
 	return n
 }
 
@@ -242,6 +274,9 @@ func (c *conn) Write(b []byte) (written int, err error) {
 			return written, c.opError("write", os.ErrDeadlineExceeded)
 		}
 		part := min(len(b)-written, sendBuffer-c.unsent)
+		if c.stream == nil {
+			c.stream = streams.Get().(*bytes.Buffer)
+		}
 		c.stream.Write(b[written : written+part])
 		c.unsent += part
 		written += part

@@ -119,6 +119,9 @@ func (c *recordConn) fill() error {
 	var n int
 	var err error
 	if c.raw == nil {
+		if simulated, ok := c.Conn.(interface{ AwaitReadable() }); ok {
+			simulated.AwaitReadable()
+		}
 		buf = c.buffers.reads.get()
 		n, err = c.Conn.Read(*buf)
 	} else {
