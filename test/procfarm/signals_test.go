@@ -27,6 +27,23 @@ func half(t *testing.T, f *procfarm.Farm, size int64) (owner *procfarm.Node) {
 	return owner
 }
 
+// rate is that of the upstream's network link, in bytes a second.
+const rate = 8 << 20
+
+// trialBytes returns the most that the nodes may have read twice. On a busy machine a swarm can be so slow that a node
+// tries the upstream beside it for about a second, which is an exception of P1.
+func trialBytes(t *testing.T, nodes ...*procfarm.Node) (bytes int64) {
+	t.Helper()
+	for _, n := range nodes {
+		metrics, err := n.Metrics(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		bytes += int64(metrics["p2pd_transfer_trial_fetches_total"]) * 2 * rate
+	}
+	return bytes
+}
+
 // checkOthersReadHalf fails the test when all nodes but a paused one have read more than 55% of a blob from the
 // upstream. The upstream's own count cannot show that: the kernel goes on receiving for the paused node, up to 32 MiB
 // with the defaults of recent Linux.
@@ -39,7 +56,7 @@ func checkOthersReadHalf(t *testing.T, f *procfarm.Farm, paused *procfarm.Node, 
 			if err != nil {
 				t.Fatal(err)
 			}
-			read += s.Upstream.BytesReceived
+			read += s.Upstream.BytesReceived - trialBytes(t, n)
 		}
 	}
 	if most := size/2 + size/20; read > most {
@@ -51,16 +68,15 @@ func checkOthersReadHalf(t *testing.T, f *procfarm.Farm, paused *procfarm.Node, 
 // pulls must succeed, and no byte that a live node has may come from the upstream again (P1, P3).
 // TestAFarmOfProcessesSurvivesKills has the case of an owner that is killed.
 func TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
-	const size, rate = 48 << 20, 8 << 20
+	const size = 48 << 20
 	for name, c := range map[string]struct {
-		network   int
-		signal    syscall.Signal
-		owner     bool // the node that reads the upstream is lost
-		mostBytes int64
+		network int
+		signal  syscall.Signal
+		owner   bool // the node that reads the upstream is lost
 	}{
-		"owner paused": {12, syscall.SIGSTOP, true, 0}, // see checkOthersReadHalf
-		"peer killed":  {21, syscall.SIGKILL, false, size},
-		"peer paused":  {22, syscall.SIGSTOP, false, size},
+		"owner paused": {12, syscall.SIGSTOP, true},
+		"peer killed":  {21, syscall.SIGKILL, false},
+		"peer paused":  {22, syscall.SIGSTOP, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -79,6 +95,7 @@ func TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 					victim = f.Nodes[1]
 				}
 			}
+			most := size + trialBytes(t, victim)
 			victim.Signal(c.signal)
 			for n, result := range pulls {
 				if n == victim {
@@ -87,13 +104,14 @@ func TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 				if err := <-result; err != nil {
 					t.Error(err)
 				}
+				most += trialBytes(t, n)
 			}
 			victim.Kill()
 			<-pulls[victim]
 			if c.owner {
 				checkOthersReadHalf(t, f, owner, size)
-			} else if got := h.Stats().BlobBytes; got < size || got > c.mostBytes {
-				t.Errorf("the upstream sent %d bytes of a blob of %d; want at most %d", got, size, c.mostBytes)
+			} else if got := h.Stats().BlobBytes; got < size || got > most {
+				t.Errorf("the upstream sent %d bytes of a blob of %d; want at most %d", got, size, most)
 			}
 		})
 	}
@@ -103,7 +121,7 @@ func TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 // meanwhile. When the node continues, it must get the rest from them (P1).
 func TestSystemAnOwnerThatWasPausedReadsOnlyWhatNobodyHas(t *testing.T) {
 	t.Parallel()
-	const size, rate = 64 << 20, 8 << 20
+	const size = 64 << 20
 	const buffered = 12 << 20 // what the upstream may still send on the old connection
 	h, f, d := start(t, 3, 25, size, rate)
 	pulls := map[*procfarm.Node]chan error{}
@@ -134,7 +152,7 @@ func TestSystemAnOwnerThatWasPausedReadsOnlyWhatNobodyHas(t *testing.T) {
 
 func TestSystemAKilledNodeGoesOnFromWhatItHadChecked(t *testing.T) {
 	t.Parallel()
-	const size, rate = 36 << 20, 8 << 20
+	const size = 36 << 20
 	h, f, d := start(t, 1, 23, size, rate)
 	n := f.Nodes[0]
 	first := make(chan error, 1)
