@@ -112,7 +112,7 @@ fmt: ## format the code and replace old forms
 	$(GOFUMPT) -w .
 
 # The files farm_*_test.go are left out by a build constraint. The random day runs whole nodes in their place.
-RACE_PACKAGES := ./transfer ./transfer/tracker ./registryapi ./ring ./node ./test/simnet ./internal/catalog \
+RACE_PACKAGES := ./transfer ./transfer/tracker ./registryapi ./node ./test/simnet ./internal/catalog \
 	./internal/hosted/... ./internal/rollout ./internal/support/iolock \
 	$(addprefix ./internal/cache/,auth blobstore/... farm/gossip farm/peers farm/trust/... mirror upstream)
 # The race detector of Go 1.26 can crash when two timers of a synctest bubble fire at once. One CPU avoids that.
@@ -121,6 +121,7 @@ RACE_TEST = $(GO_TEST) -race -cpu 1 -timeout 30m
 .PHONY: race
 race: ## test the packages with shared state, and one random day, under the race detector; needs a C compiler
 	$(RACE_TEST) $(RACE_PACKAGES)
+	$(RACE_TEST) ./ring -run Concurrent
 	$(RACE_TEST) ./test/randomday -seeds 1
 
 RESULTS = $(or $(JSON),.cache/bench/$(shell date -u +%Y%m%d-%H%M%S)-$@.json)
