@@ -185,6 +185,7 @@ func (c *ciHost) buildTwice(config, create, build string) {
 	build = "cd app; FARM_PASSWORD=" + ciPassword + "\n" + build
 	c.run(build, `COPY Dockerfile /\n#\d+ DONE`)
 	c.run("docker buildx prune --all --force; docker rmi app")
-	c.run(build, `importing cache manifest from 172.17.0.1:5020`, `COPY Dockerfile /\n(#\d+ .*\n)*#\d+ CACHED`)
+	// BuildKit leaves out the word CACHED when it has already begun to download the step's layers.
+	c.run(build, `importing cache manifest from 172.17.0.1:5020`, `COPY Dockerfile /\n#\d+ (CACHED|sha256:)`)
 	c.run("docker buildx rm")
 }

@@ -58,7 +58,8 @@ const atNode = "127.0.0.1:5000/farm.internal"
 // only those of the next host do.
 func TestWhatIsPushedOnOneHostIsPulledOnAll(t *testing.T) {
 	t.Parallel()
-	w := newWorld(t, "dockerd", "docker", "containerd", "ctr", "podman", "skopeo")
+	w := newWorldFor(t, testsize.Pick(testLimit, 3*testLimit),
+		"dockerd", "docker", "containerd", "ctr", "podman", "skopeo")
 	w.names["farm.internal"] = netip.MustParseAddr("127.0.0.1")
 	hosts := w.hosts(t, "h", 3)
 	docker := w.dockerds(t, hosts)

@@ -166,14 +166,21 @@ func (w *world) within(t *testing.T, limit time.Duration, what string, do func(c
 // saveMetrics writes the metrics of each running node beside its log.
 func (w *world) saveMetrics() {
 	for _, h := range w.farm.Hosts() {
-		client := h.Client()
-		client.Timeout = 5 * time.Second
-		resp, err := client.Get("http://127.0.0.1:5080/metrics")
-		if err != nil {
-			continue
+		if text := metricsOf(h); text != nil {
+			_ = os.WriteFile(filepath.Join(h.Dir(), "metrics.log"), text, 0o644)
 		}
-		text, _ := io.ReadAll(resp.Body)
-		_ = resp.Body.Close()
-		_ = os.WriteFile(filepath.Join(h.Dir(), "metrics.log"), text, 0o644)
 	}
+}
+
+// metricsOf returns the metrics of the host's node in the text format, or nil if no node responds.
+func metricsOf(h *netfarm.Host) []byte {
+	client := h.Client()
+	client.Timeout = 5 * time.Second
+	resp, err := client.Get("http://127.0.0.1:5080/metrics")
+	if err != nil {
+		return nil
+	}
+	defer func() { _ = resp.Body.Close() }()
+	text, _ := io.ReadAll(resp.Body)
+	return text
 }
