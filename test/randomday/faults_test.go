@@ -200,6 +200,7 @@ func (d *day) damage(path string) {
 // lyingUpstream corrupts the first download of one layer of the episode's new image.
 func (d *day) lyingUpstream(e *episode) fault {
 	layer := pick(d, e.image.Layers)
+	d.corrupted = append(d.corrupted, e.image)
 	id := e.image.registry.MustFault(hub.Fault{
 		Kind: hub.Blob, Method: "GET", Ref: layer.Digest.String(), Count: 1, Do: hub.FlipAt,
 		At: d.random.Int64N(layer.Size),

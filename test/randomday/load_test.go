@@ -30,10 +30,11 @@ const (
 
 // A workload is the content that the clients of a day use, and what they have been told about it.
 type workload struct {
-	upstream []upstreamImage // of upstreamRepo, each with the tag tagOf
-	versions []*images.Image // of pinnedRepo
-	hosted   history
-	pinned   history
+	upstream  []upstreamImage // of upstreamRepo, each with the tag tagOf
+	corrupted []upstreamImage // those of which the upstream has once sent a wrong byte
+	versions  []*images.Image // of pinnedRepo
+	hosted    history
+	pinned    history
 
 	pushesMu sync.Mutex
 	pushes   []*images.Image // acknowledged, each with the tag tagOf
@@ -169,7 +170,12 @@ func (d *day) pullOnRecoveredHosts(e *episode) {
 
 func (d *day) pullUpstream(e *episode, n *testfarm.Node, image upstreamImage) {
 	mayFail := e.hits(n, down, offline) || (e.count(wrongUpstream) > 0 && image == e.image) || e.lacksUpstream(n, image)
-	err := d.pull(n, image.registry.Name+"/"+upstreamRepo, image.Image)
+	repo := image.registry.Name + "/" + upstreamRepo
+	err := d.pull(n, repo, image.Image)
+	if err != nil && !mayFail && slices.Contains(d.corrupted, image) {
+		// An interrupted download has left the wrong byte on a disk, and only the last piece can show that.
+		err = d.pull(n, repo, image.Image)
+	}
 	if err == nil && e.reachesQuorum(n) {
 		image.wasPulled.Store(true)
 	}
