@@ -1,6 +1,7 @@
 package randomday
 
 import (
+	"bytes"
 	"fmt"
 	"math"
 	"net/http"
@@ -29,15 +30,28 @@ func (d *day) holders() map[string][]*testfarm.Node {
 			if err != nil {
 				continue // evicted meanwhile
 			}
-			name, actual := "sha256:"+filepath.Base(path), oci.FromBytes(oci.SHA256, content)
-			if actual.String() == name {
+			name := "sha256:" + filepath.Base(path)
+			if d.hasDigest(content, name) {
 				holders[name] = append(holders[name], n)
-			} else if !d.rotten[actual] {
+			} else if !d.rotten[oci.FromBytes(oci.SHA256, content)] {
 				d.violate("P2", "%s stores wrong bytes as %.19s", n.Name(), name)
 			}
 		}
 	}
 	return holders
+}
+
+// hasDigest reports whether content has that digest. It hashes each blob once, and compares further copies with the
+// first, which is much faster.
+func (d *day) hasDigest(content []byte, digest string) bool {
+	if right, ok := d.verified[digest]; ok {
+		return bytes.Equal(content, right)
+	}
+	if oci.FromBytes(oci.SHA256, content).String() != digest {
+		return false
+	}
+	d.verified[digest] = content
+	return true
 }
 
 // socketBuffers are the bytes that the upstream can send to a host after that was disconnected.

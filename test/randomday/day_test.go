@@ -53,6 +53,7 @@ type day struct {
 	hasLostServer bool                        // with all that it knew about tags
 	lastHolders   map[string][]*testfarm.Node // at the end of the last episode, by digest
 	rotten        map[oci.Digest]bool         // of the contents that a fault has put into blob files
+	verified      map[string][]byte           // the content of blobs, by digest
 
 	mu       sync.Mutex
 	timeline []string
@@ -80,7 +81,9 @@ func TestARandomDayKeepsThePromises(t *testing.T) {
 }
 
 func startDay(t *testing.T, seed uint64) *day {
-	d := &day{t: t, random: rand.New(rand.NewPCG(seed, 0)), rotten: map[oci.Digest]bool{}}
+	d := &day{
+		t: t, random: rand.New(rand.NewPCG(seed, 0)), rotten: map[oci.Digest]bool{}, verified: map[string][]byte{},
+	}
 	d.Farm = testfarm.New(t, hub.Config{})
 	d.second = d.AddUpstream("registry.example", nil)
 	d.Start(testfarm.Options{Servers: servers, Agents: agents, Seed: seed, Change: func(i int, c *node.Config) {
