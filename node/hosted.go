@@ -50,8 +50,8 @@ func (n *Node) attachHosted() error {
 	return nil
 }
 
-// newPushHandler returns the handler for pushes. That of an agent forwards them to a server. That of a server accepts
-// them, including those from agents on the peer port.
+// newPushHandler returns the handler for pushes. On an agent it forwards them to a server. On a server it accepts them,
+// including those that agents forward to the peer port.
 func (n *Node) newPushHandler() *pushapi.Handler {
 	if !n.server {
 		servers := relay.NewClient(relay.Parts{

@@ -156,8 +156,8 @@ func (d *demo) pullTwice(ctx context.Context, f *farm, s *standIn) (*report, err
 // maxControl is the longest time that the demo spends on pulls without a farm.
 const maxControl = 45 * time.Second
 
-// addControl has the same number of hosts pull from a stand-in directly, and adds their time to r. It skips that if
-// the link has no limit, or would need more than maxControl.
+// addControl measures the same pull without Pullonce, and adds its time to r. It skips the pull if the upstream link
+// has no rate limit, or if the pull would take longer than maxControl.
 func (d *demo) addControl(ctx context.Context, r *report, image *images.Image) error {
 	if d.rate == 0 {
 		return nil

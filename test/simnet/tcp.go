@@ -191,7 +191,8 @@ func (c *conn) Read(b []byte) (int, error) {
 	return c.peer.deliver(b), nil
 }
 
-// AwaitReadable blocks until Read would not, as poll does for a socket. A reader then needs no buffer while it waits.
+// AwaitReadable blocks until bytes have arrived or reading has failed, like poll on a socket. It lets a reader wait
+// without holding a buffer.
 func (c *conn) AwaitReadable() {
 	c.network.mu.Lock()
 	defer c.network.mu.Unlock()
