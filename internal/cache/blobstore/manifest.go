@@ -119,7 +119,7 @@ type manifestCache struct {
 	maxBytes int64
 
 	mu     sync.Mutex
-	recent *simplelru.LRU[oci.Digest, *manifest]
+	recent simplelru.LRUCache[oci.Digest, *manifest] // an interface keeps builds fast; see package lru
 	bytes  int64
 }
 

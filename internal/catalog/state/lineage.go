@@ -62,7 +62,7 @@ func (v View) Replacing(catalogs []string, settings ...Setting) View {
 // replacing returns a copy of the state with more IDs in Replaced. The caller may change its settings.
 func (v View) replacing(catalogs []string) *state {
 	next := *v.s
-	next.settings = v.s.settings.copy()
+	next.settings = copyTree(v.s.settings)
 	ids := slices.Concat(v.Replaced(), catalogs)
 	slices.Sort(ids)
 	next.putSetting(replacedSetting, []byte(strings.Join(slices.Compact(ids), "\n")))

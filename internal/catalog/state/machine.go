@@ -42,9 +42,9 @@ func NewMachine() *Machine {
 // Fork returns an independent machine with a full copy of the current state.
 func (m *Machine) Fork() *Machine {
 	next := *m.current.Load()
-	next.tags, next.manifests, next.repoLinks = next.tags.copy(), next.manifests.copy(), next.repoLinks.copy()
-	next.pins, next.expiries, next.settings = next.pins.copy(), next.expiries.copy(), next.settings.copy()
-	next.holds, next.referrers = next.holds.copy(), next.referrers.copy()
+	next.tags, next.manifests, next.repoLinks = copyTree(next.tags), copyTree(next.manifests), copyTree(next.repoLinks)
+	next.pins, next.expiries, next.settings = copyTree(next.pins), copyTree(next.expiries), copyTree(next.settings)
+	next.holds, next.referrers = copyTree(next.holds), copyTree(next.referrers)
 	fork := &Machine{}
 	fork.publish(&next)
 	return fork

@@ -273,14 +273,29 @@ const treeDegree = 32
 // A tree is an ordered set. Assignment copies it in constant time: the copies share nodes, and a change copies only the
 // nodes on its path. After seal, a tree never changes and goroutines may share it.
 type tree[T any] struct {
-	items *btree.BTreeG[T]
+	items bTree[T]
 	less  func(a, b T) bool
+	clone func(bTree[T]) bTree[T]
 	own   bool // no other tree shares items
+}
+
+// A bTree is a *btree.BTreeG. The interface keeps builds fast, because Go compiles the methods of a generic type again
+// in every package that can reach the type through fields or methods. So no method of tree may name it or call newTree.
+type bTree[T any] interface {
+	Get(key T) (T, bool)
+	Has(key T) bool
+	Min() (T, bool)
+	Len() int
+	Ascend(yield btree.ItemIteratorG[T])
+	AscendGreaterOrEqual(key T, yield btree.ItemIteratorG[T])
+	ReplaceOrInsert(item T) (T, bool)
+	Delete(key T) (T, bool)
 }
 
 // newTree returns an empty tree whose items are sorted by less.
 func newTree[T any](less func(a, b T) bool) tree[T] {
-	return tree[T]{btree.NewG(treeDegree, less), less, true}
+	clone := func(items bTree[T]) bTree[T] { return items.(*btree.BTreeG[T]).Clone() }
+	return tree[T]{btree.NewG(treeDegree, less), less, clone, true}
 }
 
 // seal makes the next change copy the nodes that it changes, because other trees may share them from now on.
@@ -300,8 +315,8 @@ func (t *tree[T]) remove(key T) (T, bool) {
 	return t.writable().Delete(key)
 }
 
-// copy returns a tree with the same items. Unlike an assignment, it is safe while a Machine changes a copy of t.
-func (t tree[T]) copy() tree[T] {
+// copyTree returns a tree with the same items. Unlike an assignment, it is safe while a Machine changes a copy of t.
+func copyTree[T any](t tree[T]) tree[T] {
 	own := newTree(t.less)
 	for item := range t.all() {
 		own.put(item)
@@ -310,9 +325,9 @@ func (t tree[T]) copy() tree[T] {
 }
 
 // writable returns the items for a change. After seal it first copies them, in constant time.
-func (t *tree[T]) writable() *btree.BTreeG[T] {
+func (t *tree[T]) writable() bTree[T] {
 	if !t.own {
-		t.items, t.own = t.items.Clone(), true
+		t.items, t.own = t.clone(t.items), true
 	}
 	return t.items
 }

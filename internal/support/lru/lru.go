@@ -19,8 +19,10 @@ import (
 type Cache[K comparable, V any] struct {
 	lifetime time.Duration // 0: entries do not expire
 
-	mu      sync.Mutex
-	entries *simplelru.LRU[K, entry[V]]
+	mu sync.Mutex
+	// An interface keeps builds fast, because Go compiles the methods of a generic type again in every package that can
+	// reach the type through fields.
+	entries simplelru.LRUCache[K, entry[V]]
 }
 
 type entry[V any] struct {
