@@ -3,6 +3,8 @@
 package node_test
 
 import (
+	"context"
+	"log/slog"
 	"net/http"
 	"slices"
 	"testing"
@@ -12,13 +14,13 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-const mib = 1 << 20
-
 // P1, in a farm that has neither a catalog nor a feature that needs one.
 func TestTheCacheStandsAlone(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.New(t, hub.Config{})
-		f.Open = node.OpenCache
+		f.Open = func(ctx context.Context, cfg node.Config, log *slog.Logger) (testfarm.Daemon, error) {
+			return node.OpenCache(ctx, cfg, log)
+		}
 		f.Add(nil)
 		f.AddAgent(nil)
 		f.AddAgent(nil)
@@ -28,7 +30,7 @@ func TestTheCacheStandsAlone(t *testing.T) {
 				return members != len(f.Nodes)
 			})
 		})
-		layer := testfarm.PutImage(t, f, 5001, "library/app", "1", 8*mib).Layers[0]
+		layer := testfarm.PutImage(t, f, 5001, "library/app", "1", 8<<20).Layers[0]
 		for _, n := range f.Nodes {
 			testfarm.NoError(t, testfarm.PullImage(t.Context(), n, "library/app", "1"))
 		}

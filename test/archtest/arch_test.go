@@ -24,6 +24,7 @@ var rules = []struct {
 	{"package variables do not change", changing},
 	{"no log line has a key twice", repeatedKeys},
 	{"no condition mixes && and ||", mixedConditions},
+	{"farm tests have a folder of their own", misplacedFarms},
 }
 
 func TestTheCodeBaseStandsAsItIsDrawn(t *testing.T) {
@@ -140,6 +141,18 @@ func TestEachRuleFindsWhatBreaksIt(t *testing.T) {
 		},
 		{"mixed condition", "node/a.go", `var a = b || c && d`, mixedConditions, "each idea"},
 		{"condition with brackets", "node/a.go", `var a = b || (c && d)`, mixedConditions, ""},
+		{
+			"farm beside the code", "transfer/a_test.go", `import "github.com/pullonce/pullonce/test/testfarm"`,
+			misplacedFarms, "belongs in transfer/farmtest",
+		},
+		{
+			"farm in its folder", "transfer/farmtest/a_test.go", `import "github.com/pullonce/pullonce/test/testfarm"`,
+			misplacedFarms, "",
+		},
+		{
+			"farm test of the cache", "transfer/farmtest/a_test.go", `import "github.com/pullonce/pullonce/node"`,
+			layering, "",
+		},
 		{"hidden variable", "node/a.go", `var n int; func f() { n := 0; n = 1; _ = n }`, changing, ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {

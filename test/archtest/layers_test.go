@@ -2,6 +2,7 @@ package archtest_test
 
 import (
 	"fmt"
+	"path"
 	"slices"
 	"strings"
 )
@@ -108,7 +109,8 @@ func refused(f *file, imported string) string {
 	if within(f.dir, rigs) {
 		return ""
 	}
-	if f.test && strings.HasSuffix(f.ast.Name.Name, "_test") {
+	isExternal := strings.HasSuffix(f.ast.Name.Name, "_test") || path.Base(f.dir) == "farmtest"
+	if f.test && isExternal {
 		return "" // an external test may use the whole product
 	}
 	if within(imported, rigs) {

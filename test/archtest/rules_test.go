@@ -407,3 +407,17 @@ func mixedConditions(files []*file) []string {
 	}
 	return sorted(found)
 }
+
+// misplacedFarms finds tests that run whole nodes beside the code that those nodes import. Go compiles such a package
+// again with its own tests, and then every package between it and node.
+func misplacedFarms(files []*file) []string {
+	var found []string
+	for _, f := range files {
+		isExempt := path.Base(f.dir) == "farmtest" || within(f.dir, rigs) || within(f.dir, []string{"cmd"})
+		needsExports := f.name == "node/farm_cache_test.go" // of export_test.go
+		if slices.Contains(f.inside, "test/testfarm") && !isExempt && !needsExports {
+			found = append(found, fmt.Sprintf("%s: a test with test/testfarm belongs in %s/farmtest", f.name, f.dir))
+		}
+	}
+	return found
+}

@@ -73,7 +73,7 @@ func TestFastStart(t *testing.T) {
 // newFarm returns a running farm. It skips the test when a program is not installed.
 func newFarm(t *testing.T) *farm {
 	t.Helper()
-	docker26, containerd2 := systemtest.Cache("engines/docker-26"), systemtest.Cache("engines/containerd-2")
+	docker26, containerd2 := systemtest.Tool("docker-26"), systemtest.Tool("containerd-2")
 	f := &farm{
 		Farm: systemtest.NewFarm(t, "nsenter", "unshare", "runc", docker26+"/dockerd", containerd2+"/containerd"),
 	}

@@ -5,10 +5,13 @@ import (
 	"runtime"
 	"runtime/debug"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 const (
@@ -39,6 +42,7 @@ func Test(t *testing.T, test func(t *testing.T)) {
 // TestAlone is like Test, but no other test runs meanwhile. It is for tests that measure the memory of the process.
 func TestAlone(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
+	collectLessOften()
 	var clock clockState
 	done := make(chan struct{})
 	defer close(done)
@@ -66,6 +70,14 @@ func TestAlone(t *testing.T, test func(t *testing.T)) {
 		test(t)
 	})
 }
+
+// collectLessOften trades memory for time, except for the farms of make test-long, which already need gigabytes.
+var collectLessOften = sync.OnceFunc(func() {
+	if !testsize.Long() {
+		debug.SetGCPercent(400)
+		debug.SetMemoryLimit(2 << 30)
+	}
+})
 
 // A clockState lets a goroutine outside of a bubble see whether the bubble's clock runs.
 type clockState struct {

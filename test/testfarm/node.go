@@ -20,14 +20,30 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/baddisk"
 	"github.com/pullonce/pullonce/test/simnet"
+	"github.com/pullonce/pullonce/transfer"
 )
+
+// A Daemon is a *node.Node. With the type itself, every package of tests would compile the generic code behind its
+// fields again, for several seconds.
+type Daemon interface {
+	Run(ctx context.Context) error
+	Ready() <-chan struct{}
+	Reload()
+	ID() string
+	IsServer() bool
+	RegistryAddresses() []string
+	ContainerAddress() string
+	GossipAddress() string
+	Ring() (hash uint64, members int)
+	Transfer() transfer.Stats
+}
 
 // A Node is one host of the farm with its p2pd. It keeps its address and its data directory when it stops and starts
 // again.
 type Node struct {
-	*node.Node // replaced at each start
-	Config     node.Config
-	Host       *simnet.Host
+	Daemon // replaced at each start
+	Config node.Config
+	Host   *simnet.Host
 	// WrapNetwork, if set, can change what the node sees of its network, from the next start on.
 	WrapNetwork func(hostnet.Network) hostnet.Network
 	Disk        *baddisk.Disk
@@ -74,7 +90,7 @@ func (n *Node) Start() {
 	go func() { done <- opened.Run(ctx) }()
 	select {
 	case <-opened.Ready():
-		n.Node, n.cancel, n.done = opened, cancel, done
+		n.Daemon, n.cancel, n.done = opened, cancel, done
 	case err := <-done:
 		cancel()
 		f.t.Fatalf("%s ended at its start: %v", n.Name(), err)

@@ -2,11 +2,11 @@ package testfarm
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/test/blobstoretest"
 	"github.com/pullonce/pullonce/test/images"
 )
 
@@ -50,9 +51,8 @@ func PutBlob(t *testing.T, f *Farm, seed uint64, n int, repos ...string) oci.Dig
 // BytesOwnedBy returns n random bytes whose digest belongs to owner.
 func BytesOwnedBy(f *Farm, owner *Node, seed uint64, n int) []byte {
 	data := RandomBytes(seed, n)
-	for i := uint32(0); f.Owner(oci.FromBytes(oci.SHA256, data)) != owner; i++ {
-		binary.BigEndian.PutUint32(data, i)
-	}
+	_, err := blobstoretest.Tune(data, func(d oci.Digest) bool { return f.Owner(d) == owner })
+	f.check(err)
 	return data
 }
 
@@ -63,6 +63,7 @@ func PutData(t *testing.T, f *Farm, repo string, data []byte) oci.Digest {
 	if err != nil {
 		t.Fatal(err)
 	}
+	f.rememberBlob(d, data)
 	return oci.MustDigest(d.String())
 }
 
@@ -81,6 +82,11 @@ func PutImage(t *testing.T, f *Farm, seed uint64, repo, tag string, sizes ...int
 	}
 	if err := i.AddTo(f.Hub, repo, tag); err != nil {
 		t.Fatal(err)
+	}
+	for _, layer := range i.Layers {
+		data, err := os.ReadFile(layer.Path)
+		f.check(err)
+		f.rememberBlob(layer.Digest, data)
 	}
 	return i
 }

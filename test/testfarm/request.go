@@ -1,14 +1,18 @@
 package testfarm
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
+	"hash"
 	"io"
 	"net/http"
 	"strings"
 	"time"
+
+	"github.com/cespare/xxhash/v2"
 
 	"github.com/pullonce/pullonce/test/images"
 )
@@ -43,6 +47,7 @@ func (n *Node) roundTrip(
 	for i := 0; i+1 < len(header); i += 2 {
 		q.Header.Add(header[i], header[i+1])
 	}
+	q.Host = cmp.Or(q.Header.Get("Host"), q.Host)
 	return n.Host.Transport().RoundTrip(q)
 }
 
@@ -74,6 +79,10 @@ func (n *Node) Ask(ctx context.Context, method, path string, header ...string) R
 // Send is like Ask, with a body. It sends a Content-Length when body is a *bytes.Reader, *bytes.Buffer or
 // *strings.Reader, and chunks otherwise. The path may begin with /v2/, as in a Location header.
 func (n *Node) Send(ctx context.Context, method, path string, body io.Reader, header ...string) Reply {
+	return n.send(ctx, method, path, body, header, sha256.New())
+}
+
+func (n *Node) send(ctx context.Context, method, path string, body io.Reader, header []string, sum hash.Hash) Reply {
 	start := time.Now()
 	r, err := n.roundTrip(ctx, method, path, body, header)
 	if err != nil {
@@ -81,7 +90,6 @@ func (n *Node) Send(ctx context.Context, method, path string, body io.Reader, he
 	}
 	defer func() { _ = r.Body.Close() }()
 	reply := Reply{Status: r.StatusCode, Header: r.Header, First: time.Since(start)}
-	sum := sha256.New()
 	kept := &prefix{}
 	reply.Size, reply.Err = io.Copy(io.MultiWriter(sum, kept), r.Body)
 	reply.Sum, reply.Body, reply.Took = hex.EncodeToString(sum.Sum(nil)), kept.data, time.Since(start)
@@ -96,17 +104,31 @@ func (p *prefix) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// Pull reads a whole blob through the node. It fails unless the status is 200 and the digest is right.
+// Pull reads a whole blob through the node. It fails unless the status is 200 and the bytes are right.
 func (n *Node) Pull(ctx context.Context, repo string, d fmt.Stringer) error {
-	r := n.Ask(ctx, http.MethodGet, repo+"/blobs/"+d.String())
+	sum, want := n.farm.checksumOf(d)
+	r := n.send(ctx, http.MethodGet, repo+"/blobs/"+d.String(), nil, nil, sum)
 	switch {
 	case r.Err != nil:
 		return fmt.Errorf("GET %s at %s: status %d, %d bytes, then %w", d, n.Name(), r.Status, r.Size, r.Err)
 	case r.Status != http.StatusOK:
 		return fmt.Errorf("GET %s at %s: status %d: %s", d, n.Name(), r.Status, r.Body)
-	case "sha256:"+r.Sum != d.String():
-		return fmt.Errorf("GET %s at %s: a complete response with %d wrong bytes: sha256:%s",
-			d, n.Name(), r.Size, r.Sum)
+	case r.Sum != want:
+		return fmt.Errorf("GET %s at %s: a complete response with %d wrong bytes", d, n.Name(), r.Size)
 	}
 	return nil
+}
+
+// rememberBlob lets Pull check a blob by xxHash. SHA-256 in every client would take a sixth of the tests' time on a CPU
+// without SHA instructions. The nodes still hash every byte.
+func (f *Farm) rememberBlob(d fmt.Stringer, data []byte) {
+	f.checksums.Store(d.String(), fmt.Sprintf("%016x", xxhash.Sum64(data)))
+}
+
+// checksumOf returns the cheapest hash whose result for a blob is known, and that result in hex.
+func (f *Farm) checksumOf(d fmt.Stringer) (sum hash.Hash, want string) {
+	if known, ok := f.checksums.Load(d.String()); ok {
+		return xxhash.New(), known.(string)
+	}
+	return sha256.New(), strings.TrimPrefix(d.String(), "sha256:")
 }

@@ -16,7 +16,7 @@
 //		})
 //	}
 //
-// Such tests are in the files farm_*_test.go of the package that they are about. Faults come from Farm.Kill,
+// Such tests are in the folder farmtest below the package that they are about. Faults come from Farm.Kill,
 // Farm.CutPower, Farm.Network, Farm.Hub, Node.Host and Node.Disk.
 //
 // Computing takes no virtual time, so these tests show that the protocols work and say nothing about CPU cost.
@@ -67,7 +67,7 @@ type Farm struct {
 	ServerToken, AgentToken token.Token
 
 	// Open opens each node. Default node.Open.
-	Open func(context.Context, node.Config, *slog.Logger) (*node.Node, error)
+	Open func(context.Context, node.Config, *slog.Logger) (Daemon, error)
 
 	t         *testing.T
 	dir       string
@@ -77,7 +77,8 @@ type Farm struct {
 	hosts     int // number of hosts in the LAN
 	upstreams int // number of those beside the Hub
 	everAdded []*Node
-	expect    int // servers that Start is going to add
+	expect    int      // servers that Start is going to add
+	checksums sync.Map // by digest; see rememberBlob
 }
 
 // Options describe a farm.
@@ -103,7 +104,10 @@ func New(t *testing.T, cfg hub.Config) *Farm {
 	if bubbleOf(string(debug.Stack())) == "" {
 		t.Fatal("a farm runs only inside testfarm.Test")
 	}
-	f := &Farm{t: t, Network: simnet.New(), Open: node.Open, dir: tempDir(t), log: newLog(t)}
+	f := &Farm{t: t, Network: simnet.New(), dir: tempDir(t), log: newLog(t)}
+	f.Open = func(ctx context.Context, cfg node.Config, log *slog.Logger) (Daemon, error) {
+		return node.Open(ctx, cfg, log)
+	}
 	t.Cleanup(f.Network.Close)
 	f.Outside = f.AddHost()
 	f.startHub(cfg)

@@ -1,9 +1,13 @@
 package testfarm
 
 import (
+	"slices"
 	"sync"
 	"testing"
+	"time"
 
+	"github.com/pullonce/pullonce/internal/cache/farm/gossip"
+	"github.com/pullonce/pullonce/internal/cache/farm/member"
 	"github.com/pullonce/pullonce/test/attacker"
 )
 
@@ -12,6 +16,7 @@ type agentThief struct {
 	*attacker.Attacker
 	Farm    *Farm
 	Honest  []*Node // the servers
+	stolen  *Node
 	targets []*attacker.Target
 	Forged  attacker.Forgery
 }
@@ -22,7 +27,7 @@ func StealMember(t *testing.T) *agentThief {
 	t.Helper()
 	f := Start(t, Options{Servers: 3, Agents: 1})
 	stolen := f.Nodes[3]
-	thief := &agentThief{Attacker: stolen.Steal(), Farm: f, Honest: f.Nodes[:3]}
+	thief := &agentThief{Attacker: stolen.Steal(), Farm: f, Honest: f.Nodes[:3], stolen: stolen}
 	forged := PutImage(t, f, 5600, "mallory/forged", "latest", 5000)
 	thief.Forged = attacker.Forgery{
 		Digest: forged.Digest.String(), MediaType: forged.MediaType, Raw: forged.Raw, Catalog: thief.catalog(t),
@@ -49,4 +54,34 @@ func (a *agentThief) catalog(t *testing.T) string {
 		t.Fatal(err)
 	}
 	return s.ID
+}
+
+// ClaimToBeServer replaces the stolen node's gossip by the attacker's, which says that the host is a server. It returns
+// when all other nodes believe that.
+func (a *agentThief) ClaimToBeServer(t *testing.T) {
+	t.Helper()
+	f, stolen := a.Farm, a.stolen
+	secret := f.ServerToken.Secret() // agents have the key that is derived from it
+	cfg := stolen.Config.Gossip
+	cfg.ID, cfg.BootID, cfg.Server, cfg.Egress = stolen.ID(), "attacker", true, true
+	cfg.Key, cfg.Network = secret.GossipKey(), stolen.Host
+	cfg.Advertise, cfg.PeerAddr = stolen.GossipAddress(), stolen.Config.PeerAdvertise
+	f.Kill(stolen)
+	f.Remove(stolen)
+
+	lies, err := gossip.New(cfg, f.log)
+	f.check(err)
+	var running sync.WaitGroup
+	running.Go(func() { _ = lies.Run(t.Context()) })
+	t.Cleanup(running.Wait)
+	<-lies.Joined()
+	f.check(lies.UpdateSelf(func(m *member.Member) { m.State = member.Active }))
+
+	isBelieved := func(m member.Member) bool { return m.ID == cfg.ID && m.Server && m.State == member.Active }
+	for _, n := range f.Nodes {
+		f.Eventually("the false server at "+n.Name(), func() bool {
+			list, err := n.Admin().Members(t.Context(), time.Second)
+			return err == nil && slices.ContainsFunc(list.Members, isBelieved)
+		})
+	}
 }

@@ -1,0 +1,231 @@
+package farmtest
+
+import (
+	"net/http"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/cache/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+const mib = 1 << 20
+
+// wantFirstLine fails the test unless the status at n has one warning, and a summary that matches pattern. degraded
+// decides the exit code of p2pctl status.
+func wantFirstLine(t *testing.T, n *testfarm.Node, degraded bool, pattern string) {
+	t.Helper()
+	s, _ := testfarm.StatusAt(t, n, "")
+	if !regexp.MustCompile(pattern).MatchString(s.Summary) || s.Degraded != degraded || len(s.Warnings) != 1 {
+		t.Errorf("status = %q, degraded %v, warnings %v; want only %q, degraded %v",
+			s.Summary, s.Degraded, s.Warnings, pattern, degraded)
+	}
+}
+
+func TestAWrongTokenIsTheOnlyWarningOfItsAgent(t *testing.T) {
+	foreign := token.NewSecret().NewAgentToken(time.Time{}).Text()
+	for want, text := range map[string]string{
+		"belongs to another farm": foreign, "its token file is unusable": foreign[:len(foreign)-9],
+	} {
+		t.Run(want, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 1})
+				agent := f.AddAgent(func(c *node.Config) {
+					testfarm.NoError(t, os.WriteFile(c.Trust.TokenFile, []byte(text), 0o600))
+				})
+				time.Sleep(2 * time.Minute)
+				wantFirstLine(t, agent, true,
+					"^The farm needs attention: on \\S+, this node has not joined its farm: .*"+want)
+			})
+		})
+	}
+}
+
+func TestAnAgentWithARemovedTokenSaysSo(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
+		_, err := f.Nodes[0].Admin().RevokeToken(t.Context(), f.AgentToken.ID())
+		testfarm.NoError(t, err)
+		time.Sleep(3 * time.Minute)
+		s, err := f.Nodes[1].Admin().Status(t.Context(), time.Second)
+		testfarm.NoError(t, err)
+		if !strings.Contains(s.Summary, "this node is locked out") || !strings.Contains(s.Summary, "was removed") {
+			t.Errorf("status = %q; want the removed token", s.Summary)
+		}
+	})
+}
+
+func TestAClientWithoutALoginRaisesNoAlarmForAPin(t *testing.T) {
+	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+		testfarm.PutImage(m.T, m.Farm, 4900, testfarm.SecretRepo, "1", 2048)
+		testfarm.Operate(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":1", imageapi.Request{})
+		testfarm.StatusOf(m.T, m.Server, http.MethodGet, testfarm.SecretRepo+"/manifests/1", testfarm.AcceptAll...)
+		time.Sleep(time.Minute)
+		wantFirstLine(m.T, m.Server, false,
+			"^The farm works, but private images bypass the farm: .*"+testfarm.SecretRepo)
+	}, testfarm.MirrorLogin)
+}
+
+func TestAFullDiskIsOneWarning(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		full := f.Nodes[2]
+		full.Disk.Fill()
+		testfarm.HostedAt(t, f.Nodes[0], "team/app").Small(4901, "1")
+		testfarm.SetUser(t, f, f.Nodes[0], "alice", "secret") // or the open registry is a warning too
+		testfarm.PutImage(t, f, 4902, testfarm.Web, "stable", 3*mib)
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.NoError(t, testfarm.PullImage(t.Context(), full, testfarm.Web, "stable"))
+		time.Sleep(3 * time.Minute)
+		wantFirstLine(t, f.Nodes[0], true, "^The farm needs attention: on "+full.Name()+", the disk is full")
+
+		full.Disk.Repair()
+		time.Sleep(10 * time.Minute)
+		if s, _ := testfarm.StatusAt(t, full, ""); s.Degraded {
+			t.Errorf("status after the repair = %q; want no alarm", s.Summary)
+		}
+	})
+}
+
+func TestABlockedImageIsAnAlarmUntilItHasLeftTheEngines(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		runs, has := testfarm.AttachP2pengine(t, f, f.Nodes[0]), testfarm.AttachP2pengine(t, f, f.Nodes[1])
+		bad := testfarm.WebAt(testfarm.PutImage(t, f, 4903, testfarm.Web, "stable", 2048))
+		tag := oci.Image{Repository: bad.Repository, Tag: "stable"}
+		testfarm.BlockImage(t, f, testfarm.WebStable)
+		runs.Change(func(r *p2pengineapi.Report) { r.Running[bad], r.Tags[tag] = 1, bad.Digest })
+		has.Change(func(r *p2pengineapi.Report) { r.Tags[tag] = bad.Digest })
+		time.Sleep(time.Minute)
+		wantFirstLine(t, f.Nodes[0], true,
+			"the blocked image sha256:\\w+ runs on "+f.Nodes[0].Name()+", and still has its tag on 2 hosts")
+		has.Change(func(*p2pengineapi.Report) {
+			if !slices.Contains(has.Orders.Pins, tag.At(bad.Digest)) {
+				t.Errorf("p2pengine reports on %v; want the blocked tag", has.Orders.Pins)
+			}
+		})
+
+		for _, e := range []*testfarm.ScriptedP2pengine{runs, has} {
+			e.Change(func(r *p2pengineapi.Report) { r.Running, r.Tags = nil, nil })
+		}
+		f.Eventually("the alarm ends", func() bool { return testfarm.WarningsOf(t, f, adminapi.WarnBlocked) == "[]" })
+	})
+}
+
+func TestContainersOfAnEarlierPinAreANotice(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
+		var versions []oci.Image
+		for seed := range uint64(2) {
+			versions = append(versions,
+				testfarm.WebAt(testfarm.PutImage(t, f, 4904+seed, testfarm.Web, "stable", 2048)))
+			testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+versions[seed].Digest.String(),
+				imageapi.Request{})
+		}
+		f.Nodes[1].Restart()
+		otherTag := testfarm.WebAt(testfarm.PutImage(t, f, 4906, testfarm.Web, "other", 2048))
+		for i, running := range []oci.Image{versions[1], versions[0], otherTag} {
+			testfarm.AttachP2pengine(t, f, f.Nodes[i]).Change(func(r *p2pengineapi.Report) { r.Running[running] = 1 })
+		}
+		time.Sleep(time.Minute)
+		wantFirstLine(t, f.Nodes[0], false,
+			"^The farm works, but 1 of 2 hosts run an older version .*"+testfarm.WebStable)
+	})
+}
+
+func TestOneFailedRequestToAnUpstreamIsOnlyANotice(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		f.Hub.MustFault(hub.Fault{Ref: "broken", Do: hub.Status, Status: http.StatusInternalServerError})
+		for _, degraded := range []bool{false, true} {
+			testfarm.StatusOf(t, f.Nodes[0], http.MethodHead, testfarm.Web+"/manifests/broken", testfarm.AcceptAll...)
+			wantFirstLine(t, f.Nodes[0], degraded, "docker.io fails on 1 of 1 members")
+			time.Sleep(time.Minute)
+		}
+	})
+}
+
+func TestKeepingAPinnedTagFollowsThePin(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1)
+		good := testfarm.WebAt(testfarm.PutImage(t, f, 4907, testfarm.Web, "stable", 2048))
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.BlockImage(t, f, testfarm.WebAt(testfarm.PutImage(t, f, 4908, testfarm.Web, "stable", 2048)).String())
+		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+			imageapi.Request{Seconds: testfarm.Hour, FollowPins: true})
+		if r.Images[0].Name.Digest != good.Digest {
+			t.Errorf("the hosts are warmed with %s; want the pin %s", r.Images[0].Name, good)
+		}
+	})
+}
+
+func TestANewHostUnpacksOnlyWantedImagesAndPinnedOnesFirst(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1)
+		testfarm.AttachP2pengine(t, f, f.Nodes[0])
+		deploy := func(seed uint64, end imageapi.Command) oci.Image {
+			i := testfarm.WebAt(testfarm.PutImage(t, f, seed, testfarm.Web, "stable", 2048))
+			testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+				imageapi.Request{Seconds: testfarm.Hour, Engine: true, Hold: true})
+			testfarm.Operate(t, f, end, testfarm.WebStable+"@"+i.Digest.String(), imageapi.Request{})
+			return i
+		}
+		deploy(4909, imageapi.SetPin) // superseded
+		wanted := deploy(4910, imageapi.SetPin)
+		deploy(4911, imageapi.Release) // failed
+		testfarm.PutImage(t, f, 4912, "a/first", "1", 2048)
+		testfarm.Operate(t, f, imageapi.Warm, "a/first:1", imageapi.Request{Seconds: testfarm.Hour, Engine: true})
+
+		engine := testfarm.AttachP2pengine(t, f, f.AddAgent(nil))
+		time.Sleep(time.Minute)
+		engine.Change(func(*p2pengineapi.Report) {
+			if got := engine.Orders.Images; len(got) != 2 || got[0].Image != wanted {
+				t.Errorf("orders = %+v; want %s, and then a/first", got, wanted)
+			}
+		})
+	})
+}
+
+func TestP2pengineDoesNotDelayAStop(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1)
+		client := f.Nodes[0].Admin()
+		orders, err := client.EngineOrders(t.Context(), p2pengineapi.Report{})
+		testfarm.NoError(t, err)
+		var poll sync.WaitGroup
+		defer poll.Wait()
+		poll.Go(func() { _, _ = client.EngineOrders(t.Context(), p2pengineapi.Report{Version: orders.Version}) })
+		time.Sleep(time.Second)
+		began := time.Now()
+		f.Nodes[0].Stop()
+		if took := time.Since(began); took > 2*time.Second {
+			t.Errorf("the stop took %v; want about a second", took)
+		}
+	})
+}
+
+func TestProbesEndSoonBehindAFirewall(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		f.Network.Cut(f.Nodes[1].Host, f.Nodes[0].Host)
+		f.Network.Cut(f.Nodes[1].Host, f.HubHost)
+		start := time.Now()
+		probes, err := f.Nodes[1].Admin().Probe(t.Context())
+		testfarm.NoError(t, err)
+		testfarm.WantWithin(t, "the probes", time.Since(start), 10*time.Second)
+		if len(probes.Members) != 1 || probes.Members[0].Error == "" || probes.Upstreams[oci.DockerHub] == "" {
+			t.Errorf("probes = %+v; want errors for the server and the upstream", probes)
+		}
+	})
+}

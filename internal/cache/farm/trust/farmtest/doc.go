@@ -1,0 +1,2 @@
+// Package farmtest tests tokens, enrollment and revocation, with whole farms in virtual time.
+package farmtest

@@ -1,0 +1,66 @@
+package farmtest
+
+import (
+	"bytes"
+	"encoding/base64"
+	"net/http"
+	"testing"
+
+	"golang.org/x/crypto/bcrypt"
+
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// P12: a process on any host must not replace an image that other hosts run as root.
+func TestAFarmWithTokensTakesNoAnonymousWrites(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.New(t, hub.Config{})
+		byDefault := func(c *node.Config) { c.AnonymousWrites = false }
+		f.Add(byDefault)
+		f.AddAgent(byDefault)
+		f.Settle()
+		f.SettleCatalog()
+		for _, n := range f.Nodes {
+			wantNoAnonymousWrites(t, n)
+		}
+
+		// The refusal's advice helps at once, also on an agent.
+		const uploads = "farm.internal/team/app/blobs/uploads/"
+		login := []string{"Authorization", "Basic " + base64.StdEncoding.EncodeToString([]byte("bob:secret"))}
+		f.Nodes[1].Ask(t.Context(), http.MethodPost, uploads, login...)
+		hash, err := bcrypt.GenerateFromPassword([]byte("secret"), bcrypt.MinCost)
+		testfarm.NoError(t, err)
+		_, err = f.Nodes[0].Admin().SetUsers(t.Context(), append([]byte("bob:"), hash...))
+		testfarm.NoError(t, err)
+		if r := f.Nodes[1].Ask(t.Context(), http.MethodPost, uploads, login...); r.Status != http.StatusAccepted {
+			t.Errorf("upload of the first user = %d %s; want 202", r.Status, r.Body)
+		}
+	})
+}
+
+func TestANodeTakesAnonymousWritesUntilItHasPrintedAToken(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.New(t, hub.Config{})
+		n := f.Add(func(c *node.Config) { c.AnonymousWrites, c.Trust.TokenFile, c.Gossip.Seeds = false, "", nil })
+		f.AwaitReady(n)
+		testfarm.NoError(t,
+			n.Push(t.Context(), testfarm.RandomImage(t, 4820, "amd64"), "farm.internal/team/app", "1", images.Auth{}))
+		_, err := n.Admin().CreateToken(t.Context(), false, 0)
+		testfarm.NoError(t, err)
+		n.Restart()
+		f.AwaitReady(n)
+		wantNoAnonymousWrites(t, n)
+	})
+}
+
+func wantNoAnonymousWrites(t *testing.T, n *testfarm.Node) {
+	t.Helper()
+	r := n.Ask(t.Context(), http.MethodPost, "farm.internal/team/app/blobs/uploads/")
+	hasAdvice := bytes.Contains(r.Body, []byte("user add")) && bytes.Contains(r.Body, []byte("anonymous_writes"))
+	if r.Status != http.StatusForbidden || !hasAdvice {
+		t.Errorf("upload at %s = %d %s; want 403, with the command and the setting", n.Name(), r.Status, r.Body)
+	}
+}

@@ -1,0 +1,20 @@
+package farmtest
+
+import (
+	"encoding/json"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// manifestAgain returns a manifest with the same blobs and another digest.
+func manifestAgain(t *testing.T, raw []byte) testfarm.Document {
+	t.Helper()
+	var content map[string]any
+	if err := json.Unmarshal(raw, &content); err != nil {
+		t.Fatal(err)
+	}
+	content["annotations"] = map[string]string{"again": "yes"}
+	return testfarm.ManifestOf(t, oci.MediaTypeOCIManifest, content)
+}

@@ -1,0 +1,207 @@
+package farmtest
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"net/http"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// collecting starts a farm in which unused content can be removed after grace.
+func collecting(t *testing.T, nodes int, grace time.Duration) *testfarm.Farm {
+	return testfarm.Start(t, testfarm.Options{Servers: nodes, Change: func(_ int, c *node.Config) {
+		c.Hosted.Grace = grace
+	}})
+}
+
+func collect(t *testing.T, n *testfarm.Node, dryRun bool) adminapi.GarbageReport {
+	t.Helper()
+	c, err := n.Admin().CollectGarbage(t.Context(), dryRun)
+	if err != nil {
+		t.Fatalf("collection at %s: %v", n.ID(), err)
+	}
+	for _, part := range c.Nodes {
+		if part.Error != "" {
+			t.Errorf("collection at %s: %s says %s", n.ID(), part.ID, part.Error)
+		}
+	}
+	return c
+}
+
+func TestAHostedCollectionRemovesWhatNothingNeeds(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := collecting(t, 3, 0)
+		kept := testfarm.HostedAt(t, f.Nodes[0], "gc/kept").PushImage("1", 7000, mib, 5000)
+		h := testfarm.HostedAt(t, f.Nodes[1], "gc/app")
+		gone := h.PushImage("1", 7001, 2*mib, 6000)
+		mounted := testfarm.HostedAt(t, f.Nodes[2], "gc/mounted")
+		shared := gone.Layers[1]
+		mounted.Want(http.StatusCreated, http.MethodPost,
+			"/blobs/uploads/?mount="+shared.Digest.String()+"&from="+h.Name, nil)
+		config := mounted.Blob([]byte(`{"architecture":"amd64","os":"linux"}`))
+		m := testfarm.ManifestOf(t, oci.MediaTypeOCIManifest, map[string]any{
+			"config": config, "layers": []oci.Descriptor{
+				{MediaType: testfarm.OctetStream, Digest: oci.MustDigest(shared.Digest.String()), Size: shared.Size},
+			},
+		})
+		mounted.Put(m, "1")
+		cached := testfarm.PutBlob(t, f, 7002, 600<<10, "library/cached")
+		testfarm.PullAt(t, "library/cached", cached, f.Nodes...)
+
+		if c := collect(t, f.Nodes[0], false); c.Unused != 0 || c.Blobs != 0 {
+			t.Errorf("collection while all is needed: %+v; want nothing removed", c)
+		}
+		h.Want(http.StatusAccepted, http.MethodDelete, "/manifests/"+gone.Digest.String(), nil)
+		// Its config and its own layer are needed by nothing any more, nor is the manifest; the shared layer is.
+		repoLinks := []string{gone.Config.Digest.String(), gone.Layers[0].Digest.String(), shared.Digest.String()}
+		bytesGone := 3 * (gone.Config.Size + gone.Layers[0].Size + int64(len(gone.Raw)))
+		checked := func(c adminapi.GarbageReport, dryRun bool) {
+			t.Helper()
+			var cut []string
+			for _, l := range c.RepoLinks {
+				if l.Repository != h.Name || l.Bytes == 0 {
+					t.Errorf("collection cut %+v; want only links of %s, with their size", l, h.Name)
+				}
+				cut = append(cut, l.Digest)
+			}
+			slices.Sort(cut)
+			slices.Sort(repoLinks)
+			if c.DryRun != dryRun || c.Unused != 3 ||
+				!slices.Equal(cut, repoLinks) || c.Blobs != 9 || c.Bytes != bytesGone || len(c.Nodes) != 3 {
+				t.Errorf("collection, dry run %v: %+v; want 3 links and, on 3 nodes, 3 blobs of %d bytes in all",
+					dryRun, c, bytesGone)
+			}
+		}
+		f.Eventually("that the blobs are old enough", func() bool { return collect(t, f.Nodes[0], true).Blobs == 9 })
+		before := testfarm.HostedOf(t, f.Nodes[0]).Blobs
+		for _, n := range f.Nodes {
+			checked(collect(t, n, true), true)
+		}
+		if got := testfarm.HostedOf(t, f.Nodes[0]).Blobs; got != before {
+			t.Errorf("%d blobs after a dry run; want %d as before", got, before)
+		}
+		h.Want(http.StatusOK, http.MethodHead, "/blobs/"+gone.Layers[0].Digest.String(), nil)
+		checked(collect(t, f.Nodes[2], false), false)
+		for _, n := range f.Nodes {
+			f.Eventually("the removal on every node", func() bool { return testfarm.HostedOf(t, n).Blobs == before-3 })
+			for _, d := range repoLinks {
+				h.At(n).Want(http.StatusNotFound, http.MethodGet, "/blobs/"+d, nil)
+			}
+			for _, i := range []struct{ repo, ref string }{
+				{"farm.internal/gc/kept", "1"},
+				{"farm.internal/gc/kept", kept.Digest.String()},
+				{"farm.internal/gc/mounted", "1"},
+			} {
+				if err := testfarm.PullImage(t.Context(), n, i.repo, i.ref); err != nil {
+					t.Errorf("pull after a collection: %v", err)
+				}
+			}
+		}
+		testfarm.PullAt(t, "library/cached", cached, f.Nodes...)
+		if got := testfarm.UpstreamBytes(f, cached); got != 600<<10 {
+			t.Errorf("upstream sent %d bytes of a cached blob; want it once, whatever is collected", got)
+		}
+		if c := collect(t, f.Nodes[1], false); c.Unused != 0 || c.Blobs != 0 {
+			t.Errorf("second collection: %+v; want nothing left to remove", c)
+		}
+	})
+}
+
+// Clients push images whose blobs they sent before. The grace time of these blobs ends during the push, while garbage
+// collections run. Clients send blobs again that are gone. In the end, each image whose push was answered 201 must be
+// complete (P5).
+func TestCollectionsDuringPushesLoseNothing(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const grace, pushers = 4 * time.Second, 12
+		f := collecting(t, 4, grace)
+		ctx, stop := context.WithCancel(t.Context())
+		var collections sync.WaitGroup
+		var removed atomic.Int64
+		for i := range 2 {
+			collections.Go(func() {
+				for ctx.Err() == nil {
+					// Else there is no quorum for a moment.
+					if c, err := f.Nodes[2*i].Admin().CollectGarbage(t.Context(), false); err == nil {
+						removed.Add(int64(c.Unused))
+					}
+					time.Sleep(10 * time.Millisecond)
+				}
+			})
+		}
+		images := make([]testfarm.Document, pushers)
+		var pushes []func() error
+		for i := range images {
+			h := testfarm.HostedAt(t, f.Nodes[i%4], fmt.Sprintf("race/app%d", i))
+			pushes = append(pushes, func() (err error) {
+				images[i], err = pushOldBlobs(h, i, grace)
+				return err
+			})
+		}
+		testfarm.AtOnce(t, pushes...)
+		f.Eventually("a collection that removes links", func() bool { return removed.Load() > 0 })
+		stop()
+		collections.Wait()
+		time.Sleep(grace) // from now on no blob stays because it is young
+		f.Eventually("a collection on all nodes", func() bool {
+			c, err := f.Nodes[1].Admin().CollectGarbage(t.Context(), false)
+			return err == nil && len(c.Nodes) == 4
+		})
+		for i, m := range images {
+			for _, n := range f.Nodes {
+				if err := testfarm.PullImage(t.Context(), n, fmt.Sprintf("farm.internal/race/app%d", i),
+					m.Digest.String()); m.Raw != nil && err != nil {
+					t.Errorf("pull of an image whose push was answered 201: %v", err)
+				}
+			}
+		}
+	})
+}
+
+// pushOldBlobs pushes blobs, waits until their grace time is nearly over, and then pushes an image with them. It
+// repeats the push when the manifest is refused because blobs are missing.
+func pushOldBlobs(h testfarm.HostedRepository, i int, grace time.Duration) (testfarm.Document, error) {
+	var listed []oci.Descriptor
+	blobs := [][]byte{
+		fmt.Appendf(nil, `{"os":"linux","of":%d}`, i),
+		testfarm.RandomBytes(7100+uint64(i), 3000+i%3*300_000),
+	}
+	source := h
+	if i%3 == 0 {
+		source.Name += "/source"
+	}
+	for _, data := range blobs {
+		d := oci.FromBytes(oci.SHA256, data)
+		if err := source.SendBlob(d, data); err != nil {
+			return testfarm.Document{}, err
+		}
+		listed = append(listed, oci.Descriptor{MediaType: testfarm.OctetStream, Digest: d, Size: int64(len(data))})
+	}
+	time.Sleep(grace - 150*time.Millisecond + time.Duration(i)*25*time.Millisecond)
+	m := testfarm.ManifestOf(h.T, oci.MediaTypeOCIManifest, map[string]any{"config": listed[0], "layers": listed[1:]})
+	for {
+		for j, data := range blobs {
+			if err := h.ProvideBlob(i, source.Name, listed[j].Digest, data); err != nil {
+				return testfarm.Document{}, err
+			}
+		}
+		r := h.Do(http.MethodPut, "/manifests/1", bytes.NewReader(m.Raw), "Content-Type", m.MediaType)
+		if r.Status == http.StatusCreated {
+			return m, nil
+		}
+		if r.Status != http.StatusNotFound || !bytes.Contains(r.Body, []byte("MANIFEST_BLOB_UNKNOWN")) {
+			return testfarm.Document{},
+				fmt.Errorf("PUT of a manifest at %s = %d %s; want 201, or MANIFEST_BLOB_UNKNOWN",
+					h.Node.ID(), r.Status, r.Body)
+		}
+	}
+}

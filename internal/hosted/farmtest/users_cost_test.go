@@ -1,0 +1,62 @@
+package farmtest
+
+import (
+	"bytes"
+	"encoding/base64"
+	"net/http"
+	"slices"
+	"syscall"
+	"testing"
+	"time"
+
+	"golang.org/x/crypto/bcrypt"
+
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// A password takes long to hash on purpose. Only the first push with a login may cost that time, at the node and at the
+// leader.
+func TestOnlyTheFirstPushWithALoginHashesThePassword(t *testing.T) {
+	testfarm.TestAlone(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		app := testfarm.HostedAt(t, f.Nodes[1], "team/app")
+		m := app.Small(5700, "latest")
+		var hash []byte
+		hashing := cpuTime(t, func() { hash, _ = bcrypt.GenerateFromPassword([]byte("a"), bcrypt.DefaultCost) })
+		if _, err := f.Nodes[0].Admin().SetUsers(t.Context(), []byte("alice:"+string(hash)+"\n")); err != nil {
+			t.Fatal(err)
+		}
+		header := []string{
+			"Content-Type", m.MediaType, "Authorization",
+			"Basic " + base64.StdEncoding.EncodeToString([]byte("alice:a")),
+		}
+		push := func() {
+			app.Want(http.StatusCreated, http.MethodPut, "/manifests/latest", bytes.NewReader(m.Raw), header...)
+		}
+		push()
+		var costs []time.Duration
+		for range 21 {
+			costs = append(costs, cpuTime(t, push))
+		}
+		slices.Sort(costs)
+		if median := costs[len(costs)/2]; median > hashing/2 {
+			t.Errorf("a push with a login that is remembered takes %v of CPU; "+
+				"want much less than hashing its password: %v", median, hashing)
+		}
+	})
+}
+
+// cpuTime returns the CPU time that this process uses while do runs. The virtual clock does not show it.
+func cpuTime(t *testing.T, do func()) time.Duration {
+	t.Helper()
+	used := func() time.Duration {
+		var usage syscall.Rusage
+		if err := syscall.Getrusage(syscall.RUSAGE_SELF, &usage); err != nil {
+			t.Fatal(err)
+		}
+		return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
+	}
+	before := used()
+	do()
+	return used() - before
+}

@@ -1,0 +1,263 @@
+package farmtest
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// wantBlocked fails the test unless the nodes refuse HEAD and GET of a path, and give the reason.
+func wantBlocked(t *testing.T, path string, nodes ...*testfarm.Node) {
+	t.Helper()
+	for _, n := range nodes {
+		head := n.Ask(t.Context(), http.MethodHead, path, testfarm.AcceptAll...)
+		get := n.Ask(t.Context(), http.MethodGet, path, testfarm.AcceptAll...)
+		hasReason := bytes.Contains(get.Body, []byte(testfarm.BlockReason))
+		if head.Status != http.StatusForbidden || get.Status != http.StatusForbidden || !hasReason {
+			t.Errorf("%s at %s: HEAD = %d, GET = %d %.200q; want 403 with the reason",
+				path, n.Name(), head.Status, get.Status, get.Body)
+		}
+	}
+}
+
+func wantReason(t *testing.T, what string, err error) {
+	t.Helper()
+	if !strings.Contains(fmt.Sprint(err), testfarm.BlockReason) {
+		t.Errorf("%s = %v; want a refusal with the reason", what, err)
+	}
+}
+
+func tryCommand(t *testing.T, n *testfarm.Node, c imageapi.Command, image string) error {
+	q := imageapi.Request{Images: []string{image}, Seconds: testfarm.Hour, Reason: "another reason"}
+	_, err := n.Admin().RunImageCommand(t.Context(), c, q)
+	return err
+}
+
+func TestABlockedImageIsRefusedUnderAnyNameAndOnEveryPath(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2, Agents: 1})
+		server, agent, ctx := f.Nodes[0], f.Nodes[2], t.Context()
+		amd, arm := testfarm.ImageAt(t, f, "", 3600, 2048, 4096), testfarm.RandomImage(t, 3602, "arm64")
+		sibling := testfarm.ImageAt(t, f, "team/sibling", 3600, 2048)
+		if sibling.Layers[0].Digest != amd.Layers[0].Digest {
+			t.Fatal("the images share no base layer")
+		}
+		index, err := images.Index(amd, arm)
+		testfarm.NoError(t, err)
+		app := testfarm.HostedAt(t, agent, "team/app")
+		app.Small(3603, "good")
+		testfarm.NoError(t,
+			errors.Join(index.AddTo(f.Hub, testfarm.Web, "stable"), index.AddTo(f.Hub, "team/copy", "1")))
+		testfarm.NoError(t, agent.Push(ctx, index, app.Name, "1", images.Auth{}))
+		archive := testfarm.LayoutOf(t, index, "site/app:1").Tar(t)
+		testfarm.ImportInto(t, f, archive, imageapi.Import{})
+		byDigest := testfarm.Web + "@" + index.Digest.String()
+		layer := testfarm.LayerOf("docker.io/"+byDigest, amd.Layers[1])
+		testfarm.AwaitUnpacked(t, f, agent, layer)
+
+		if r := testfarm.BlockImage(t, f, testfarm.WebStable); len(r.Blocks[0].Manifests) != 2 ||
+			r.Blocks[0].Incomplete || len(r.Failed) > 0 {
+			t.Errorf("block = %+v; want the index with two platforms, on all hosts", r)
+		}
+		for repo, tag := range map[string]string{
+			testfarm.Web: "stable", "team/copy": "1", app.Name: "1",
+			"site/app": "1",
+		} {
+			wantBlocked(t, repo+"/manifests/"+tag, f.Nodes...)
+			wantBlocked(t, repo+"/blobs/"+index.Digest.String(), f.Nodes...)
+		}
+		for _, m := range index.Manifests() {
+			wantBlocked(t, testfarm.Web+"/manifests/"+m.Digest.String(), f.Nodes...)
+			wantBlocked(t, testfarm.Web+"/blobs/"+m.Digest.String(), f.Nodes...)
+		}
+		testfarm.NoError(t, testfarm.PullImage(ctx, agent, "team/sibling", "1"))
+
+		for _, c := range []imageapi.Command{imageapi.SetPin, imageapi.Warm} {
+			for _, name := range []string{
+				testfarm.WebStable, "team/copy:1", app.Name + ":1", testfarm.Web + ":arm@" + arm.Digest.String(),
+			} {
+				wantReason(t, fmt.Sprint(c, " ", name), tryCommand(t, server, c, name))
+			}
+		}
+		wantReason(t, "retag", tryCommand(t, server, imageapi.Retag, app.Name+":good@"+index.Digest.String()))
+		for _, n := range f.Nodes {
+			r := n.Send(ctx, http.MethodPut, app.Name+"/manifests/good", bytes.NewReader(index.Raw), "Content-Type",
+				index.MediaType)
+			if r.Status != http.StatusForbidden || !bytes.Contains(r.Body, []byte(testfarm.BlockReason)) {
+				t.Errorf("push at %s = %d %s; want 403 with the reason", n.Name(), r.Status, r.Body)
+			}
+		}
+		_, err = server.Admin().ImportImages(ctx, imageapi.Import{Name: "site/other"}, bytes.NewReader(archive))
+		wantReason(t, "import", err)
+		_, err = server.Admin().ExportImages(ctx, imageapi.Export{Images: []string{byDigest}}, io.Discard)
+		wantReason(t, "export", err)
+		backup, warnings := testfarm.ExportFrom(t, f, imageapi.Export{Hosted: true})
+		if testfarm.Untar(t, backup)[testfarm.PathInLayout(amd.Digest)] != nil ||
+			!strings.Contains(fmt.Sprint(warnings), testfarm.BlockReason) {
+			t.Errorf("the backup warns %q; want it to leave out the blocked image, and to say why", warnings)
+		}
+		_, err = testfarm.OpenLayer(t, agent, layer)
+		wantReason(t, "fast start", err)
+
+		testfarm.PutImage(t, f, 3604, testfarm.Web, "stable", 2048) // the tag has moved on
+		testfarm.Operate(t, f, imageapi.Unblock, testfarm.WebStable, imageapi.Request{})
+		for _, n := range f.Nodes {
+			testfarm.NoError(t,
+				errors.Join(testfarm.PullImage(ctx, n, "team/copy", "1"), testfarm.PullImage(ctx, n, app.Name, "1")))
+		}
+	})
+}
+
+// Anybody can publish an index that lists an innocent image.
+func TestThePlatformsOfABlockedIndexAreBlockedOnlyInItsRepository(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		n, ctx := f.Nodes[0], t.Context()
+		pause, evil := testfarm.PutImage(t, f, 4810, "library/pause", "1", 2048), testfarm.RandomImage(t, 4811, "arm64")
+		index, err := images.Index(pause, evil)
+		testfarm.NoError(t, errors.Join(err, index.AddTo(f.Hub, testfarm.Web, "stable"),
+			testfarm.PullImage(ctx, n, testfarm.Web, "stable")))
+		testfarm.Operate(t, f, imageapi.SetPin, "pause:1", imageapi.Request{})
+
+		if r := testfarm.BlockImage(t, f, index.Digest.String()); len(r.Unpinned) > 0 {
+			t.Errorf("the block has ended the pins %v; want none", r.Unpinned)
+		}
+		testfarm.NoError(t, testfarm.PullImage(ctx, n, "library/pause", "1"))
+		wantBlocked(t, testfarm.Web+"/manifests/"+pause.Digest.String(), n)
+
+		testfarm.Operate(t, f, imageapi.Unblock, pause.Digest.String(), imageapi.Request{})
+		testfarm.NoError(t, testfarm.PullImage(ctx, n, testfarm.Web, pause.Digest.String()))
+		wantBlocked(t, testfarm.Web+"/manifests/"+evil.Digest.String(), n)
+		wantBlocked(t, testfarm.Web+"/manifests/stable", n)
+	})
+}
+
+func TestABlockNeedsNoUpstreamAndHoldsWithoutServers(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
+		server, agent, away := f.Nodes[0], f.Nodes[1], f.Nodes[2]
+		bad, good := testfarm.PutImage(t, f, 3610, testfarm.Web, "stable", 2048),
+			testfarm.PutImage(t, f, 3611, testfarm.Web, "good", 2048)
+		for _, n := range f.Nodes {
+			testfarm.NoError(t, errors.Join(testfarm.PullImage(t.Context(), n, testfarm.Web, "stable"),
+				testfarm.PullImage(t.Context(), n, testfarm.Web, "good")))
+		}
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.Web+":good",
+			imageapi.Request{Seconds: 600}) // its end must not end the block
+		deleted := f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusNotFound})
+		away.Stop()
+
+		if r := testfarm.BlockImage(t, f, testfarm.WebStable); r.Blocks[0].Digest.String() != bad.Digest.String() ||
+			r.Blocks[0].Incomplete {
+			t.Errorf("block = %+v; want the cached digest %s", r.Blocks, bad.Digest)
+		}
+		away.Start()
+		wantBlocked(t, testfarm.Web+"/manifests/"+bad.Digest.String(), away, agent, server)
+
+		testfarm.NoError(t, f.Hub.ClearFault(deleted))
+		server.Stop()
+		time.Sleep(20 * time.Minute)
+		f.Kill(agent)
+		agent.Start()
+		wantBlocked(t, testfarm.Web+"/manifests/"+bad.Digest.String(), agent, away)
+		wantBlocked(t, testfarm.Web+"/manifests/stable", agent, away)
+		testfarm.NoError(t, testfarm.PullImage(t.Context(), agent, testfarm.Web, good.Digest.String()))
+	})
+}
+
+func TestABlockEndsPinsAndWarmsAndNamesTheHostsThatRunTheImage(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
+		runs, idle := testfarm.AttachP2pengine(t, f, f.Nodes[1]), testfarm.AttachP2pengine(t, f, f.Nodes[2])
+		good := testfarm.PutImage(t, f, 3620, testfarm.Web, "stable", 2048)
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		bad := testfarm.PutImage(t, f, 3621, testfarm.Web, "stable", 2048)
+		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+			imageapi.Request{Seconds: testfarm.Hour, Engine: true})
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+bad.Digest.String(),
+			imageapi.Request{Seconds: testfarm.Hour})
+		f.Eventually("the order to pull", func() bool { return idle.MayPull(testfarm.WebAt(bad)) })
+		index, err := images.Index(bad, testfarm.RandomImage(t, 3622, "arm64"))
+		testfarm.NoError(t, errors.Join(err, index.AddTo(f.Hub, testfarm.Web, "multi")))
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.Web+":multi", imageapi.Request{})
+		copied := testfarm.WebAt(bad)
+		copied.Repository.Path = "team/copy"
+		runs.Change(func(r *p2pengineapi.Report) { r.Running[copied] = 1 })
+		idle.Change(func(r *p2pengineapi.Report) { r.Running[testfarm.WebAt(good)] = 1 })
+
+		if r := testfarm.BlockImage(t, f, bad.Digest.String()); len(r.Unpinned) != 2 {
+			t.Errorf("the block has ended the pins %v; want those of the image and of its index", r.Unpinned)
+		}
+		f.Eventually("the end of the order", func() bool { return !idle.MayPull(testfarm.WebAt(bad)) })
+		if r := testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}); len(r.Pins) > 0 || len(r.Blocks) != 1 {
+			t.Errorf("the list has the pins %v and the blocks %v; want only one block", r.Pins, r.Blocks)
+		}
+		wantReason(t, "pin of the index", tryCommand(t, f.Nodes[0], imageapi.SetPin, testfarm.Web+":multi"))
+		for _, name := range []string{bad.Digest.String(), testfarm.WebAt(bad).String(), "team/unknown@" +
+			bad.Digest.String()} {
+			r := testfarm.Operate(t, f, imageapi.Inspect, name, imageapi.Request{})
+			if !slices.Equal(r.RunsOn, []string{f.Nodes[1].ID()}) || len(r.Blocks) != 1 {
+				t.Errorf("inspect %s = %+v; want the block, and only %s to run it", name, r, f.Nodes[1].ID())
+			}
+		}
+
+		// A rollback and the next deployment pass over the blocked digest.
+		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable+"@"+good.Digest.String(),
+			imageapi.Request{Seconds: testfarm.Hour, Hold: true})
+		fixed := testfarm.PutImage(t, f, 3623, testfarm.Web, "stable", 2048)
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+fixed.Digest.String(), imageapi.Request{})
+		got := testfarm.Operate(t, f, imageapi.Previous, testfarm.WebStable, imageapi.Request{}).Images[0].Name.Digest
+		if got != testfarm.WebAt(good).Digest {
+			t.Errorf("a rollback goes to %s; want %s", got, good.Digest)
+		}
+	})
+}
+
+func TestServersKeepNoBlockedImageThatStillRuns(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxHosted = mib })
+		bad := testfarm.PutImage(t, f, 3630, testfarm.Web, "stable", 2*mib)
+		testfarm.AttachP2pengine(t, f,
+			f.Nodes[0]).Change(func(r *p2pengineapi.Report) { r.Running[testfarm.WebAt(bad)] = 1 })
+		f.Eventually("the server tries to keep the image", func() bool {
+			return len(f.Nodes[0].MustStatus().Unkept) == 1
+		})
+		testfarm.BlockImage(t, f, testfarm.WebStable)
+		if got := f.Nodes[0].MustStatus().Unkept; len(got) > 0 {
+			t.Errorf("the server still tries to keep %v", got)
+		}
+	})
+}
+
+// An agent can neither block nor unblock (P12).
+func TestOnlyAnOperatorOfAServerChangesBlocks(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		unknown := testfarm.Sum256([]byte("in no cache")).String()
+		if r := testfarm.BlockImage(t, f, unknown); !r.Blocks[0].Incomplete {
+			t.Errorf("block of an unknown digest = %+v; want it marked as incomplete", r.Blocks)
+		}
+		for _, c := range []imageapi.Command{imageapi.SetBlock, imageapi.Unblock} {
+			wantAdminStatus(t, string(c)+" on an agent", tryCommand(t, f.Nodes[1], c, unknown), http.StatusForbidden)
+		}
+		wantBlocked(t, testfarm.Web+"/manifests/"+unknown, f.Nodes...)
+		for _, reason := range []string{"", "\x1b[2J", strings.Repeat("a", imageapi.MaxReasonBytes+1)} {
+			q := imageapi.Request{Images: []string{unknown}, Reason: reason}
+			_, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.SetBlock, q)
+			wantAdminStatus(t, fmt.Sprintf("block with the reason %.10q", reason), err, http.StatusBadRequest)
+		}
+	})
+}

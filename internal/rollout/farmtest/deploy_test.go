@@ -1,0 +1,147 @@
+package farmtest
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/adminclient"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// deployFarm starts one server whose second registry address has TLS, and lets the user ci deploy docker.io/team/*. It
+// returns that address and the farm's CA.
+func deployFarm(t *testing.T) (f *testfarm.Farm, address string, ca []byte) {
+	t.Helper()
+	f = testfarm.Start(t,
+		testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) { testfarm.WithRegistryTLS(c) }})
+	n := f.Nodes[0]
+	testfarm.SetUser(t, f, n, "ci", "secret")
+	testfarm.SetRights(t, f, "rules: [{match: docker.io/team/*, who: ci, allow: deploy}]")
+	authority, err := n.Admin().FarmCA(t.Context(), 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return f, "https://" + testfarm.RegistryOverTLS(n), []byte(authority.PEM)
+}
+
+func deployClient(t *testing.T, f *testfarm.Farm, addresses string, ca []byte, password string) *adminclient.Client {
+	t.Helper()
+	c, err := adminclient.NewForDeployer(addresses, ca, adminclient.Login{User: "ci", Password: password})
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.Dial = f.Outside.DialContext
+	return c
+}
+
+func wantAdminStatus(t *testing.T, what string, err error, want int) {
+	t.Helper()
+	if refusal, ok := errors.AsType[*adminapi.Error](err); !ok || refusal.Status != want {
+		t.Errorf("%s = %v; want status %d", what, err, want)
+	}
+}
+
+func TestADeployerSeesAndChangesOnlyTheRepositoriesInTheRights(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f, address, ca := deployFarm(t)
+		ci := deployClient(t, f, address, ca, "secret")
+		const other = "rival/web:stable"
+		testfarm.PutImage(t, f, 2710, "rival/web", "stable", 2048)
+		want := testfarm.PutImage(t, f, 2710, testfarm.Web, "stable", 2048) // the same digest
+		testfarm.Operate(t, f, imageapi.SetPin, other, imageapi.Request{})
+
+		commands := []imageapi.Command{
+			imageapi.Warm, imageapi.Progress, imageapi.SetPin, imageapi.Inspect, imageapi.Unpin,
+		}
+		commands = append(commands, imageapi.Release, imageapi.SetKeep, imageapi.Unkeep)
+		for _, c := range commands {
+			r := testfarm.WithQuorum(t, f, func(ctx context.Context) (adminapi.ImageResult, error) {
+				return ci.RunImageCommand(ctx, c,
+					imageapi.Request{
+						Images:  []string{testfarm.WebStable + "@" + want.Digest.String()},
+						Seconds: testfarm.Hour,
+					})
+			})
+			if raw, _ := json.Marshal(r); strings.Contains(string(raw), "rival") {
+				t.Errorf("the result of %s names another repository: %s", c, raw)
+			}
+			for _, images := range [][]string{
+				{other},
+				{testfarm.WebStable, other},
+				{"farm.internal/" + testfarm.WebStable},
+				{"localhost:5000/farm.internal/docker.io/" + testfarm.WebStable},
+			} {
+				_, err := ci.RunImageCommand(t.Context(), c, imageapi.Request{Images: images, Seconds: testfarm.Hour})
+				wantAdminStatus(t, string(c)+" of "+strings.Join(images, " "), err, http.StatusForbidden)
+			}
+		}
+		for _, c := range []imageapi.Command{
+			imageapi.List, imageapi.Retag, imageapi.Remove, imageapi.SetBlock, imageapi.Unblock,
+		} {
+			_, err := ci.RunImageCommand(t.Context(), c, imageapi.Request{Images: []string{testfarm.WebStable}})
+			wantAdminStatus(t, string(c), err, http.StatusNotFound)
+		}
+		testfarm.Operate(t, f, imageapi.SetBlock, other, imageapi.Request{Reason: "malware"})
+		byDigest := imageapi.Request{Images: []string{testfarm.Web + "@" + want.Digest.String()}}
+		blocked, err := ci.RunImageCommand(t.Context(), imageapi.Inspect, byDigest)
+		if raw, _ := json.Marshal(blocked); len(blocked.Blocks) != 1 || strings.Contains(string(raw), "rival") {
+			t.Errorf("inspect of a blocked digest = %s, %v; want the block without the other repository", raw, err)
+		}
+		_, err = ci.Status(t.Context(), 0)
+		wantAdminStatus(t, "status", err, http.StatusNotFound)
+		_, err = ci.CreateToken(t.Context(), true, 0)
+		wantAdminStatus(t, "token create", err, http.StatusNotFound)
+		list, err := ci.Hosts(t.Context(), 0)
+		if err != nil || len(list.Hosts) != 1 || list.Hosts[0].Name != "node-0" || list.Hosts[0].PeerAddr != "" {
+			t.Errorf("Hosts = %+v, %v; want only the name of one host", list.Hosts, err)
+		}
+
+		audit, err := os.ReadFile(filepath.Join(f.Nodes[0].Config.DataDir, "audit.log"))
+		for _, want := range []string{
+			`"user":"ci","path":"/v1/images/pin"`, "user ci has no right to deploy docker.io/rival/web",
+		} {
+			if !strings.Contains(string(audit), want) {
+				t.Errorf("the audit log is %s, %v; want %s in it", audit, err, want)
+			}
+		}
+
+		testfarm.SetRights(t, f, "rules: []")
+		_, err = ci.RunImageCommand(t.Context(), imageapi.SetPin,
+			imageapi.Request{Images: []string{testfarm.WebStable}})
+		if err == nil || !strings.Contains(err.Error(), "no rule allows this user to deploy") {
+			t.Errorf("pin after the right has ended = %v; want a refusal that says why", err)
+		}
+	})
+}
+
+func TestADeployerTalksOnlyToAServerOfTheFarm(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f, address, ca := deployFarm(t)
+		f.NewTokens()
+		stranger := "https://" + testfarm.RegistryOverTLS(f.Add(testfarm.WithRegistryTLS))
+
+		_, err := deployClient(t, f, stranger, ca, "secret").Hosts(t.Context(), 0)
+		if err == nil || !strings.Contains(err.Error(), "x509") {
+			t.Errorf("a request to a server of another farm = %v; want its certificate refused", err)
+		}
+		list, err := deployClient(t, f, "https://127.0.0.1:1,"+stranger+","+address, ca, "secret").Hosts(t.Context(), 0)
+		if err != nil || list.Self != f.Nodes[0].ID() {
+			t.Errorf("with two bad addresses first, %q answers: %v; want %s", list.Self, err, f.Nodes[0].ID())
+		}
+		_, err = deployClient(t, f, address, ca, "wrong").Hosts(t.Context(), 0)
+		wantAdminStatus(t, "a wrong password", err, http.StatusUnauthorized)
+		if r := f.Nodes[0].Send(t.Context(), http.MethodGet, "/v1/hosts", nil, "Authorization",
+			"Basic Y2k6c2VjcmV0"); r.Status != http.StatusBadRequest {
+			t.Errorf("a request with the right password and without TLS = %d; want the registry's 400", r.Status)
+		}
+	})
+}

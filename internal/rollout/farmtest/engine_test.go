@@ -1,0 +1,342 @@
+package farmtest
+
+import (
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"testing/fstest"
+	"time"
+
+	v1 "github.com/opencontainers/image-spec/specs-go/v1"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+func TestOnlySoManyEnginesUnpackAtOnce(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 3}) // an election could exceed the limit
+		var engines []*testfarm.ScriptedP2pengine
+		for _, n := range f.Nodes {
+			engines = append(engines, testfarm.AttachP2pengine(t, f, n))
+		}
+		name := testfarm.WebAt(testfarm.PutImage(t, f, 2700, testfarm.Web, "stable", 2048))
+		q := imageapi.Request{Seconds: testfarm.Hour, Percent: 100, Engine: true, Parallel: "50%"}
+		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, q)
+		for done := range len(engines) {
+			var pulling []*testfarm.ScriptedP2pengine
+			f.Eventually(fmt.Sprint("the next turns after ", done, " hosts"), func() bool {
+				r := testfarm.Operate(t, f, imageapi.Progress, name.String(), q)
+				pulling = slices.DeleteFunc(slices.Clone(engines), func(e *testfarm.ScriptedP2pengine) bool {
+					return !e.MayPull(name)
+				})
+				if len(pulling) > 2 || r.Ready() > done {
+					t.Fatalf("%d engines may pull, and the hosts are %+v; want at most 2, and %d ready",
+						len(pulling), r.Hosts, done)
+				}
+				queued := len(slices.DeleteFunc(slices.Clone(r.Hosts), func(h imageapi.Host) bool {
+					return h.Step != imageapi.Queued
+				}))
+				return r.Ready() == done &&
+					len(pulling) == min(2, len(engines)-done) && done+len(pulling)+queued == len(engines)
+			})
+			pulling[0].Set(name, p2pengineapi.ImageState{Present: true})
+		}
+	})
+}
+
+// P7.
+func TestTheEnginesTagFollowsTheSwitchAndAHostThatStaysBehindIsNamed(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 2)
+		good, full := testfarm.AttachP2pengine(t, f, f.Nodes[0]), testfarm.AttachP2pengine(t, f, f.Nodes[1])
+		old := testfarm.WebAt(testfarm.PutImage(t, f, 2710, testfarm.Web, "stable", 2048))
+		next := testfarm.WebAt(testfarm.PutImage(t, f, 2711, testfarm.Web, "stable", 2048))
+		tag := oci.Image{Repository: old.Repository, Tag: "stable"}
+		for _, e := range []*testfarm.ScriptedP2pengine{good, full} {
+			e.Change(func(r *p2pengineapi.Report) { r.Tags[tag], r.Running[old] = old.Digest, 1 })
+		}
+		testfarm.Operate(t, f, imageapi.SetPin, tag.At(old.Digest).String(), imageapi.Request{})
+
+		full.Set(next, p2pengineapi.ImageState{Error: "not enough space"})
+		q := imageapi.Request{Seconds: testfarm.Hour, Engine: true, Parallel: "1", Hold: true}
+		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, q)
+		f.Eventually("a host that fails does not keep its turn", func() bool { return good.MayPull(next) })
+		good.Set(next, p2pengineapi.ImageState{Present: true})
+		f.Eventually("one host is ready, and the other says why not", func() bool {
+			r := testfarm.Operate(t, f, imageapi.Progress, next.String(), q)
+			return r.Ready() == 1 && strings.Contains(fmt.Sprint(r.Hosts), "not enough space")
+		})
+		for _, e := range testfarm.Operate(t, f, imageapi.Inspect, testfarm.WebStable, imageapi.Request{}).Engines {
+			if e.Tags[tag] != old.Digest || e.Running[old] != 1 {
+				t.Errorf("before the switch an engine is %+v; want the old digest as tag and running", e)
+			}
+		}
+
+		r := testfarm.Operate(t, f, imageapi.SetPin, tag.At(next.Digest).String(), imageapi.Request{})
+		if len(r.Engines) != 1 ||
+			r.Engines[0].Tags[tag] != next.Digest || len(r.Failed) != 1 || r.Failed[0].ID != f.Nodes[1].ID() {
+			t.Errorf("pin = %+v; want the new tag on the first host, and the second one as failed", r)
+		}
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnTag); strings.Count(got, "another digest") != 1 {
+			t.Errorf("warnings = %s; want one about the engine's tag", got)
+		}
+		other := testfarm.WebAt(testfarm.PutImage(t, f, 2712, testfarm.Web, "other", 2048))
+		testfarm.Operate(t, f, imageapi.Warm, other.String(), imageapi.Request{Seconds: testfarm.Hour, Engine: true})
+		f.Eventually("the host with a failing image pulls another one", func() bool { return full.MayPull(other) })
+		back := testfarm.Operate(t, f, imageapi.Previous, testfarm.WebStable, imageapi.Request{})
+		if back.Images[0].Name.Digest != old.Digest || back.History[0].EngineHosts != "all" {
+			t.Errorf("previous = %+v; want the old digest, and that the switch has used all engines", back)
+		}
+	})
+}
+
+// Nobody ends this hold: p2pctl and its server are killed.
+func TestAHoldMovesNoTagInAnEngineAndEndsByItself(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
+		engine := testfarm.AttachP2pengine(t, f, f.Nodes[3])
+		old := testfarm.PutImage(t, f, 2715, testfarm.Web, "stable", 2048)
+		engine.Set(testfarm.WebAt(old), p2pengineapi.ImageState{Present: true})
+		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+			imageapi.Request{Seconds: testfarm.Hour, Engine: true})
+		next := testfarm.PutImage(t, f, 2716, testfarm.Web, "stable", 2048)
+		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+			imageapi.Request{Seconds: testfarm.Hour, Engine: true, Hold: true})
+		testfarm.WantStable(t, old, f.Nodes...)
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); got != "[]" {
+			t.Errorf("warnings = %s; want no notice of the hold's end", got)
+		}
+
+		killed := f.Nodes[0]
+		f.Kill(killed)
+		f.Remove(killed)
+		time.Sleep(time.Minute)
+		f.Eventually("the end of the hold", func() bool {
+			return len(testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}).Pins) == 0
+		})
+		testfarm.WantStable(t, next, f.Nodes...)
+		if err := tryCommand(t, f.Nodes[0], imageapi.History, testfarm.WebStable); !strings.Contains(fmt.Sprint(err),
+			"not found") {
+			t.Errorf("history = %v; want none", err)
+		}
+		engine.Change(func(r *p2pengineapi.Report) {
+			if len(r.Tags) > 0 {
+				t.Errorf("the engine has the tags %v; want none, as before", r.Tags)
+			}
+		})
+	})
+}
+
+func TestHostsWithoutP2pengineOrWithoutTheMirrorAreNamed(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Change: func(i int, c *node.Config) {
+			if i == 2 {
+				c.HostFiles = fstest.MapFS{"run/docker.sock": {}, "etc/docker/daemon.json": {Data: []byte("{}")}}
+			}
+		}})
+		server, bare := f.Nodes[0], f.Nodes[2]
+		testfarm.AttachP2pengine(t, f, f.Nodes[1])
+		testfarm.PutImage(t, f, 2720, testfarm.Web, "stable", 2048)
+		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+			imageapi.Request{Seconds: testfarm.Hour, Percent: 100, Engine: true})
+		if r.Started || !slices.Contains(r.Hosts, imageapi.Host{ID: bare.ID(), Error: "has no p2pengine"}) {
+			t.Errorf("warm = %+v; want a refusal that names the agent without p2pengine", r)
+		}
+		if len(r.Failed) != 1 || r.Failed[0].ID != server.ID() {
+			t.Errorf("the hosts that do not count are %+v; want the server without an engine", r.Failed)
+		}
+		r = testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		if !slices.ContainsFunc(r.Engines, func(e imageapi.Engine) bool { return e.ID == bare.ID() && e.NoMirror }) {
+			t.Errorf("pin has the engines %+v; want the one without the mirror", r.Engines)
+		}
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnEngine); strings.Count(got, "pins do not hold there") != 1 {
+			t.Errorf("warnings = %s; want one about the engine without the mirror", got)
+		}
+	})
+}
+
+func TestAPinHasNoEndUnlessOneIsGivenAndThatIsAnnounced(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f, scrape := testfarm.ScrapedFarm(t)
+		f.SettleCatalog(f.Nodes...)
+		testfarm.WantStable(t, testfarm.PutImage(t, f, 2730, testfarm.Web, "stable", 2048), f.Nodes...)
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{Seconds: testfarm.Hour})
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); !strings.Contains(got, "ends at") ||
+			!strings.Contains(scrape(), "\np2pd_rollout_pin_remaining_seconds 3") {
+			t.Errorf("warnings = %s; want the end of the pin, and about an hour in the metric", got)
+		}
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); got != "[]" {
+			t.Errorf("warnings = %s; want none", got)
+		}
+	})
+}
+
+func TestTheHistoryHasTheLastTwentyPinsAndTakesShortDigests(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1)
+		var pinned []oci.Digest
+		for seed := range uint64(22) {
+			pinned = append(pinned,
+				testfarm.WebAt(testfarm.PutImage(t, f, 2740+seed, testfarm.Web, "stable", 2048)).Digest)
+			for range 2 {
+				testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable+"@"+pinned[seed].String(),
+					imageapi.Request{})
+			}
+		}
+		history := testfarm.Operate(t, f, imageapi.History, testfarm.WebStable, imageapi.Request{}).History
+		if len(history) != 20 ||
+			history[0].Digest != pinned[21] || !history[0].Current || history[19].Digest != pinned[2] {
+			t.Errorf("history = %+v; want the last 20 digests, the present one first", history)
+		}
+		for _, short := range []string{pinned[5].Hex()[:8], pinned[5].String()[:19], pinned[5].Hex()} {
+			if got := testfarm.Operate(t, f, imageapi.Inspect, testfarm.Web+"@"+short,
+				imageapi.Request{}).Images[0].Name.Digest; got != pinned[5] {
+				t.Errorf("inspect of @%s = %s; want %s", short, got, pinned[5])
+			}
+		}
+		for _, name := range []string{
+			testfarm.WebStable + "@00000000", "team/other:stable@" + pinned[5].Hex()[:8], testfarm.WebStable + "@abc",
+		} {
+			if _, err := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.SetPin,
+				imageapi.Request{Images: []string{name}}); err == nil {
+				t.Errorf("pin %s = nil; want an error", name)
+			}
+		}
+	})
+}
+
+// P3.
+func TestANewHostGetsPinnedAndRunningImagesThatTheUpstreamHasDeleted(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		change := func(i int, c *node.Config) {
+			c.Replicas.Copies, c.Replicas.MinCopies = 2, 1
+		}
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1, Change: change})
+		running, pinned := testfarm.PutImage(t, f, 2770, testfarm.Web, "old", mib),
+			testfarm.PutImage(t, f, 2771, testfarm.Web, "stable", mib)
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		testfarm.AttachP2pengine(t, f,
+			f.Nodes[3]).Change(func(r *p2pengineapi.Report) { r.Running[testfarm.WebAt(running)] = 2 })
+		for _, i := range []*images.Image{running, pinned} {
+			f.Eventually("two servers have the image", func() bool {
+				r, _ := f.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.Inspect,
+					imageapi.Request{Images: []string{testfarm.WebAt(i).String()}})
+				return len(r.Images) > 0 && len(slices.DeleteFunc(r.Images[0].Hosts, func(id string) bool {
+					return id == f.Nodes[3].ID()
+				})) >= 2
+			})
+		}
+		for _, kind := range []hub.Kind{hub.Manifest, hub.Blob} {
+			f.Hub.MustFault(hub.Fault{Kind: kind, Do: hub.Status, Status: http.StatusNotFound})
+		}
+		late := f.AddAgent(func(c *node.Config) { change(4, c) })
+		for _, reference := range []string{"stable", running.Digest.String()} {
+			f.Eventually("the pull of "+reference, func() bool {
+				return testfarm.PullImage(t.Context(), late, testfarm.Web, reference) == nil
+			})
+		}
+	})
+}
+
+// P12.
+func TestAnAgentsClaimToRunAPrivateImageBringsNothingIntoTheFarm(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.PrivateFarm(t, 1, true, nil)
+		secret := testfarm.PutImage(t, f, 2775, testfarm.SecretRepo, "stable", 2048)
+		name := testfarm.WebAt(secret)
+		name.Repository.Path = testfarm.SecretRepo
+		testfarm.AttachP2pengine(t, f, f.Nodes[0]).Change(func(r *p2pengineapi.Report) { r.Running[name] = 1 })
+		time.Sleep(5 * time.Minute)
+		f.Eventually("the server has tried several times", func() bool {
+			if testfarm.UpstreamBytes(f, secret.Layers[0].Digest) > 0 {
+				t.Fatal("the upstream has sent the private layer")
+			}
+			return f.Hub.Stats().Challenges >= 4
+		})
+	})
+}
+
+func TestStatusNamesAPinnedImageThatDoesNotFitIntoTheHostedSize(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxHosted = 3 * mib })
+		testfarm.PutImage(t, f, 2780, testfarm.Web, "stable", 2*mib)
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		awaitHolders(t, f, testfarm.WebStable, 1)
+		second := testfarm.PutImage(t, f, 2781, testfarm.Web, "other", 2*mib)
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.Web+":other", imageapi.Request{})
+		f.Eventually("the warning", func() bool {
+			got := testfarm.WarningsOf(t, f, adminapi.WarnKept)
+			return strings.Contains(got,
+				second.Digest.String()[:19]+" (docker.io/"+testfarm.Web+":other) is not kept") &&
+				strings.Contains(got, "hosted.max_size")
+		})
+		if got := testfarm.UpstreamBytes(f, second.Layers[0].Digest); got != 0 {
+			t.Errorf("the upstream sent %d bytes of the image that does not fit; want none", got)
+		}
+	})
+}
+
+func TestWarmBelievesNoSizeAndNoLayerInAManifest(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 1, func(_ int, c *node.Config) { c.Store.MaxBytes, c.Store.Floor = 5*mib, 0 })
+		var large, missing []oci.Descriptor
+		for seed := range uint64(4) {
+			large = append(large, oci.Descriptor{
+				MediaType: "a/b",
+				Digest:    testfarm.PutBlob(t, f, 2790+seed, 2*mib, testfarm.Web), Size: 1,
+			})
+		}
+		for i := range 5000 {
+			missing = append(missing,
+				oci.Descriptor{MediaType: "a/b", Digest: testfarm.Sum256(fmt.Append(nil, i)), Size: 1})
+		}
+		for want, layers := range map[string][]oci.Descriptor{"not enough space": large, "not found": missing} {
+			m := testfarm.ManifestOf(t, v1.MediaTypeImageManifest,
+				map[string]any{"config": layers[0], "layers": layers[1:]})
+			if _, err := f.Hub.PutManifest(testfarm.Web, "stable", m.MediaType, m.Raw); err != nil {
+				t.Fatal(err)
+			}
+			r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+				imageapi.Request{Seconds: testfarm.Hour, Percent: 100})
+			if r.Started || !strings.Contains(r.Hosts[0].Error, want) {
+				t.Errorf("warm = %+v; want the refusal %q", r.Hosts, want)
+			}
+		}
+		if s := f.Hub.Stats(); s.BlobBytes > 0 || len(s.Blobs) > len(large)+1 {
+			t.Errorf("the upstream sent %d bytes, and was asked for %d blobs; "+
+				"want no byte, and one missing blob at most", s.BlobBytes, len(s.Blobs))
+		}
+	})
+}
+
+// P6: Docker also sends the grant to the URLs that a manifest names.
+func TestAGrantOpensOneRepository(t *testing.T) {
+	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+		engine, warm := testfarm.AttachP2pengine(m.T, m.Farm, m.Agent),
+			imageapi.Request{Seconds: testfarm.Hour, Engine: true}
+		public, secret := testfarm.PutImage(m.T, m.Farm, 4800, testfarm.Web, "1", 2048),
+			testfarm.PutImage(m.T, m.Farm, 4801, testfarm.SecretRepo, "1", 2048)
+		testfarm.Operate(m.T, m.Farm, imageapi.Warm, testfarm.Web+":1", warm)
+		m.Eventually("the order to pull", func() bool { return engine.MayPull(testfarm.WebAt(public)) })
+		header := append([]string{"User-Agent", p2pengineapi.UserAgent(engine.Grant())}, testfarm.AcceptAll...)
+		testfarm.Operate(m.T, m.Farm, imageapi.Warm, testfarm.SecretRepo+":1", warm)
+
+		own := testfarm.StatusOf(m.T, m.Agent, http.MethodGet, testfarm.Web+"/manifests/"+public.Digest.String(),
+			header...)
+		other := testfarm.StatusOf(m.T, m.Agent, http.MethodGet,
+			testfarm.SecretRepo+"/manifests/"+secret.Digest.String(), header...)
+		if own != http.StatusOK || other != http.StatusForbidden {
+			m.T.Errorf("with a grant, its repository gives %d and another %d; want 200 and 403", own, other)
+		}
+	}, testfarm.MirrorLogin)
+}

@@ -1,0 +1,2 @@
+// Package farmtest tests how nodes start, drain and report, with whole farms in virtual time.
+package farmtest

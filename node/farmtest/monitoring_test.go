@@ -1,0 +1,140 @@
+package farmtest
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"net/http"
+	"os"
+	"regexp"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/cache/pulls"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+var updateMetrics = flag.Bool("update-metrics", false, "write docs/metrics.md anew")
+
+// lastPull waits until one node says that the last pull of another has that result and number of layers, and returns
+// the pull.
+func lastPull(t *testing.T, f *testfarm.Farm, asked, of *testfarm.Node, result string, layers int) pulls.Pull {
+	t.Helper()
+	var list adminapi.PullList
+	f.Eventually("a pull that is "+result, func() bool {
+		if list, _ = asked.Admin().Pulls(t.Context(), of.ID(), pulls.Query{}, time.Minute); len(list.Pulls) > 0 {
+			list, _ = asked.Admin().Pulls(t.Context(), of.ID(), pulls.Query{ID: list.Pulls[0].ID}, time.Minute)
+		}
+		return len(list.Pulls) == 1 && list.Pulls[0].Result == result && len(list.Pulls[0].Layers) == layers
+	})
+	return list.Pulls[0]
+}
+
+func TestPullsNameTheirSourcesAndSavingsSurviveARestart(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2})
+		d := testfarm.PutImage(t, f, 1500, "library/seen", "v1", mib).Layers[0]
+		first := f.Owner(oci.MustDigest(d.Digest.String()))
+		second := f.Others(first)[0]
+		for i, n := range []*testfarm.Node{first, second, second} {
+			testfarm.GetManifest(t, n, "library/seen/manifests/v1")
+			if err := n.Pull(t.Context(), "library/seen", d.Digest); err != nil {
+				t.Fatal(err)
+			}
+			p, want := lastPull(t, f, first, n, pulls.OK,
+				1), []string{"upstream[]", "peer[" + first.ID() + "]", "disk[]"}[i]
+			if l := p.Layers[0]; p.Image != "docker.io/library/seen:v1" ||
+				fmt.Sprint(l.Source, l.Peers) != want || l.Bytes != d.Size {
+				t.Errorf("pull %d = %+v; want %d bytes of seen:v1 from %s", i, p, d.Size, want)
+			}
+		}
+		second.Restart()
+		f.Eventually("three served layers and one fetched", func() bool {
+			s, err := second.Admin().Status(t.Context(), 20*time.Second)
+			return err == nil && s.Savings.Total.ServedBytes == 3*d.Size && s.Savings.Total.UpstreamBytes/d.Size == 1
+		})
+	})
+}
+
+func TestOnlyServersLearnThePrivatePullsOfOthers(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		server, agent := f.Nodes[0], f.Nodes[1]
+		for _, n := range f.Nodes {
+			f.Eventually("a refusal", func() bool {
+				return n.Ask(t.Context(), http.MethodGet, "team/secret/manifests/v1").Status/100 == 4
+			})
+		}
+		if p := lastPull(t, f, agent, server, pulls.Refused, 0); p.Image != "" || p.Error != "" {
+			t.Errorf("an agent got %+v; want no name", p)
+		}
+		if p := lastPull(t, f, server, agent, pulls.Refused, 0); p.Image != "docker.io/team/secret:v1" {
+			t.Errorf("a server got %+v; want the name", p)
+		}
+	})
+}
+
+func TestTheDocumentListsAllMetrics(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const file, command = "../../docs/metrics.md", "go test ./node/farmtest -run ListsAllMetrics -update-metrics"
+		_, scrape := testfarm.ScrapedFarm(t)
+		want := []byte("# Metrics\n\nEach node exports these metrics about itself, beside `go_*` and `process_*`. " +
+			"See [monitoring](monitoring.md).\n`" +
+			command + "` generates this file.\n\n| name | type | labels | meaning |\n| --- | --- | --- | --- |\n")
+		label := regexp.MustCompile(`(\w+)="`)
+		for _, m := range regexp.MustCompile(`# HELP (p2pd_\w+) (.*)\n# TYPE \w+ (\w+)\n(.*)`).FindAllStringSubmatch(
+			scrape(), -1) {
+			var labels []string
+			for _, l := range label.FindAllStringSubmatch(m[4], -1) {
+				labels = append(labels, l[1])
+			}
+			want = fmt.Appendf(want, "| `%s` | %s | %s | %s |\n", m[1], m[3], strings.Join(labels, ", "), m[2])
+		}
+		if *updateMetrics {
+			if err := os.WriteFile(file, want, 0o644); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if got, err := os.ReadFile(file); err != nil || string(got) != string(want) {
+			t.Errorf("%s is out of date (%v): run %s", file, err, command)
+		}
+	})
+}
+
+func TestMetricsStaySmallWithAThousandBlobs(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f, scrape := testfarm.ScrapedFarm(t)
+		n := f.Nodes[0]
+		for i := range uint64(1000) {
+			testfarm.PullAt(t, "library/many", testfarm.PutBlob(t, f, 150_000+i, 64, "library/many"), n)
+		}
+		f.Eventually("1,000 cached blobs", func() bool { return n.MustStatus().Store.Blobs >= 1000 })
+		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.HangAt, At: 1})
+		ctx, cancel := context.WithCancel(t.Context())
+		var clients sync.WaitGroup
+		defer clients.Wait()
+		defer cancel()
+		for i := range uint64(100) {
+			d := testfarm.PutBlob(t, f, 160_000+i, 64, "library/many")
+			clients.Go(func() {
+				for ctx.Err() == nil {
+					_ = n.Pull(ctx, "library/many", d) // it only keeps the swarm open
+				}
+			})
+		}
+		var text string
+		f.Eventually("100 swarms", func() bool {
+			text = scrape()
+			return strings.Contains(text, "\np2pd_transfer_fetching_blobs 100\n")
+		})
+		t.Logf("/metrics with 1,000 cached blobs and 100 swarms: %.1f KiB", float64(len(text))/1024)
+		if len(text) >= 100<<10 {
+			t.Errorf("/metrics has %d bytes; want less than 100 KiB", len(text))
+		}
+	})
+}

@@ -1,0 +1,135 @@
+package farmtest
+
+import (
+	"context"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// slowSeed returns an address that accepts connections at once, and forwards them to the gossip port of seed after
+// delay. That is how a process behaves that gets no CPU.
+func slowSeed(t *testing.T, f *testfarm.Farm, seed *testfarm.Node, delay time.Duration) string {
+	host := f.AddHost()
+	l := f.Listen(host, ":5946")
+	var work sync.WaitGroup
+	forward := func(in net.Conn) {
+		defer func() { _ = in.Close() }()
+		select {
+		case <-t.Context().Done():
+			return
+		case <-time.After(delay):
+		}
+		out, err := host.DialContext(t.Context(), "tcp", seed.GossipAddress())
+		if err != nil {
+			return
+		}
+		work.Go(func() {
+			_, _ = io.Copy(out, in)
+			_ = out.Close()
+		})
+		_, _ = io.Copy(in, out)
+	}
+	work.Go(func() {
+		for {
+			in, err := l.Accept()
+			if err != nil {
+				return
+			}
+			work.Go(func() { forward(in) })
+		}
+	})
+	t.Cleanup(func() {
+		_ = l.Close()
+		work.Wait()
+	})
+	return l.Addr().String()
+}
+
+// P1.
+func TestANewAgentWaitsForASlowSeed(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		server := f.Nodes[0]
+		testfarm.PutImage(t, f, 5400, "library/slow", "latest", 1<<20)
+		if err := testfarm.PullImage(t.Context(), server, "library/slow", "latest"); err != nil {
+			t.Fatal(err)
+		}
+		before := f.Hub.Stats().BlobBytes
+		seed := slowSeed(t, f, server, 7*time.Second)
+		n := f.AddAgent(func(c *node.Config) { c.Gossip.Seeds = []string{seed} })
+		if err := testfarm.PullImage(t.Context(), n, "library/slow", "latest"); err != nil {
+			t.Errorf("pull on an agent whose seed is slow = %v; want nil", err)
+		}
+		if again := f.Hub.Stats().BlobBytes - before; again != 0 {
+			t.Errorf("the upstream sent %d bytes again; want 0", again)
+		}
+	})
+}
+
+// P3.
+func TestANewAgentPullsAloneWhenItsSeedNeverAnswers(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		testfarm.PutImage(t, f, 5401, "library/frozen", "latest", 1<<20)
+		seed := slowSeed(t, f, f.Nodes[0], time.Hour)
+		n := f.AddAgent(func(c *node.Config) { c.Gossip.Seeds = []string{seed} })
+		if err := testfarm.PullImage(t.Context(), n, "library/frozen", "latest"); err != nil {
+			t.Errorf("pull on an agent whose seed is frozen = %v; want nil", err)
+		}
+	})
+}
+
+func TestANewAgentAsksOneLiveSeedForItsCertificate(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		var seeds []string
+		for range 3 {
+			dead := f.AddHost()
+			dead.Disconnect()
+			seeds = append(seeds, dead.IP().String()+":5946", slowSeed(t, f, f.Nodes[0], 3*time.Second))
+		}
+		n := f.AddAgent(func(c *node.Config) { c.Gossip.Seeds = seeds })
+		f.Eventually("a certificate", func() bool { return n.MustStatus().Trust.Waiting == "" })
+		if got := n.Metric(`p2pd_trust_started_handshakes_total{direction="out"}`); got != 1 {
+			t.Errorf("the agent started %v handshakes; want 1", got)
+		}
+	})
+}
+
+func TestANodeStopsWhenItsCatalogFails(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		f.SettleCatalog()
+		n := f.Nodes[0]
+		n.Stop()
+		if err := os.WriteFile(filepath.Join(n.Config.DataDir, "catalog", "raft.db"), []byte("damaged"),
+			0o600); err != nil {
+			t.Fatal(err)
+		}
+		cfg := n.Config
+		cfg.Network, cfg.Store.Syscalls = n.Host.NewProcess(), n.Disk
+		opened, err := node.Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
+		if err != nil {
+			t.Fatal(err)
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		err = opened.Run(ctx)
+		if ctx.Err() != nil {
+			t.Error("the node ran on without its catalog")
+		}
+		if err == nil || !strings.Contains(err.Error(), "open raft log") {
+			t.Errorf("Run = %v; want the error of the catalog", err)
+		}
+	})
+}

@@ -1,0 +1,226 @@
+package farmtest
+
+import (
+	"context"
+	"io"
+	"math"
+	"net/http"
+	"sync"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	grpcstatus "google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	trackerpb "github.com/pullonce/pullonce/proto/tracker"
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/test/attacker"
+	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+const mib = 1 << 20
+
+// startWithThief starts a server and an agent, and connects to the server with the agent's certificate.
+func startWithThief(t *testing.T) (f *testfarm.Farm, server, agent *testfarm.Node, target *attacker.Target) {
+	t.Helper()
+	f = testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+	server, agent = f.Nodes[0], f.Nodes[1]
+	return f, server, agent, server.Attacked(agent.Steal())
+}
+
+// FuzzCalls merges fields into a valid call about a blob that a node is fetching. The node must go on serving its
+// clients.
+func FuzzCalls(f *testing.F) {
+	f.Add("Register", marshal(f,
+		&transferpb.RegisterRequest{Size: -1, Have: []byte("x"), Neighbours: -1 << 31}))
+	f.Add("Register", marshal(f,
+		&transferpb.RegisterRequest{Size: math.MaxInt64, Lost: []string{"", "x"}, RingHash: 1, Complete: true}))
+	f.Add("Exchange", marshal(f, &transferpb.Haves{Bitmap: []byte{255}, Pieces: []uint32{1, 1 << 31}, Load: -1 << 31}))
+	f.Add("Piece", marshal(f, &transferpb.PieceRequest{Piece: -1}))
+	f.Add("Piece", marshal(f, &transferpb.PieceRequest{Digest: "../../etc/passwd", Piece: 1 << 30}))
+	f.Add("Range", marshal(f, &transferpb.RangeRequest{Size: 1 << 62, Offset: 1 << 61, Length: 1}))
+	f.Add("Scatter", marshal(f, &transferpb.ScatterRequest{Piece: 1 << 30, Data: []byte("x")}))
+	f.Fuzz(func(t *testing.T, call string, fields []byte) {
+		testfarm.TestAlone(t, func(t *testing.T) {
+			farm, server, agent, target := startWithThief(t)
+			d := testfarm.PutOwnedBy(t, farm, server, 1, 2*mib)
+			testfarm.SlowDown(farm, d, 2*mib)
+			wait := testfarm.StartPulls(t, testfarm.BlobPull(t, d), server)
+			defer wait()
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			q := registration(agent, d)
+			h := awaitList(t, register(ctx, t, target, q)).GetList()
+			header := piece.Header{Digest: d, Size: h.GetSize(), PieceSize: h.GetPieceSize(), Issuer: h.GetIssuer()}
+			copy(header.Nonce[:], h.GetNonce())
+			id := header.ID()
+			m := map[string]proto.Message{
+				"Register": q,
+				"Exchange": &transferpb.Haves{Digest: d.String(), List: id[:], Header: h, Node: q.GetNode()},
+				"Piece":    &transferpb.PieceRequest{Digest: d.String(), List: id[:], Node: agent.ID()},
+				"Scatter":  &transferpb.ScatterRequest{Digest: d.String(), List: id[:], Node: agent.ID()},
+				"Range": &transferpb.RangeRequest{
+					Digest: d.String(), Upstream: oci.DockerHub, Repository: testfarm.AppRepo, Node: agent.ID(),
+					Mode: transferpb.RangeRequest_MODE_IN_ORDER,
+				},
+			}[call]
+			if m == nil || (proto.UnmarshalOptions{Merge: true}).Unmarshal(fields, m) != nil {
+				return
+			}
+			_ = target.Send(ctx, "/pullonce.transfer.Transfer/"+call, m)
+			if ctx.Err() != nil {
+				t.Error("the call was not answered within a minute")
+			}
+		})
+	})
+}
+
+// P12.
+func TestAMemberCannotCallInTheNameOfAnother(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		_, server, agent, target := startWithThief(t)
+		d := oci.FromBytes(oci.SHA256, nil).String()
+		for _, name := range []string{agent.ID(), server.ID(), agent.ID() + " "} {
+			for call, m := range map[string]proto.Message{
+				"transfer.Transfer/Register": &transferpb.RegisterRequest{Digest: d, Node: &transferpb.Node{Id: name}},
+				"transfer.Transfer/Exchange": &transferpb.Haves{Node: &transferpb.Node{Id: name}},
+				"transfer.Transfer/Piece":    &transferpb.PieceRequest{Node: name},
+				"transfer.Transfer/Scatter":  &transferpb.ScatterRequest{Node: name},
+				"transfer.Transfer/Range":    &transferpb.RangeRequest{Node: name},
+				"tracker.Tracker/Announce":   &trackerpb.AnnounceRequest{Node: name},
+				"tracker.Tracker/MayDrop":    &trackerpb.MayDropRequest{Node: name},
+				"tracker.Tracker/Locate":     &trackerpb.LocateRequest{Digest: d, Node: name},
+			} {
+				err := target.Send(t.Context(), "/pullonce."+call, m)
+				if denied, want := grpcstatus.Code(err) == codes.PermissionDenied, name != agent.ID(); denied != want {
+					t.Errorf("%s in the name of %q = %v; want denied: %v", call, name, err, want)
+				}
+			}
+		}
+	})
+}
+
+func TestAMemberCannotMakeANodeCallAnUnknownUpstream(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f, server, agent, target := startWithThief(t)
+		d := testfarm.PutOwnedBy(t, f, server, 1, 1000)
+		for _, repo := range []oci.Repository{
+			{Upstream: "internal.example", Path: testfarm.AppRepo},
+			{Upstream: oci.DockerHub, Path: "../../admin"},
+			{Upstream: oci.DockerHub, Path: testfarm.AppRepo + "?x=y"},
+			{},
+		} {
+			q := registration(agent, d)
+			q.Upstream, q.Repository = repo.Upstream, repo.Path
+			if _, err := register(t.Context(), t, target, q).Recv(); grpcstatus.Code(err) != codes.InvalidArgument {
+				t.Errorf("Register for %v = %v; want InvalidArgument", repo, err)
+			}
+			reply, _ := target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
+				Digest: d.String(), Upstream: repo.Upstream, Repository: repo.Path, Size: 1000, Length: 1000,
+				Node: agent.ID(), Mode: transferpb.RangeRequest_MODE_UPSTREAM,
+			})
+			if reply.GetStatus() != transferpb.PieceReply_STATUS_ABSENT {
+				t.Errorf("Range for %v = %v; want absent", repo, reply)
+			}
+		}
+	})
+}
+
+// The owner has credentials of its own for the repository, and must not use them for a member (P6, P12).
+func TestAMemberWithoutRightsGetsNoPrivateBlobAndKeepsNobodyFromIt(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const size = 2 * mib
+		f := testfarm.PrivateFarm(t, 2, true, nil)
+		owner, agent := f.Nodes[0], f.AddAgent(nil)
+		f.Settle()
+		d := testfarm.PutData(t, f, testfarm.SecretRepo, testfarm.BytesOwnedBy(f, owner, 1, size))
+		target, q := owner.Attacked(agent.Steal()), registration(agent, d)
+		q.Repository = testfarm.SecretRepo
+		register(t.Context(), t, target, q)
+		for _, mode := range []transferpb.RangeRequest_Mode{
+			transferpb.RangeRequest_MODE_IN_ORDER, transferpb.RangeRequest_MODE_UPSTREAM,
+		} {
+			_, _ = target.Transfer.Range(t.Context(), &transferpb.RangeRequest{
+				Digest: d.String(), Upstream: oci.DockerHub, Repository: testfarm.SecretRepo, Size: size, Offset: mib,
+				Length: mib, Node: agent.ID(), Mode: mode,
+			})
+		}
+		time.Sleep(time.Minute)
+		if got := testfarm.UpstreamBytes(f, d); got > 0 {
+			t.Errorf("upstream sent %d bytes for a member without a token; want none", got)
+		}
+
+		ctx, cancel := context.WithCancel(t.Context())
+		var attack sync.WaitGroup
+		attack.Go(func() {
+			for ctx.Err() == nil {
+				_ = target.Send(ctx, transferpb.Transfer_Register_FullMethodName, q)
+				time.Sleep(time.Millisecond)
+			}
+		})
+		r := f.Nodes[1].Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+"/blobs/"+d.String(),
+			testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
+		if "sha256:"+r.Sum != d.String() {
+			t.Errorf("GET as alice = %d, %d bytes, %v; want the blob", r.Status, r.Size, r.Err)
+		}
+		cancel()
+		attack.Wait()
+	})
+}
+
+// A member says that a hosted repository has a blob of an upstream. Without a quorum, nodes serve by their own links
+// (P12).
+func TestAMemberLinksNoBlobToAHostedRepository(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
+		server, owner, stolen := f.Nodes[0], f.Nodes[1], f.Nodes[2]
+		blobs := []oci.Digest{testfarm.PutOwnedBy(t, f, owner, 1, 1000), testfarm.PutOwnedBy(t, f, owner, 2, 2*mib)}
+		owner.Stop()
+		for _, d := range blobs {
+			testfarm.PullAt(t, testfarm.AppRepo, d, server)
+		}
+		owner.Start()
+		f.Settle()
+		for _, d := range blobs {
+			q := registration(stolen, d)
+			q.Upstream, q.Repository = "farm.internal", "team/app"
+			q.Lost = []string{server.ID()} // so the owner fetches the blob, and does not redirect to its holder
+			register(t.Context(), t, owner.Attacked(stolen.Steal()), q)
+		}
+		f.Eventually("the blobs on their owner", func() bool { return owner.MustStatus().Store.Bytes >= 2*mib+1000 })
+		server.Stop()
+		for _, d := range blobs {
+			if got := testfarm.StatusOf(t, owner, http.MethodGet,
+				"farm.internal/team/app/blobs/"+d.String()); got == http.StatusOK {
+				t.Errorf("GET of %s through the hosted repository = 200; want a refusal", d)
+			}
+		}
+	})
+}
+
+func TestGarbageFromAMemberEndsItsConnectionAndNothingElse(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+		f, server, agent, target := startWithThief(t)
+		for name, text := range map[string][]byte{
+			"noise":         testfarm.RandomBytes(1, 64<<10),
+			"preface, junk": append([]byte(preface), testfarm.RandomBytes(2, 64<<10)...),
+			"huge frame":    append([]byte(preface), 0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1),
+		} {
+			conn, err := agent.Steal().DialTLS(t.Context(), target.Address, attacker.ProtocolCalls)
+			if err != nil {
+				t.Fatal(err)
+			}
+			_ = conn.SetDeadline(time.Now().Add(3 * time.Minute))
+			_, _ = conn.Write(text) // may be refused half-way
+			if _, err := io.Copy(io.Discard, conn); testfarm.IsTimeout(err) {
+				t.Errorf("%s: the connection is still open after 3 minutes", name)
+			}
+			_ = conn.Close()
+		}
+		testfarm.PullAt(t, testfarm.AppRepo, testfarm.PutOwnedBy(t, f, server, 1, mib), agent)
+	})
+}

@@ -1,0 +1,252 @@
+package farmtest
+
+import (
+	"fmt"
+	"net/http"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/simnet"
+	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
+)
+
+const (
+	slowAlarm = "this host is slow"
+	// maxDelay is what one slow or silent host may add to a pull.
+	maxDelay = 5 * time.Second
+)
+
+// The farm has never moved a byte, so no node knows what is fast (P3).
+func TestOthersTakeOverFromASlowOwnerInANewFarm(t *testing.T) {
+	t.Parallel()
+	for seed := range testsize.Pick[uint64](3, 100) {
+		ownerPulls := seed%2 == 1
+		t.Run(fmt.Sprintf("seed %d, owner pulls %v", seed, ownerPulls), func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				const size, rate = 32 * mib, 5 * testfarm.Mbit
+				f := testfarm.Start(t, testfarm.Options{Servers: 3, Seed: seed})
+				d := testfarm.PutBlob(t, f, seed, size, testfarm.AppRepo)
+				owner := f.Owner(d)
+				owner.Host.SetNetworkLink(simnet.NetworkLink{Up: rate, Down: rate})
+				if ownerPulls {
+					defer testfarm.StartPulls(t, testfarm.BlobPull(t, d), owner)()
+				}
+				took := testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Others(owner)...)()
+				if alone := testfarm.TimeFor(size, rate); took > alone/3 {
+					t.Errorf("the other hosts took %v; want at most a third of the %v that the owner needs",
+						took, alone)
+				}
+				if got := testfarm.UpstreamBytes(f, d); got >= 2*size {
+					t.Errorf("upstream sent %d bytes; want less than two copies of %d", got, size)
+				}
+			})
+		})
+	}
+}
+
+// P1, P3.
+func TestAHostThatSuddenlySendsSlowlyCostsLittleTimeAndFewBytes(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const count, size = 12, 4 * mib
+		f := testfarm.Start(t, testfarm.Options{Servers: 4})
+		sizes := slices.Repeat([]int64{size}, count)
+		usual := testfarm.StartPulls(t,
+			testfarm.LayerPulls(t, testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", sizes...), 3), f.Nodes...)()
+
+		var next *images.Image
+		var bad *testfarm.Node
+		for seed := uint64(2); bad == nil; seed++ {
+			next = testfarm.PutImage(t, f, seed, testfarm.AppRepo, "2", sizes...)
+			bad = ownerOfExactly(f, next, 3)
+		}
+		time.Sleep(10 * time.Second) // until the first pull's swarms have ended
+		bad.Host.SetNetworkLink(simnet.NetworkLink{Up: 10 * testfarm.Mbit})
+		took := testfarm.StartPulls(t, testfarm.LayerPulls(t, next, 3), f.Nodes...)()
+		if alone := testfarm.TimeFor(3*size, 10*testfarm.Mbit); took > usual+alone*3/4 { // as a rule 2 to 5 s more
+			t.Errorf("the pull took %v in place of %v; want well below the %v in which the host sends its layers once",
+				took, usual, alone)
+		}
+		testfarm.WantCopies(t, f, next,
+			1.3) // the slow host has read its quarter of the layers before anybody can notice
+	})
+}
+
+// ownerOfExactly returns a node that owns count layers of an image, or nil.
+func ownerOfExactly(f *testfarm.Farm, i *images.Image, count int) *testfarm.Node {
+	owned := map[*testfarm.Node]int{}
+	for _, layer := range i.Layers {
+		owned[f.Owner(oci.MustDigest(layer.Digest.String()))]++
+	}
+	for _, n := range f.Nodes {
+		if owned[n] == count {
+			return n
+		}
+	}
+	return nil
+}
+
+// The upstream is much faster than the holder, but only after a long silence (P3).
+func TestASlowHolderDoesNotDelayAPullFromAnUpstreamThatAnswersLate(t *testing.T) {
+	t.Parallel()
+	for name, leaves := range map[string]bool{"the holder stays": false, "the holder leaves": true} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				const size = 48 * mib
+				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
+				holder, others := f.Nodes[2], f.Nodes[:2]
+				held, cold := testfarm.PutOwnedBy(t, f, holder, 1, size), testfarm.PutOwnedBy(t, f, others[0], 2, size)
+				testfarm.PullAt(t, testfarm.AppRepo, held, holder)
+				f.Hub.SetRate(100 * testfarm.Mbit)
+				f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.Delay, Wait: 6 * time.Second})
+				without := testfarm.StartPulls(t, testfarm.BlobPull(t, cold), others...)()
+
+				holder.Host.SetNetworkLink(simnet.NetworkLink{Up: 10 * testfarm.Mbit})
+				wait := testfarm.StartPulls(t, testfarm.BlobPull(t, held), others...)
+				if leaves {
+					time.Sleep(without * 3 / 4)
+					f.Kill(holder)
+				}
+				if took := wait(); took > without*12/10 {
+					t.Errorf("the pull took %v; want at most 20%% more than the %v without a holder", took, without)
+				}
+			})
+		})
+	}
+}
+
+// P3.
+func TestASlowHolderServesWhileTheUpstreamFails(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		holder := f.Nodes[0]
+		holder.Host.SetNetworkLink(simnet.NetworkLink{Up: 5 * testfarm.Mbit})
+		for seed, fault := range []hub.Fault{{Do: hub.Hang}, {Do: hub.Status, Status: http.StatusBadGateway}} {
+			d := testfarm.PutOwnedBy(t, f, holder, uint64(seed), 6*mib)
+			testfarm.PullAt(t, testfarm.AppRepo, d, holder)
+			fault.Kind, fault.Method, fault.Ref = hub.Blob, http.MethodGet, d.String()
+			f.Hub.MustFault(fault)
+			testfarm.PullAt(t, testfarm.AppRepo, d, f.Others(holder)...)
+		}
+	})
+}
+
+func TestANodeThatHasFinishedStaysASourceForThoseThatStartLater(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const size = 16 * mib
+		f := testfarm.Start(t, testfarm.Options{Servers: 4})
+		d := testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
+		owner := f.Owner(d)
+		first := f.Others(owner)[0]
+		testfarm.PullAt(t, testfarm.AppRepo, d, first)
+		time.Sleep(100 * time.Millisecond)
+		testfarm.PullAt(t, testfarm.AppRepo, d, f.Others(owner, first)...)
+		if sent := first.MustStatus().Peers.BytesSent; sent < size/4 {
+			t.Errorf("the node that finished first has sent %d bytes of a blob of %d; want at least a quarter",
+				sent, size)
+		}
+	})
+}
+
+// The successor may try the upstream for a few pieces, and finds it no faster (P1).
+func TestAnOwnerWithSlowReceiversIsNeitherReplacedNorCalledSlow(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const size = 24 * mib
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		testfarm.PullAt(t, testfarm.AppRepo, testfarm.PutBlob(t, f, 1, 8*mib, testfarm.AppRepo),
+			f.Nodes...) // shows the nodes how fast the farm can be
+		d := testfarm.PutBlob(t, f, 2, size, testfarm.AppRepo)
+		owner := f.Owner(d)
+		for _, n := range f.Others(owner) {
+			n.Host.SetNetworkLink(simnet.NetworkLink{Down: 5 * testfarm.Mbit})
+		}
+		testfarm.PullAt(t, testfarm.AppRepo, d, f.Others(owner)...)
+		if testfarm.HasAlarm(owner, slowAlarm) {
+			t.Errorf("the owner has the alarms %q; want none", owner.MustStatus().Alarms)
+		}
+		if got := testfarm.UpstreamBytes(f, d); got > size*3/2 {
+			t.Errorf("upstream sent %d bytes of a blob of %d; want it once, and at most a trial", got, size)
+		}
+	})
+}
+
+// P1, P3.
+func TestASlowUpstreamIsReadOnceAndAsFastAsWithoutTheFarm(t *testing.T) {
+	t.Parallel()
+	const count, size, rate = 6, 2 * mib, 4 * testfarm.Mbit
+	for _, parallel := range []int{3, count} {
+		t.Run(fmt.Sprint(parallel, " layers at once"), func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 3, Hub: hub.Config{Rate: rate}})
+				i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", slices.Repeat([]int64{size}, count)...)
+				took := testfarm.StartPulls(t, testfarm.LayerPulls(t, i, parallel), f.Nodes...)()
+				if direct := testfarm.TimeFor(count*size, rate); took > direct*11/10 {
+					t.Errorf("the pull took %v; want at most 10%% more than the %v of a direct pull", took, direct)
+				}
+				testfarm.WantCopies(t, f, i, 1)
+			})
+		})
+	}
+}
+
+// P3.
+func TestAnOwnerThatFallsSilentDelaysAPullByAFewSeconds(t *testing.T) {
+	t.Parallel()
+	for name, silence := range map[string]func(*testfarm.Farm, *testfarm.Node){
+		"power cut":    func(f *testfarm.Farm, n *testfarm.Node) { f.CutPower(n) },
+		"disconnected": func(_ *testfarm.Farm, n *testfarm.Node) { n.Host.Disconnect() },
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				const size, rate = 12 * mib, 4 * mib
+				f := testfarm.Start(t, testfarm.Options{Servers: 4, Hub: hub.Config{Rate: rate}})
+				d := testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
+				owner, usual := f.Owner(d), testfarm.TimeFor(size, rate)
+				wait := testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Others(owner)...)
+				time.Sleep(usual / 2)
+				silence(f, owner)
+				if took := wait(); took > usual+maxDelay {
+					t.Errorf("the pull took %v; want at most %v more than the usual %v", took, maxDelay, usual)
+				}
+			})
+		})
+	}
+}
+
+// The upstream pauses between two pieces while the hosts are replaced, so an owner takes no half piece with it (P1, P3,
+// P13).
+func TestATenthOfTheHostsIsReplacedDuringAPull(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		hosts := testsize.Pick(24, 256)
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: hosts - 3})
+		i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", 2*mib, 2*mib, 2*mib)
+		// An owner is among the victims, because its loss is the one that can cost bytes.
+		owner := f.Owner(oci.MustDigest(i.Layers[0].Digest.String()))
+		others := f.Others(owner)
+		victims := append([]*testfarm.Node{owner}, others[len(others)-(hosts/10-1):]...)
+
+		pause := f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.HangAt, At: mib})
+		pull := testfarm.LayerPulls(t, i, 3)
+		defer testfarm.StartPulls(t, func(n *testfarm.Node) error { _ = pull(n); return nil }, victims...)()
+		wait := testfarm.StartPulls(t, pull, f.Others(victims...)...)
+		time.Sleep(time.Second)
+		f.CutPower(victims...)
+		var fresh []*testfarm.Node
+		for _, old := range victims {
+			fresh = append(fresh, f.Replace(old, f.AddHost(), nil))
+		}
+		if err := f.Hub.ClearFault(pause); err != nil {
+			t.Fatal(err)
+		}
+		for _, n := range fresh {
+			f.AwaitReady(n)
+		}
+		testfarm.StartPulls(t, pull, fresh...)()
+		wait()
+		testfarm.WantCopies(t, f, i, 1.05)
+	})
+}

@@ -1,0 +1,158 @@
+package farmtest
+
+import (
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/baddisk"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/simnet"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// pullTogether pulls a blob of library/app through all nodes. The upstream pauses until each client has its first byte.
+func pullTogether(t *testing.T, f *testfarm.Farm, d oci.Digest) {
+	t.Helper()
+	halted := f.Hub.MustFault(hub.Fault{
+		Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.HangAt, At: 4 * mib,
+	})
+	steps := []func() error{func() error { return f.Hub.ClearFault(halted) }}
+	for _, n := range f.Nodes {
+		r := open(t, n, "library/app", d)
+		r.read(t, 1)
+		steps = append(steps, func() error {
+			_, err := io.Copy(io.Discard, r.body)
+			if r.digest() != d.String() {
+				t.Errorf("a client of %s got %s; want %s", n.ID(), r.digest(), d)
+			}
+			return err
+		})
+	}
+	testfarm.AtOnce(t, steps...)
+}
+
+// P1.
+func TestHostsWithFullDisksShareWhatTheyPull(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: testfarm.FullDisk(128 * mib)})
+		const size = 40 * mib
+		later, together := testfarm.PutBlob(t, f, 1, size, "library/app"),
+			testfarm.PutBlob(t, f, 2, size, "library/app")
+		for _, n := range f.Nodes {
+			testfarm.PullAt(t, "library/app", later, n)
+		}
+		testfarm.PullAt(t, "library/app", together, f.Nodes...)
+		if a, b := testfarm.UpstreamBytes(f, later), testfarm.UpstreamBytes(f, together); a != size || b != size {
+			t.Errorf("upstream sent %d bytes to hosts that pull one after the other and %d to those that pull "+
+				"together; want %d", a, b, size)
+		}
+	})
+}
+
+func TestALayerLargerThanTheCacheCrossesOnceForHostsThatPullTogether(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
+			c.Store.MaxBytes, c.Store.Floor = 8*mib, 16*mib
+		}})
+		const size = 40 * mib
+		small, d := testfarm.PutBlob(t, f, 2, mib, "library/app"), testfarm.PutBlob(t, f, 1, size, "library/app")
+		testfarm.PullAt(t, "library/app", small, f.Nodes...)
+		pullTogether(t, f, d)
+		if got := testfarm.UpstreamBytes(f, d); got != size {
+			t.Errorf("upstream sent %d bytes; want %d", got, size)
+		}
+		for _, n := range f.Nodes {
+			f.Eventually("a cache with only the small layer", func() bool { return n.MustStatus().Store.Bytes == mib })
+		}
+		const want = "the cache is too small: a layer of 40 MiB cannot stay in 8 MiB"
+		if s, _ := testfarm.StatusAt(t, f.Nodes[0], ""); !strings.Contains(fmt.Sprint(s.Warnings), want) {
+			t.Errorf("warnings = %v; want %q", s.Warnings, want)
+		}
+		testfarm.PullAt(t, "library/app", d, f.Nodes[0]) // the upstream sends it again
+	})
+}
+
+// The upstream may send each layer to each host, because no disk can keep it for the others (P3, P4).
+func TestImagesPassThroughHostsThatCanStoreNothing(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: testfarm.FullDisk(0)})
+		i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "latest", 3000, mib, 5*mib+1, 12*mib)
+		testfarm.StartPulls(t, testfarm.LayerPulls(t, i, 3), f.Nodes...)()
+		testfarm.WantCopies(t, f, i, 3)
+	})
+}
+
+// P1, P4.
+func TestAHostThatCanStoreNothingGetsBlobsFromTheirOwner(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2})
+		full := f.AddAgent(func(c *node.Config) { testfarm.FullDisk(0)(0, c) })
+		f.Settle()
+		for seed, size := range []int{1000, 6*mib + 1} {
+			d := testfarm.PutOwnedBy(t, f, f.Nodes[0], uint64(seed), size)
+			testfarm.PullAt(t, testfarm.AppRepo, d, full)
+			testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes...)
+			if got := testfarm.UpstreamBytes(f, d); got != int64(size) {
+				t.Errorf("upstream sent %d bytes of a blob of %d", got, size)
+			}
+		}
+	})
+}
+
+// P3.
+func TestAClientGetsItsBlobAlthoughTheDiskOfItsHostFails(t *testing.T) {
+	t.Parallel()
+	const size, rate = 8 * mib, 4 * mib
+	for name, c := range map[string]struct {
+		fail  func(*baddisk.Disk)
+		after time.Duration // since the start of the pull
+	}{
+		"hangs before the pull":  {(*baddisk.Disk).Freeze, 0},
+		"hangs in the middle":    {(*baddisk.Disk).Freeze, testfarm.TimeFor(size/2, rate)},
+		"fills up in the middle": {(*baddisk.Disk).Fill, testfarm.TimeFor(size/2, rate)},
+	} {
+		for role, owner := range map[string]int{"another host owns the blob": 0, "it owns the blob": 1} {
+			t.Run(name+", "+role, func(t *testing.T) {
+				testfarm.Test(t, func(t *testing.T) {
+					f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{Rate: rate}})
+					bad, d := f.Nodes[1], testfarm.PutOwnedBy(t, f, f.Nodes[owner], 1, size)
+					time.AfterFunc(c.after, func() { c.fail(bad.Disk) })
+					testfarm.PullAt(t, testfarm.AppRepo, d, bad)
+				})
+			})
+		}
+	}
+}
+
+// P3.
+func TestOthersPullThroughTheOnlyNodeWithEgressAlthoughItIsImpaired(t *testing.T) {
+	t.Parallel()
+	for name, impair := range map[string]func(*testfarm.Node){
+		"full disk": func(n *testfarm.Node) { n.Disk.Fill() },
+		"slow link": func(n *testfarm.Node) {
+			n.Host.SetNetworkLink(simnet.NetworkLink{Up: 10 * testfarm.Mbit, Down: 10 * testfarm.Mbit})
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Change: func(i int, c *node.Config) {
+					if i > 0 {
+						c.Egress = node.EgressNo
+					}
+				}})
+				impair(f.Nodes[0])
+				for seed := range uint64(2) { // the second time, the farm knows of the fault
+					i := testfarm.PutImage(t, f, seed, testfarm.AppRepo, "latest", 3000, mib, 6*mib+1)
+					testfarm.StartPulls(t, testfarm.LayerPulls(t, i, 3), f.Agents()...)()
+					time.Sleep(10 * time.Second)
+				}
+			})
+		})
+	}
+}

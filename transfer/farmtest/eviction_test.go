@@ -1,0 +1,62 @@
+package farmtest
+
+import (
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// P1.
+func TestBlobsThatSurviveAnEvictionAreStillFound(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const repo, size, capacity = "library/app", mib / 2, 20
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
+			c.Store.MaxBytes, c.Store.Floor = capacity*size, 0
+		}})
+		owner, holder, other := f.Nodes[0], f.Nodes[1], f.Nodes[2]
+		seed := uint64(0)
+		newBlob := func(ownedBy *testfarm.Node, size int) oci.Digest {
+			for {
+				seed++
+				if f.Owner(oci.FromBytes(oci.SHA256, testfarm.RandomBytes(seed, size))) == ownedBy {
+					return testfarm.PutBlob(t, f, seed, size, repo)
+				}
+			}
+		}
+		pull := func(n *testfarm.Node, d oci.Digest) {
+			testfarm.PullAt(t, repo, d, n)
+			time.Sleep(2 * time.Second) // eviction orders blobs by the second of their last use
+		}
+
+		var shared []oci.Digest
+		for range 12 {
+			d := newBlob(owner, size)
+			shared = append(shared, d)
+			pull(holder, d)
+		}
+		for range capacity - len(shared) {
+			pull(holder, newBlob(holder, size))
+		}
+		f.Eventually("the holder evicts", func() bool { return holder.MustStatus().Store.Blobs < capacity })
+		time.Sleep(time.Minute)
+		evicted := capacity - holder.MustStatus().Store.Blobs
+		if evicted > len(shared)/2 {
+			t.Fatalf("the holder has evicted %d blobs; want only a few", evicted)
+		}
+		pull(owner, newBlob(owner, capacity*size-size/2)) // displaces all other blobs
+		if got := owner.MustStatus().Store.Blobs; got > 1 {
+			t.Fatalf("the owner has %d blobs; want none but the last", got)
+		}
+
+		for i, d := range shared[evicted:] {
+			pull(other, d)
+			if got := testfarm.UpstreamBytes(f, d); got != size {
+				t.Errorf("the upstream sent %d bytes of blob %d, which the holder still has; want %d",
+					got, evicted+i, size)
+			}
+		}
+	})
+}

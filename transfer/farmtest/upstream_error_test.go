@@ -1,0 +1,33 @@
+package farmtest
+
+import (
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+func TestAFarmRetriesAFailingBlobOnlyOnOneNode(t *testing.T) {
+	t.Parallel()
+	for name, method := range map[string]string{"GET fails": http.MethodGet, "HEAD and GET fail": ""} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
+				d := testfarm.PutBlob(t, f, 1, 4*mib, "library/app")
+				f.Hub.MustFault(hub.Fault{
+					Kind: hub.Blob, Method: method, Ref: d.String(), Do: hub.Status, Status: http.StatusBadGateway,
+				})
+				r := f.Others(f.Owner(d))[0].Ask(t.Context(), http.MethodGet, "library/app/blobs/"+d.String())
+				if r.Status != http.StatusServiceUnavailable {
+					t.Errorf("GET = %d, %v; want 503", r.Status, r.Err)
+				}
+				time.Sleep(time.Minute) // requests after the client's answer count too
+				if got := f.Hub.Stats().Faulted; got < 2 || got > 5 {
+					t.Errorf("the upstream answered 502 to %d requests; want 2 to 5", got)
+				}
+			})
+		})
+	}
+}

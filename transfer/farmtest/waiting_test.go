@@ -1,0 +1,112 @@
+package farmtest
+
+import (
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/cache/mirror"
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// Computing takes no virtual time, so whatever passes before the first byte is lost to the network or to a timer.
+func TestAColdPullWaitsForNoTimerAndNoThirdNode(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
+		d := testfarm.PutOwnedBy(t, f, f.Nodes[0], 1, 2*mib)
+		time.Sleep(time.Minute) // all nodes have announced their blobs
+		f.Nodes[2].Host.Disconnect()
+		if took := testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Nodes[1])(); took > 100*time.Millisecond {
+			t.Errorf("a cold pull of 2 MiB took %v; want little more than its bytes need on two links", took)
+		}
+	})
+}
+
+// P1, P3.
+func TestAClientWaitsForAnUpstreamThatIsSilentAtFirst(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", 2*mib)
+		for _, kind := range []hub.Kind{hub.Manifest, hub.Blob} {
+			f.Hub.MustFault(hub.Fault{Kind: kind, Do: hub.Delay, Wait: 25 * time.Second})
+		}
+		testfarm.StartPulls(t, testfarm.LayerPulls(t, i, 1), f.Nodes...)()
+		testfarm.WantCopies(t, f, i, 1)
+
+		// No manifest names it, so the upstream is asked for its size first, and is silent twice.
+		data := testfarm.RandomBytes(2, 2*mib)
+		testfarm.PutData(t, f, testfarm.AppRepo, data)
+		testfarm.StartPulls(t, func(n *testfarm.Node) error { return testfarm.GetRange(n, data, 5, 5) }, f.Nodes...)()
+	})
+}
+
+// P3.
+func TestAClientWaitsForASilentUpstreamAsLongAsItsTimeoutSays(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const timeout = 2 * time.Minute
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(_ int, c *node.Config) {
+			testfarm.ChangeUpstream(func(u *mirror.Upstream) { u.Client.Timeout = timeout })(c)
+		}})
+		d := testfarm.PutOwnedBy(t, f, f.Nodes[0], 1, 2*mib)
+		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.Hang})
+		r := f.Nodes[1].Ask(t.Context(), http.MethodGet, testfarm.AppRepo+"/blobs/"+d.String())
+		if r.Status != http.StatusServiceUnavailable || !strings.Contains(string(r.Body), oci.DockerHub) {
+			t.Errorf("GET = %d %s; want 503, with the name of the upstream", r.Status, r.Body)
+		}
+		const successorBegins = timeout / 15
+		if r.First < timeout || r.First > successorBegins+timeout+maxDelay {
+			t.Errorf("the answer came after %v; want %v", r.First, timeout)
+		}
+	})
+}
+
+// Other blobs move meanwhile, which must not keep the client waiting.
+func TestADownloadThatTheUpstreamAlwaysRefusesEndsWithItsAnswer(t *testing.T) {
+	t.Parallel()
+	for retryAfter, most := range map[time.Duration]time.Duration{0: 5 * time.Minute, time.Hour: time.Second} {
+		t.Run(fmt.Sprint("Retry-After ", retryAfter), func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+				owner := f.Nodes[0]
+				d := testfarm.PutOwnedBy(t, f, owner, 0, mib)
+				f.Hub.MustFault(hub.Fault{
+					Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.Status,
+					Status: http.StatusTooManyRequests, Wait: retryAfter,
+				})
+				replies := make(chan testfarm.Reply, 1)
+				go func() {
+					replies <- f.Nodes[1].Ask(t.Context(), http.MethodGet,
+						testfarm.AppRepo+"/blobs/"+d.String())
+				}()
+				time.Sleep(time.Second)
+				for seed := uint64(1); seed <= 12 && len(replies) == 0; seed++ {
+					testfarm.PullAt(t, testfarm.AppRepo, testfarm.PutOwnedBy(t, f, owner, seed, 1000), owner)
+					time.Sleep(30 * time.Second)
+				}
+				if r := <-replies; r.Status != http.StatusTooManyRequests || r.First > most {
+					t.Errorf("GET = %d after %v, %v; want 429 within %v", r.Status, r.First, r.Err, most)
+				}
+			})
+		})
+	}
+}
+
+// P1.
+func TestSeveralConnectionsReadAnUpstreamThatLimitsEachOfThem(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const size, rate = 80 * mib, 4 * mib
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", size)
+		testfarm.SlowDown(f, oci.MustDigest(i.Layers[0].Digest.String()), rate)
+		if took, alone := testfarm.StartPulls(t, testfarm.LayerPulls(t, i, 1), f.Nodes...)(),
+			testfarm.TimeFor(size, rate); took > alone*6/10 {
+			t.Errorf("the pull took %v; want much less than the %v of one connection", took, alone)
+		}
+		testfarm.WantCopies(t, f, i, 1)
+	})
+}

@@ -1,0 +1,99 @@
+package farmtest
+
+import (
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// P11.
+func TestWhatAZoneHasDoesNotCrossIntoItAgain(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const size, zones = 48 * mib, 2
+		f := testfarm.Start(t, testfarm.Options{Servers: 6, Change: func(i int, c *node.Config) {
+			c.Zone = []string{"a", "b"}[i%zones]
+		}})
+		d := testfarm.PutBlob(t, f, 77, size, "library/app")
+		testfarm.SlowDown(f, d, 8*mib) // the nodes outrun the upstream, as they do in a datacenter
+		testfarm.PullAt(t, "library/app", d, f.Nodes...)
+		var crossing int64
+		for _, n := range f.Nodes {
+			crossing += n.Transfer().CrossZoneBytes
+		}
+		if got := float64(crossing) / size / (zones - 1); got > 1.1 {
+			t.Errorf("%.3f times the blob crossed between %d zones; want at most 1.1 times for each zone but one",
+				got, zones)
+		}
+		if got := testfarm.UpstreamBytes(f, d); got != size {
+			t.Errorf("upstream sent %d bytes; want %d", got, size)
+		}
+	})
+}
+
+// startTwoZones starts three nodes in each of two zones. changeB may be nil.
+func startTwoZones(t *testing.T, changeB func(*node.Config)) (f *testfarm.Farm, a, b []*testfarm.Node) {
+	t.Helper()
+	f = testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 5, Change: func(i int, c *node.Config) {
+		c.Zone = []string{"a", "b"}[i/3]
+		if c.Zone == "b" && changeB != nil {
+			changeB(c)
+		}
+	}})
+	return f, f.Nodes[:3], f.Nodes[3:]
+}
+
+const crossZoneBytes = "p2pd_transfer_cross_zone_bytes_total"
+
+// P1, P11.
+func TestABlobCrossesOnlyIntoAZoneThatPullsIt(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const size = 3 * mib
+		f, a, b := startTwoZones(t, nil)
+		for seed, owner := range []*testfarm.Node{a[1], b[1]} {
+			d, before := testfarm.PutOwnedBy(t, f, owner, uint64(seed), size), f.Sum(crossZoneBytes)
+			testfarm.PullAt(t, testfarm.AppRepo, d, a...)
+			if got := f.Sum(crossZoneBytes) - before; got > 0 {
+				t.Errorf("owner in zone %s: %v bytes crossed while only zone a pulled; want none",
+					owner.Config.Zone, got)
+			}
+			testfarm.PullAt(t, testfarm.AppRepo, d, b...)
+			if got := f.Sum(crossZoneBytes) - before; got != size || testfarm.UpstreamBytes(f, d) != size {
+				t.Errorf("owner in zone %s: %v bytes crossed, and the upstream sent %d; want %d",
+					owner.Config.Zone, got, testfarm.UpstreamBytes(f, d), size)
+			}
+		}
+	})
+}
+
+// The upstream is silent for longer than a claim is remembered (P1).
+func TestTheOwnersZoneJoinsAGatewayThatReadsTheUpstream(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const size = 2 * mib
+		f, a, b := startTwoZones(t, nil)
+		d := testfarm.PutOwnedBy(t, f, a[1], 1, size)
+		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.Delay, Wait: 20 * time.Second})
+		wait := testfarm.StartPulls(t, testfarm.BlobPull(t, d), b...)
+		time.Sleep(15 * time.Second)
+		testfarm.PullAt(t, testfarm.AppRepo, d, a...)
+		wait()
+		if got := testfarm.UpstreamBytes(f, d); got != size {
+			t.Errorf("upstream sent %d bytes; want %d", got, size)
+		}
+	})
+}
+
+// P3, P11.
+func TestTheOwnerReadsForAZoneThatCannotReachTheUpstream(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const size = 2 * mib
+		f, a, b := startTwoZones(t, testfarm.WithoutUpstream)
+		testfarm.PullAt(t, testfarm.AppRepo, testfarm.PutOwnedBy(t, f, a[1], 1, size), b...)
+		if got := f.Sum(crossZoneBytes); got != size {
+			t.Errorf("%v bytes crossed; want %d", got, size)
+		}
+	})
+}

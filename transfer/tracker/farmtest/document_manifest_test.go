@@ -1,0 +1,153 @@
+package farmtest
+
+import (
+	"net/http"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+const mib = 1 << 20
+
+// upstreamManifests returns how many manifest requests the upstream has received.
+func upstreamManifests(f *testfarm.Farm) int64 {
+	s := f.Hub.Stats()
+	return s.ManifestGets + s.ManifestHeads
+}
+
+func TestANewOwnerTakesAManifestFromAHolderAndNotFromTheUpstream(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		const count = 40 // of which a fourth node owns a quarter
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		var all []*images.Image
+		for seed := range uint64(count) {
+			all = append(all, testfarm.PutImage(t, f, 800+seed, "library/joined", "latest", 3000))
+			testfarm.ManifestAt(t, f.Nodes[0], "library/joined", all[seed])
+		}
+		joined := f.Add(func(*node.Config) {})
+		f.Settle()
+		owned := 0
+		for _, i := range all {
+			if f.Owner(oci.MustDigest(i.Digest.String())) == joined {
+				owned++
+			}
+			testfarm.ManifestAt(t, joined, "library/joined", i)
+		}
+		if owned == 0 {
+			t.Fatalf("the node that joined owns none of %d manifests, so the test proves nothing", count)
+		}
+		if got := upstreamManifests(f); got != count {
+			t.Errorf("upstream was asked %d times for %d manifests of which a node that joined owns %d; want each once",
+				got, count, owned)
+		}
+	})
+}
+
+func TestAnOwnerThatHasLostItsDataTakesAManifestFromAHolder(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		i := testfarm.PutImage(t, f, 850, "library/emptied", "latest", 3000)
+		owner := f.Owner(oci.MustDigest(i.Digest.String()))
+		others := f.Others(owner)
+		testfarm.ManifestAt(t, others[0], "library/emptied", i)
+		owner.Stop()
+		for _, name := range []string{"blobs", "partial", "index.db"} {
+			if err := os.RemoveAll(filepath.Join(owner.Config.DataDir, name)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		owner.Start()
+		f.Settle()
+		testfarm.ManifestAt(t, others[1], "library/emptied", i)
+		testfarm.ManifestAt(t, owner, "library/emptied", i)
+		if got := upstreamManifests(f); got != 1 {
+			t.Errorf("upstream was asked %d times for a manifest whose owner lost its data; want once", got)
+		}
+	})
+}
+
+func TestAManifestOfAHolderIsConfirmedToAnotherRepository(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3})
+		i := testfarm.PutImage(t, f, 855, "library/with", "latest", 3000)
+		if err := i.AddTo(f.Hub, "library/also", "latest"); err != nil {
+			t.Fatal(err)
+		}
+		owner := f.Owner(oci.MustDigest(i.Digest.String()))
+		testfarm.ManifestAt(t, f.Others(owner)[0], "library/with", i)
+		owner.Stop()
+		for _, name := range []string{"blobs", "index.db"} {
+			if err := os.RemoveAll(filepath.Join(owner.Config.DataDir, name)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		owner.Start()
+		f.Settle()
+		before := f.Hub.Stats()
+		if r := owner.Ask(t.Context(), http.MethodGet, "library/without/manifests/"+i.Digest.String(),
+			testfarm.AcceptAll...); r.Status != http.StatusNotFound {
+			t.Errorf("GET of a manifest that another node holds through a repository without it = %d %.200s; want 404",
+				r.Status, r.Body)
+		}
+		testfarm.ManifestAt(t, owner, "library/also", i)
+		s := f.Hub.Stats()
+		if gets, heads := s.ManifestGets-before.ManifestGets, s.ManifestHeads-before.ManifestHeads; gets != 1 ||
+			heads != 2 {
+			t.Errorf("two further repositories of a manifest that is held cost %d GETs and %d HEADs; "+
+				"want a HEAD for each, and a GET where HEAD gives 404", gets, heads)
+		}
+	})
+}
+
+func TestWithTheUpstreamAndTheOwnersLostANodeServesWhatAnotherHolds(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 6, Change: testfarm.TagTTL(1)})
+		i := testfarm.PutImage(t, f, 860, "library/left", "latest", 2*mib, 3000)
+		repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/left"}
+		tagOwner, owner := f.OwnerOfTag(repo, "latest"), f.Owner(oci.MustDigest(i.Digest.String()))
+		rest := f.Others(tagOwner, owner)
+		holder, without := rest[0], rest[1]
+		if err := testfarm.PullImage(t.Context(), holder, "library/left", "latest"); err != nil {
+			t.Fatal(err)
+		}
+		testfarm.AwaitBlobs(f, holder, i)
+		f.Hub.MustFault(hub.Fault{Do: hub.Refuse})
+		tagOwner.Stop()
+		owner.Stop()
+		if err := testfarm.PullImage(t.Context(), without, "library/left", "latest"); err != nil {
+			t.Error(err)
+		}
+		testfarm.AskForStale(t, without, "library/left/manifests/latest", i)
+		stale := 0.0
+		for _, n := range rest {
+			stale += n.Metric("p2pd_mirror_stale_answers_total")
+		}
+		if stale == 0 {
+			t.Error("no node has counted a stale answer")
+		}
+	})
+}
+
+func TestAManifestThatTheDiskDoesNotTakeIsAskedForOnce(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: testfarm.FullDisk(0)})
+		i := testfarm.PutImage(t, f, 899, "library/nodisk", "latest", 3000)
+		d := i.Digest.String()
+		before := f.Hub.Stats().ManifestGets
+		for range 3 {
+			if r := f.Nodes[0].Ask(t.Context(), http.MethodGet, "library/nodisk/manifests/"+d,
+				testfarm.AcceptAll...); r.Status != http.StatusOK {
+				t.Fatalf("GET of a manifest without room on the disk = %d %s", r.Status, r.Body)
+			}
+		}
+		if got := f.Hub.Stats().ManifestGets - before; got != 1 {
+			t.Errorf("the upstream was asked for a manifest %d times; want once, and then from memory", got)
+		}
+	})
+}
