@@ -206,12 +206,14 @@ func (s *blobSwarm) judgeTrial(ctx context.Context, crawl tracker.Delay, speed *
 			return false // the upstream was silent for everybody
 		}
 		bytes, took := speed.read()
-		if !isOver && took < timing.MinPatience {
+		// Any rate beats a silent root, also that of an upstream that hangs after its first bytes.
+		lacksProof := crawl.IsSilence() && bytes < blockSize && !s.local.isWhole()
+		if !isOver && (took < timing.MinPatience || lacksProof) {
 			continue
 		}
 		rate := float64(bytes) / max(took, time.Millisecond).Seconds()
 		isTooShort := took < timing.MinPatience && bytes < blockSize && !crawl.IsSilence()
-		won = !isTooShort && rate > trialGain*crawl.Rate // an upstream that sends nothing never wins
+		won = !isTooShort && !lacksProof && rate > trialGain*crawl.Rate // an upstream that sends nothing never wins
 		s.log.Info("upstream tried beside a slow swarm", slog.String("peer", crawl.Node), slog.Bool("faster", won),
 			slog.Int64("swarm_rate", int64(crawl.Rate)), slog.Int64("upstream_rate", int64(rate)))
 		return won
