@@ -20,19 +20,27 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// holders returns the nodes that have an undamaged copy of each blob, by digest. It also checks that no node stores
-// wrong bytes, unless a fault has put them there (P2).
-func (d *day) holders() map[string][]*testfarm.Node {
-	holders := map[string][]*testfarm.Node{}
+// A holder is a node with an undamaged file of a blob. If the node loses the blob and fetches it again, it is another
+// holder.
+type holder struct {
+	*testfarm.Node
+	written time.Time // of the file, by the real clock
+}
+
+// holders returns the holders of each blob, by digest. It also checks that no node stores wrong bytes, unless a fault
+// has put them there (P2).
+func (d *day) holders() map[string][]holder {
+	holders := map[string][]holder{}
 	for _, n := range d.Nodes {
 		for _, path := range d.blobFiles(n) {
 			content, err := os.ReadFile(path)
-			if err != nil {
+			info, statErr := os.Stat(path)
+			if err != nil || statErr != nil {
 				continue // evicted meanwhile
 			}
 			name := "sha256:" + filepath.Base(path)
 			if d.hasDigest(content, name) {
-				holders[name] = append(holders[name], n)
+				holders[name] = append(holders[name], holder{n, info.ModTime()})
 			} else if !d.rotten[oci.FromBytes(oci.SHA256, content)] {
 				d.violate("P2", "%s stores wrong bytes as %.19s", n.Name(), name)
 			}
@@ -80,8 +88,8 @@ func (d *day) checkOnce(e *episode) {
 	for _, image := range d.upstream {
 		for _, b := range image.Blobs() {
 			digest := b.Digest.String()
-			holdsThroughout := func(n *testfarm.Node) bool {
-				return slices.Contains(holdersAfter[digest], n) && !e.hits(n, down, offline, degraded)
+			holdsThroughout := func(h holder) bool {
+				return slices.Contains(holdersAfter[digest], h) && !e.hits(h.Node, down, offline, degraded)
 			}
 			allowed := int64(1) << len(e.faults)
 			if slices.ContainsFunc(holdersBefore[digest], holdsThroughout) {

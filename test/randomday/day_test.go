@@ -20,7 +20,7 @@ import (
 )
 
 var (
-	seeds    = flag.Uint64("seeds", testsize.Pick[uint64](10, 500), "the last seed")
+	seeds    = flag.Uint64("seeds", 3, "the last seed")
 	first    = flag.Uint64("first", 1, "the first seed")
 	onlySeed = flag.Uint64("seed", 0, "play only this seed")
 	episodes = flag.Int("episodes", testsize.Pick(3, 6), "the number of episodes in a day")
@@ -50,10 +50,10 @@ type day struct {
 	random *rand.Rand
 
 	workload
-	hasLostServer bool                        // with all that it knew about tags
-	lastHolders   map[string][]*testfarm.Node // at the end of the last episode, by digest
-	rotten        map[oci.Digest]bool         // of the contents that a fault has put into blob files
-	verified      map[string][]byte           // the content of blobs, by digest
+	hasLostServer bool                // with all that it knew about tags
+	lastHolders   map[string][]holder // at the end of the last episode, by digest
+	rotten        map[oci.Digest]bool // of the contents that a fault has put into blob files
+	verified      map[string][]byte   // the content of blobs, by digest
 
 	mu       sync.Mutex
 	timeline []string

@@ -198,7 +198,7 @@ func (d *day) findOutlasting(e *episode) {
 	e.outlasting = map[upstreamImage]bool{}
 	for _, image := range d.upstream {
 		isMissing := func(b images.Blob) bool {
-			return !slices.ContainsFunc(d.lastHolders[b.Digest.String()], (*testfarm.Node).IsServer)
+			return !slices.ContainsFunc(d.lastHolders[b.Digest.String()], holder.IsServer)
 		}
 		isWhole := image.wasPulled.Load() && !slices.ContainsFunc(image.Blobs(), isMissing)
 		e.outlasting[image] = isWhole && e.serversAreWell && !d.hasLostServer
