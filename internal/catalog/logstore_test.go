@@ -244,3 +244,15 @@ func TestAFullDiskLosesNothing(t *testing.T) {
 		t.Errorf("with room again: %v", err)
 	}
 }
+
+// Raft acknowledges a write when the store returns. No simulated power cut reaches bbolt's file (P5).
+func TestTheLogIsSyncedByDefault(t *testing.T) {
+	s, err := openLogStore(filepath.Join(t.TempDir(), "raft.db"), Default())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+	if s.db.NoSync {
+		t.Error("bbolt does not sync the log of the default configuration")
+	}
+}

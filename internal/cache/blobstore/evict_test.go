@@ -98,6 +98,33 @@ func TestBlobsThatMayEvictRefusesStay(t *testing.T) {
 	})
 }
 
+// The farm is asked about a candidate before it is evicted, and a push can arrive meanwhile (P5).
+func TestABlobThatIsPushedDuringItsEvictionStays(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		pushed := blobstoretest.Data(0, mebi)
+		var s *blobstore.Store
+		s = openStore(t, func(c *blobstore.Config) {
+			c.MaxBytes, c.ScrubRate = 10*mebi, 0
+			c.MayEvict = func(_ context.Context, ask []oci.Digest) []oci.Digest {
+				if err := s.SetHosted(blobstoretest.Digest(pushed), true); err != nil {
+					t.Error(err)
+				}
+				return ask
+			}
+		})
+		for k := range uint64(10) {
+			blobstoretest.Commit(t, s, blobstoretest.Data(k, mebi))
+			time.Sleep(2 * time.Minute)
+		}
+		stop := running(t, s)
+		time.Sleep(30 * time.Second)
+		stop()
+		if !has(s, pushed) || s.Usage().Hosted != 1 {
+			t.Errorf("the oldest blob is kept: %t, with %d hosted ones; want it kept as one", has(s, pushed), s.Usage().Hosted)
+		}
+	})
+}
+
 // P4.
 func TestANewBlobEvictsOthersAtOnce(t *testing.T) {
 	s := openStore(t, func(c *blobstore.Config) { c.MaxBytes = 4 * mebi })

@@ -120,10 +120,12 @@ func get(write func(context.Context, io.Writer, int64, int64) error, want []byte
 	return errors.Join(err, served)
 }
 
-func TestSystemTheKernelSendsBlobsFromTheFile(t *testing.T) {
+// traceServer runs serveOnce under strace, and returns a line for each of the system calls, with the paths of its files.
+func traceServer(t *testing.T, calls string) []byte {
+	t.Helper()
 	strace := needs.Program(t, "strace")
 	trace := filepath.Join(t.TempDir(), "trace")
-	child := exec.Command(strace, "-f", "-qq", "-e", "trace=sendfile", "-o", trace,
+	child := exec.Command(strace, "-f", "-qq", "-y", "-e", "trace="+calls, "-o", trace,
 		os.Args[0], "-test.run=^TestTracedServer$")
 	child.Env = append(os.Environ(), tracedEnv+"=1")
 	if out, err := child.CombinedOutput(); err != nil {
@@ -133,6 +135,21 @@ func TestSystemTheKernelSendsBlobsFromTheFile(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	return raw
+}
+
+// Until its directory is synced, a power cut can undo the rename that has committed a blob (P5).
+func TestSystemACommitSyncsTheDirectoryOfTheBlob(t *testing.T) {
+	raw := traceServer(t, "fsync,/^rename")
+	hex := blobstoretest.Digest(blobstoretest.Data(1, traced)).Hex()
+	renameThenSync := regexp.MustCompile(`rename.*` + hex + `"(?s:.*)fsync\(\d+<.*/` + hex[:2] + `>`)
+	if !renameThenSync.Match(raw) {
+		t.Errorf("no fsync of the blob's directory follows the rename:\n%s", raw)
+	}
+}
+
+func TestSystemTheKernelSendsBlobsFromTheFile(t *testing.T) {
+	raw := traceServer(t, "sendfile")
 	sent := int64(0)
 	for _, call := range regexp.MustCompile(`sendfile.*= (\d+)`).FindAllSubmatch(raw, -1) {
 		n, _ := strconv.ParseInt(string(call[1]), 10, 64)

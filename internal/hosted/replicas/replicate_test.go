@@ -59,6 +59,17 @@ func TestAPushNeedsMinCopies(t *testing.T) {
 	})
 }
 
+// A push stops waiting for slow servers only when it has enough replicas (P5).
+func TestAPushFailsWhileTooManyServersHang(t *testing.T) {
+	inFarm(t, 3, nil, func(t *testing.T, f *farm) {
+		f.node("s2").hangs.Store(true)
+		f.node("s3").hangs.Store(true)
+		if d, err := f.node("s1").replicate(100); !errors.Is(err, ErrTooFew) {
+			t.Errorf("Replicate = %v, with %d replicas; want ErrTooFew", err, f.holders(d))
+		}
+	})
+}
+
 // P5.
 func TestAPushReplacesServersThatFail(t *testing.T) {
 	inFarm(t, 4, nil, func(_ *testing.T, f *farm) {

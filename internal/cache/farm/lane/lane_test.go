@@ -165,6 +165,15 @@ func TestALaneCarriesMoreThanItsWindow(t *testing.T) {
 	}
 }
 
+// Otherwise five bytes from a peer, or from anybody on the path of a clear lane, could allocate 4 GiB (P4).
+func TestAMessageAboveTheLimitBreaksTheLane(t *testing.T) {
+	c := dialLane(t, serveLane(t))
+	err := c.Invoke(t.Context(), echoCall, newMessage("fail", make([]byte, bulk.MaxMessage)), newMessage("", nil))
+	if c.Err() == nil {
+		t.Errorf("a call with more than %d bytes = %v; want a broken lane", bulk.MaxMessage, err)
+	}
+}
+
 func TestAFileIsSentFromItsOffsetAndAShortOneBreaksTheLane(t *testing.T) {
 	data, path := randomBytes(1<<20), filepath.Join(t.TempDir(), "blob")
 	if err := os.WriteFile(path, data, 0o600); err != nil {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 	"net"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -38,17 +39,39 @@ func invoke(ctx context.Context, from *Network, address, call string) error {
 	return c.Invoke(ctx, call, &emptypb.Empty{}, &emptypb.Empty{})
 }
 
+// These lists repeat the table of roles on purpose: a call that is missing here needs a server at that end, so opening
+// one to agents takes two changes.
+var (
+	agentsMayCall = []string{
+		"Peers/Ping", "Peers/PingBack", "Peers/Status", "Peers/Pulls", "Peers/Forward", "Hosts/ListMissing",
+		"Trust/Sync", "Tracker/Locate", "Tracker/Announce", "Tracker/MayDrop", "Tracker/Manifest",
+		"Tracker/Document", "Transfer/Register", "Transfer/Exchange", "Transfer/Piece", "Transfer/Range",
+		"Transfer/Scatter", "Transfer/TakeOver", "Catalog/Hello", "Catalog/Query", "Catalog/Grant", "Relay/Pass",
+		"Unpack/Find", "Rollout/Progress", "Rollout/ListStored", "Rollout/Watch", "Rollout/ListTagged",
+		"Rollout/LastKnown", "Rollout/ListHosted", "Rollout/Slot", "Rollout/Running",
+	}
+	agentsMayAnswer = []string{
+		"Peers/Ping", "Peers/PingBack", "Peers/Status", "Peers/Pulls", "Peers/PrivatePulls", "Peers/Forward",
+		"Drain/Change", "Trust/Sync", "Tracker/Locate", "Tracker/Announce", "Tracker/MayDrop", "Tracker/Manifest",
+		"Transfer/Register", "Transfer/Exchange", "Transfer/Piece", "Transfer/Range", "Transfer/Scatter",
+		"Transfer/TakeOver", "Rollout/Check", "Rollout/Progress", "Rollout/Sync", "Rollout/RemoveCached",
+		"Rollout/ListStored", "Rollout/Watch",
+	}
+)
+
+// P12.
 func TestACallReachesItsHandlerOnlyBetweenTheRolesOfItsRule(t *testing.T) {
 	a := authority(t)
 	for _, caller := range []string{"agent-1", "server-1"} {
 		for _, callee := range []string{"agent-2", "server-2"} {
 			from := tlsNetwork(t, a, caller, nil)
 			address, handled := answerAll(t, a, callee)
-			for call, rule := range rules {
+			for _, call := range Calls() {
+				name := call[strings.LastIndex(call, ".")+1:]
 				want := codes.OK
-				if rule.ToServer && strings.HasPrefix(callee, "agent") {
+				if !slices.Contains(agentsMayAnswer, name) && strings.HasPrefix(callee, "agent") {
 					want = codes.Unavailable
-				} else if rule.FromServer && strings.HasPrefix(caller, "agent") {
+				} else if !slices.Contains(agentsMayCall, name) && strings.HasPrefix(caller, "agent") {
 					want = codes.PermissionDenied
 				}
 				err := invoke(t.Context(), from, address, call)

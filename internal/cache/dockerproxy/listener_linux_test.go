@@ -1,0 +1,40 @@
+package dockerproxy
+
+import (
+	"io"
+	"log/slog"
+	"net"
+	"strings"
+	"sync"
+	"testing"
+)
+
+// A failed lookup reports the user 0, which is the one that the proxy serves (P6).
+func TestASocketWhoseOwnerIsUnknownIsRefused(t *testing.T) {
+	socket, err := net.ListenTCP("tcp4", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var accepting sync.WaitGroup
+	defer accepting.Wait()
+	defer socket.Close()
+	client, err := net.DialTCP("tcp4", nil, socket.Addr().(*net.TCPAddr))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer client.Close()
+	// The socket is no longer established, but can still read the refusal.
+	if err := client.CloseWrite(); err != nil {
+		t.Fatal(err)
+	}
+
+	listener := &userListener{TCPListener: socket, user: 0, log: slog.New(slog.DiscardHandler)}
+	accepting.Go(func() {
+		if conn, err := listener.Accept(); err == nil {
+			_ = conn.Close()
+		}
+	})
+	if response, err := io.ReadAll(client); !strings.HasPrefix(string(response), "HTTP/1.1 403") {
+		t.Errorf("the client read %q, %v; want 403", response, err)
+	}
+}
