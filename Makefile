@@ -42,10 +42,11 @@ run: build ## run one node that mirrors Docker Hub on 127.0.0.1:5000, with its d
 
 # make lint runs vet. Test programs link faster without debug information.
 GO_TEST = $(GO) test -vet=off -ldflags=-w
+TEST_TIMEOUT = 30m
 
 .PHONY: test
 test: ## run the tests that need only Go; the same as go test ./...
-	$(GO_TEST) -timeout 30m ./...
+	$(GO_TEST) -timeout $(TEST_TIMEOUT) ./...
 
 # All tests of these packages are system tests. go test starts packages in this order, so the slow ones come first.
 SYSTEM_PACKAGES := ./test/deb ./test/e2e ./test/kube ./test/fleet ./test/faststart ./test/compose ./test/netfarm
@@ -55,8 +56,7 @@ MIXED_PACKAGES = $(filter-out $(SYSTEM_PACKAGES),$(patsubst %/,%,$(sort $(dir $(
 
 # These tests start programs whose changes the test cache does not notice, hence -count=1. Because they often wait,
 # two packages run at a time, with four tests each.
-SYSTEM_TEST = $(GO_TEST) -tags system -count=1 -timeout $(SYSTEM_TIMEOUT) -p 2 -parallel 4 $(if $(V),-v)
-SYSTEM_TIMEOUT = 40m
+SYSTEM_TEST = $(GO_TEST) -tags system -count=1 -timeout $(TEST_TIMEOUT) -p 2 -parallel 4 $(if $(V),-v)
 SYSTEM_TOOLS = engines $(if $(PKG),$(if $(findstring deb,$(PKG))$(findstring e2e,$(PKG)),ansible) $(findstring kube,$(PKG)),ansible kube)
 # Only make test-long uses these. BuildKit takes minutes to compile.
 SYSTEM_TOOLS += $(if $(PULLONCE_TEST_LONG),buildkit compose)
@@ -76,11 +76,17 @@ else
 	$(SYSTEM_TEST) $(SYSTEM_PACKAGES)
 endif
 
+# DAYS=500  number of random days
+DAYS ?= 100
+.PHONY: random-days
+random-days: ## let twelve hosts work while random faults strike, for longer days than in make test
+	$(GO_TEST) -count=1 -timeout 0 ./test/randomday -seeds $(DAYS) -episodes 6
+
+# -k lets the other steps run after one has failed.
 .PHONY: test-long
 test-long: export PULLONCE_TEST_LONG = 1
-test-long: ## run all tests, with all seeds, sizes and repetitions; needs root
-	@# The system tests run even if the others have failed.
-	$(GO_TEST) -count=1 -timeout 3h ./...; status=$$?; $(MAKE) test-system SYSTEM_TIMEOUT=2h && exit $$status
+test-long: ## run all scenarios, sizes and platforms, and the random days; needs root
+	$(MAKE) -k test random-days test-system cross release-test TEST_TIMEOUT=2h
 
 # Build constraints leave out the benchmarks on macOS.
 .PHONY: cross
@@ -111,10 +117,11 @@ fmt: ## format the code and replace old forms
 	$(GO) fix -tags system ./...
 	$(GOFUMPT) -w .
 
-# The files farm_*_test.go are left out by a build constraint. The random day runs whole nodes in their place.
-RACE_PACKAGES := ./transfer ./transfer/tracker ./registryapi ./node ./test/simnet ./internal/catalog \
+RACE_PATTERNS := ./transfer ./transfer/tracker ./registryapi ./node ./test/simnet ./internal/catalog \
 	./internal/hosted/... ./internal/rollout ./internal/support/iolock \
 	$(addprefix ./internal/cache/,auth blobstore/... farm/gossip farm/peers farm/trust/... mirror upstream)
+# The farm tests would take too long. The random day runs whole nodes in their place.
+RACE_PACKAGES = $(filter-out %/farmtest,$(shell $(GO) list $(RACE_PATTERNS)))
 # The race detector of Go 1.26 can crash when two timers of a synctest bubble fire at once. One CPU avoids that.
 RACE_TEST = $(GO_TEST) -race -cpu 1 -timeout 30m
 

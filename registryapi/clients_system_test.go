@@ -4,7 +4,6 @@ package registryapi_test
 
 import (
 	"context"
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -15,20 +14,8 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/test/needs"
 	"github.com/pullonce/pullonce/test/registrytest"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
-
-// crane is built from its own module, since Debian has none.
-func crane(t *testing.T) string {
-	t.Helper()
-	to := filepath.Join(t.TempDir(), "crane")
-	build := exec.CommandContext(t.Context(), "go", "build", "-o", to,
-		"github.com/google/go-containerregistry/cmd/crane")
-	build.Dir = "../tools/crane"
-	if out, err := build.CombinedOutput(); err != nil {
-		needs.NoError(t, fmt.Errorf("build crane: %w\n%s", err, out))
-	}
-	return to
-}
 
 func run(t *testing.T, name string, args ...string) string {
 	t.Helper()
@@ -43,7 +30,7 @@ func run(t *testing.T, name string, args ...string) string {
 
 func TestSystemCranePushesAndPulls(t *testing.T) {
 	_, host, name, digest := registrytest.PushedImage(t)
-	tool := crane(t)
+	tool := needs.Program(t, systemtest.Tool("crane/crane"))
 	dir := t.TempDir()
 	run(t, tool, "pull", "--format=oci", name, dir+"/layout")
 	pushed := host + "/" + registrytest.HostedPrefix + "/crane/app:2"

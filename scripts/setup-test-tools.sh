@@ -4,18 +4,21 @@
 # Installs the programs that tests need, after it has listed what is missing. When everything is there, it changes
 # nothing. When it cannot install something, it prints the reason, and fails if CI is "true".
 #
-#   engines   Debian packages, Docker 26 and 29, buildx and containerd 2 in .cache/engines, and a Debian system in .cache/debian
-#   buildkit  BuildKit in .cache/engines
+#   engines   Debian packages, Docker 26 and 29, buildx, containerd 2, crane, and a Debian system
+#   buildkit  BuildKit
 #   browser   a Debian package
 #   release   Debian packages, and programs from conda-forge
 #   ansible, compose, docs, kube
 #             programs from conda-forge
 #
-# Debian packages need root and apt-get. Programs from conda-forge need micromamba, and go to .cache/tools/GROUP/bin.
+# Debian packages need root and apt-get, and programs from conda-forge need micromamba. Everything but Debian's packages
+# goes to ~/.cache/pullonce, by version, so that all clones share it. Tests find it through the links in .cache/tools.
 set -eu
 
 # The Debian release that has Docker 26.
 docker_release=trixie
+
+store=${XDG_CACHE_HOME:-$HOME/.cache}/pullonce
 
 # debian_tools prints the programs of a group that come from Debian, as program:package.
 debian_tools() {
@@ -27,7 +30,6 @@ debian_tools() {
 		echo systemd-nspawn:systemd-container nsenter:util-linux ssh:openssh-client promtool:prometheus
 		echo rpm:rpm file:file python3:python3 jq:jq
 		;;
-	buildkit) echo tar:tar ;;
 	browser) echo chromium:chromium ;;
 	release) echo rpm:rpm skopeo:skopeo file:file shellcheck:shellcheck ;;
 	esac
@@ -46,7 +48,7 @@ missing() {
 }
 
 install_packages() {
-	needs apt-get || return
+	need_root && needs apt-get || return
 	# apt-get must not start the daemons, because the tests start their own. An existing policy stays as it is.
 	policy=/usr/sbin/policy-rc.d
 	if [ ! -e "$policy" ]; then
@@ -79,18 +81,16 @@ debian_server() {
 	apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' "Codename: $(own_release)" 'Component: main' | head -n 1
 }
 
+# The functions make_* create the directory $1.
+
 # make_debian makes a Debian system of the release that this one has, from the same server. Ansible needs its Python and its sshd,
 # which does not start at boot.
 make_debian() {
+	need_root || return
 	server=$(debian_server)
-	new=.cache/debian.$$
-	mkdir -p .cache
-	trap 'rm -rf "$new"' EXIT
-	trap 'exit 1' INT TERM
-	debootstrap --variant=minbase --include=systemd,ca-certificates,python3-apt,openssh-server,curl "$(own_release)" "$new" ${server:+"$server"} &&
-		rm -rf "$new"/var/lib/apt/lists/* "$new"/var/cache/apt/archives/*.deb .cache/debian &&
-		rm -f "$new"/etc/systemd/system/multi-user.target.wants/ssh.service &&
-		mv "$new" .cache/debian
+	debootstrap --variant=minbase --include=systemd,ca-certificates,python3-apt,openssh-server,curl "$(own_release)" "$1" ${server:+"$server"} &&
+		rm -rf "$1"/var/lib/apt/lists/* "$1"/var/cache/apt/archives/*.deb &&
+		rm -f "$1"/etc/systemd/system/multi-user.target.wants/ssh.service
 }
 
 # unpack_packages unpacks packages of $docker_release in a temporary directory, and changes to it. apt-get gets sources and lists of its
@@ -98,8 +98,7 @@ make_debian() {
 unpack_packages() {
 	packages=$*
 	[ -n "$(debian_server)" ] || apt-get update -qq || return
-	engines=$PWD/.cache/engines
-	new=$engines/new.$$
+	new=$(mktemp -d)
 	trap 'rm -rf "$new"' EXIT
 	trap 'exit 1' INT TERM
 	mkdir -p "$new/lists/partial" "$new/sources.list.d" && cd "$new" || return
@@ -113,50 +112,41 @@ unpack_packages() {
 	done
 }
 
-# unpack_docker leaves out runc, because that of $docker_release needs a newer libc. The engine uses this system's.
-unpack_docker() {
-	unpack_packages docker.io docker-cli containerd && mv usr/sbin/* usr/bin && mv usr/bin "$engines/docker-26"
+# make_docker_26 leaves out runc, because that of $docker_release needs a newer libc. The engine uses this system's.
+make_docker_26() {
+	unpack_packages docker.io docker-cli containerd && mv usr/sbin/* usr/bin && mv usr/bin "$1"
 }
 
-unpack_buildx() {
-	unpack_packages docker-buildx && mv usr/libexec/docker/cli-plugins/docker-buildx "$engines"
+make_buildx() {
+	unpack_packages docker-buildx && mv usr/libexec/docker/cli-plugins "$1"
 }
 
-# build_containerd builds the version in tools/containerd/go.mod. The first build takes minutes. Later ones use Go's build cache, also
-# in other clones.
-build_containerd() {
-	go build -C tools/containerd -trimpath -buildvcs=false -tags no_btrfs,no_devmapper,no_zfs -ldflags '-s -w' \
-		-o "$PWD/.cache/engines/containerd-2/" tool &&
-		cp tools/containerd/go.mod .cache/engines/containerd-2.mod
+make_containerd() {
+	go build -C tools/containerd -trimpath -buildvcs=false -tags no_btrfs,no_devmapper,no_zfs -ldflags '-s -w' -o "$1/" tool
 }
 
-has_containerd() {
-	cmp -s tools/containerd/go.mod .cache/engines/containerd-2.mod
-}
-
-# build_dockerd builds the version in tools/dockerd/go.mod, which also takes minutes at first. The directory gets the other programs
-# that dockerd needs, and the client of Docker 26.
-build_dockerd() {
-	docker=$PWD/.cache/engines/docker-29
-	CGO_ENABLED=0 go build -C tools/dockerd -trimpath -buildvcs=false -o "$docker/" \
+# make_docker_29 adds the other programs that dockerd needs, and the client of Docker 26.
+make_docker_29() {
+	CGO_ENABLED=0 go build -C tools/dockerd -trimpath -buildvcs=false -o "$1/" \
 		-tags no_btrfs,exclude_graphdriver_btrfs,exclude_graphdriver_zfs,no_libnftables \
 		-ldflags '-s -w -X github.com/moby/moby/v2/dockerversion.Version=29.8.1' tool &&
-		cp .cache/engines/containerd-2/* .cache/engines/docker-26/docker .cache/engines/docker-26/docker-proxy "$docker" &&
-		cat tools/dockerd/go.mod tools/containerd/go.mod >"$docker.mod"
+		cp .cache/tools/containerd-2/* .cache/tools/docker-26/docker .cache/tools/docker-26/docker-proxy "$1"
 }
 
-has_dockerd() {
-	cat tools/dockerd/go.mod tools/containerd/go.mod | cmp -s - .cache/engines/docker-29.mod
+# make_buildkit makes static programs, which run in an empty container.
+make_buildkit() {
+	CGO_ENABLED=0 go build -C tools/buildkit -trimpath -buildvcs=false -ldflags '-s -w' -o "$1/" tool
 }
 
-# build_buildkit makes static programs, which run in an empty container.
-build_buildkit() {
-	CGO_ENABLED=0 go build -C tools/buildkit -trimpath -buildvcs=false -ldflags '-s -w' -o "$PWD/.cache/engines/buildkit/" tool &&
-		cp tools/buildkit/go.mod .cache/engines/buildkit.mod
+make_crane() {
+	go build -C tools/crane -buildvcs=false -ldflags '-s -w' -o "$1/" github.com/google/go-containerregistry/cmd/crane
 }
 
-has_buildkit() {
-	cmp -s tools/buildkit/go.mod .cache/engines/buildkit.mod
+# make_conda_prefix installs the packages of $group.
+make_conda_prefix() {
+	needs micromamba || return
+	# shellcheck disable=SC2046 # one word for each package
+	micromamba create -q -y -p "$1" --override-channels -c conda-forge $(conda_packages "$group")
 }
 
 # conda_packages prints the conda-forge packages of a group.
@@ -170,21 +160,6 @@ conda_packages() {
 	esac
 }
 
-# lacks_conda_packages succeeds if a group has packages from conda-forge, and they are not installed in these versions.
-lacks_conda_packages() {
-	[ "$(cat ".cache/tools/$1/installed" 2>/dev/null)" != "$(conda_packages "$1")" ]
-}
-
-# install_conda_packages installs in the final directory, because the programs contain their path and cannot be moved.
-install_conda_packages() {
-	needs micromamba || return
-	prefix=$(mkdir -p .cache/tools && cd .cache/tools && pwd -P)/$1
-	rm -rf "$prefix"
-	# shellcheck disable=SC2046 # one word for each package
-	micromamba create -q -y -p "$prefix" --override-channels -c conda-forge $(conda_packages "$1") || return
-	conda_packages "$1" >"$prefix/installed"
-}
-
 # needs succeeds if a program is installed, and otherwise prints an error as apt-get does.
 needs() {
 	command -v "$1" >/dev/null 2>&1 || {
@@ -193,31 +168,55 @@ needs() {
 	}
 }
 
-as_root() {
+need_root() {
 	[ "$(id -u)" -eq 0 ] || {
 		echo "E: only root can install this"
 		return 1
 	}
-	"$@"
+}
+
+# fill makes the directory $1 with the function $2. It works in place, because programs from conda-forge contain their path.
+# The lock makes another clone wait, and the file $1.complete tells a finished directory from an interrupted one.
+fill() {
+	mkdir -p "$store" && exec 9>"$1.lock" && flock 9 || return
+	[ ! -e "$1.complete" ] || return 0
+	rm -rf "$1" && "$2" "$1" && touch "$1.complete"
+}
+
+# tool NAME VERSION FUNCTION DESCRIPTION links .cache/tools/NAME to its directory in the store, and calls $action if that is missing.
+# The directory's name has a hash of VERSION, which is any text, and of the source of FUNCTION.
+tool() {
+	recipe=$(sed -n "/^$3()/,/^}/p" scripts/setup-test-tools.sh)
+	dir=$store/$1-$(echo "$2 $recipe" | sha256sum | cut -c 1-12)
+	[ -d "$dir" ] || rm -f "$dir.complete"
+	if [ "$(readlink ".cache/tools/$1")" != "$dir" ]; then
+		mkdir -p .cache/tools
+		rm -rf ".cache/tools/$1"
+		ln -s "$dir" ".cache/tools/$1"
+	fi
+	[ -e "$dir.complete" ] || "$action" "$4, in $dir" fill "$dir" "$3"
 }
 
 # each_missing calls $1 with a description and a command for each thing that has to be installed.
 each_missing() {
+	action=$1
 	if [ -n "$(missing)" ]; then
-		"$1" "Debian packages, on this system: $(missing packages)" as_root install_packages
+		"$action" "Debian packages, on this system: $(missing packages)" install_packages
 	fi
 	for group in $groups; do
-		if [ "$group" = engines ]; then
-			[ -e .cache/debian/usr/sbin/sshd ] || "$1" "a Debian system, in .cache/debian" as_root make_debian
-			[ -d .cache/engines/docker-26 ] || "$1" "Docker 26, in .cache/engines" unpack_docker
-			has_containerd || "$1" "containerd 2, built from source, in .cache/engines" build_containerd
-			has_dockerd || "$1" "Docker 29, built from source, in .cache/engines" build_dockerd
-			[ -e .cache/engines/docker-buildx ] || "$1" "buildx, in .cache/engines" unpack_buildx
-		elif [ "$group" = buildkit ]; then
-			has_buildkit || "$1" "BuildKit, built from source, in .cache/engines" build_buildkit
-		elif lacks_conda_packages "$group"; then
-			"$1" "from conda-forge, in .cache/tools: $(conda_packages "$group")" install_conda_packages "$group"
-		fi
+		case $group in
+		engines)
+			tool debian "$(own_release)" make_debian "a Debian system"
+			tool docker-26 $docker_release make_docker_26 "Docker 26"
+			tool buildx $docker_release make_buildx buildx
+			tool crane "$(cat tools/crane/go.mod)" make_crane "crane, built from source"
+			tool containerd-2 "$(cat tools/containerd/go.mod)" make_containerd "containerd 2, built from source"
+			tool docker-29 "$docker_release $(cat tools/dockerd/go.mod tools/containerd/go.mod)" make_docker_29 "Docker 29, built from source"
+			;;
+		buildkit) tool buildkit "$(cat tools/buildkit/go.mod)" make_buildkit "BuildKit, built from source" ;;
+		browser) ;;
+		*) tool "$group" "$(conda_packages "$group")" make_conda_prefix "from conda-forge: $(conda_packages "$group")" ;;
+		esac
 	done
 }
 
@@ -241,10 +240,13 @@ cd "$(dirname "$0")/.."
 groups=${*:-engines}
 tools=""
 for group in $groups; do
-	if [ -z "$(debian_tools "$group")$(conda_packages "$group")" ]; then
+	case $group in
+	engines | buildkit | browser | release | ansible | compose | docs | kube) ;;
+	*)
 		echo "setup-test-tools: unknown group $group: want engines, buildkit, browser, release, ansible, compose, docs or kube" >&2
 		exit 2
-	fi
+		;;
+	esac
 	tools="$tools $(debian_tools "$group")"
 done
 

@@ -28,6 +28,7 @@ func newFarm(t *testing.T) (context.Context, *netfarm.Farm) {
 }
 
 func TestAFarmOfContainersPullsOnce(t *testing.T) {
+	systemtest.OnlyLong(t, "TestTheServiceMakesDockerHostsAFarm runs Compose")
 	t.Parallel()
 	ctx, farm := newFarm(t)
 	host, err := farm.AddHost(ctx, "compose", netfarm.NetworkLink{})

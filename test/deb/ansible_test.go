@@ -17,6 +17,7 @@ import (
 	"github.com/pullonce/pullonce/test/needs"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/systemtest"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 const (
@@ -48,7 +49,7 @@ ssh_args = -F none -o ControlMaster=auto -o ControlPersist=60s -o UserKnownHosts
 // requireAnsible returns the directory with Ansible's programs.
 func requireAnsible(t *testing.T) string {
 	t.Helper()
-	tools := systemtest.Cache("tools/ansible/bin")
+	tools := systemtest.Tool("ansible/bin")
 	_, err := os.Stat(tools)
 	needs.NoError(t, err)
 	return tools
@@ -193,6 +194,7 @@ func TestTheRolePassesAnsibleLint(t *testing.T) {
 }
 
 // The test runs the commands of docs/ansible.md. Its steps are the life of one farm, so they stay in one function.
+// Only make test-long goes on after the installation.
 func TestTheRoleRunsAFarm(t *testing.T) {
 	tools := requireAnsible(t)
 	t.Parallel()
@@ -245,6 +247,11 @@ func TestTheRoleRunsAFarm(t *testing.T) {
 				t.Errorf("want changed=0 for all hosts:\n%s", out)
 			}
 		}},
+	})
+	if !testsize.Long() {
+		return
+	}
+	runSteps(t, hosts, []step{
 		{"settings let warm reach the engines, and turn on the proxy and fast start", func(t *testing.T) {
 			a.run("! systemctl is-active p2pengine")
 			c.run(startContainerd)

@@ -48,12 +48,18 @@ printf '[Service]\nEnvironment=P2PD_CACHE_MIN_FREE=1MiB P2PD_HOSTED_MIN_FREE=1Mi
 	`P2PD_HOSTED_ANONYMOUS_WRITES=true\n' ` +
 	`>/etc/systemd/system/service.d/disk.conf`
 
-// newHosts boots machines in one network. Each can read the packages as /packages, Docker 26 as /docker-26, all engines
-// that the tests have installed as /engines, and this machine's /usr as /host-usr.
+// newHosts boots machines in one network. Each can read the packages as /packages, this machine's /usr as /host-usr,
+// and the tools /docker-26, /docker-29 and /buildx.
 func newHosts(t *testing.T, names ...string) []*host {
 	t.Helper()
-	system, docker := systemtest.Cache("debian"), systemtest.Cache("engines/docker-26")
-	farm := systemtest.NewFarm(t, "systemd-nspawn", "nsenter", "make", docker+"/dockerd")
+	system := systemtest.Tool("debian")
+	binds := map[string]string{"/packages": packages, "/host-usr": "/usr"}
+	for _, tool := range []string{"docker-26", "docker-29", "buildx"} {
+		if dir, err := filepath.EvalSymlinks(systemtest.Tool(tool)); err == nil {
+			binds["/"+tool] = dir
+		}
+	}
+	farm := systemtest.NewFarm(t, "systemd-nspawn", "nsenter", "make", systemtest.Tool("docker-26/dockerd"))
 	_, err := os.Stat(system)
 	needs.NoError(t, err)
 	check(t, makePackages())
@@ -62,9 +68,7 @@ func newHosts(t *testing.T, names ...string) []*host {
 	for i, name := range names {
 		h, err := farm.AddHost(ctx, name, netfarm.NetworkLink{})
 		check(t, err)
-		m, err := h.StartMachine(ctx, system, map[string]string{
-			"/packages": packages, "/docker-26": docker, "/engines": systemtest.Cache("engines"), "/host-usr": "/usr",
-		})
+		m, err := h.StartMachine(ctx, system, binds)
 		check(t, err)
 		hosts[i] = &host{t, ctx, h, farm, m}
 		hosts[i].run(ignoreFullDisk)

@@ -12,6 +12,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // startDocker starts the Docker in /docker-26 as a service. Docker only pulls, so it needs no network and no real runc.
@@ -78,6 +79,7 @@ func addLargeImage(t *testing.T, registry *hub.Hub, repo, tag string, seed uint6
 // The test runs every code block of docs/docker.md in its order, on one server and one agent. Then the server tries
 // fast start.
 func TestTheStartPageForDockerHosts(t *testing.T) {
+	systemtest.OnlyLong(t, "TestThePackage installs the package")
 	t.Parallel()
 	page := docpage.Read(t, filepath.Join(root, "docs/docker.md"))
 	page.Next("make package")

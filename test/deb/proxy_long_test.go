@@ -301,7 +301,7 @@ func TestTheRegistryProxyKeepsTheSettingsOfACompany(t *testing.T) {
 func TestSwarmComposeAndFastStartPullThroughTheProxy(t *testing.T) {
 	systemtest.OnlyLong(t, coveredInCI)
 	t.Parallel()
-	compose, err := os.ReadFile(systemtest.Cache("tools/compose/bin/docker-compose"))
+	compose, err := os.ReadFile(systemtest.Tool("compose/bin/docker-compose"))
 	needs.NoError(t, err)
 	f := newProxyFarm(t, docker29, docker29, docker26)
 	f.join("upstreams: {ghcr.io: {tag_ttl: 1s}}")

@@ -18,7 +18,7 @@ const proxyOn = "p2pctl setup docker --proxy --yes"
 // The scripts install a Docker for runDocker. Docker 29 has the containerd image store by default, and the others have
 // the classic store.
 const (
-	docker29 = "ln -s /engines/docker-29/* /usr/bin"
+	docker29 = "ln -s /docker-29/* /usr/bin"
 	docker26 = "ln -s /docker-26/* /usr/bin"
 	docker20 = `ln -s /host-usr/sbin/dockerd /host-usr/sbin/docker-proxy /host-usr/bin/containerd* /usr/bin
 ln -s /docker-26/docker /usr/bin
@@ -31,7 +31,7 @@ ln -s true /usr/bin/runc
 ln -s env /usr/bin/sudo
 mkdir -p /disk/docker /etc/docker /root/.docker/cli-plugins /root/empty
 ln -s /disk/docker /var/lib/docker
-ln -s /engines/docker-buildx /root/.docker/cli-plugins
+ln -s /buildx/docker-buildx /root/.docker/cli-plugins
 cat >/etc/systemd/system/docker.service <<'END'
 [Service]
 Type=notify

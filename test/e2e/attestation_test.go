@@ -43,7 +43,7 @@ func (w *world) attestedImage(
 
 func TestDocker29PullsAttestedImagesWhileTheUpstreamIsDown(t *testing.T) {
 	t.Parallel()
-	docker29 := systemtest.Cache("engines/docker-29")
+	docker29 := systemtest.Tool("docker-29")
 	w := newWorld(t, docker29+"/dockerd")
 	registries := map[string]*hub.Hub{
 		"docker.io": w.hub,

@@ -32,6 +32,7 @@ type ciHost struct {
 
 // The test runs every code block of docs/ci.md, except those for which the page says that they have not run.
 func TestThePageAboutCI(t *testing.T) {
+	systemtest.OnlyLong(t, "TestOnlyTheHostAndItsContainersReachTheirPort has the port for containers")
 	t.Parallel()
 	c := newCIHost(t)
 	c.page.Take("registry-mirrors")    // rootless Docker
@@ -169,7 +170,7 @@ func (c *ciHost) deploy() {
 
 // buildTwice builds an image, empties the builder, and builds the image again from the cache in the farm.
 func (c *ciHost) buildTwice(config, create, build string) {
-	programs, buildx := systemtest.Cache("engines/buildkit"), systemtest.Cache("engines/docker-buildx")
+	programs, buildx := systemtest.Tool("buildkit"), systemtest.Tool("buildx/docker-buildx")
 	needs.Program(c.t, filepath.Join(programs, "buildkitd"))
 	needs.Program(c.t, buildx)
 	// The build has no RUN, so BuildKit only looks whether runc exists.

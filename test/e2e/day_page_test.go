@@ -29,7 +29,7 @@ type pageReader struct {
 }
 
 func (f *engineFarm) newPageReader(web []*engineHost) *pageReader {
-	ansible := systemtest.Cache("tools/ansible/bin")
+	ansible := systemtest.Tool("ansible/bin")
 	needs.Program(f.t, filepath.Join(ansible, "ansible-playbook"))
 	r := &pageReader{engineFarm: f, web: web, dir: f.t.TempDir()}
 	var inventory strings.Builder

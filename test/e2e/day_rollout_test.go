@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 const (
@@ -19,6 +20,7 @@ const (
 // is created after a switch runs the pinned digest (P7), also while Docker Hub is down (P3). Docker Hub sends each
 // layer once (P1).
 func TestADeployment(t *testing.T) {
+	systemtest.OnlyLong(t, "TestWarmReachesEveryEngine warms engines, and farm tests cover pins")
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker", "docker-compose", containerd2+"/containerd", docker26+"/dockerd")
 	f := newEngineFarm(t, w, []string{hubUpstream},

@@ -47,6 +47,7 @@ var (
 // may fail. A push may fail only while a killed host is still a member. In the end, dockerd must be able to pull all
 // acknowledged pushes.
 func TestADay(t *testing.T) {
+	systemtest.OnlyLong(t, "test/randomday pulls and pushes while hosts fail")
 	t.Parallel()
 	d := newDay(t, buildPreviousRelease(t), dayDockerds+dayContainerds)
 	d.phase("all hosts run the previous release", noFailures, func() {

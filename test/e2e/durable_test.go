@@ -42,6 +42,7 @@ const (
 // fewer nodes than there are copies, and in some rounds all. In the end, each image whose push was answered 201 must
 // have its tag, and all its blobs and manifests on as many nodes as promised, and dockerd must be able to pull it.
 func TestWhatWasAcknowledgedSurvivesKills(t *testing.T) {
+	systemtest.OnlyLong(t, "test/randomday pushes while hosts crash")
 	t.Parallel()
 	w := newWorldFor(t, durableTimeout, "dockerd", "docker")
 	hosts := w.hosts(t, "h", 5)

@@ -22,8 +22,8 @@ import (
 
 // The directories of the newer engines that scripts/setup-test-tools.sh installs.
 var (
-	containerd2 = systemtest.Cache("engines/containerd-2")
-	docker26    = systemtest.Cache("engines/docker-26")
+	containerd2 = systemtest.Tool("containerd-2")
+	docker26    = systemtest.Tool("docker-26")
 )
 
 // anyRegistry makes containerd ask its node for every registry.

@@ -8,12 +8,10 @@
 package e2e
 
 import (
-	"fmt"
-	"os/exec"
-	"sync"
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/test/needs"
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
@@ -23,22 +21,8 @@ const testLimit = 10 * time.Minute
 // programs are the paths of the tested programs and of crane.
 type programs struct{ p2pd, p2pctl, crane string }
 
-// buildCrane builds crane once, and returns its path.
-var buildCrane = sync.OnceValues(func() (string, error) {
-	crane := systemtest.Cache("test-programs/crane")
-	const pkg = "github.com/google/go-containerregistry/cmd/crane"
-	out, err := exec.Command("go", "build", "-C", "../../tools/crane", "-ldflags=-w", "-o", crane, pkg).CombinedOutput()
-	if err != nil {
-		return "", fmt.Errorf("build crane: %w\n%s", err, out)
-	}
-	return crane, nil
-})
-
 func build(t *testing.T) programs {
 	t.Helper()
-	crane, err := buildCrane()
-	if err != nil {
-		t.Fatal(err)
-	}
+	crane := needs.Program(t, systemtest.Tool("crane/crane"))
 	return programs{systemtest.Program(t, "./cmd/p2pd"), systemtest.Program(t, "./cmd/p2pctl"), crane}
 }

@@ -18,7 +18,7 @@ import (
 // Only a third host has pulled the images before. One tag has moved since (P15).
 func TestDocker29AndContainerdPullCachedImagesInOutages(t *testing.T) {
 	t.Parallel()
-	docker29 := systemtest.Cache("engines/docker-29")
+	docker29 := systemtest.Tool("docker-29")
 	w := newWorld(t, docker29+"/dockerd", containerd2+"/containerd")
 	hosts := w.hosts(t, "h", 3)
 	w.nodes(t, hosts, "")

@@ -38,7 +38,7 @@ func (s *shell) startDocker(programs string) {
 
 func TestSetupOfDocker29KeepsTheCAOfARegistry(t *testing.T) {
 	t.Parallel()
-	programs := systemtest.Cache("engines/docker-29")
+	programs := systemtest.Tool("docker-29")
 	w := newWorld(t, programs+"/dockerd")
 	harbor := w.upstream(t, "harbor", hub.Config{}, netfarm.OneName("harbor.test"))
 	for i, tag := range []string{"1", "2"} {

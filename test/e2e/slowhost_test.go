@@ -13,10 +13,12 @@ import (
 	"github.com/pullonce/pullonce/ring"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // The owner of a layer has a link of 5 Mbit/s. The engines on the other hosts do not get all of the layer from it (P3).
 func TestEnginesDoNotWaitForASlowOwner(t *testing.T) {
+	systemtest.OnlyLong(t, "transfer/farmtest has slow owners")
 	t.Parallel()
 	const size = 32 * mib
 	w := newWorld(t, "dockerd", "docker", "tc")

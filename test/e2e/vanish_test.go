@@ -25,6 +25,7 @@ const (
 // One of four hosts loses its power or its network during a pull. It owns some of the layers. The other hosts must
 // complete the pull, and must not download again what they have.
 func TestAHostThatVanishesStopsNobody(t *testing.T) {
+	systemtest.OnlyLong(t, "transfer/farmtest cuts off owners")
 	t.Parallel()
 	for name, vanish := range map[string]func(context.Context, *netfarm.Host, ...*process.Process) error{
 		"power": func(_ context.Context, _ *netfarm.Host, running ...*process.Process) error {

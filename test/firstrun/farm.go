@@ -30,7 +30,7 @@ const (
 	// waitLimit bounds each wait. Only a broken program reaches it.
 	waitLimit = 10 * time.Minute
 	// ownDocker is where scripts/setup-test-tools.sh puts Docker, below the project's root.
-	ownDocker = ".cache/engines/docker-26"
+	ownDocker = ".cache/tools/docker-26"
 	// oldestDocker is the oldest major version with which fast start has run.
 	oldestDocker = 26
 )

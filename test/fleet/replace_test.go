@@ -62,7 +62,7 @@ func TestEveryHostIsReplacedWithoutALoss(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			if c.name != "kill" {
-				systemtest.OnlyLong(t, "test/kube replaces hosts after SIGTERM, and test/e2e drains them")
+				systemtest.OnlyLong(t, "the case \"kill\" replaces all hosts too")
 			}
 			f := startFleet(t, 4, "5m")
 			for _, old := range slices.Clone(f.hosts) {

@@ -114,7 +114,7 @@ func TestAStolenAgentIsShutOut(t *testing.T) {
 
 // The steps are those of docs/security.md (P5).
 func TestNewTokensShutOutAStolenServer(t *testing.T) {
-	systemtest.OnlyLong(t, "test/testfarm shuts out the thief of a server, and test/kube changes the tokens")
+	systemtest.OnlyLong(t, "test/testfarm shuts out the thief of a server")
 	f := startFleet(t, 2, "72h")
 	stolen := f.aServer()
 	thief := f.steal(stolen)

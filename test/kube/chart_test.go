@@ -12,7 +12,7 @@ const allValues = "testdata/all-values.yaml"
 
 func helm(t *testing.T, args ...string) (string, error) {
 	t.Helper()
-	out, err := exec.CommandContext(t.Context(), tool(t, "tools/kube/bin/helm"), args...).CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), tool(t, "kube/bin/helm"), args...).CombinedOutput()
 	return string(out), err
 }
 

@@ -51,10 +51,10 @@ func absolute(t *testing.T, path string) string {
 	return path
 }
 
-// tool returns the path of a program below .cache.
+// tool returns the path of a program that scripts/setup-test-tools.sh installs.
 func tool(t *testing.T, path string) string {
 	t.Helper()
-	path, err := exec.LookPath(systemtest.Cache(path))
+	path, err := exec.LookPath(systemtest.Tool(path))
 	needs.NoError(t, err)
 	return path
 }
@@ -108,8 +108,8 @@ type node struct {
 // newCluster starts a stand-in for Docker Hub and a control plane without nodes.
 func newCluster(t *testing.T, registry hub.Config) *cluster {
 	t.Helper()
-	c := &cluster{tools: filepath.Dir(tool(t, "tools/kube/bin/kubelet")), nodes: map[string]*node{}}
-	c.path = filepath.Dir(tool(t, "engines/containerd-2/containerd")) + ":" + c.tools
+	c := &cluster{tools: filepath.Dir(tool(t, "kube/bin/kubelet")), nodes: map[string]*node{}}
+	c.path = filepath.Dir(tool(t, "containerd-2/containerd")) + ":" + c.tools
 	// This runs after the farm is closed, because only a cgroup without processes can be removed.
 	t.Cleanup(func() { must(t, c.removeCgroups()) })
 	c.farm = systemtest.NewFarm(t, "unshare")

@@ -60,10 +60,34 @@ func TestTheLifeOfAChart(t *testing.T) {
 	l.addNode(t, "n1")
 	l.publishPullonce(t)
 
-	for _, step := range []struct {
-		name string
-		run  func(*testing.T)
-	}{
+	for _, step := range testsize.Pick(l.usualSteps(), l.allSteps()) {
+		if !t.Run(step.name, step.run) {
+			l.report(t)
+			return
+		}
+	}
+}
+
+type step struct {
+	name string
+	run  func(*testing.T)
+}
+
+func (l life) usualSteps() []step {
+	return []step{
+		{"install on one node", l.install},
+		{"a second node without cluster DNS", l.addNodeWithoutDNS},
+		{"a third node", func(t *testing.T) { l.addNode(t, "n3") }},
+		{"grow to three servers", l.grow},
+		{"deploy", l.deploy},
+		{"all values", l.submitAllValues},
+		{"uninstall", l.uninstall},
+	}
+}
+
+// allSteps are those of make test-long.
+func (l life) allSteps() []step {
+	return []step{
 		{"install on one node", l.install},
 		{"a second node without cluster DNS", l.addNodeWithoutDNS},
 		{"fast start on a third node", l.startFast},
@@ -87,11 +111,6 @@ func TestTheLifeOfAChart(t *testing.T) {
 		{"start afresh with one server", l.startAfresh},
 		{"one server on a volume", l.installWithVolume},
 		{"restore", l.restore},
-	} {
-		if !t.Run(step.name, step.run) {
-			l.report(t)
-			return
-		}
 	}
 }
 

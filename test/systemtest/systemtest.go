@@ -68,6 +68,10 @@ func Keep() bool { return os.Getenv("KEEP") != "" }
 // Cache returns the absolute path of a file below .cache in the repository.
 func Cache(path string) string { return filepath.Join(root(), ".cache", path) }
 
+// Tool returns the absolute path of a program or directory that scripts/setup-test-tools.sh installs, such as
+// "docker-26/dockerd".
+func Tool(path string) string { return Cache(filepath.Join("tools", path)) }
+
 var root = sync.OnceValue(func() string {
 	out, err := exec.Command("go", "env", "GOMOD").Output()
 	if err != nil {
