@@ -119,8 +119,8 @@ func TestABlobThatIsPushedDuringItsEvictionStays(t *testing.T) {
 		stop := running(t, s)
 		time.Sleep(30 * time.Second)
 		stop()
-		if !has(s, pushed) || s.Usage().Hosted != 1 {
-			t.Errorf("the oldest blob is kept: %t, with %d hosted ones; want it kept as one", has(s, pushed), s.Usage().Hosted)
+		if isKept, hosted := has(s, pushed), s.Usage().Hosted; !isKept || hosted != 1 {
+			t.Errorf("oldest kept: %t, %d hosted blobs; want it kept, and hosted", isKept, hosted)
 		}
 	})
 }

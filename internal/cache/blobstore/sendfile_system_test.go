@@ -120,7 +120,7 @@ func get(write func(context.Context, io.Writer, int64, int64) error, want []byte
 	return errors.Join(err, served)
 }
 
-// traceServer runs serveOnce under strace, and returns a line for each of the system calls, with the paths of its files.
+// traceServer runs serveOnce under strace, and returns a line for each of these system calls, with its paths.
 func traceServer(t *testing.T, calls string) []byte {
 	t.Helper()
 	strace := needs.Program(t, "strace")

@@ -114,7 +114,8 @@ func TestBadRequestsGetTheCodeOfTheSpecification(t *testing.T) {
 				t.Errorf("GET %s = %d %s; want %d %s", c.path, r.Status, r.Body, c.status, c.code)
 			}
 		}
-		if r := n.Ask(t.Context(), http.MethodGet, "", "Host", "evil.example"); r.Status != http.StatusMisdirectedRequest {
+		r := n.Ask(t.Context(), http.MethodGet, "", "Host", "evil.example")
+		if r.Status != http.StatusMisdirectedRequest {
 			t.Errorf("GET /v2/ with a foreign Host = %d; want 421", r.Status)
 		}
 	})

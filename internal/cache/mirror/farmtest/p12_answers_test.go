@@ -60,7 +60,7 @@ func TestAnAgentCannotForgeATag(t *testing.T) {
 	})
 }
 
-// Gossip only suggests whom to ask. The attacker is the last "server" that is left, but has an agent's certificate (P12).
+// Gossip only suggests whom to ask. The attacker is the only "server" left, but has an agent's certificate (P12).
 func TestAnAgentThatClaimsToBeAServerCannotForgeATag(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		a := testfarm.StealMember(t)
