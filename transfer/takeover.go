@@ -200,6 +200,7 @@ func (s *blobSwarm) tryUpstream(ctx context.Context, crawl tracker.Delay) error 
 
 // judgeTrial blocks until a trial is decided, and reports whether this node has won. ctx ends with the trial's read.
 func (s *blobSwarm) judgeTrial(ctx context.Context, crawl tracker.Delay, speed *speedometer) (won bool) {
+	var bytesBefore int64 // at the previous tick
 	for {
 		isOver := sleep.For(ctx, timing.Tick) != nil
 		if chain, p := s.route.chain(); crawl.IsSilence() && len(chain) > 0 && !p.slowDownload {
@@ -207,13 +208,14 @@ func (s *blobSwarm) judgeTrial(ctx context.Context, crawl tracker.Delay, speed *
 		}
 		bytes, took := speed.read()
 		// Any rate beats a silent root, also that of an upstream that hangs after its first bytes.
-		lacksProof := crawl.IsSilence() && bytes < blockSize && !s.local.isWhole()
-		if !isOver && (took < timing.MinPatience || lacksProof) {
+		hangsToo := crawl.IsSilence() && bytes == bytesBefore && bytes < blockSize && !s.local.isWhole()
+		bytesBefore = bytes
+		if !isOver && (took < timing.MinPatience || hangsToo) {
 			continue
 		}
 		rate := float64(bytes) / max(took, time.Millisecond).Seconds()
 		isTooShort := took < timing.MinPatience && bytes < blockSize && !crawl.IsSilence()
-		won = !isTooShort && !lacksProof && rate > trialGain*crawl.Rate // an upstream that sends nothing never wins
+		won = !isTooShort && !hangsToo && rate > trialGain*crawl.Rate // an upstream that sends nothing never wins
 		s.log.Info("upstream tried beside a slow swarm", slog.String("peer", crawl.Node), slog.Bool("faster", won),
 			slog.Int64("swarm_rate", int64(crawl.Rate)), slog.Int64("upstream_rate", int64(rate)))
 		return won
