@@ -42,11 +42,11 @@ run: build ## run one node that mirrors Docker Hub on 127.0.0.1:5000, with its d
 
 # make lint runs vet. Test programs link faster without debug information.
 GO_TEST = $(GO) test -vet=off -ldflags=-w
-TEST_TIMEOUT = 30m
+TEST_FLAGS = -timeout 30m
 
 .PHONY: test
 test: ## run the tests that need only Go; the same as go test ./...
-	$(GO_TEST) -timeout $(TEST_TIMEOUT) ./...
+	$(GO_TEST) $(TEST_FLAGS) ./...
 
 # All tests of these packages are system tests. go test starts packages in this order, so the slow ones come first.
 SYSTEM_PACKAGES := ./test/deb ./test/e2e ./test/kube ./test/fleet ./test/faststart ./test/compose ./test/netfarm
@@ -56,13 +56,13 @@ MIXED_PACKAGES = $(filter-out $(SYSTEM_PACKAGES),$(patsubst %/,%,$(sort $(dir $(
 
 # These tests start programs whose changes the test cache does not notice, hence -count=1. Because they often wait,
 # two packages run at a time, with four tests each.
-SYSTEM_TEST = $(GO_TEST) -tags system -count=1 -timeout $(TEST_TIMEOUT) -p 2 -parallel 4 $(if $(V),-v)
+SYSTEM_TEST = $(GO_TEST) -tags system -count=1 $(TEST_FLAGS) -p 2 -parallel 4 $(if $(V)$(value RUN),-v)
 SYSTEM_TOOLS = engines $(if $(PKG),$(if $(findstring deb,$(PKG))$(findstring e2e,$(PKG)),ansible) $(findstring kube,$(PKG)),ansible kube)
 # Only make test-long uses these. BuildKit takes minutes to compile.
 SYSTEM_TOOLS += $(if $(PULLONCE_TEST_LONG),buildkit compose)
 
 # PKG=./test/kube  only these packages
-# RUN=regexp       only these tests
+# RUN=regexp       only these tests; implies V=1, so that a skipped one shows
 # V=1              print each test and its progress
 # KEEP=1           keep the directories of the hosts in the temporary directory
 .PHONY: test-system
@@ -76,17 +76,20 @@ else
 	$(SYSTEM_TEST) $(SYSTEM_PACKAGES)
 endif
 
-# DAYS=500  number of random days
-DAYS ?= 100
+# DAYS=500   number of the last day; each is a seed
+# FIRST=101  number of the first day
+DAYS  ?= 100
+FIRST ?= 1
 .PHONY: random-days
 random-days: ## let twelve hosts work while random faults strike, for longer days than in make test
-	$(GO_TEST) -count=1 -timeout 0 ./test/randomday -seeds $(DAYS) -episodes 6
+	$(GO_TEST) -count=1 -timeout 0 ./test/randomday -first $(FIRST) -seeds $(DAYS) -episodes 6
 
-# -k lets the other steps run after one has failed.
+# -k lets the other steps run after one has failed. With CI=true, a missing program is a failure.
 .PHONY: test-long
 test-long: export PULLONCE_TEST_LONG = 1
+test-long: export CI ?= true
 test-long: ## run all scenarios, sizes and platforms, and the random days; needs root
-	$(MAKE) -k test random-days test-system cross release-test TEST_TIMEOUT=2h
+	$(MAKE) -k test random-days test-system cross release-test TEST_FLAGS='-count=1 -timeout 2h'
 
 # Build constraints leave out the benchmarks on macOS.
 .PHONY: cross

@@ -178,23 +178,25 @@ need_root() {
 # fill makes the directory $1 with the function $2. It works in place, because programs from conda-forge contain their path.
 # The lock makes another clone wait, and the file $1.complete tells a finished directory from an interrupted one.
 fill() {
-	mkdir -p "$store" && exec 9>"$1.lock" && flock 9 || return
+	mkdir -p "$store" && exec 9>"$1.lock" || return
+	! command -v flock >/dev/null || flock 9 || return # macOS has none
 	[ ! -e "$1.complete" ] || return 0
 	rm -rf "$1" && "$2" "$1" && touch "$1.complete"
 }
 
-# tool NAME VERSION FUNCTION DESCRIPTION links .cache/tools/NAME to its directory in the store, and calls $action if that is missing.
+# tool NAME VERSION FUNCTION DESCRIPTION calls $action if a tool is missing in the store, and links .cache/tools/NAME to a complete one.
 # The directory's name has a hash of VERSION, which is any text, and of the source of FUNCTION.
 tool() {
 	recipe=$(sed -n "/^$3()/,/^}/p" scripts/setup-test-tools.sh)
 	dir=$store/$1-$(echo "$2 $recipe" | sha256sum | cut -c 1-12)
 	[ -d "$dir" ] || rm -f "$dir.complete"
-	if [ "$(readlink ".cache/tools/$1")" != "$dir" ]; then
-		mkdir -p .cache/tools
-		rm -rf ".cache/tools/$1"
-		ln -s "$dir" ".cache/tools/$1"
-	fi
 	[ -e "$dir.complete" ] || "$action" "$4, in $dir" fill "$dir" "$3"
+	link=.cache/tools/$1
+	if [ ! -e "$dir.complete" ]; then
+		[ ! -L "$link" ] || rm "$link"
+	elif [ "$(readlink "$link")" != "$dir" ]; then
+		mkdir -p .cache/tools && rm -rf "$link" && ln -s "$dir" "$link"
+	fi
 }
 
 # each_missing calls $1 with a description and a command for each thing that has to be installed.

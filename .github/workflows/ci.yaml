@@ -48,7 +48,7 @@ jobs:
   all:
     if: github.event_name == 'push' || github.event_name == 'schedule'
     runs-on: [self-hosted, linux, x64]
-    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
+    timeout-minutes: ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && 360 || 90 }}
     steps:
       - uses: actions/checkout@v5
         with: {fetch-depth: 0, persist-credentials: false} # the upgrade test builds the previous release
@@ -56,7 +56,7 @@ jobs:
         with: {go-version: "1.26", check-latest: true, cache: false}
       - if: github.event_name != 'schedule'
         run: .ci/run
-      - if: github.event_name == 'schedule'
+      - if: github.event_name == 'schedule' || github.ref_type == 'tag' # it also checks the files of a release
         run: make test-long
       - if: failure()
         uses: actions/upload-artifact@v4

@@ -23,7 +23,7 @@ var (
 	seeds    = flag.Uint64("seeds", 3, "the last seed")
 	first    = flag.Uint64("first", 1, "the first seed")
 	onlySeed = flag.Uint64("seed", 0, "play only this seed")
-	episodes = flag.Int("episodes", testsize.Pick(3, 6), "the number of episodes in a day")
+	episodes = flag.Int("episodes", 3, "the number of episodes in a day")
 )
 
 const (

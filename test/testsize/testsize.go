@@ -1,5 +1,5 @@
 // Package testsize tells a test how much work to do. By default a test uses few seeds and small sizes, so that `go test
-// ./...` takes minutes. `make test-long` sets PULLONCE_TEST_LONG=1, which selects all scenarios, seeds and sizes.
+// ./...` takes minutes. `make test-long` sets PULLONCE_TEST_LONG=1, which selects all scenarios and the full sizes.
 package testsize
 
 import (
