@@ -144,10 +144,11 @@ func TestANodeThatHasFinishedStaysASourceForThoseThatStartLater(t *testing.T) {
 		first := f.Others(owner)[0]
 		testfarm.PullAt(t, testfarm.AppRepo, d, first)
 		time.Sleep(100 * time.Millisecond)
+		// Between two equally fast sources, chance would decide.
+		owner.Host.SetNetworkLink(simnet.NetworkLink{Up: 100 * testfarm.Mbit})
 		testfarm.PullAt(t, testfarm.AppRepo, d, f.Others(owner, first)...)
-		if sent := first.MustStatus().Peers.BytesSent; sent < size/4 {
-			t.Errorf("the node that finished first has sent %d bytes of a blob of %d; want at least a quarter",
-				sent, size)
+		if sent := first.MustStatus().Peers.BytesSent; sent < size/2 {
+			t.Errorf("the node that finished first has sent %d bytes of a blob of %d; want at least half", sent, size)
 		}
 	})
 }
