@@ -41,8 +41,9 @@ const (
 	checkIntervalPerHost = 10 * time.Millisecond
 	// writesAtOnce lets Raft batch many hosts into one fsync when a large farm starts.
 	writesAtOnce = 32
-	// verdictTimeout is how long Remove waits for gossip to declare an unresponsive host gone.
-	verdictTimeout = time.Minute
+	// verdictTimeout is how long Remove waits for gossip to declare an unresponsive host gone. That takes
+	// longer in a larger farm, see gossip.LAN.
+	verdictTimeout = 3 * time.Minute
 )
 
 // Config says how long hosts are remembered. Start from Default.

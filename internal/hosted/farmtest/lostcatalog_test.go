@@ -16,6 +16,11 @@ import (
 
 // replaceAllServers kills the servers at the same time, and starts as many new ones with empty disks.
 func replaceAllServers(f *testfarm.Farm) {
+	swapServers(f)
+	time.Sleep(100 * time.Second) // the new servers found a catalog, and gossip gives up the old ones
+}
+
+func swapServers(f *testfarm.Farm) {
 	old := f.Servers()
 	f.Kill(old...)
 	for _, n := range old {
@@ -24,7 +29,6 @@ func replaceAllServers(f *testfarm.Farm) {
 	for range old {
 		f.Add(nil)
 	}
-	time.Sleep(45 * time.Second) // the new servers found a catalog, and the agents find them
 }
 
 // wantLost checks that no node takes or resolves hosted names, and that the operator is told what to do.
@@ -91,6 +95,24 @@ func TestNewServersOpenNoRegistryWhileAHostRemembersTheCatalog(t *testing.T) {
 		testfarm.WantStable(t, pinned, f.Nodes...)
 		for _, n := range f.Nodes {
 			f.AwaitReady(n)
+		}
+	})
+}
+
+// Agents look for new servers long before gossip has given up the old ones.
+func TestNewServersLearnOfTheLostCatalogWithinSeconds(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
+		testfarm.SetUser(t, f, f.Nodes[0], "alice", "a")
+		time.Sleep(10 * time.Second)
+		for _, n := range f.Agents() { // their next regular look at the seeds is then 30 s away
+			n.Restart()
+		}
+		time.Sleep(2 * time.Second)
+		swapServers(f)
+		time.Sleep(10 * time.Second)
+		if got := testfarm.PushAs(t, f.Servers()[0], "", "", "team/app"); got != http.StatusServiceUnavailable {
+			t.Errorf("an anonymous push 10 s after the loss of all servers = %d; want 503", got)
 		}
 	})
 }

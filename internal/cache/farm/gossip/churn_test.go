@@ -119,3 +119,14 @@ func TestTwoNodesWithOneIDRaiseAnAlarm(t *testing.T) {
 		eventually(t, 5*time.Minute, "the alarm ends", func() bool { return nodes[0].Conflict() == "" })
 	})
 }
+
+// A host that is short of CPU may answer no probe for a while.
+func TestASilentMemberIsGoneAfterHalfAMinuteToAMinute(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := farm(t, newNetwork(t), 5)
+		rest := nodes[:4]
+		nodes[4].kill()
+		always(t, 30*time.Second, "it stays a member", func() bool { return allKnow(rest, 5) })
+		eventually(t, 30*time.Second, "all miss it", func() bool { return allKnow(rest, 4) })
+	})
+}

@@ -89,12 +89,14 @@ type Timings struct {
 	GoodbyeTimeout time.Duration
 }
 
-// LAN returns the timings for a datacenter, which detect an unresponsive member within seconds.
+// LAN returns the timings for a datacenter. They are patient, because hosts that are short of CPU respond late, and
+// each false verdict causes more gossip. A dead member counts as gone after about 40 s in a farm of up to ten, 70 s in one
+// of 100, and 100 s in one of 1,000. Pulls do not wait for that: they probe their peers themselves.
 func LAN() Timings {
 	return Timings{
-		ProbeInterval:    2 * time.Second,
-		ProbeTimeout:     500 * time.Millisecond,
-		SuspicionMult:    3,
+		ProbeInterval:    5 * time.Second,
+		ProbeTimeout:     3 * time.Second,
+		SuspicionMult:    6,
 		GossipInterval:   time.Second,
 		ExchangeInterval: 30 * time.Second,
 		StreamTimeout:    30 * time.Second,

@@ -302,20 +302,41 @@ func (g *Gossip) Remove(id string) {
 	}
 }
 
-// RespondsOverUDP reports whether a member responds to one of five pings over UDP. Gossip itself falls back to TCP,
-// which hides a closed UDP port. It returns false unless Run is active.
-func (g *Gossip) RespondsOverUDP(ctx context.Context, m member.Member) bool {
+const (
+	udpPings  = 5
+	pingPause = 500 * time.Millisecond // far below the timeout of a ping
+)
+
+// RespondsOverUDP reports whether any of the members responds to a ping over UDP. It sends five, to one member after the
+// other. Gossip itself falls back to TCP, which hides a closed UDP port. It returns false unless Run is active.
+func (g *Gossip) RespondsOverUDP(ctx context.Context, members ...member.Member) bool {
 	list := g.list.Load()
-	address, err := netip.ParseAddrPort(m.GossipAddr)
-	if list == nil || err != nil {
+	if list == nil || len(members) == 0 {
 		return false
 	}
-	for try := 0; try < 5 && ctx.Err() == nil; try++ {
-		if _, err := list.Ping(m.ID, net.UDPAddrFromAddrPort(address)); err == nil {
+	responded := make(chan struct{}, 1)
+	for try := 0; try < udpPings && ctx.Err() == nil; try++ {
+		go func() { // it ends after Timings.ProbeTimeout
+			if ping(list, members[try%len(members)]) == nil {
+				chans.Notify(responded)
+			}
+		}()
+		select {
+		case <-responded:
 			return true
+		case <-time.After(pingPause):
 		}
 	}
 	return false
+}
+
+func ping(list *memberlist.Memberlist, m member.Member) error {
+	address, err := netip.ParseAddrPort(m.GossipAddr)
+	if err != nil {
+		return err
+	}
+	_, err = list.Ping(m.ID, net.UDPAddrFromAddrPort(address))
+	return err
 }
 
 // setSelf stores this node's own entry. news is true when the encoded entry differs from the one before.

@@ -61,7 +61,9 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 	defer round.Stop()
 	seek := time.NewTicker(t.GossipInterval)
 	defer seek.Stop()
-	foundBy := time.Now().Add(2 * t.GossipInterval) // see seeksServers
+	probe := time.NewTicker(t.ProbeInterval)
+	defer probe.Stop()
+	foundBy := time.Now().Add(2 * t.GossipInterval) // see isSeeker
 	var reintroduce <-chan time.Time
 	for {
 		select {
@@ -83,7 +85,11 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 			g.contactAny(ctx, list)
 			chans.Notify(g.selfChanged) // some members declare the old address dead later than this one
 		case <-seek.C:
-			if g.seeksServers() {
+			if g.isSeeker() && len(g.liveServers()) == 0 {
+				g.contact(ctx, list, sample(g.otherSeeds(ctx), maxSeeds))
+			}
+		case <-probe.C: // gossip itself needs about a minute to give up all servers
+			if g.isSeeker() && !g.Self().Server && !g.RespondsOverUDP(ctx, g.liveServers()...) {
 				g.contact(ctx, list, sample(g.otherSeeds(ctx), maxSeeds))
 			}
 		case <-round.C:
@@ -108,13 +114,15 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 	}
 }
 
-// seeksServers reports whether this node should contact the seeds now, because all servers are gone. Servers that start
-// without their data know no agent, and must learn of the farm's catalog before they found an empty one.
-func (g *Gossip) seeksServers() bool {
-	if g.Self().WrittenCatalog == "" || g.lacksKey() || rand.N(max(g.table.size(), 1)) >= serverSeekers {
-		return false
-	}
-	return len(g.table.find(1, func(m *member.Member) bool { return m.Server && m.Alive() })) == 0
+// isSeeker reports whether it is this node's turn to contact the seeds if the farm has lost all servers. Servers that
+// start without their data know no agent, and must learn of the farm's catalog before they found an empty one.
+func (g *Gossip) isSeeker() bool {
+	return g.Self().WrittenCatalog != "" && !g.lacksKey() && rand.N(max(g.table.size(), 1)) < serverSeekers
+}
+
+// liveServers returns some of the servers that count as alive.
+func (g *Gossip) liveServers() []member.Member {
+	return g.table.find(udpPings, func(m *member.Member) bool { return m.Server && m.Alive() })
 }
 
 func (g *Gossip) setJoined() { g.joinedOnce.Do(func() { close(g.joined) }) }
