@@ -21,6 +21,7 @@ import (
 // Limits against outsiders, for each of the two ports.
 const (
 	maxHandshakes      = 256
+	maxWaiting         = 1024 // a whole farm may call one owner at the same moment
 	maxHandshakesPerIP = 64
 	// handshakeTimeout is long, because a host that is short of CPU would only have to repeat a cancelled handshake.
 	handshakeTimeout = 30 * time.Second

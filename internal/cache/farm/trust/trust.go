@@ -60,12 +60,13 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
 	if cfg.Dir == "" {
 		return nil, errors.New("trust: no data directory")
 	}
+	limits := handshake.Limits{Running: maxHandshakes, Waiting: maxWaiting, PerIP: maxHandshakesPerIP}
 	t := &Trust{
 		cfg: cfg, parts: parts, log: log,
 		handshaker:     &handshake.Handshaker{Timeout: handshakeTimeout, Refusals: handshake.NewRefusals(log)},
-		memberSlots:    handshake.NewLimiter(maxHandshakes, maxHandshakesPerIP),
-		joinSlots:      handshake.NewLimiter(maxHandshakes, maxHandshakesPerIP),
-		newcomers:      make(chan net.Conn, maxHandshakes),
+		memberSlots:    handshake.NewLimiter(limits),
+		joinSlots:      handshake.NewLimiter(limits),
+		newcomers:      make(chan net.Conn, maxWaiting),
 		membersChanged: make(chan struct{}, 1),
 	}
 	var err error

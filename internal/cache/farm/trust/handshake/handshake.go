@@ -55,7 +55,9 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 	gotHello := false
 	config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		gotHello = true
-		slot.SetActive(true)
+		if err := slot.awaitTurn(ctx); err != nil {
+			return nil, err
+		}
 		if !slices.Contains(hello.SupportedVersions, tls.VersionTLS13) {
 			refusal = Refuse(OldVersion, errors.New("does not speak TLS 1.3"))
 			return nil, nil //nolint:nilnil // keeps the configuration: TLS refuses by itself, with the right alert

@@ -9,6 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
@@ -16,24 +18,39 @@ import (
 // only a few milliseconds of CPU, but a starved host takes seconds to get them.
 const minTime = 10 * time.Second
 
+// maxTurn is how long a handshake delays those that wait. It then goes on beside them, so that a client that sends its
+// hello and nothing more holds nobody up for long.
+const maxTurn = time.Second
+
 // errNoRoom is the cause with which a Limiter cancels a handshake.
 var errNoRoom = errors.New("too many handshakes at once")
 
+// Limits are the bounds of a Limiter.
+type Limits struct {
+	Running int // handshakes that are worked on at once
+	Waiting int // further connections
+	PerIP   int // connections of both kinds from one IP address
+}
+
 // A Limiter bounds the number of unauthenticated connections, in total and per IP address, so that idle connections
-// cost a bounded number of goroutines.
+// cost a bounded number of goroutines. Connections that have sent their hello take turns in the order of arrival,
+// because a member would take a refusal for this node's death.
 //
 // At a limit, a new connection evicts the oldest idle one. Because a member sends its hello immediately, idle outsiders
-// cannot lock members out. A connection that has sent something keeps its slot for minTime, so that a burst of members,
-// such as a thousand nodes starting together, does not cancel its own handshakes. Members that get no slot retry.
+// cannot lock members out. A connection that has sent something keeps its slot for minTime, so that a burst of members
+// does not cancel its own handshakes. Members that get no slot retry.
 type Limiter struct {
 	total, perIP int
+	turns        *semaphore.Weighted
 
 	mu    sync.Mutex
 	slots []*Slot // the oldest first
 }
 
-// NewLimiter returns a Limiter for total connections, of which perIP may come from one IP address.
-func NewLimiter(total, perIP int) *Limiter { return &Limiter{total: total, perIP: perIP} }
+// NewLimiter returns a Limiter without connections.
+func NewLimiter(l Limits) *Limiter {
+	return &Limiter{total: l.Running + l.Waiting, perIP: l.PerIP, turns: semaphore.NewWeighted(int64(l.Running))}
+}
 
 // A Slot belongs to one connection until Release.
 type Slot struct {
@@ -41,7 +58,7 @@ type Slot struct {
 	from    netip.Addr
 	began   time.Time
 	cancel  context.CancelCauseFunc
-	active  bool // guarded by Limiter.mu: see SetActive
+	active  bool // guarded by Limiter.mu: the other side has sent its hello
 }
 
 // Acquire reserves a slot for the handshake of a connection, without blocking. At a limit, it evicts an idle or slow
@@ -113,12 +130,22 @@ func (l *Limiter) Len() int {
 	return len(l.slots)
 }
 
-// SetActive records whether the other side has sent what this node waits for. An inactive connection is the first to
-// lose its slot.
-func (s *Slot) SetActive(active bool) {
-	s.limiter.mu.Lock()
-	defer s.limiter.mu.Unlock()
-	s.active = active
+// awaitTurn records that the other side has sent its hello, and blocks until its handshake may go on. The turn ends
+// with ctx, or after maxTurn.
+func (s *Slot) awaitTurn(ctx context.Context) error {
+	l := s.limiter
+	l.mu.Lock()
+	s.active = true
+	l.mu.Unlock()
+	if err := l.turns.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	turn, cancel := context.WithTimeout(ctx, maxTurn)
+	context.AfterFunc(turn, func() {
+		cancel()
+		l.turns.Release(1)
+	})
+	return nil
 }
 
 // Release frees the slot. It may be called more than once.

@@ -3,8 +3,10 @@ package handshake
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"net/netip"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -23,7 +25,7 @@ func (c connFrom) RemoteAddr() net.Addr {
 
 func TestActiveHandshakesKeepTheirSlotsForAWhile(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := NewLimiter(4, 4)
+		l := NewLimiter(Limits{Running: 4, PerIP: 4})
 		c := connFrom{address: "10.0.0.1:9"}
 		var early []context.Context
 		for range 4 {
@@ -31,7 +33,7 @@ func TestActiveHandshakesKeepTheirSlotsForAWhile(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			s.SetActive(true)
+			_ = s.awaitTurn(ctx)
 			early = append(early, ctx)
 		}
 		if _, _, err := l.Acquire(t.Context(), c); err == nil {
@@ -53,13 +55,13 @@ func TestActiveHandshakesKeepTheirSlotsForAWhile(t *testing.T) {
 
 func TestSilentConnectionsLoseTheirSlotsFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := NewLimiter(3, 2)
+		l := NewLimiter(Limits{Running: 3, PerIP: 2})
 		acquire := func(address string) (*Slot, context.Context, error) {
 			ctx, s, err := l.Acquire(t.Context(), connFrom{address: address})
 			return s, ctx, err
 		}
 		s, active, _ := acquire("10.0.0.1:1")
-		s.SetActive(true)
+		_ = s.awaitTurn(active)
 		_, silent, _ := acquire("10.0.0.1:2")
 		_, other, _ := acquire("10.0.0.2:1")
 		if _, _, err := acquire("10.0.0.1:3"); err != nil ||
@@ -69,6 +71,36 @@ func TestSilentConnectionsLoseTheirSlotsFirst(t *testing.T) {
 		}
 		if _, _, err := acquire("10.0.0.3:1"); err != nil || other.Err() == nil || active.Err() != nil {
 			t.Errorf("Acquire() for a fourth connection = %v; want the slot of the oldest silent one", err)
+		}
+	})
+}
+
+// The clients never finish their handshakes, which is the worst case for those behind them.
+func TestHandshakesBeyondTheRunningOnesWait(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const running, all = 3, 48
+		l := NewLimiter(Limits{Running: running, Waiting: all - running, PerIP: 1})
+		var started atomic.Int64
+		for i := range all {
+			ctx, s, err := l.Acquire(t.Context(), connFrom{address: fmt.Sprintf("10.0.0.%d:9", i)})
+			if err != nil {
+				t.Fatalf("Acquire() for connection %d = %v; want it to wait", i, err)
+			}
+			go func() {
+				if s.awaitTurn(ctx) == nil {
+					started.Add(1)
+				}
+			}()
+			synctest.Wait()
+		}
+		if _, _, err := l.Acquire(t.Context(), connFrom{address: "10.0.1.1:9"}); err == nil {
+			t.Error("Acquire() with a full queue = nil; want an error")
+		}
+		for want := int64(running); want <= all; want += running {
+			if synctest.Wait(); started.Load() != want {
+				t.Fatalf("%d handshakes have started; want %d", started.Load(), want)
+			}
+			time.Sleep(maxTurn)
 		}
 	})
 }
