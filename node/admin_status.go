@@ -87,7 +87,6 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 	alarms := slices.Concat([]string{usage.Alarm}, n.trust.Alarms(), n.portAlarms(), n.rollout.Alarms(),
 		[]string{n.gossip.Conflict()}, n.hostedAlarms())
 	if !s.Store.IsFull() { // or these are its consequences
-		alarms = append(alarms, n.transfers.Slowness())
 		alarms = append(alarms, n.rollout.FetchAlarms()...)
 		if err := n.replicas.RepairError(); err != nil {
 			alarms = append(alarms, err.Error())

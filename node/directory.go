@@ -138,7 +138,7 @@ func (d *directory) announce(change func(*member.Member)) {
 	}
 }
 
-// setImpaired announces by gossip whether other nodes should avoid this one, because its disk fails or it is slow.
+// setImpaired announces by gossip whether other nodes should avoid this one, because its disk fails.
 func (d *directory) setImpaired(impaired bool) {
 	d.announce(func(m *member.Member) { m.Impaired = impaired })
 }
@@ -165,6 +165,9 @@ func (d *directory) Others() []member.Member {
 	}
 	return d.others
 }
+
+// Version returns a number that changes with every change of a member.
+func (d *directory) Version() uint64 { return d.gossip.Version() }
 
 // findOthers returns the members of Others for which keep returns true. It copies no other member.
 func (d *directory) findOthers(keep func(*member.Member) bool) []member.Member {

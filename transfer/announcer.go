@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/swarm"
@@ -56,13 +57,19 @@ func (a *announcer) findNeighbours(now time.Duration) {
 	}
 	hasEnough := a.fetcher.Peers()+a.neighbours.connecting() >= swarm.NeighboursFor(a.list.Count())
 	switch {
-	case hasEnough && !isStarving:
+	case hasEnough && (!isStarving || a.isBusy()):
 	case len(a.spare) > 0:
 		a.connect(a.spare)
 		a.spare = nil
 	default:
 		a.observer.needsNeighbours()
 	}
+}
+
+// isBusy reports whether pieces may be late only because this host is short of CPU. More neighbours would then cost it
+// more handshakes.
+func (a *announcer) isBusy() bool {
+	return a.peers.IsShortOfCPU() && time.Since(a.meter().Report().Moved) < timing.MaxPatience
 }
 
 // connect opens an Exchange stream to each of the members that is not a neighbour yet. Errors are only logged, because

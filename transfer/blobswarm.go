@@ -55,10 +55,11 @@ type blobSwarm struct {
 	closed chan struct{}      // closed when the blob's files are closed
 
 	// Only run uses these.
-	state    state
-	gateway  bool
-	crawl    crawlWatch
-	download downloadWatch
+	state      state
+	gateway    bool
+	fetchBegan time.Time // zero before the state fetching
+	crawl      crawlWatch
+	download   downloadWatch
 }
 
 // newBlobSwarm returns the swarm of a blob. It does nothing before run is called, and ends with the context node.
@@ -98,6 +99,7 @@ func (s *blobSwarm) live(previous <-chan struct{}) error {
 		}
 	}
 	if !s.local.isWhole() {
+		s.fetchBegan = time.Now()
 		if err := s.during(fetching, s.fetch); err != nil {
 			return err
 		}
@@ -173,7 +175,7 @@ func (s *blobSwarm) commit(context.Context) error {
 	return nil
 }
 
-// check ends the swarm if it is no longer used. While the blob is incomplete, it also looks for a hung disk and for
+// check ends the swarm if it is no longer used. While the blob is incomplete, it also looks for a frozen disk and for
 // stalled or slow sources, so that the fetch can fail over.
 func (s *blobSwarm) check() {
 	if s.life.hasEnded() { // its step waits for a disk that hangs
@@ -186,6 +188,9 @@ func (s *blobSwarm) check() {
 			s.demand.keepFor(0)
 		}
 	}
+	if x != nil && !s.fetchBegan.IsZero() && time.Since(s.fetchBegan) >= timing.Unproven {
+		s.local.reach(s.local.listed, s.local.released)
+	}
 	idleFor := timing.Linger
 	if s.state == serving || s.state == seeding {
 		idleFor = timing.ServeFor
@@ -194,7 +199,7 @@ func (s *blobSwarm) check() {
 	case s.demand.closeIfIdle(idleFor):
 		s.life.end(errAbandoned)
 	case s.local.isWhole():
-	case s.store.Hangs():
+	case s.store.IsFrozen():
 		_ = s.local.checkDisk(errDiskHangs)
 	case s.state == reading:
 		s.checkNeighbours(x)
@@ -224,7 +229,7 @@ func (s *blobSwarm) checkNeighbours(x *exchange) {
 	if s.demand.isHosted() { // there is no upstream, so this ends the fetch
 		patience = timing.Silence
 	}
-	if x != nil && time.Since(s.life.meter().Report().Moved) > patience {
+	if x != nil && !s.store.Hangs() && time.Since(s.life.meter().Report().Moved) > patience {
 		x.markStalled()
 	}
 	chans.Notify(s.reader.Load().gaps)
@@ -235,14 +240,14 @@ func (s *blobSwarm) checkNeighbours(x *exchange) {
 func (s *blobSwarm) checkDownload(x *exchange) {
 	reader := s.reader.Load()
 	flow := s.upstreams.upstream.Flow(s.demand.access().Repository)
-	if !reader.isRequesting.Load() || reader.isTrial.Load() || flow.Limited || !s.hasEgress() {
+	if !reader.isRequesting.Load() || flow.Limited || !s.hasEgress() {
 		s.download = downloadWatch{}
 	} else {
 		remaining := s.demand.manifestSize()
 		if x != nil {
 			remaining = x.list.Size() - int64(x.list.Known())*x.list.PieceSize()
 		}
-		s.download.measure(flow.Bytes, remaining, flow.Patience+s.peers.CPUDelay())
+		s.download.measure(flow, remaining, flow.Patience+s.peers.CPUDelay())
 	}
 	s.route.setOwnPace(s.download.pace)
 }
@@ -269,9 +274,12 @@ func (s *blobSwarm) checkParent(x *exchange) {
 		return
 	default:
 		var crawls bool
-		if delay.Rate, crawls = s.crawl.measure(x, s.isImpaired(delay.Node)); !crawls {
+		if delay.Rate, crawls = s.crawl.measure(x); !crawls {
 			return
 		}
+	}
+	if delay.Stalled == nil && !delay.IsSilence() && s.peers.IsShortOfCPU() {
+		return // the fault may be this host's
 	}
 	select {
 	case s.delays <- delay:

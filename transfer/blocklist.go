@@ -18,6 +18,8 @@ type blocklist struct {
 	tracker *tracker.Tracker
 	owners  *recent.Set[suspect] // could not deliver; the cause may be their upstream or their disk
 	unable  *recent.Set[suspect] // have said that they cannot fetch the blob; their pieces still count
+	// Blobs of which a restored list was false. All hosts of an interrupted download have the same one.
+	refuted *recent.Set[oci.Digest]
 }
 
 // A suspect is a node that has failed with one blob.
@@ -29,6 +31,7 @@ type suspect struct {
 func newBlocklist(t *tracker.Tracker) *blocklist {
 	return &blocklist{
 		tracker: t, owners: recent.NewSet[suspect](timing.Remember), unable: recent.NewSet[suspect](timing.Remember),
+		refuted: recent.NewSet[oci.Digest](timing.Distrust),
 	}
 }
 
@@ -64,7 +67,7 @@ func isMismatch(err error) bool {
 // list to be false. If this node is registered with the sender, it fails over to the next owner.
 func (b *localBlob) receivedWrongPiece(list *piece.List, i int, node string) {
 	chainIsOpen := i == list.Count()-1 && node == b.listSender() // the list's own sender cannot close it
-	ownerDisagrees := b.content.isRestored(list) && b.route.find(node) != nil
+	ownerDisagrees := b.yieldsToParent(list) && b.route.find(node) != nil
 	if chainIsOpen || ownerDisagrees {
 		b.piecesDoNotLeadToDigest(list)
 		return
@@ -72,6 +75,12 @@ func (b *localBlob) receivedWrongPiece(list *piece.List, i int, node string) {
 	if b.route.leave(node, fmt.Errorf("%w: it sends pieces that do not match", tracker.ErrDeclined)) {
 		b.blocklist.addOwner(b.digest, node)
 	}
+}
+
+// yieldsToParent reports whether list counts as false when a parent contradicts it. A restored list does, unless this node
+// is reading the upstream, which will show the truth.
+func (b *localBlob) yieldsToParent(list *piece.List) bool {
+	return b.content.isRestored(list) && !b.isSource()
 }
 
 // piecesDoNotLeadToDigest ends the swarm and blocklists the sender of the list, so that clients retry with a different
@@ -84,6 +93,7 @@ func (b *localBlob) piecesDoNotLeadToDigest(list *piece.List) {
 	sender := b.listSender()
 	if b.content.isRestored(list) {
 		sender = "" // it has sent the same header, but maybe not the false midstates
+		b.blocklist.refuted.Add(b.digest)
 	}
 	b.life.end(b.blameSender(b.digest, sender))
 }
@@ -97,10 +107,11 @@ func (b *localBlob) listSender() string {
 }
 
 // ownerCallsListFalse ends the swarm because the owner says that its piece list does not lead to the digest. The pieces
-// are deleted, and the clients start again. When the list came from that owner, another node issues the next one.
+// are deleted, and the clients start again. When the list came from that owner, another node issues the next one. A node
+// that reads the upstream itself ignores the owner.
 func (b *localBlob) ownerCallsListFalse(owner string) {
 	list, _ := b.content.get()
-	if list == nil || b.isWhole() || b.life.failure() != nil {
+	if list == nil || b.isSource() || b.life.failure() != nil {
 		return
 	}
 	from := b.listSender()

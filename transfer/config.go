@@ -96,6 +96,7 @@ type Flow struct {
 	Bytes    int64         // received since the node started
 	Limited  bool          // a configured rate or status 429 holds them back now
 	Patience time.Duration // how long they may be silent or slow before the successor tries the upstream
+	Silence  time.Duration // how long all requests to the upstream have been without a response
 }
 
 // An UpstreamAccess is a repository together with the credential for reading a blob from it.

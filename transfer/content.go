@@ -68,8 +68,8 @@ func (c *content) get() (*piece.List, blobData) {
 	return c.list, c.data
 }
 
-// isRestored reports whether list comes from a partial blob on disk, with midstates that this node has not computed.
-// Their sender is not known any more, so such a list proves nothing against another node.
+// isRestored reports whether list comes from the file of an interrupted download, on this node or on another. It may hold
+// a wrong byte of the upstream, so it proves nothing against another node, and nobody is to blame for it.
 func (c *content) isRestored(list *piece.List) bool { return c.restored.Load() == list }
 
 // set replaces the piece list and the data, and returns the old data. The caller holds files exclusively and closes the

@@ -310,3 +310,29 @@ func (p *pacer) compare(rate float64) {
 	}
 	p.width, p.settled = p.best, true
 }
+
+// A speedometer measures a read from the upstream, counted from its first byte.
+type speedometer struct {
+	mu    sync.Mutex
+	first time.Time
+	bytes int64
+}
+
+func (m *speedometer) add(n int) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.bytes == 0 {
+		m.first = time.Now()
+	}
+	m.bytes += int64(n)
+}
+
+// read returns the bytes so far, and the time since the first of them.
+func (m *speedometer) read() (bytes int64, took time.Duration) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.bytes == 0 {
+		return 0, 0
+	}
+	return m.bytes, time.Since(m.first)
+}

@@ -22,7 +22,7 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 	for !s.local.isWhole() {
 		err := s.tracker.RunSearch(ctx, tracker.Search{
 			Owner: s.ownerOf(ctx, s.digest, s.demand.access()), Remote: s.fetchFrom, Local: s.fetchHere,
-			Without: s.blocklist.about(s.digest), Hosted: s.demand.isHosted(), Limit: s.blobLimit,
+			Without: s.blocklist.about(s.digest), Hosted: s.demand.isHosted(),
 			Progress: s.local.pieceCount, Delays: s.delays,
 		})
 		if s.local.isWhole() {
@@ -47,7 +47,7 @@ func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a UpstreamAccess)
 		owner := view.OwnerWithout(d, without...)
 		m, ok := view.Member(owner)
 		// The next gateway would only come back to this node.
-		upstreamFailedHere := slices.Contains(without, me.ID) && !r.health.isImpaired()
+		upstreamFailedHere := slices.Contains(without, me.ID) && !r.store.Unwritable()
 		if !ok || m.Zone == me.Zone || upstreamFailedHere {
 			return owner
 		}
@@ -92,7 +92,7 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 // the rest from the upstream. It implements tracker.Search.Local.
 func (s *blobSwarm) fetchHere(ctx context.Context, a tracker.Attempt) error {
 	if a.Crawl != nil { // a trial beside a slow swarm
-		return s.tryUpstream(ctx, *a.Crawl)
+		return s.tryUpstream(ctx, *a.Crawl, a.Slow)
 	}
 	if err := s.store.CheckWritable(); err != nil {
 		return s.local.checkDisk(err)

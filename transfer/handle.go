@@ -66,10 +66,10 @@ func (h *Handle) Size(ctx context.Context) (int64, error) {
 			h.size, err = h.through.size(ctx)
 			return err
 		}
-		if err := h.swarm.life.await(ctx, h.swarm.local.listed); err != nil {
+		if err := h.swarm.life.await(ctx, h.swarm.local.sized); err != nil {
 			return err
 		}
-		h.size = h.swarm.local.current().list.Size()
+		h.size = h.swarm.local.size.Load()
 		return nil
 	})
 	return h.size, err
@@ -150,7 +150,7 @@ func (h *Handle) try(ctx context.Context, operation func(context.Context) error)
 	own, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(s.life.ctx, func() {
-		if !s.local.isWhole() {
+		if !s.local.isWhole() || errors.Is(s.life.failure(), errPieceLost) {
 			cancel()
 		}
 	})()
@@ -176,9 +176,12 @@ func (h *Handle) prepareRetry(err error) bool {
 		h.through = newPassThrough(h.manager, h.want)
 		if h.sent {
 			h.through.list = h.reader.x.list.Clone() // other clients extend their copies
+			h.through.swarmClosed = h.swarm.closed
 		}
 		h.leaveSwarm()
 		return true
+	case errors.Is(err, errPieceLost) && h.swarm.local.isWhole(): // the digest has proven the bytes so far
+		return h.rejoin()
 	case h.sent:
 		return false
 	case isFalse && h.through != nil:
@@ -191,15 +194,20 @@ func (h *Handle) prepareRetry(err error) bool {
 		defer h.swarm.local.content.files.RUnlock()
 		return true
 	case isFalse:
-		next, err := h.manager.swarm(h.want)
-		if err != nil {
-			return false
-		}
-		h.leaveSwarm()
-		h.swarm = next
-		return true
+		return h.rejoin()
 	}
 	return false
+}
+
+// rejoin moves to the blob's next swarm, and reports whether there is one.
+func (h *Handle) rejoin() bool {
+	next, err := h.manager.swarm(h.want)
+	if err != nil {
+		return false
+	}
+	h.leaveSwarm()
+	h.swarm = next
+	return true
 }
 
 // explain wraps errors that only concern this node, such as a cancelled fetch, in errEnded, which is an
@@ -223,7 +231,7 @@ func (h *Handle) ready(ctx context.Context, off int64) error {
 		return h.checkSize(h.through.list.Size())
 	}
 	s := h.swarm
-	if err := s.life.await(ctx, s.local.listed); err != nil {
+	if err := s.life.await(ctx, s.local.released); err != nil {
 		return err
 	}
 	x := s.local.current()
@@ -314,15 +322,7 @@ func (h *Handle) closeReader() {
 	case r.whole != nil:
 		_ = r.whole.Close()
 	default:
-		done, err := h.manager.enter()
-		if err != nil {
-			_ = r.partial.Close()
-			return
-		}
-		go func() {
-			defer done()
-			_ = r.partial.Close()
-		}()
+		h.manager.inBackground(func() { _ = r.partial.Close() })
 	}
 }
 

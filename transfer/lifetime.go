@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"sync"
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
@@ -16,6 +17,8 @@ var (
 	errAbandoned = errors.New("nobody waits for the blob any more")
 	// errEnded is returned to clients when this node ends their fetch.
 	errEnded = oci.FarmError("this node has ended the download")
+	// errPieceLost ends a swarm whose whole blob has turned out to be damaged. Its clients go on with a new swarm.
+	errPieceLost = fmt.Errorf("%w: a piece on its disk is damaged", errEnded)
 )
 
 // A lifetime is the context of one swarm, together with the error that has ended it. Any part of the swarm may end it.

@@ -2,11 +2,11 @@ package transfer
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"fmt"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
 	"github.com/pullonce/pullonce/internal/cache/oci"
@@ -27,8 +27,16 @@ type localBlob struct {
 	route   *route
 	content *content
 
-	listed chan struct{} // closed when there is a piece list
-	whole  chan struct{} // closed when every piece is here and checked
+	// Each of these channels is closed before the next one.
+	sized  chan struct{} // size is set. This needs no disk, so clients get their headers while it hangs
+	listed chan struct{} // there is a piece list, and an exchange
+	// Clients and registered nodes may have the list and its pieces. A restored list is held back until a parent has sent
+	// the same midstates, the digest has proven it, or timing.Unproven is over.
+	released chan struct{}
+	whole    chan struct{} // every piece is here, and was checked by this process
+
+	size      atomic.Int64 // bytes, according to the latest list
+	rootBytes atomic.Int64 // how much of the blob the root has read, as the midstates from parents show
 
 	mu       sync.Mutex // no method of an exchange is called with it
 	exchange *exchange
@@ -40,7 +48,8 @@ type localBlob struct {
 func newLocalBlob(r *resources, d oci.Digest, life *lifetime, route *route, log *slog.Logger) *localBlob {
 	b := &localBlob{
 		resources: r, digest: d, log: log, life: life, route: route,
-		listed: make(chan struct{}), whole: make(chan struct{}),
+		sized: make(chan struct{}), listed: make(chan struct{}), released: make(chan struct{}),
+		whole: make(chan struct{}),
 	}
 	b.content = &content{r: r, digest: d, checkDisk: b.checkDisk}
 	return b
@@ -82,11 +91,39 @@ func (b *localBlob) setRole(r role) {
 	}
 }
 
-// blobComplete implements observer.
-func (b *localBlob) blobComplete() {
+// reach closes the channels of the steps that the blob has reached, unless they are closed.
+func (b *localBlob) reach(steps ...chan struct{}) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	closeOnce(b.whole)
+	for _, step := range steps {
+		closeOnce(step)
+	}
+}
+
+// blobComplete implements observer.
+func (b *localBlob) blobComplete() {
+	if _, data := b.content.get(); data.partial != nil && !data.partial.IsVerified() {
+		b.group.Go(func() { b.verify(data.partial) })
+		return
+	}
+	b.reach(b.listed, b.released, b.whole)
+}
+
+// verify checks the pieces that an earlier download has left in a complete partial blob. The store reports a corrupt
+// one to Manager.Corrupted, and the exchange then fetches it again.
+func (b *localBlob) verify(partial *blobstore.Partial) {
+	partial.Verify()
+	if _, data := b.content.get(); data.partial == partial && partial.IsVerified() {
+		b.reach(b.listed, b.released, b.whole)
+	}
+}
+
+// noteMidstates records that a parent has sent the first n midstates of list.
+func (b *localBlob) noteMidstates(list *piece.List, n int) {
+	b.rootBytes.Store(int64(n) * list.PieceSize())
+	if !chans.IsClosed(b.released) && len(list.Midstates(n+1)) == 0 {
+		b.reach(b.released)
+	}
 }
 
 // needsNeighbours implements observer.
@@ -98,7 +135,7 @@ func (b *localBlob) checkDisk(err error) error {
 	if errors.Is(err, blobstore.ErrNotStored) {
 		b.unstorable.Add(b.digest)
 		b.life.end(err)
-		chans.Notify(b.health.changed)
+		chans.Notify(b.diskFailed)
 	}
 	return err
 }
@@ -120,15 +157,15 @@ func (b *localBlob) openStored() error {
 	b.content.files.Lock()
 	defer b.content.files.Unlock()
 	list := partial.List()
-	if list.Computed() < list.Known() {
-		b.content.restored.Store(list)
-	}
+	b.content.restored.Store(list)
 	return b.replace(list, "", blobData{partial: partial})
 }
 
 // useList makes list the piece list of the blob and opens the partial blob for it. If the store has the whole blob by
 // now, it uses that instead. from is the node that has sent the list; "" for one of this node.
 func (b *localBlob) useList(list *piece.List, from string) error {
+	b.size.Store(list.Size())
+	b.reach(b.sized)
 	err := b.openPartial(list, from)
 	if errors.Is(err, blobstore.ErrWhole) { // something else has stored it in the meantime
 		return b.openWhole()
@@ -210,28 +247,33 @@ func (b *localBlob) replace(list *piece.List, from string, data blobData) error 
 	}
 	old.close()
 	b.group.Go(x.run)
-	closeOnce(b.listed)
-	if x.pieces().Full() {
-		b.blobComplete()
+	b.size.Store(list.Size())
+	b.reach(b.sized, b.listed)
+	switch {
+	case data.isWhole():
+		b.reach(b.released, b.whole)
+	case x.pieces().Full():
+		b.verify(data.partial)
+	case !b.content.isRestored(list):
+		b.reach(b.released)
 	}
 	return nil
 }
 
-// put stores a small blob that has arrived in one message, and has been verified.
-func (b *localBlob) put(ctx context.Context, data []byte, origin blobstore.Origin) error {
-	if x := b.current(); x != nil && x.list.Count() == 1 && x.list.Size() == int64(len(data)) {
-		// Readers wait for the one piece of a partial blob that an earlier fetch has left.
-		if err := b.content.writePiece(x.list, 0, data); err != nil {
-			return err
-		}
-		x.noteStored(0, selfHandle, false)
-		return nil
+// put stores a blob of one piece that has arrived in one message, and has been verified.
+func (b *localBlob) put(data []byte) error {
+	if err := b.useList(piece.Common(b.digest, int64(len(data))), ""); err != nil || b.isWhole() {
+		return err
 	}
-	if err := b.store.Put(ctx, b.digest, data, origin); err != nil {
-		return b.checkDisk(err)
+	x := b.current()
+	if x.list.Count() != 1 || x.list.Size() != int64(len(data)) {
+		return fmt.Errorf("%w: it sends a blob of %d pieces in one message", tracker.ErrDeclined, x.list.Count())
 	}
-	b.tracker.BlobChanged(b.digest)
-	return b.openWhole()
+	if err := b.content.writePiece(x.list, 0, data); err != nil {
+		return err
+	}
+	x.noteStored(0, selfHandle, false)
+	return nil
 }
 
 // commit moves a complete partial blob to its final place on disk, and announces it.

@@ -17,7 +17,6 @@ import (
 	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
-	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -29,9 +28,8 @@ type Manager struct {
 	upstreams   *upstreams
 	setImpaired func(bool)
 	passing     *semaphore.Weighted // limits the bytes of pieces that are passed through
-	passLimit   *tracker.FallbackLimit
-	started     chan struct{} // has a value when a swarm has started
-	running     chan struct{} // closed when Run has begun
+	started     chan struct{}       // has a value when a swarm has started
+	running     chan struct{}       // closed when Run has begun
 
 	mu     sync.Mutex
 	ctx    context.Context           //nolint:containedctx // of Run: swarms outlive the requests that started them
@@ -50,7 +48,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Manager, error) {
 			resources: r, upstream: parts.Upstream, connections: parts.Connections, queue: newReadQueue(cfg.Budget),
 			measured: lru.New[oci.Digest, int64](maxMeasured, timing.Distrust),
 		},
-		passing: semaphore.NewWeighted(cfg.Budget), passLimit: tracker.NewFallbackLimit(),
+		passing: semaphore.NewWeighted(cfg.Budget),
 		started: make(chan struct{}, 1), running: make(chan struct{}), latest: make(map[oci.Digest]*blobSwarm),
 	}, nil
 }
@@ -179,9 +177,9 @@ func (mgr *Manager) startSwarm(w Want) (*blobSwarm, error) {
 	return s, nil
 }
 
-// checkStorable returns blobstore.ErrNotStored when the disk hangs or has just refused the blob.
+// checkStorable returns blobstore.ErrNotStored when the disk is frozen or has just refused the blob.
 func (mgr *Manager) checkStorable(d oci.Digest) error {
-	if mgr.store.Hangs() {
+	if mgr.store.IsFrozen() {
 		return errDiskHangs
 	}
 	if _, err := mgr.store.Stat(d); err != nil && mgr.unstorable.Has(d) {
@@ -219,6 +217,19 @@ func (mgr *Manager) enter() (done func(), err error) {
 	return mgr.group.Done, nil
 }
 
+// inBackground runs work that may wait for the disk in a goroutine, or at once when the manager has stopped.
+func (mgr *Manager) inBackground(work func()) {
+	done, err := mgr.enter()
+	if err != nil {
+		work()
+		return
+	}
+	go func() {
+		defer done()
+		work()
+	}()
+}
+
 // Corrupted tells the manager that the store has found a wrong piece on disk and deleted it, or the whole blob if i is
 // -1. A swarm that serves the blob as a whole ends, and the next client gets a new one. Otherwise the swarm fetches
 // piece i again. In every case the change is announced to the blob's owner.
@@ -228,8 +239,8 @@ func (mgr *Manager) Corrupted(d oci.Digest, i int) {
 	if s == nil {
 		return
 	}
-	if _, data := s.local.content.get(); data.blob != nil || i < 0 {
-		s.life.end(errEnded) // the next swarm sees the store as it is now
+	if s.local.isWhole() || i < 0 {
+		s.life.end(errPieceLost) // the next swarm sees the store as it is now
 		return
 	}
 	if x := s.local.current(); x != nil {
@@ -246,18 +257,18 @@ func (mgr *Manager) Deleted(d oci.Digest) {
 	mgr.tracker.BlobChanged(d)
 }
 
-// Pieces returns the piece list of a blob that this node fetches or serves now, and the pieces that it has. ok is false
+// Holding returns the piece list of a blob that this node fetches or serves now, and the pieces that it has. ok is false
 // when it does neither, or has no piece list yet.
-func (mgr *Manager) Pieces(d oci.Digest) (list *piece.List, have *piece.Bitmap, ok bool) {
+func (mgr *Manager) Holding(d oci.Digest) (_ tracker.Holding, ok bool) {
 	s := mgr.find(d)
 	if s == nil {
-		return nil, nil, false
+		return tracker.Holding{}, false
 	}
 	x := s.local.current()
 	if x == nil {
-		return nil, nil, false
+		return tracker.Holding{}, false
 	}
-	return x.list, x.pieces(), true
+	return tracker.Holding{List: x.list, Have: x.pieces(), Restored: !chans.IsClosed(s.local.released)}, true
 }
 
 // IsReceiving reports whether this node downloads the blob now.
@@ -276,9 +287,6 @@ func (mgr *Manager) Unfinished() []oci.Digest {
 	}
 	return out
 }
-
-// Slowness returns a warning for operators while this node counts as slow, and "" otherwise.
-func (mgr *Manager) Slowness() string { return mgr.health.slowness() }
 
 // Idle reports whether this node has no download or upload in flight.
 func (mgr *Manager) Idle() bool {

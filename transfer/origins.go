@@ -50,6 +50,16 @@ func (o *origins) add(d oci.Digest, peer string, n int64) {
 	}
 }
 
+// peerBytes returns how many bytes of a blob have come from peers in the current fetch.
+func (o *origins) peerBytes(d oci.Digest) int64 {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if b, ok := o.blobs.Get(d); ok {
+		return b.PeerBytes
+	}
+	return 0
+}
+
 // Origin returns where this node last fetched a blob from. It returns the zero Origin when it does not remember a
 // fetch.
 func (mgr *Manager) Origin(d oci.Digest) pulls.Origin {

@@ -119,8 +119,7 @@ func (c *ownerCall) report(ctx context.Context, ended <-chan error) error {
 	return nil
 }
 
-// reportComplete releases the owner once the store has verified the blob. Until then, a piece that an earlier fetch has
-// left on disk may turn out to be corrupt, and must come from the swarm again.
+// reportComplete releases the owner once the blob has gone to the store.
 func (c *ownerCall) reportComplete() {
 	if c.life.await(c.stream.Context(), c.stored) == nil && c.local.current().pieces().Full() {
 		_ = c.stream.Send(&transferpb.RegisterRequest{Complete: true})
@@ -180,10 +179,13 @@ func (c *ownerCall) extendSwarm(r *transferpb.RegisterReply) error {
 		return fmt.Errorf("%w: the blob has another piece list now", tracker.ErrDeclined)
 	}
 	if err := c.x.addMidstates(int(r.GetMidstatesFrom()), r.GetMidstates()); err != nil {
-		if c.local.content.isRestored(c.x.list) {
-			c.local.piecesDoNotLeadToDigest(c.x.list) // otherwise a false list would stay on disk and fail every pull
+		if c.local.yieldsToParent(c.x.list) {
+			c.local.piecesDoNotLeadToDigest(c.x.list)
 		}
 		return fmt.Errorf("%w: %w", tracker.ErrDeclined, err)
+	}
+	if from := int(r.GetMidstatesFrom()); from > 0 {
+		c.local.noteMidstates(c.x.list, from-1+len(r.GetMidstates())/c.local.digest.New().Size())
 	}
 	if len(r.GetMidstates()) > 0 {
 		c.life.meter().Note()
@@ -265,5 +267,5 @@ func (c *ownerCall) receiveInline(ctx context.Context, data []byte) error {
 		c.local.log.Error("owner sent another blob", slog.String("peer", c.owner.ID))
 		return c.blameSender(d, c.owner.ID)
 	}
-	return c.local.put(ctx, data, c.demand.origin())
+	return c.local.put(data)
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"log/slog"
 	"slices"
 
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
@@ -27,6 +28,8 @@ type passThrough struct {
 	manager *Manager
 	want    Want
 	list    *piece.List // nil until the size is known
+	// swarmClosed is not nil when list comes from a swarm. It is closed when that swarm has closed its files.
+	swarmClosed <-chan struct{}
 
 	index int // of the piece in data; -1 when none is held
 	data  []byte
@@ -123,11 +126,27 @@ func (p *passThrough) loadPiece(ctx context.Context, i int) (err error) {
 		err = piece.NewHasher(p.list).Piece(c.data)
 	}
 	if err != nil {
+		p.deletePartial()
 		return p.blame(err)
 	}
 	progress.From(ctx).Note()
 	p.index, p.data = i, c.data
 	return nil
+}
+
+// deletePartial deletes the pieces that the swarm has left on disk, because their list has met a mismatch. It does not
+// wait for the disk.
+func (p *passThrough) deletePartial() {
+	mgr, d, closed := p.manager, p.want.Digest, p.swarmClosed
+	if closed == nil {
+		return
+	}
+	mgr.inBackground(func() {
+		<-closed
+		if err := mgr.store.DeletePartial(d); err != nil {
+			mgr.log.Warn("cannot delete a partial blob", slog.String("digest", d.String()), slog.Any("error", err))
+		}
+	})
 }
 
 // issueList starts a piece list that only this client uses.
@@ -190,7 +209,7 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 			}
 			return first.keep(p.openUpstream(ctx, off, n))
 		},
-		Without: avoided, Hosted: hosted, Impaired: true, Limit: e.passLimit,
+		Without: avoided, Hosted: hosted, Impaired: true,
 	})
 	if err != nil {
 		return chunk{}, err
@@ -268,7 +287,7 @@ func (mgr *Manager) readInOrder(ctx context.Context, w Want, off, n int64) (chun
 
 // readStored returns n bytes from off, or fewer at the end, of a whole blob in the store.
 func (mgr *Manager) readStored(ctx context.Context, d oci.Digest, off, n int64) (chunk, error) {
-	if mgr.store.Hangs() {
+	if mgr.store.IsFrozen() {
 		return chunk{}, errDiskHangs
 	}
 	blob, err := mgr.store.Open(d)

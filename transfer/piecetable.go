@@ -93,6 +93,18 @@ func (t *pieceTable) pieces() *piece.Bitmap {
 	return t.fetcher.Bitmap()
 }
 
+// missingBytes returns the size of the pieces that this node lacks. It counts the last one as full.
+func (t *pieceTable) missingBytes() int64 {
+	return int64(t.list.Count()-t.pieces().Count()) * t.list.PieceSize()
+}
+
+// lagsBehindRoot reports whether this node lacks a piece that the root of the swarm has read. The last piece does not
+// count, because it has no midstate that would show that.
+func (t *pieceTable) lagsBehindRoot() bool {
+	first := t.pieces().NextClear(0)
+	return first >= 0 && first < min(t.list.Known(), t.list.Count()-1)
+}
+
 // neighbourCount returns how many nodes exchange pieces with this one now.
 func (t *pieceTable) neighbourCount() int {
 	t.mu.Lock()

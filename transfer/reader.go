@@ -24,6 +24,7 @@ type upstreamReader struct {
 	stop   context.CancelCauseFunc // ends the context of run
 	gaps   chan struct{}           // has a value when pieces that other nodes were to send may have to be read
 	speed  speedometer
+	stored atomic.Int64 // bytes of the pieces that the reader has verified and stored
 
 	isTrial      atomic.Bool // another node is the root, until this one wins
 	isRequesting atomic.Bool // the reader waits for the upstream, and not for the queue or its neighbours
@@ -121,7 +122,7 @@ func (u *upstreamReader) readPieces(ctx context.Context, from, to int) error {
 		return err
 	}
 	defer f.close()
-	w := &pieceWriter{queue: u.queue, x: f.x, slot: slot, next: from}
+	w := &pieceWriter{queue: u.queue, x: f.x, slot: slot, stored: &u.stored, next: from}
 	err = u.useFeed(ctx, f, w)
 	return cmp.Or(w.wait(), err)
 }
@@ -238,11 +239,12 @@ func (u *upstreamReader) useFeed(ctx context.Context, f *feed, w *pieceWriter) e
 // A pieceWriter stores one piece from the upstream while its caller hashes the next. Hashing in order cannot be spread
 // over processors, so its goroutine must do nothing else.
 type pieceWriter struct {
-	queue *readQueue
-	x     *exchange
-	slot  *queueSlot
-	group errgroup.Group
-	next  int // the first piece that is not stored; valid after wait
+	queue  *readQueue
+	x      *exchange
+	slot   *queueSlot
+	stored *atomic.Int64 // bytes
+	group  errgroup.Group
+	next   int // the first piece that is not stored; valid after wait
 }
 
 // start begins to store the next piece, and takes over its buffer. The caller has called wait before.
@@ -252,6 +254,7 @@ func (w *pieceWriter) start(buf *[]byte) {
 		if err := w.x.content.writePiece(w.x.list, w.next, *buf); err != nil {
 			return err
 		}
+		w.stored.Add(int64(len(*buf)))
 		w.x.noteStored(w.next, selfHandle, false)
 		w.x.listGrew()
 		w.queue.notePiece(w.slot)

@@ -85,7 +85,7 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 func (mgr *Manager) swarmFor(
 	d oci.Digest, repo oci.Repository, q *transferpb.RegisterRequest,
 ) (s *blobSwarm, moved string, err error) {
-	moved = mgr.leaderFor(d, repo, q)
+	moved = mgr.redirectTarget(d, repo, q)
 	// Never redirect a node of this zone into another zone: this node acts as its gateway (P11).
 	isGateway := q.GetNode().GetZone() == mgr.cfg.Self.Zone && mgr.isInOtherZone(moved)
 	if moved != "" && !isGateway {
@@ -101,8 +101,8 @@ func (mgr *Manager) swarmFor(
 	return s, "", err
 }
 
-// leaderFor returns the node that the sender of q should register with, or "" for this one.
-func (mgr *Manager) leaderFor(d oci.Digest, repo oci.Repository, q *transferpb.RegisterRequest) string {
+// redirectTarget returns the node that the sender of q should register with, or "" for this one.
+func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transferpb.RegisterRequest) string {
 	caller := q.GetNode()
 	without := slices.Concat(q.GetLost(), q.GetTried(), mgr.tracker.Lost(), []string{caller.GetId()})
 	if s := mgr.find(d); s != nil {
@@ -222,7 +222,10 @@ func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest)
 	if err := r.sendHeartbeat(); err != nil { // at once: what follows may have to wait for the upstream
 		return err
 	}
-	if err := r.await(ctx, r.swarm.local.listed); err != nil {
+	if err := r.await(ctx, r.swarm.local.released); err != nil {
+		if _, isFalse := errors.AsType[*tracker.FalseError](err); isFalse {
+			err = errEnded // the node has not seen that list, and only needs to register again
+		}
 		return sendError(r.stream, err)
 	}
 	list, _ := r.swarm.local.content.get()

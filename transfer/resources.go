@@ -36,10 +36,10 @@ type resources struct {
 	tracker     *tracker.Tracker
 	hosted      func(oci.Repository) bool
 	credentials tracker.Credentials
-	health      *health
+	trials      trialGate
+	diskFailed  chan struct{} // has a value when the disk has rejected a blob
 	blocklist   *blocklist
 	unstorable  *recent.Set[oci.Digest] // blobs that the disk has recently rejected
-	blobLimit   *tracker.FallbackLimit
 	log         *slog.Logger
 	counters    counters
 	origins     origins
@@ -62,9 +62,9 @@ func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 	return &resources{
 		cfg: cfg, store: parts.Store, peers: parts.Peers, members: parts.Members, log: log, start: time.Now(),
 		tracker: parts.Tracker, hosted: parts.Hosted, credentials: parts.Credentials,
-		health:    &health{store: parts.Store, log: log, changed: make(chan struct{}, 1)},
-		blocklist: newBlocklist(parts.Tracker), unstorable: recent.NewSet[oci.Digest](timing.Remember),
-		blobLimit:  tracker.NewFallbackLimit(),
+		trials:     trialGate{turn: semaphore.NewWeighted(1)},
+		diskFailed: make(chan struct{}, 1),
+		blocklist:  newBlocklist(parts.Tracker), unstorable: recent.NewSet[oci.Digest](timing.Remember),
 		origins:    origins{blobs: lru.New[oci.Digest, *blobOrigin](maxOrigins, 0)},
 		meters:     meterTable{byName: make(map[string]*sharedMeter)},
 		pieceTimes: latency.Meter{Max: timing.MaxPatience},

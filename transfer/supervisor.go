@@ -34,7 +34,7 @@ func (mgr *Manager) supervise(ctx context.Context) {
 				s.route.sendHeartbeats()
 			}
 		}
-		if impaired := mgr.health.isImpaired(); impaired != announced && mgr.setImpaired != nil {
+		if impaired := mgr.store.Unwritable(); impaired != announced && mgr.setImpaired != nil {
 			announced = impaired
 			mgr.setImpaired(impaired)
 		}
@@ -58,7 +58,7 @@ func (mgr *Manager) awaitTick(ctx context.Context, isIdle bool) {
 	select {
 	case <-ctx.Done():
 	case <-started:
-	case <-mgr.health.changed:
+	case <-mgr.diskFailed:
 	case <-time.After(period):
 		mgr.peers.NotePause(time.Since(due))
 	}
@@ -69,42 +69,28 @@ func (mgr *Manager) awaitTick(ctx context.Context, isIdle bool) {
 type crawlWatch struct {
 	since    time.Time // zero while no such piece is missing
 	received int64     // bytes of all blobs that the node had received by then
-	pieces   int       // of this blob that it had by then
 }
 
 // measure returns the download rate in bytes per second since its last result, and whether that is too slow. It returns
 // 0 and false until it has watched for long enough, and while the node that reads the upstream (the root) has no
-// further piece. The bytes of all blobs count, because they share this node's network link, unless the root is known to
-// be slow.
-func (w *crawlWatch) measure(x *exchange, rootIsImpaired bool) (rate float64, crawls bool) {
-	have := x.pieces()
-	read := min(x.list.Known(), x.list.Count()-1) // the last piece has no midstate that shows when the root has read it
-	if first := have.NextClear(0); first < 0 || first >= read {
+// further piece. The bytes of all blobs count, because they share this node's network link.
+func (w *crawlWatch) measure(x *exchange) (rate float64, crawls bool) {
+	if !x.lagsBehindRoot() {
 		*w = crawlWatch{}
 		return 0, false
 	}
-	now := crawlWatch{
-		since: time.Now(), received: x.peers.Received() + x.counters.upstreamBytes.Load(), pieces: have.Count(),
-	}
+	now := crawlWatch{since: time.Now(), received: x.peers.Received() + x.counters.upstreamBytes.Load()}
 	if w.since.IsZero() {
 		*w = now
 	}
 	before := *w
 	waited, patience := now.since.Sub(before.since), timing.MinPatience+x.peers.CPUDelay()
-	if rootIsImpaired {
-		patience /= 2
-	}
 	if waited < patience || now.received-before.received < minCrawlBytes {
 		return 0, false
 	}
 	*w = now
-	pieceSize := float64(x.list.PieceSize())
-	if rootIsImpaired {
-		rate = float64(now.pieces-before.pieces) * pieceSize / waited.Seconds()
-		return rate, rate < crawlRate
-	}
 	rate = float64(now.received-before.received) / waited.Seconds()
-	isNearlyDone := float64(have.Len()-have.Count())*pieceSize < rate*patience.Seconds()
+	isNearlyDone := float64(x.missingBytes()) < rate*patience.Seconds()
 	return rate, rate < crawlRate && !isNearlyDone
 }
 
@@ -119,14 +105,16 @@ type downloadWatch struct {
 	before, bytes int64     // Flow.Bytes at those times
 }
 
-// measure updates pace. bytes is Flow.Bytes, remaining are the bytes of the blob that are still to be read, and a
-// measurement takes patience.
-func (w *downloadWatch) measure(bytes, remaining int64, patience time.Duration) {
-	now := time.Now()
+// measure updates pace. remaining are the bytes of the blob that are still to be read, and a measurement takes patience.
+func (w *downloadWatch) measure(flow Flow, remaining int64, patience time.Duration) {
+	now, bytes := time.Now(), flow.Bytes
 	restart := downloadWatch{since: now, moved: now, before: bytes, bytes: bytes}
 	isSilent := w.pace == pace{slowDownload: true}
 	hasMoved := bytes > w.bytes
 	isFast := float64(bytes-w.before) >= crawlRate*patience.Seconds()
+	if w.since.IsZero() { // earlier requests may have shown a broken path already
+		restart.moved = now.Add(-flow.Silence)
+	}
 	if w.since.IsZero() || isFast || (isSilent && hasMoved) {
 		*w = restart
 		return

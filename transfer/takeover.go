@@ -3,12 +3,9 @@ package transfer
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
-	"sync"
-	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -31,6 +28,9 @@ func (b *localBlob) continueWith(found []tracker.Holding) error {
 		return nil
 	}
 	found = slices.DeleteFunc(found, func(h tracker.Holding) bool {
+		if h.Restored && b.blocklist.refuted.Has(b.digest) {
+			return true
+		}
 		mine, _ := b.content.get()
 		if mine == nil || !contradicts(h.List, mine) {
 			return false
@@ -44,7 +44,12 @@ func (b *localBlob) continueWith(found []tracker.Holding) error {
 	}
 	most := slices.MaxFunc(found, func(a, b tracker.Holding) int { return a.List.Known() - b.List.Known() })
 	best := most.List
-	if mine, _ := b.content.get(); mine == nil || mine.ID() == best.ID() || mine.Known() < best.Known() {
+	mine, _ := b.content.get()
+	isSame := mine != nil && mine.ID() == best.ID()
+	if mine == nil || isSame || mine.Known() < best.Known() {
+		if most.Restored && !isSame {
+			b.content.restored.Store(best)
+		}
 		if err := b.useList(best, most.Node.ID); err != nil {
 			return fmt.Errorf("continue with the piece list that %s has: %w", most.Node.Label(), err)
 		}
@@ -129,95 +134,18 @@ func (mgr *Manager) TakeOver(ctx context.Context, q *transferpb.TakeOverRequest)
 		return nil, status.Error(codes.InvalidArgument, "malformed digest")
 	}
 	mgr.tracker.AddPart(d, q.GetNode())
-	wasReading := false
 	if s := mgr.find(d); s != nil {
-		if reader := s.reader.Load(); reader != nil {
-			wasReading = true
+		reader := s.reader.Load()
+		if reader != nil {
 			reader.stop(&tracker.MovedError{Node: q.GetNode()})
 		}
-		if wasReading || q.GetOutrun() {
+		if reader != nil || q.GetOutrun() {
 			s.route.handOver(q.GetNode())
 		}
 	}
-	wasBehind := wasReading || mgr.sending.isBacklogged() // otherwise another node has held the swarm up
-	if q.GetOutrun() && wasBehind {
-		successor, _ := mgr.members.Lookup(q.GetNode())
-		mgr.health.noteOutrun(successor.Label())
+	if q.GetOutrun() {
+		mgr.log.Warn("another node has taken over a download, because it was much faster",
+			slog.String("digest", d.String()), slog.String("peer", q.GetNode()))
 	}
 	return &transferpb.TakeOverReply{}, nil
-}
-
-// trialGain is how many times faster than the swarm the upstream must be for a successor to take over. A second
-// connection on a shared network link gets at most as much as the first.
-const trialGain = 3
-
-var errTrialLost = errors.New("the upstream is not clearly faster than the swarm")
-
-// tryUpstream runs a trial: it reads the upstream in parallel with a slow swarm, which is the only way to tell a slow
-// root from a slow network. If the upstream is clearly faster in its first second, this node takes over and the root
-// stops. Otherwise the read ends with errTrialLost.
-func (s *blobSwarm) tryUpstream(ctx context.Context, crawl tracker.Delay) error {
-	end, ok := s.health.beginTrial(crawl.IsSilence())
-	if !ok {
-		return errTrialLost
-	}
-	x := s.local.current()
-	claim, err := s.tracker.Claim(ctx, tracker.ClaimRequest{Digest: s.digest, HasPieces: x != nil, Final: true})
-	if err != nil {
-		end(false)
-		return err
-	}
-	s.counters.trials.Add(1)
-	switch {
-	case !crawl.InDownload:
-		x.setBypassed(crawl.Node)
-	case x != nil: // the root still sends what it has
-		x.expectKnown()
-	}
-	reader := s.newReader()
-	reader.isTrial.Store(true)
-
-	ctx, cancel := context.WithCancelCause(ctx)
-	var judge sync.WaitGroup
-	judge.Go(func() {
-		won := s.judgeTrial(ctx, crawl, &reader.speed)
-		end(won || s.local.isWhole()) // a trial that the end of the blob has cut short shows nothing
-		if won {
-			reader.isTrial.Store(false)
-			s.announceTakeOver(crawl.Node, true)
-			return
-		}
-		if x != nil {
-			x.setBypassed("")
-		}
-		cancel(errTrialLost)
-	})
-	err = s.readUpstream(ctx, claim, reader)
-	cancel(nil)
-	judge.Wait()
-	return err
-}
-
-// judgeTrial blocks until a trial is decided, and reports whether this node has won. ctx ends with the trial's read.
-func (s *blobSwarm) judgeTrial(ctx context.Context, crawl tracker.Delay, speed *speedometer) (won bool) {
-	var bytesBefore int64 // at the previous tick
-	for {
-		isOver := sleep.For(ctx, timing.Tick) != nil
-		if chain, p := s.route.chain(); crawl.IsSilence() && len(chain) > 0 && !p.slowDownload {
-			return false // the upstream was silent for everybody
-		}
-		bytes, took := speed.read()
-		// Any rate beats a silent root, also that of an upstream that hangs after its first bytes.
-		hangsToo := crawl.IsSilence() && bytes == bytesBefore && bytes < blockSize && !s.local.isWhole()
-		bytesBefore = bytes
-		if !isOver && (took < timing.MinPatience || hangsToo) {
-			continue
-		}
-		rate := float64(bytes) / max(took, time.Millisecond).Seconds()
-		isTooShort := took < timing.MinPatience && bytes < blockSize && !crawl.IsSilence()
-		won = !isTooShort && !hangsToo && rate > trialGain*crawl.Rate // an upstream that sends nothing never wins
-		s.log.Info("upstream tried beside a slow swarm", slog.String("peer", crawl.Node), slog.Bool("faster", won),
-			slog.Int64("swarm_rate", int64(crawl.Rate)), slog.Int64("upstream_rate", int64(rate)))
-		return won
-	}
 }

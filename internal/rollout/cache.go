@@ -177,10 +177,10 @@ func (c *cache) layerProgress(d oci.Digest) *rolloutpb.WatchReply_Layer {
 		return &rolloutpb.WatchReply_Layer{Bytes: info.Size}
 	}
 	layer := &rolloutpb.WatchReply_Layer{Receiving: c.parts.Transfers.IsReceiving(d)}
-	if list, have, ok := c.parts.Transfers.Pieces(d); ok {
-		layer.Pieces = sections(have)
-		for i := have.Next(0); i >= 0; i = have.Next(i + 1) {
-			_, n := list.Bounds(i)
+	if h, ok := c.parts.Transfers.Holding(d); ok {
+		layer.Pieces = sections(h.Have)
+		for i := h.Have.Next(0); i >= 0; i = h.Have.Next(i + 1) {
+			_, n := h.List.Bounds(i)
 			layer.Bytes += n
 		}
 	}

@@ -167,8 +167,9 @@ type LocateReply struct {
 	Owner     string `protobuf:"bytes,7,opt,name=owner,proto3" json:"owner,omitempty"`                           // owner of the blob by the node's own ring; rings may differ for a while
 	// Other nodes that have announced within the last 10 s that they are about to read the blob, or that have a part.
 	Claims        []string `protobuf:"bytes,6,rep,name=claims,proto3" json:"claims,omitempty"`
-	Holders       []string `protobuf:"bytes,9,rep,name=holders,proto3" json:"holders,omitempty"`   // some of the other nodes that have the whole blob, as far as this node knows
-	Settled       bool     `protobuf:"varint,10,opt,name=settled,proto3" json:"settled,omitempty"` // this node owns the blob, and all members have announced to it what they have
+	Holders       []string `protobuf:"bytes,9,rep,name=holders,proto3" json:"holders,omitempty"`     // some of the other nodes that have the whole blob, as far as this node knows
+	Settled       bool     `protobuf:"varint,10,opt,name=settled,proto3" json:"settled,omitempty"`   // this node owns the blob, and all members have announced to it what they have
+	Restored      bool     `protobuf:"varint,11,opt,name=restored,proto3" json:"restored,omitempty"` // list comes from the file of an interrupted download, and nothing has confirmed it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -269,6 +270,13 @@ func (x *LocateReply) GetHolders() []string {
 func (x *LocateReply) GetSettled() bool {
 	if x != nil {
 		return x.Settled
+	}
+	return false
+}
+
+func (x *LocateReply) GetRestored() bool {
+	if x != nil {
+		return x.Restored
 	}
 	return false
 }
@@ -892,7 +900,7 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12\x14\n" +
 	"\x05claim\x18\x03 \x01(\bR\x05claim\x12\x1d\n" +
 	"\n" +
-	"has_pieces\x18\x04 \x01(\bR\thasPieces\"\xfc\x01\n" +
+	"has_pieces\x18\x04 \x01(\bR\thasPieces\"\x98\x02\n" +
 	"\vLocateReply\x12\x14\n" +
 	"\x05whole\x18\x01 \x01(\bR\x05whole\x12\x18\n" +
 	"\areading\x18\x02 \x01(\bR\areading\x12\x14\n" +
@@ -905,7 +913,8 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\x06claims\x18\x06 \x03(\tR\x06claims\x12\x18\n" +
 	"\aholders\x18\t \x03(\tR\aholders\x12\x18\n" +
 	"\asettled\x18\n" +
-	" \x01(\bR\asettled\"\xce\x01\n" +
+	" \x01(\bR\asettled\x12\x1a\n" +
+	"\brestored\x18\v \x01(\bR\brestored\"\xce\x01\n" +
 	"\x0fAnnounceRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x12\n" +
 	"\x04boot\x18\x02 \x01(\tR\x04boot\x12\x1b\n" +

@@ -23,6 +23,8 @@ type Disk struct {
 	thawed    chan struct{} // nil unless the disk is frozen
 	rate      int64         // bytes a second; 0 means no limit
 	busyUntil time.Time
+	syncTime  time.Duration
+	readTime  time.Duration
 	isFull    bool
 	unsynced  map[string][]extent // by path
 }
@@ -46,6 +48,20 @@ func (d *Disk) Limit(rate int64) {
 	d.rate = rate
 }
 
+// DelaySyncs makes each fsync take that long.
+func (d *Disk) DelaySyncs(delay time.Duration) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.syncTime = delay
+}
+
+// DelayReads makes each read into a buffer take that long. It does not affect sendfile.
+func (d *Disk) DelayReads(delay time.Duration) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.readTime = delay
+}
+
 // Fill makes writes fail with ENOSPC.
 func (d *Disk) Fill() {
 	d.mu.Lock()
@@ -61,6 +77,7 @@ func (d *Disk) Repair() {
 		close(d.thawed)
 	}
 	d.thawed, d.rate, d.isFull = nil, 0, false
+	d.syncTime, d.readTime = 0, 0
 }
 
 // AwaitThaw blocks while the disk is frozen.
@@ -93,6 +110,15 @@ func (d *Disk) Free(string) (int64, error) {
 		return 0, nil
 	}
 	return Size / 5 * 4, nil
+}
+
+// ReadAt implements disk.Syscalls.
+func (d *Disk) ReadAt(f *os.File, data []byte, off int64) error {
+	d.mu.Lock()
+	delay := d.readTime
+	d.mu.Unlock()
+	time.Sleep(delay)
+	return d.Kernel.ReadAt(f, data, off)
 }
 
 // WriteAt implements disk.Syscalls.
@@ -151,6 +177,10 @@ func (d *Disk) Rename(root *os.Root, from, to string) error {
 // Sync implements disk.Syscalls. It leaves the real disk alone, because only AfterPowerCut can tell the difference.
 func (d *Disk) Sync(f *os.File) error {
 	d.AwaitThaw()
+	d.mu.Lock()
+	delay := d.syncTime
+	d.mu.Unlock()
+	time.Sleep(delay)
 	d.markSynced(f.Name())
 	return nil
 }

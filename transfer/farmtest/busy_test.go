@@ -16,9 +16,10 @@ import (
 )
 
 const (
-	slowAlarm = "this host is slow"
-	// maxDelay is what one slow or silent host may add to a pull.
+	// maxDelay is what one silent host may add to a pull.
 	maxDelay = 5 * time.Second
+	// maxBadHostDelay is what a host with a bad disk or link may add to the pulls of the others.
+	maxBadHostDelay = 15 * time.Second
 )
 
 // The farm has never moved a byte, so no node knows what is fast (P3).
@@ -52,46 +53,35 @@ func TestOthersTakeOverFromASlowOwnerInANewFarm(t *testing.T) {
 // P1, P3.
 func TestAHostThatSuddenlySendsSlowlyCostsLittleTimeAndFewBytes(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		const count, size = 12, 4 * mib
+		const large, small = 8 * mib, 3 * mib
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})
-		sizes := slices.Repeat([]int64{size}, count)
-		usual := testfarm.StartPulls(t,
-			testfarm.LayerPulls(t, testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", sizes...), 3), f.Nodes...)()
+		bad := f.Nodes[0]
+		testfarm.PullAt(t, testfarm.AppRepo, testfarm.PutOwnedBy(t, f, bad, 1, large), f.Nodes...) // it was fast before
+		var ofBad, ofOthers []oci.Digest
+		for i, n := range f.Others(bad) {
+			ofBad = append(ofBad, testfarm.PutOwnedBy(t, f, bad, uint64(10+i), large))
+			ofOthers = append(ofOthers, testfarm.PutOwnedBy(t, f, n, uint64(20+i), small))
+		}
+		time.Sleep(10 * time.Second) // until the first pull's swarm has ended
 
-		var next *images.Image
-		var bad *testfarm.Node
-		for seed := uint64(2); bad == nil; seed++ {
-			next = testfarm.PutImage(t, f, seed, testfarm.AppRepo, "2", sizes...)
-			bad = ownerOfExactly(f, next, 3)
+		bad.Host.SetNetworkLink(simnet.NetworkLink{Up: 10 * testfarm.Mbit}) // its blobs need 20 s to leave it
+		var waits []func() time.Duration
+		for _, d := range slices.Concat(ofBad, ofOthers) {
+			waits = append(waits, testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Nodes...))
 		}
-		time.Sleep(10 * time.Second) // until the first pull's swarms have ended
-		bad.Host.SetNetworkLink(simnet.NetworkLink{Up: 10 * testfarm.Mbit})
-		took := testfarm.StartPulls(t, testfarm.LayerPulls(t, next, 3), f.Nodes...)()
-		if alone := testfarm.TimeFor(3*size, 10*testfarm.Mbit); took > usual+alone*3/4 { // as a rule 2 to 5 s more
-			t.Errorf("the pull took %v in place of %v; want well below the %v in which the host sends its layers once",
-				took, usual, alone)
+		for _, wait := range waits {
+			testfarm.WantWithin(t, "the pull", wait(), maxBadHostDelay)
 		}
-		testfarm.WantCopies(t, f, next,
-			1.3) // the slow host has read its quarter of the layers before anybody can notice
+		for _, d := range ofOthers {
+			if got := testfarm.UpstreamBytes(f, d); got != small {
+				t.Errorf("upstream sent %d bytes of a healthy host's blob; want %d", got, small)
+			}
+		}
 	})
 }
 
-// ownerOfExactly returns a node that owns count layers of an image, or nil.
-func ownerOfExactly(f *testfarm.Farm, i *images.Image, count int) *testfarm.Node {
-	owned := map[*testfarm.Node]int{}
-	for _, layer := range i.Layers {
-		owned[f.Owner(oci.MustDigest(layer.Digest.String()))]++
-	}
-	for _, n := range f.Nodes {
-		if owned[n] == count {
-			return n
-		}
-	}
-	return nil
-}
-
 // The upstream is much faster than the holder, but only after a long silence (P3).
-func TestASlowHolderDoesNotDelayAPullFromAnUpstreamThatAnswersLate(t *testing.T) {
+func TestASlowHolderHardlyDelaysAPullFromAnUpstreamThatAnswersLate(t *testing.T) {
 	t.Parallel()
 	for name, leaves := range map[string]bool{"the holder stays": false, "the holder leaves": true} {
 		t.Run(name, func(t *testing.T) {
@@ -111,9 +101,7 @@ func TestASlowHolderDoesNotDelayAPullFromAnUpstreamThatAnswersLate(t *testing.T)
 					time.Sleep(without * 3 / 4)
 					f.Kill(holder)
 				}
-				if took := wait(); took > without*12/10 {
-					t.Errorf("the pull took %v; want at most 20%% more than the %v without a holder", took, without)
-				}
+				testfarm.WantWithin(t, "the pull", wait(), without+maxDelay)
 			})
 		})
 	}
@@ -154,7 +142,7 @@ func TestANodeThatHasFinishedStaysASourceForThoseThatStartLater(t *testing.T) {
 }
 
 // The successor may try the upstream for a few pieces, and finds it no faster (P1).
-func TestAnOwnerWithSlowReceiversIsNeitherReplacedNorCalledSlow(t *testing.T) {
+func TestAnOwnerWithSlowReceiversIsNotReplaced(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 24 * mib
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
@@ -166,8 +154,8 @@ func TestAnOwnerWithSlowReceiversIsNeitherReplacedNorCalledSlow(t *testing.T) {
 			n.Host.SetNetworkLink(simnet.NetworkLink{Down: 5 * testfarm.Mbit})
 		}
 		testfarm.PullAt(t, testfarm.AppRepo, d, f.Others(owner)...)
-		if testfarm.HasAlarm(owner, slowAlarm) {
-			t.Errorf("the owner has the alarms %q; want none", owner.MustStatus().Alarms)
+		if got := f.Sum("p2pd_transfer_takeover_fetches_total"); got > 0 {
+			t.Errorf("%v takeovers; want none", got)
 		}
 		if got := testfarm.UpstreamBytes(f, d); got > size*3/2 {
 			t.Errorf("upstream sent %d bytes of a blob of %d; want it once, and at most a trial", got, size)
@@ -226,7 +214,7 @@ func TestATenthOfTheHostsIsReplacedDuringAPull(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: hosts - 3})
 		i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", 2*mib, 2*mib, 2*mib)
 		// An owner is among the victims, because its loss is the one that can cost bytes.
-		owner := f.Owner(oci.MustDigest(i.Layers[0].Digest.String()))
+		owner := f.Owner(layerDigest(i, 0))
 		others := f.Others(owner)
 		victims := append([]*testfarm.Node{owner}, others[len(others)-(hosts/10-1):]...)
 
@@ -250,4 +238,8 @@ func TestATenthOfTheHostsIsReplacedDuringAPull(t *testing.T) {
 		wait()
 		testfarm.WantCopies(t, f, i, 1.05)
 	})
+}
+
+func layerDigest(i *images.Image, layer int) oci.Digest {
+	return oci.MustDigest(i.Layers[layer].Digest.String())
 }

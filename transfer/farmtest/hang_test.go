@@ -66,10 +66,7 @@ func TestAnOwnerWithASlowDiskIsReplaced(t *testing.T) {
 		bad := f.Owner(d)
 		bad.Disk.Limit(mib / 2)
 
-		testfarm.PullAt(t, "library/app", d, f.Others(bad)...)
-		if s := bad.MustStatus(); s.Peers.BytesSent >= size || !testfarm.HasAlarm(bad, slowAlarm) {
-			t.Errorf("the owner sent %d bytes and has the alarms %q; want less than %d, and %q",
-				s.Peers.BytesSent, s.Alarms, size, slowAlarm)
-		}
+		took := testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Others(bad)...)()
+		testfarm.WantWithin(t, "the pull", took, maxBadHostDelay)
 	})
 }

@@ -43,7 +43,7 @@ func (h *Hasher) Piece(data []byte) error {
 	h.next++
 	d := h.list.Digest()
 	if h.next < h.list.Count() {
-		return h.list.addComputed(h.next, h.list.alg.state(h.hash))
+		return h.list.Extend(h.next, h.list.alg.state(h.hash))
 	}
 	if oci.FromHash(d.Algorithm(), h.hash) != d {
 		return &oci.MismatchError{Digest: d, Piece: -1}

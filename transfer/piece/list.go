@@ -93,10 +93,9 @@ type List struct {
 	id     ID
 	alg    algorithm
 
-	mu       sync.RWMutex
-	states   []byte // midstates 1, 2, … one after the other; midstate 0 is the standard's constant
-	computed int    // how many of them, from the first, this node has computed
-	grown    chan struct{}
+	mu     sync.RWMutex
+	states []byte // midstates 1, 2, … one after the other; midstate 0 is the standard's constant
+	grown  chan struct{}
 }
 
 // Issue returns a new list without midstates. Issuer is the id of this node. Two lists of the same blob get different
@@ -127,8 +126,7 @@ func newList(h Header) *List {
 	return &List{header: h, id: h.ID(), alg: algorithmOf(h.Digest), grown: make(chan struct{})}
 }
 
-// Clone returns a list with the same header and midstates, which grows independently. None of its midstates counts as
-// computed.
+// Clone returns a list with the same header and midstates, which grows independently.
 func (l *List) Clone() *List {
 	clone := newList(l.header)
 	clone.states = l.Midstates(1)
@@ -168,30 +166,11 @@ func (l *List) Known() int {
 }
 
 // known is Known for callers that hold mu.
-func (l *List) known() int { return l.verifiable(len(l.states) / l.alg.stateSize) }
-
-// verifiable returns how many pieces, counted from the first, the first n midstates can verify.
-func (l *List) verifiable(n int) int {
-	if n < l.Count()-1 {
+func (l *List) known() int {
+	if n := len(l.states) / l.alg.stateSize; n < l.Count()-1 {
 		return n
 	}
 	return l.Count()
-}
-
-// Computed returns how many pieces, counted from the first, can be verified with midstates that this node has computed.
-// Later pieces may match the list and still be wrong: the node that has sent their midstates may have forged both.
-func (l *List) Computed() int {
-	l.mu.RLock()
-	defer l.mu.RUnlock()
-	return l.verifiable(l.computed)
-}
-
-// SetComputed marks the known midstates of the first n pieces as computed by this node. Call it for
-// midstates that an earlier run has computed, or that the blob's digest has proven.
-func (l *List) SetComputed(n int) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.computed = max(l.computed, min(n, len(l.states)/l.alg.stateSize))
 }
 
 // Grown returns a channel that is closed when the list gets new midstates.
@@ -219,23 +198,6 @@ func (l *List) Midstates(from int) []byte {
 func (l *List) Extend(first int, states []byte) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.extend(first, states)
-}
-
-// addComputed adds the midstate after n pieces, which this node has computed from the one before
-// it.
-func (l *List) addComputed(n int, state []byte) error {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	err := l.extend(n, state)
-	if err == nil && l.computed == n-1 {
-		l.computed = n
-	}
-	return err
-}
-
-// extend is Extend for callers that hold mu.
-func (l *List) extend(first int, states []byte) error {
 	size := l.alg.stateSize
 	at := (first - 1) * size
 	if first < 1 || len(states)%size != 0 || at > len(l.states) {
@@ -300,8 +262,7 @@ func (l *List) ends(i int) (start, end []byte) {
 	return start, end
 }
 
-// MarshalBinary encodes the header and the known midstates, for disk and network, but not which ones this node has
-// computed. It never fails.
+// MarshalBinary encodes the header and the known midstates, for disk and network. It never fails.
 func (l *List) MarshalBinary() ([]byte, error) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()

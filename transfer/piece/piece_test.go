@@ -115,48 +115,6 @@ func TestAListGrowsOnAnotherNodeAsItsIssuerHashes(t *testing.T) {
 	}
 }
 
-func TestAListKnowsWhichMidstatesThisNodeHasComputed(t *testing.T) {
-	data := randomBytes(10_000)
-	l := issued(t, oci.SHA256, data, 1024)
-	if l.Computed() != l.Count() {
-		t.Errorf("Computed of a list that this node has computed = %d; want %d", l.Computed(), l.Count())
-	}
-	other, _ := piece.FromHeader(l.Header())
-	states := l.Midstates(1)
-	check := func(after string, want int) {
-		t.Helper()
-		if got := other.Computed(); got != want {
-			t.Errorf("Computed after %s = %d; want %d", after, got, want)
-		}
-	}
-	hash := func() {
-		t.Helper()
-		h := piece.NewHasher(other)
-		off, n := other.Bounds(h.Next())
-		if err := h.Piece(data[off:][:n]); err != nil {
-			t.Fatal(err)
-		}
-	}
-	hash()
-	check("hashing a piece", 1)
-	if err := other.Extend(2, states[32:3*32]); err != nil {
-		t.Fatal(err)
-	}
-	check("Extend by two", 1)
-	hash()
-	check("hashing the piece behind these", 1)
-	other.SetComputed(2)
-	check("SetComputed(2)", 2)
-	other.SetComputed(other.Count())
-	check("SetComputed of all that is known", 4)
-	if err := other.Extend(5, states[4*32:]); err != nil {
-		t.Fatal(err)
-	}
-	check("Extend by the rest", 4)
-	other.SetComputed(other.Count())
-	check("SetComputed of the complete list", other.Count())
-}
-
 func TestAHasherResumesAtAnyPiece(t *testing.T) {
 	data := randomBytes(10_000)
 	l := issued(t, oci.SHA512, data, 1024)

@@ -34,13 +34,24 @@ func (t *Tracker) QueryOwner(
 	ctx context.Context, key string, q Query, local func(context.Context) (Response, error),
 ) (Response, error) {
 	s := &ownerQuery{Query: q, t: t, key: key}
+	patience, retries := q.Patience, t.documents
+	isQuick := q.Kind != StatBlob // a server may have to download the blob as a proof
+	if t.ownUplinks.Has(q.Repository.Upstream) {
+		patience, retries, isQuick = patience/16, nil, true // a server that has recovered still responds first
+	}
 	err := t.RunSearch(ctx, Search{
-		Owner: s.owner, Limit: t.documents, Patience: q.Patience,
+		Owner: s.owner, Retries: retries, Patience: patience, IsQuick: isQuick,
 		Remote: func(ctx context.Context, m member.Member, _ []string) error {
 			return s.ask(m.ID, func() (Response, error) { return t.queryServer(ctx, m, q) })
 		},
-		Local: func(ctx context.Context, _ Attempt) error {
-			return s.ask(t.cfg.Self.ID, func() (Response, error) { return local(ctx) })
+		Local: func(ctx context.Context, a Attempt) error {
+			return s.ask(t.cfg.Self.ID, func() (Response, error) {
+				response, err := local(ctx)
+				if a.IsFallback && err == nil && !response.Stale {
+					t.ownUplinks.Add(q.Repository.Upstream)
+				}
+				return response, err
+			})
 		},
 	})
 	if err == nil {

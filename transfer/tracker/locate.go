@@ -16,6 +16,8 @@ type Holding struct {
 	Whole bool
 	List  *piece.List   // of a partial blob; nil when the node has no piece
 	Have  *piece.Bitmap // the pieces; nil with List
+	// Restored says that List comes from the file of an interrupted download, and that nothing has confirmed it since.
+	Restored bool
 
 	reading bool        // the node reads the blob from the upstream
 	claim   *rivalClaim // it is about to; nil if not
@@ -62,7 +64,7 @@ func (t *Tracker) locateAt(
 		return h, nil // ignore the pieces of an invalid list
 	}
 	if have, err := piece.BitmapFromBytes(list.Count(), r.GetHave()); err == nil {
-		h.List, h.Have = list, have
+		h.List, h.Have, h.Restored = list, have, r.GetRestored()
 	}
 	return h, nil
 }

@@ -21,31 +21,44 @@ import (
 // that are gone. These keep their place on the ring for gossip's hold-down time.
 func (t *Tracker) Lost() []string { return slices.Concat(t.parts.Peers.Lost(), t.gone(), t.impaired()) }
 
-// impaired returns the other live members that say they are impaired.
-func (t *Tracker) impaired() []string {
-	var ids []string
-	for _, m := range t.parts.Members.Others() {
-		if m.Impaired {
-			ids = append(ids, m.ID)
+// absences are the members that a search avoids, according to one ring and one version of the members.
+type absences struct {
+	view           *ring.View
+	version        uint64
+	gone, impaired []string
+}
+
+// absent returns the current absences. It looks at all members only after a change, because each registration needs them.
+func (t *Tracker) absent() *absences {
+	members := t.parts.Members
+	version, view := members.Version(), members.View()
+	if a := t.absences.Load(); a != nil && a.version == version && a.view == view {
+		return a
+	}
+	a := &absences{view: view, version: version}
+	for id := range view.IDs() {
+		if t.isOtherAndGone(id) {
+			a.gone = append(a.gone, id)
 		}
 	}
-	return ids
+	for _, m := range members.Others() {
+		if m.Impaired {
+			a.impaired = append(a.impaired, m.ID)
+		}
+	}
+	t.absences.Store(a)
+	return a
 }
+
+// impaired returns the other live members that say they are impaired. Callers share the result.
+func (t *Tracker) impaired() []string { return slices.Clip(t.absent().impaired) }
+
+// gone returns the members of the ring that do not run any more. Callers share the result.
+func (t *Tracker) gone() []string { return slices.Clip(t.absent().gone) }
 
 func (t *Tracker) isImpaired(id string) bool {
 	m, _ := t.parts.Members.Lookup(id)
 	return m.Impaired
-}
-
-// gone returns the members of the ring that do not run any more.
-func (t *Tracker) gone() []string {
-	var ids []string
-	for id := range t.parts.Members.View().IDs() {
-		if t.isOtherAndGone(id) {
-			ids = append(ids, id)
-		}
-	}
-	return ids
 }
 
 func (t *Tracker) isOtherAndGone(id string) bool { return id != t.cfg.Self.ID && t.isGone(id) }

@@ -9,6 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
 	"github.com/pullonce/pullonce/internal/cache/farm/peers"
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
@@ -42,13 +44,19 @@ type Search struct {
 	// Local serves the name on this node, usually from the upstream.
 	Local func(ctx context.Context, a Attempt) error
 
-	Without  []string       // nodes to skip, for example because they have sent wrong bytes
-	Hosted   bool           // the name has no upstream, so Local needs no permission
-	Impaired bool           // this node counts as impaired, whatever gossip says
-	Limit    *FallbackLimit // limits Local when no owner is reachable
-	Progress func() int     // grows while the search makes progress; may be nil
-	Delays   <-chan Delay   // may be nil
-	Patience time.Duration  // after which the successor is added, although the first source is alive; 0 means never
+	Without  []string     // nodes to skip, for example because they have sent wrong bytes
+	Hosted   bool         // the name has no upstream, so Local needs no permission
+	Impaired bool         // this node counts as impaired, whatever gossip says
+	Progress func() int   // grows while the search makes progress; may be nil
+	Delays   <-chan Delay // may be nil
+	// Patience is after how long the successor is added, although the first source is alive. 0 means never.
+	Patience time.Duration
+	// IsQuick says that a working source needs far less than Patience. The next successor is then added after 1.5 times
+	// Patience, and this node itself after twice that time.
+	IsQuick bool
+	// Retries limits how often this node tries an upstream that the owners could not reach, so that one that is down is
+	// not called by every node for every client. Nil means no limit.
+	Retries *rate.Limiter
 }
 
 // An Attempt tells Search.Local why the search has chosen this node.
@@ -56,8 +64,12 @@ type Attempt struct {
 	Without []string // the nodes that the search has skipped
 	Stalled []string // those of them that respond but make no progress: their claims do not count
 	Final   bool     // no other node could serve, so Local must not return a MovedError
-	// Not nil for a trial in parallel with a source that still works; an error of Local then only ends the trial.
+
+	IsFallback bool // this node is no owner, but none has delivered
+
+	// Crawl is not nil for a trial in parallel with sources that still work. An error of Local then only ends the trial.
 	Crawl *Delay
+	Slow  []string // with Crawl: the root of the swarm, and successors whose trials get nothing either
 }
 
 // A Delay tells a search that its sources are alive, but too slow.
@@ -94,6 +106,11 @@ var (
 	ErrDeclined = oci.FarmError("another node could not deliver")
 )
 
+// ErrNoTrial is the result of Search.Local when it has decided against a trial, and has not called the upstream.
+var ErrNoTrial = errors.New("no trial was made")
+
+var errNoFallback = oci.FarmError("no other node can be reached, and this one may not read the upstream")
+
 // RunSearch gets a name from the first source that delivers it. It is the only place that orders sources: the owner,
 // its successors, and finally the upstream on this node.
 //
@@ -122,7 +139,9 @@ func (t *Tracker) RunSearch(ctx context.Context, s Search) error {
 			return context.Cause(ctx)
 		case <-r.silences:
 		case <-overdue:
-			r.addSuccessor(ctx)
+			if r.noteOverdue(ctx) && s.IsQuick {
+				overdue = time.After(s.Patience / 2)
+			}
 		case delay := <-s.Delays:
 			if r.noteDelay(ctx, delay) {
 				return delay.Stalled
@@ -152,11 +171,14 @@ type search struct {
 	spent   []string // sources that have failed
 	stalled []string // sources that respond but make no progress
 	revived []string // spent sources that were retried because another node has named them
+	unheard []string // sources that have heard nothing from the upstream since the progress silentAt
 
 	progress       int // the last result of Search.Progress
 	attempts       int // since the last progress
 	refusals       int // nodes that could not reach the upstream, since the last progress
-	silentAt       int // the progress at which a silent upstream has last added a source, or -1
+	overdue        int // how often Search.Patience has run out
+	silentAt       int
+	triedSilence   bool // this node has tried the upstream since the progress silentAt
 	final          bool
 	upstreamFailed bool
 	lastErr        error
@@ -172,7 +194,7 @@ type result struct {
 func newSearch(t *Tracker, s Search) *search {
 	return &search{
 		Search: s, t: t, self: t.cfg.Self.ID, results: make(chan result), silences: make(chan struct{}, 1),
-		spent: slices.Clone(s.Without), revived: slices.Clone(s.Without), lastErr: errNoFallback, silentAt: -1,
+		spent: slices.Clone(s.Without), revived: slices.Clone(s.Without), lastErr: errNoFallback,
 	}
 }
 
@@ -209,12 +231,24 @@ func (r *search) addSource(ctx context.Context) {
 	}
 }
 
-// addSuccessor adds the successor of the running sources, which may wait for an upstream that only they cannot reach.
-func (r *search) addSuccessor(ctx context.Context) {
-	if id := r.nextOwner(r.running); r.hasEgress(id) && !r.upstreamFailed {
-		r.stalled = append(r.stalled, r.running...)
-		r.start(ctx, id, nil)
+// noteOverdue adds one more source, because the running ones may wait for an upstream that only they cannot reach. It
+// reports whether there may be another to add later.
+func (r *search) noteOverdue(ctx context.Context) (more bool) {
+	if r.upstreamFailed {
+		return false
 	}
+	r.overdue++
+	if r.overdue < maxSilent {
+		if id := r.nextOwner(r.running); r.hasEgress(id) {
+			r.stalled = append(r.stalled, r.running...)
+			r.start(ctx, id, nil)
+		}
+		return true
+	}
+	if !slices.Contains(r.running, r.self) && r.hasEgress(r.self) && r.mayFallBack() {
+		r.startHere(ctx, r.attempt(), true)
+	}
+	return false
 }
 
 // nextOwner returns the first node in the order of succession that has not failed, is not lost and is not in slow. It
@@ -276,7 +310,7 @@ func (r *search) mayFallBack() bool {
 	if !r.t.cfg.UpstreamFallback {
 		return false
 	}
-	return r.refusals == 0 || r.Limit.allow()
+	return r.refusals == 0 || r.Retries == nil || r.Retries.Allow()
 }
 
 // attempt returns what a new source is told about the others.
@@ -297,32 +331,28 @@ func (r *search) start(ctx context.Context, id string, crawl *Delay) {
 	}
 	a := r.attempt()
 	if crawl != nil {
-		a.Without, a.Crawl = append(a.Without, crawl.Node), crawl
+		a.Crawl, a.Slow = crawl, r.slowNodes(*crawl)
+		a.Without = append(a.Without, a.Slow...)
 	}
 	if id != r.self {
 		r.run(ctx, result{node: id}, func() error { return r.callRemote(ctx, id, remove(a.Without, id)) })
 		return
 	}
-	// A node that reaches nobody may be cut off together with many others, so it is no owner.
+	// A node that reaches nobody may be cut off, so it is no owner.
 	r.startHere(ctx, a, r.t.reachesNobody())
 }
 
-// startHere adds this node as a source. If isFallback is set, the read must be allowed by Config.UpstreamFallback and
-// waits for the search's Limit; hosted names need neither.
+// startHere adds this node as a source. If isFallback is set, Config.UpstreamFallback must allow that, unless the name is
+// hosted.
 func (r *search) startHere(ctx context.Context, a Attempt, isFallback bool) {
+	a.IsFallback = isFallback && !r.Hosted
 	r.run(ctx, result{node: r.self, isTrial: a.Crawl != nil}, func() error {
-		if r.Hosted || !isFallback {
-			return r.Local(ctx, a)
-		}
-		if !r.t.cfg.UpstreamFallback {
+		if a.IsFallback && !r.t.cfg.UpstreamFallback {
 			return errNoFallback
 		}
-		leave, err := r.Limit.enter(ctx)
-		if err != nil {
-			return err
+		if a.IsFallback {
+			r.t.fallbacks.Add(1)
 		}
-		defer leave()
-		r.t.fallbacks.Add(1)
 		return r.Local(ctx, a)
 	})
 }
@@ -332,8 +362,8 @@ func (r *search) run(ctx context.Context, end result, source func() error) {
 	r.running = append(r.running, end.node)
 	if !end.isTrial {
 		r.attempts++
+		progress.From(ctx).Note()
 	}
-	progress.From(ctx).Note()
 	r.calls.Go(func() {
 		end.err = source()
 		select {
@@ -388,23 +418,44 @@ func (r *search) noteDelay(ctx context.Context, delay Delay) (isOver bool) {
 	if slices.Contains(r.running, r.self) || r.upstreamFailed {
 		return delay.Stalled != nil && !slices.Contains(r.running, r.self)
 	}
-	if delay.IsSilence() { // an upstream that is silent for everybody must not get a request for each report
-		if r.silentAt == r.currentProgress() {
-			return false
-		}
-		r.silentAt = r.currentProgress()
-	}
 	if delay.Stalled == nil {
-		// Only the successor may spend upstream bytes on a trial. If that is another node, it measures the swarm for
-		// itself.
-		if id := r.nextOwner([]string{delay.Node}); r.hasEgress(id) {
-			r.start(ctx, id, &delay)
-		}
+		r.addTrial(ctx, delay)
 		return false
 	}
 	r.stalled = slices.Concat(r.stalled, r.running, []string{delay.Node})
 	r.addSource(ctx)
 	return !r.hasActiveSource()
+}
+
+// addTrial adds the successor of a slow root. Only that node may spend upstream bytes on a trial, and it measures the
+// swarm for itself. When a successor hears nothing from the upstream either, the next one is added. An upstream that is
+// silent for everybody gets one request from each of at most maxSilent successors.
+func (r *search) addTrial(ctx context.Context, delay Delay) {
+	if now := r.currentProgress(); now != r.silentAt {
+		r.silentAt, r.unheard, r.triedSilence = now, nil, false
+	}
+	if delay.IsSilence() && !slices.Contains(r.unheard, delay.Node) {
+		r.unheard = append(r.unheard, delay.Node)
+	}
+	id := r.nextOwner(r.slowNodes(delay))
+	if !r.hasEgress(id) || len(r.unheard) > maxSilent {
+		return
+	}
+	if id == r.self && delay.IsSilence() {
+		if r.triedSilence {
+			return
+		}
+		r.triedSilence = true
+	}
+	r.start(ctx, id, &delay)
+}
+
+// slowNodes returns the nodes that a trial because of delay is to replace.
+func (r *search) slowNodes(delay Delay) []string {
+	if delay.IsSilence() {
+		return slices.Clone(r.unheard)
+	}
+	return []string{delay.Node}
 }
 
 // noteResult processes the end of a source, and reports whether its result is that of the search.
@@ -413,7 +464,8 @@ func (r *search) noteResult(ctx context.Context, end result) (isOver bool) {
 	if end.err == nil {
 		return true
 	}
-	if end.isTrial {
+	if end.isTrial { // also one that has won: the old root may still have the blob
+		r.triedSilence = r.triedSilence && !errors.Is(end.err, ErrNoTrial)
 		return false
 	}
 	if now := r.currentProgress(); now > r.progress { // a long download may outlive many owners

@@ -37,6 +37,7 @@ type succession []member.Member
 
 func (s succession) View() *ring.View        { return ring.NewBuilder(64).Update(s) }
 func (s succession) Others() []member.Member { return s[:len(s)-1] }
+func (s succession) Version() uint64         { return 0 }
 
 func (s succession) Lookup(id string) (member.Member, bool) {
 	if i := slices.IndexFunc(s, func(m member.Member) bool { return m.ID == id }); i >= 0 {
@@ -137,7 +138,6 @@ func TestASearchAddsSourcesInOneOrder(t *testing.T) {
 					Owner:  members.owner,
 					Remote: func(ctx context.Context, m member.Member, _ []string) error { return ask(ctx, m.ID) },
 					Local:  func(ctx context.Context, _ Attempt) error { return ask(ctx, "self") },
-					Limit:  NewFallbackLimit(),
 				})
 				if got := strings.Join(asked, " "); got != row.asked || !errors.Is(err, row.err) {
 					t.Errorf("RunSearch asked %q and returned %v; want %q and %v", got, err, row.asked, row.err)

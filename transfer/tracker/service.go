@@ -33,7 +33,7 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 	r := &trackerpb.LocateReply{Owner: owner, Holders: s.t.Holders(d, []string{q.GetNode()}, maxHolders)}
 	r.Settled = owner == s.t.cfg.Self.ID && s.t.isSettled()
 
-	if s.t.parts.Store.Hangs() { // this node can neither read nor serve the blob
+	if s.t.parts.Store.IsFrozen() { // this node can neither read nor serve the blob
 		return r, nil
 	}
 	var theirs *rivalClaim
@@ -52,35 +52,41 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 	if h.List == nil {
 		return r, nil
 	}
-	r.Have = h.Have.Bytes()
+	r.Have, r.Restored = h.Have.Bytes(), h.Restored
 	r.List, err = h.List.MarshalBinary()
 	return r, err
 }
 
 // holding returns what this node has of a blob.
 func (s *service) holding(d oci.Digest) Holding {
-	list, have, inUse := s.swarms.Pieces(d)
+	h, inUse := s.swarms.Holding(d)
 	if !inUse {
-		if s.t.isStored(d) {
-			return Holding{Whole: true}
-		}
-		if !s.t.parts.Store.HasPartial(d) {
-			return Holding{}
-		}
-		p, err := s.t.parts.Store.FindPartial(d)
-		if err != nil {
-			return Holding{}
-		}
-		defer p.Close()
-		list, have = p.List(), p.Bitmap()
-		if have.Count() == 0 {
-			return Holding{}
-		}
+		h = s.storedHolding(d)
 	}
-	if have.Full() {
+	if h.Have != nil && h.Have.Full() {
 		return Holding{Whole: true}
 	}
-	return Holding{List: list, Have: have}
+	return h
+}
+
+// storedHolding returns what the disk has of a blob.
+func (s *service) storedHolding(d oci.Digest) Holding {
+	if s.t.isStored(d) {
+		return Holding{Whole: true}
+	}
+	if !s.t.parts.Store.HasPartial(d) {
+		return Holding{}
+	}
+	p, err := s.t.parts.Store.FindPartial(d)
+	if err != nil {
+		return Holding{}
+	}
+	defer p.Close()
+	have := p.Bitmap()
+	if have.Count() == 0 {
+		return Holding{}
+	}
+	return Holding{List: p.List(), Have: have, Restored: true}
 }
 
 // Announce stores which blobs of this owner another node has or has deleted. The reply has this node's ring hash. It is

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync/atomic"
 
+	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
 
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
@@ -17,7 +18,6 @@ import (
 	"github.com/pullonce/pullonce/internal/support/recent"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	"github.com/pullonce/pullonce/ring"
-	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 // Config holds the settings of a Tracker.
@@ -49,6 +49,8 @@ type Members interface {
 	Lookup(id string) (member.Member, bool)
 	// Others returns the members that are alive, without this node.
 	Others() []member.Member
+	// Version returns a number that changes with every change of a member.
+	Version() uint64
 }
 
 // Rings compares the rings of the members.
@@ -90,7 +92,9 @@ type Tracker struct {
 	claims        *claims
 	liars         *recent.Set[liar]
 	brokenUplinks *recent.Set[uplink]
-	documents     *FallbackLimit
+	ownUplinks    *recent.Set[string] // upstreams that have lately responded to this node, and to no server
+	documents     *rate.Limiter       // see Search.Retries
+	absences      atomic.Pointer[absences]
 	fallbacks     atomic.Int64
 	swarms        Swarms // set by Register; nil before
 }
@@ -108,7 +112,8 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
 	}
 	t := &Tracker{
 		cfg: cfg, parts: parts, log: log, claims: newClaims(cfg.Self.ID), liars: recent.NewSet[liar](timing.Distrust),
-		brokenUplinks: recent.NewSet[uplink](timing.Outrun), documents: newDocumentLimit(),
+		brokenUplinks: recent.NewSet[uplink](timing.BadUplink), ownUplinks: recent.NewSet[string](timing.BadUplink),
+		documents: rate.NewLimiter(1, 3),
 	}
 	t.holders = newHolders(cfg.Self, t.isGone)
 	t.announcer = newAnnouncer(t)
@@ -128,9 +133,9 @@ type Documents interface {
 
 // Swarms knows the blobs that this node is fetching or serving now.
 type Swarms interface {
-	// Pieces returns the piece list of a blob and the pieces that this node has. ok is false when the blob is not in
+	// Holding returns the piece list of a blob and the pieces that this node has. ok is false when the blob is not in
 	// use or has no piece list yet.
-	Pieces(d oci.Digest) (list *piece.List, have *piece.Bitmap, ok bool)
+	Holding(d oci.Digest) (_ Holding, ok bool)
 	// Unfinished returns the blobs that are in use and not whole on this node.
 	Unfinished() []oci.Digest
 }

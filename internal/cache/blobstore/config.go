@@ -32,7 +32,9 @@ type Config struct {
 
 	// The disk counts as hung when an operation takes this long and a probe does not complete either; default 3 s.
 	HangTimeout time.Duration
-	Syscalls    disk.Syscalls // default disk.Kernel; tests replace them
+	// It counts as frozen when it has hung for this long; default 30 s. Busy disks stall for seconds, and recover.
+	FreezeTimeout time.Duration
+	Syscalls      disk.Syscalls // default disk.Kernel; tests replace them
 
 	ManifestCache  int64 // bytes of recently used manifests in memory; default 8 MiB
 	MaxRecords     int   // number of records; default 50,000
@@ -61,7 +63,8 @@ func Default(dir string) Config {
 	return Config{
 		Dir: dir, HighMark: 0.95, LowMark: 0.85,
 		ScrubInterval: 7 * 24 * time.Hour, ScrubRate: 2 << 20,
-		SyncInterval: time.Second, PartialTTL: 24 * time.Hour, HangTimeout: 3 * time.Second, Syscalls: disk.Kernel{},
+		SyncInterval: time.Second, PartialTTL: 24 * time.Hour, Syscalls: disk.Kernel{},
+		HangTimeout: 3 * time.Second, FreezeTimeout: 30 * time.Second,
 		ManifestCache: 8 << 20, MaxRecords: 50_000, MaxRecordBytes: 64 << 20,
 		MaxUploads: 4096, UploadExpiry: 24 * time.Hour,
 	}
@@ -77,6 +80,7 @@ func (c Config) withDefaults() Config {
 	c.SyncInterval = cmp.Or(c.SyncInterval, d.SyncInterval)
 	c.PartialTTL = cmp.Or(c.PartialTTL, d.PartialTTL)
 	c.HangTimeout = cmp.Or(c.HangTimeout, d.HangTimeout)
+	c.FreezeTimeout = cmp.Or(c.FreezeTimeout, d.FreezeTimeout)
 	c.Syscalls = cmp.Or(c.Syscalls, d.Syscalls)
 	c.ManifestCache = cmp.Or(c.ManifestCache, d.ManifestCache)
 	c.MaxRecords = cmp.Or(c.MaxRecords, d.MaxRecords)
@@ -116,7 +120,7 @@ func (c Config) Validate() error {
 	for name, v := range map[string]time.Duration{
 		"scrub interval": f.ScrubInterval, "sync interval": f.SyncInterval,
 		"time to keep partial blobs": f.PartialTTL,
-		"time to keep uploads":       f.UploadExpiry, "hang timeout": f.HangTimeout,
+		"time to keep uploads":       f.UploadExpiry, "hang timeout": f.HangTimeout, "freeze timeout": f.FreezeTimeout,
 	} {
 		check(v > 0, "%s %v is negative", name, v)
 	}

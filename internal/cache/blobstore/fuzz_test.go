@@ -43,7 +43,7 @@ func FuzzPartialState(f *testing.F) {
 	if err := p.WritePiece(1, blobstoretest.Piece(p.List(), data, 1)); err != nil {
 		f.Fatal(err)
 	}
-	magic := []byte("pullonce partial 3\n")
+	magic := []byte("pullonce partial 4\n")
 	f.Add(blobstore.StateOf(p)[len(magic)+4:])
 	f.Add([]byte{})
 	f.Fuzz(func(t *testing.T, body []byte) {

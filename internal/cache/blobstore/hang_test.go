@@ -30,7 +30,7 @@ func openOnBadDisk(t *testing.T) (*blobstore.Store, *baddisk.Disk) {
 }
 
 // P3.
-func TestNothingNewWaitsForADiskThatHangs(t *testing.T) {
+func TestOnlyPartialBlobsWaitForADiskThatHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, bad := openOnBadDisk(t)
 		bad.Freeze()
@@ -42,18 +42,29 @@ func TestNothingNewWaitsForADiskThatHangs(t *testing.T) {
 		if _, err := s.StartUpload(oci.Repository{}, oci.SHA256); !errors.Is(err, blobstore.ErrHangs) {
 			t.Errorf("StartUpload = %v; want ErrHangs", err)
 		}
-		if _, err := s.OpenPartial(piece.Common(oci.FromBytes(oci.SHA256, []byte("other")), 5)); !errors.Is(err,
-			blobstore.ErrNotStored) {
-			t.Errorf("OpenPartial = %v; want ErrNotStored", err)
+		opened := make(chan error)
+		go func() {
+			p, err := s.OpenPartial(piece.Common(oci.FromBytes(oci.SHA256, []byte("other")), 5))
+			if err == nil {
+				p.Close()
+			}
+			opened <- err
+		}()
+		time.Sleep(26 * time.Second)
+		if !s.Unwritable() || s.IsFrozen() {
+			t.Errorf("after 29 s: Unwritable = %v, IsFrozen = %v; want true, false", s.Unwritable(), s.IsFrozen())
 		}
-		if err := s.CheckWritable(); !errors.Is(err, blobstore.ErrNotStored) || !s.Unwritable() {
-			t.Errorf("CheckWritable = %v, Unwritable = %v; want ErrNotStored, true", err, s.Unwritable())
+		if time.Sleep(time.Second); !s.IsFrozen() {
+			t.Error("after 30 s: IsFrozen = false; want true")
 		}
 		if alarm := s.Usage().Alarm; !strings.Contains(alarm, "hangs") {
 			t.Errorf("alarm = %q; want that the disk hangs", alarm)
 		}
 
 		bad.Repair()
+		if err := <-opened; err != nil {
+			t.Errorf("OpenPartial = %v; want it to wait for the repair", err)
+		}
 		synctest.Wait()
 		if _, err := s.Stat(oci.FromBytes(oci.SHA256, small)); s.Hangs() || err != nil {
 			t.Errorf("after the repair: Hangs = %v, Stat of the first blob = %v; want false, nil", s.Hangs(), err)

@@ -77,6 +77,21 @@ func (p *Partial) Complete() bool {
 	return p.set.complete()
 }
 
+// IsVerified reports whether this process has verified all pieces, which proves the blob's digest.
+func (p *Partial) IsVerified() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.set.verified.Full()
+}
+
+// Verify verifies the pieces that an earlier process has left, as far as their midstates are known. Corrupt ones count
+// as missing afterwards.
+func (p *Partial) Verify() {
+	for i := 0; i >= 0; {
+		i = p.verifyNext(i)
+	}
+}
+
 // nextChange returns a channel that is closed when a piece is added or lost, and when the blob ends. The caller holds
 // mu.
 func (p *Partial) nextChange() <-chan struct{} {

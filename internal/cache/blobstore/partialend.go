@@ -16,9 +16,7 @@ import (
 // The error is ErrIncomplete if pieces are missing, and ErrNotStored if the write fails. Readers can continue in both
 // cases.
 func (p *Partial) Commit(o Origin) error {
-	for i := 0; i >= 0; {
-		i = p.verifyNext(i)
-	}
+	p.Verify()
 	p.writing.Lock()
 	defer p.writing.Unlock()
 	whole, err := p.checkCommit()
@@ -55,6 +53,9 @@ func (p *Partial) install(o Origin) error {
 	if err := ps.dir.Sync(p.file); err != nil {
 		p.syncFailed(err)
 		return fmt.Errorf("%w: %w", ErrNotStored, err)
+	}
+	if !p.Complete() { // a read has failed during the sync
+		return ErrIncomplete
 	}
 	defer ps.locks.lock(d)()
 	p.saving.Lock()

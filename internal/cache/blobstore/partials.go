@@ -96,11 +96,8 @@ func (ps *partials) refuse(cause error) error {
 	return fmt.Errorf("%w: %w", ErrNotStored, cause)
 }
 
-// CheckWritable returns ErrNotStored when the disk hangs, or has no room for any blob.
+// CheckWritable returns ErrNotStored when the disk has no room for any blob.
 func (ps *partials) CheckWritable() error {
-	if ps.dir.Hangs() {
-		return ps.refuse(ErrHangs)
-	}
 	release, err := ps.space.Reserve(1, oci.Digest{})
 	release()
 	if err != nil {
@@ -127,9 +124,6 @@ func (ps *partials) reserve(l *piece.List) (release func(), err error) {
 	if _, err := ps.blobs.find(d); isOpen || err == nil {
 		return func() {}, nil
 	}
-	if ps.dir.Hangs() {
-		return func() {}, ErrHangs
-	}
 	return ps.space.Reserve(need, d)
 }
 
@@ -141,7 +135,7 @@ func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 	if p, err := ps.openAgain(d); err != nil || p != nil {
 		return p, err
 	}
-	if !ps.dir.Hangs() && ps.takeClosed(d) {
+	if ps.takeClosed(d) {
 		if st, err := ps.readState(d); err == nil {
 			p := newPartial(ps, st.list)
 			p.resume()

@@ -2,7 +2,6 @@ package blobstore
 
 import (
 	"bytes"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"os"
@@ -12,7 +11,7 @@ import (
 )
 
 // partialMagic begins the state file of a partial blob. Another format gets another number.
-const partialMagic = "pullonce partial 3\n"
+const partialMagic = "pullonce partial 4\n"
 
 // maxStateBytes bounds a state file: the piece list of the largest blob, and its repository links.
 const maxStateBytes = 64 << 20
@@ -32,7 +31,6 @@ func (st partialState) marshal() []byte {
 		panic(fmt.Sprintf("blobstore: piece list not encoded: %v", err)) // memory only
 	}
 	body := disk.AppendPart(nil, list)
-	body = binary.BigEndian.AppendUint32(body, uint32(st.list.Computed()))
 	body = disk.AppendPart(body, st.has.Bytes())
 	body = append(body, st.metadata.marshal()...)
 	return append([]byte(partialMagic), disk.AddChecksum(body)...)
@@ -51,19 +49,14 @@ func parsePartialState(raw []byte) (partialState, error) {
 		return partialState{}, fmt.Errorf("state of a partial blob has a wrong checksum")
 	}
 	rawList, raw, ok1 := disk.CutPart(raw)
-	if !ok1 || len(raw) < 4 {
-		return partialState{}, errStateShort
-	}
-	computed := binary.BigEndian.Uint32(raw)
-	rawBits, raw, ok2 := disk.CutPart(raw[4:])
-	if !ok2 {
+	rawBits, raw, ok2 := disk.CutPart(raw)
+	if !ok1 || !ok2 {
 		return partialState{}, errStateShort
 	}
 	list, err := piece.UnmarshalList(rawList)
 	if err != nil {
 		return partialState{}, err
 	}
-	list.SetComputed(int(computed))
 	has, err := piece.BitmapFromBytes(list.Count(), rawBits)
 	if err != nil {
 		return partialState{}, err
@@ -172,8 +165,8 @@ func (p *Partial) addList(l *piece.List) error {
 func (p *Partial) resume() {
 	ps, d := p.store, p.list.Digest()
 	st, err := ps.readState(d)
-	if err == nil && st.list.ID() == p.list.ID() && p.list.Extend(1, st.list.Midstates(1)) == nil {
-		p.list.SetComputed(st.list.Computed())
+	if err == nil && st.list.ID() == p.list.ID() {
+		_ = p.list.Extend(1, st.list.Midstates(1)) // fits finds a contradiction too
 	}
 	if err == nil && st.fits(p.list) {
 		f, err := ps.dir.Open(partialPath(d, dataSuffix), os.O_RDWR)

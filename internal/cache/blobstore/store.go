@@ -138,9 +138,15 @@ func (s *Store) Close() error {
 	return s.closeError
 }
 
-// Hangs reports whether the disk hangs, in which case the store rejects new blobs and uploads while operations in
-// flight keep waiting. It never blocks.
+// Hangs reports whether the disk hangs. Put and new uploads then fail, and partial blobs wait. It never blocks.
 func (s *Store) Hangs() bool { return s.dir.Hangs() }
+
+// IsFrozen reports whether the disk has hung for Config.FreezeTimeout, so that waiting for it is pointless. It never
+// blocks.
+func (s *Store) IsFrozen() bool { return s.dir.HasHungFor(s.cfg.FreezeTimeout) }
+
+// TimeWrite returns how long the disk now needs to store a piece of n bytes. It blocks while the disk hangs.
+func (s *Store) TimeWrite(n int) (time.Duration, error) { return s.dir.TimeWrite(partialDir, n) }
 
 // WatchDisk lets the store detect a hang in another package's operation on the same disk. The caller must call done
 // when the operation ends.
@@ -169,6 +175,12 @@ func (s *Store) DeleteCached(d oci.Digest) error {
 		return nil
 	}
 	return s.deleteLocked(d)
+}
+
+// DeletePartial is Delete, but leaves a whole blob alone.
+func (s *Store) DeletePartial(d oci.Digest) error {
+	defer s.locks.lock(d)()
+	return s.partials.removeClosed(d)
 }
 
 // deleteLocked is Delete for a caller that holds the digest's lock.

@@ -86,7 +86,6 @@ func (c *checker) loadList(e *entry) *piece.List {
 	if err != nil || l.Digest() != e.digest || l.Size() != size || l.Known() != l.Count() {
 		return nil
 	}
-	l.SetComputed(l.Count()) // it was verified against the digest before it was saved
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.list == nil {
@@ -104,7 +103,6 @@ func (c *checker) saveList(l *piece.List) {
 
 // setVerified records that all bytes of e were verified against the complete list l before they were written.
 func (c *checker) setVerified(e *entry, l *piece.List) {
-	l.SetComputed(l.Count())
 	v := c.newVerification(e, l, l.Size())
 	v.good = piece.FullBitmap(l.Count())
 	v.doneAt.Store(time.Now().UnixNano())

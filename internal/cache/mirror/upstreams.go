@@ -182,7 +182,7 @@ func (u *Upstreams) confirmRepoLink(ctx context.Context, k cacheKey, repoLink en
 func (u *Upstreams) Flow(repo oci.Repository) (f transfer.Flow) {
 	if c, err := u.client(repo); err == nil {
 		f.Bytes, f.Limited = c.Received()
-		f.Patience = c.Patience()
+		f.Patience, f.Silence = c.Patience(), c.Silence()
 	}
 	return f
 }

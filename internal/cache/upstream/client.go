@@ -37,6 +37,7 @@ type registry struct {
 	guard    *addressGuard
 	counters *counters
 	health   health
+	silence  silence
 
 	authorizers     atomic.Pointer[authorizers]
 	lastChallenge   challengeMemory

@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptrace"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -13,6 +14,43 @@ import (
 // Patience returns how long this node may hear nothing from the upstream before another node tries as well. It is 4 s
 // with the default Config.Timeout, and grows with it, because a slow cache must not get a storm of requests.
 func (g *registry) Patience() time.Duration { return g.cfg.Timeout / 15 }
+
+// Silence returns for how long this node's requests have had no response at all, also those that it has given up. It is
+// 0 when the last request got one.
+func (g *registry) Silence() time.Duration { return g.silence.duration() }
+
+// maxRequestGap ends a silence in which no request was sent, because the path may have been repaired.
+const maxRequestGap = 15 * time.Second
+
+// A silence is a series of requests without a response.
+type silence struct {
+	mu          sync.Mutex
+	first, last time.Time // of the requests; last is zero after a response
+}
+
+func (s *silence) noteRequest() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if time.Since(s.last) > maxRequestGap {
+		s.first = time.Now()
+	}
+	s.last = time.Now()
+}
+
+func (s *silence) noteResponse() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.last = time.Time{}
+}
+
+func (s *silence) duration() time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if time.Since(s.last) > maxRequestGap {
+		return 0
+	}
+	return time.Since(s.first)
+}
 
 // An attempt is one HTTP request on one connection.
 type attempt struct {
@@ -70,9 +108,13 @@ func (g *registry) startAttempt(ctx context.Context, transport *http.Transport, 
 		req.Body, _ = req.GetBody() // the body is in memory
 	}
 	g.counters.requests.Add(1)
+	g.silence.noteRequest()
 	go func() {
 		defer close(a.done)
 		a.resp, a.err = transport.RoundTrip(req) //nolint:bodyclose // the caller or abandon closes it
+		if a.err == nil {
+			g.silence.noteResponse()
+		}
 	}()
 	return a
 }

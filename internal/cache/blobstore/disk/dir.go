@@ -220,12 +220,25 @@ func (d *Dir) Replace(name string, data []byte, sync bool) error {
 // WriteTemp writes data to a new, synced file in the directory parent and returns its name. On an error no file is
 // left.
 func (d *Dir) WriteTemp(parent string, data []byte) (name string, err error) {
-	name = fmt.Sprintf("%s/put-%d-%d%s", parent, time.Now().UnixNano(), d.temps.Add(1), TempSuffix)
+	name = d.tempName(parent)
 	if err := d.write(name, os.O_EXCL, data, true); err != nil {
 		_ = d.Remove(name)
 		return "", fmt.Errorf("write %s: %w", name, err)
 	}
 	return name, nil
+}
+
+// TimeWrite returns how long it takes to write n bytes to a new file in the directory parent, without a sync. It
+// deletes the file again.
+func (d *Dir) TimeWrite(parent string, n int) (time.Duration, error) {
+	name, data, start := d.tempName(parent), make([]byte, n), time.Now()
+	err := d.write(name, os.O_EXCL, data, false)
+	took := time.Since(start)
+	return took, errors.Join(err, d.Remove(name))
+}
+
+func (d *Dir) tempName(parent string) string {
+	return fmt.Sprintf("%s/put-%d-%d%s", parent, time.Now().UnixNano(), d.temps.Add(1), TempSuffix)
 }
 
 // write creates or opens a file with the additional flags, writes data to it, and syncs it if sync is true. An error

@@ -18,9 +18,9 @@ type Watchdog struct {
 	timeout time.Duration // from the start of an operation until the disk counts as hung
 	probe   func()
 
-	mu      sync.Mutex
-	probing bool
-	hangs   chan struct{} // closed while the disk hangs
+	mu     sync.Mutex
+	probed time.Time     // when the probe in flight began; zero without one
+	hangs  chan struct{} // closed while the disk hangs
 }
 
 func newWatchdog(timeout time.Duration, probe func()) *Watchdog {
@@ -50,17 +50,19 @@ func (w *Watchdog) Watch() (done func()) {
 // in flight.
 func (w *Watchdog) runProbe() {
 	w.mu.Lock()
-	isRunning, hangs := w.probing, w.hangs
-	w.probing = true
-	w.mu.Unlock()
-	if isRunning {
+	if !w.probed.IsZero() {
+		w.mu.Unlock()
 		return
 	}
+	w.probed = time.Now()
+	hangs := w.hangs
+	w.mu.Unlock()
+
 	late := time.AfterFunc(w.timeout*2/3, func() { close(hangs) })
 	w.probe()
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.probing = false
+	w.probed = time.Time{}
 	if !late.Stop() {
 		w.hangs = make(chan struct{})
 	}
@@ -76,6 +78,13 @@ func (w *Watchdog) untilHang() <-chan struct{} {
 // Hangs reports whether the disk hangs now. It never blocks.
 func (w *Watchdog) Hangs() bool {
 	return chans.IsClosed(w.untilHang())
+}
+
+// HasHungFor reports whether the disk has not responded for at least d, which must be above the timeout.
+func (w *Watchdog) HasHungFor(d time.Duration) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return !w.probed.IsZero() && time.Since(w.probed)+w.timeout/3 >= d
 }
 
 // Unless returns the result of work, or ErrHangs as soon as the disk hangs. Because system calls cannot be cancelled,

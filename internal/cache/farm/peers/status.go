@@ -81,6 +81,13 @@ func (n *Network) CPUDelay() time.Duration {
 	return min(pausesPerTransfer*n.pauses.Recent(), timing.MaxPatience-timing.MinPatience)
 }
 
+// busyPause is the delay of a timer that shows a shortage of CPU. Go's own scheduler causes up to 20 ms.
+const busyPause = 50 * time.Millisecond
+
+// IsShortOfCPU reports whether this process has lately been kept waiting for a CPU. What it measures of other nodes then
+// says little about them.
+func (n *Network) IsShortOfCPU() bool { return n.pauses.Recent() >= busyPause }
+
 // Reachable reports whether a peer responds to a ping, and updates its Status. It waits until the peer's connection has
 // been idle for Patience, and returns false at once when the peer refuses the connection.
 func (n *Network) Reachable(ctx context.Context, m member.Member) bool {

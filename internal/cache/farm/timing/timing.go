@@ -18,6 +18,9 @@ const (
 	// Silence ends a handshake or a connection on which nothing arrives, keepalives included. It also ends the wait for
 	// a peer that responds but reports no progress. No host that still does useful work pauses for that long.
 	Silence = 30 * time.Second
+	// Unproven is how long the pieces of an interrupted download are kept from clients, in the hope that the digest or
+	// another node proves them first. Wrong ones would cost each client its response, but engines give up on silence.
+	Unproven = 15 * time.Second
 	// GiveUp ends a client's wait without any progress, because no engine fails over from a mirror that hangs. It is a
 	// safety net: a search runs through its sources sooner.
 	GiveUp = 2 * time.Minute
@@ -47,9 +50,9 @@ const (
 	Remember = 10 * time.Second
 	// Settle is how long an owner expects announcements after the ring has changed. It is one full exchange of gossip.
 	Settle = 30 * time.Second
-	// Outrun is how long a node owns no blob after its successor was much faster. It covers the pulls of one
+	// BadUplink is how long a server that could not reach an upstream is asked last. It covers the pulls of one
 	// deployment.
-	Outrun = time.Minute
+	BadUplink = time.Minute
 	// TrialPause is how long a node starts no trial of the upstream after one that was not faster. It bounds their cost
 	// on a slow LAN.
 	TrialPause = 5 * time.Minute

@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -110,7 +111,11 @@ func TestAServerThatIsCutOffDelaysNoManifestLong(t *testing.T) {
 				for i := range uint64(12) {
 					want, start := testfarm.PutImage(t, f, 4730+i, repo(i), "1", 3000), time.Now()
 					wantImage(t, f.Nodes[i%4], repo(i), want)
-					testfarm.WantWithin(t, "the pull", time.Since(start), maxDetour)
+					limit := maxDetour
+					if i%4 == 1 { // nobody else waits for a blob that this server owns, so only its dial timeout ends the wait
+						limit *= 2
+					}
+					testfarm.WantWithin(t, "the pull", time.Since(start), limit)
 				}
 
 				if got := testfarm.WarningsOf(t, f, adminapi.WarnUpstream); !strings.Contains(got, "fails on 1 of 4") {
@@ -118,6 +123,27 @@ func TestAServerThatIsCutOffDelaysNoManifestLong(t *testing.T) {
 				}
 			})
 		})
+	}
+}
+
+// P16.
+func TestAgentsPullWhenAllServersAreCutOff(t *testing.T) {
+	t.Parallel()
+	for how, cutOff := range cutOffs {
+		for pulling := range 2 {
+			t.Run(fmt.Sprintf("%s, %d pulling", how, pulling+1), func(t *testing.T) {
+				testfarm.Test(t, func(t *testing.T) {
+					f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
+					i := testfarm.PutImage(t, f, 4740, testfarm.Web, "1", slices.Repeat([]int64{mib / 2}, 10)...)
+					for _, n := range f.Servers() {
+						cutOff(f, n)
+					}
+					took := testfarm.StartPulls(t, tagPull(t, testfarm.Web), f.Agents()[:pulling+1]...)()
+					testfarm.WantWithin(t, "the first pull", took, 15*time.Second)
+					testfarm.WantCopies(t, f, i, 1)
+				})
+			})
+		}
 	}
 }
 
@@ -141,8 +167,8 @@ func TestASuccessorTakesOverFromAnOwnerThatDownloadsSlowly(t *testing.T) {
 		f.Network.SetPath(owner.Host, f.HubHost, simnet.Path{Rate: testfarm.Mbit})
 		d := testfarm.PutOwnedBy(t, f, owner, 4750, 32*mib)
 		testfarm.WantWithin(t, "the pull", testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Nodes...)(), maxDetour)
-		if s, _ := testfarm.StatusAt(t, f.Nodes[0], ""); !strings.Contains(s.Summary, owner.Name()) {
-			t.Errorf("status = %q; want the slow host's name", s.Summary)
+		if got := f.Sum("p2pd_transfer_takeover_fetches_total"); got != 1 {
+			t.Errorf("%v takeovers; want 1", got)
 		}
 	})
 }

@@ -1,0 +1,92 @@
+package farmtest
+
+import (
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/test/baddisk"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// stall returns a fault that freezes a disk for a while.
+func stall(duration time.Duration) func(*baddisk.Disk) {
+	return func(d *baddisk.Disk) {
+		d.Freeze()
+		time.AfterFunc(duration, d.Repair)
+	}
+}
+
+// In a deployment all engines unpack at once, so all disks are slow at once (P1).
+func TestAFarmWhoseDisksAreAllBusyReadsTheUpstreamOnce(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		fault func(*baddisk.Disk)
+		after time.Duration // since the start of the pull
+	}{
+		"a stall of 5 s":                   {stall(5 * time.Second), 500 * time.Millisecond},
+		"a stall that ends with a verdict": {stall(4500 * time.Millisecond), 500 * time.Millisecond},
+		"a stall of 20 s from the start":   {stall(20 * time.Second), 0},
+		"each fsync takes 2.5 s":           {func(d *baddisk.Disk) { d.DelaySyncs(2500 * time.Millisecond) }, 0},
+		"disks write 0.5 MiB/s":            {func(d *baddisk.Disk) { d.Limit(mib / 2) }, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 3, Hub: hub.Config{Rate: 8 * mib}})
+				i := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", 12*mib, 2*mib, 2*mib, 100<<10, 2*mib)
+				for _, n := range f.Nodes {
+					time.AfterFunc(c.after, func() { c.fault(n.Disk) })
+				}
+				time.Sleep(time.Millisecond)
+				testfarm.StartPulls(t, testfarm.LayerPulls(t, i, 3), f.Nodes...)()
+				testfarm.WantCopies(t, f, i, 1)
+				if got := f.Sum("p2pd_transfer_passed_through_blobs_total"); got > 0 {
+					t.Errorf("%v blobs were passed through; want all of them cached", got)
+				}
+			})
+		})
+	}
+}
+
+// containerd gives up on a response whose headers take 30 s (P3).
+func TestAPullOnAHostWithAFrozenDiskEndsAndDelaysTheOthersLittle(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 3})
+		frozen := f.Nodes[1]
+		var i *images.Image
+		for seed := uint64(1); i == nil || f.Owner(layerDigest(i, 0)) != frozen; seed++ {
+			i = testfarm.PutImage(t, f, seed, testfarm.AppRepo, "1", 3*mib, 3000)
+		}
+		frozen.Disk.Freeze()
+
+		others := testfarm.StartPulls(t, testfarm.LayerPulls(t, i, 3), f.Others(frozen)...)
+		own := testfarm.StartPulls(t, testfarm.LayerPulls(t, i, 3), frozen)
+		start := time.Now()
+		frozen.Ask(t.Context(), http.MethodGet, testfarm.AppRepo+"/manifests/1", testfarm.AcceptAll...)
+		_ = open(t, frozen, testfarm.AppRepo, layerDigest(i, 0)).conn.Close()
+		testfarm.WantWithin(t, "the headers of a layer", time.Since(start), 25*time.Second)
+		testfarm.WantWithin(t, "the pull on the other hosts", others(), maxBadHostDelay)
+		testfarm.WantWithin(t, "the pull on the frozen host", own(), 35*time.Second)
+	})
+}
+
+// P16.
+func TestTheLastHostOfAFarmPullsAsFastAsASingleNode(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
+		survivor := f.Nodes[0]
+		f.CutPower(f.Nodes[1])
+		time.Sleep(2 * time.Minute)
+		for seed := range uint64(3) {
+			slow := testfarm.PutBlob(t, f, seed, 2*mib, testfarm.AppRepo)
+			testfarm.SlowDown(f, slow, mib/16)
+			defer testfarm.StartPulls(t, testfarm.BlobPull(t, slow), survivor)()
+		}
+		time.Sleep(time.Second)
+		small := testfarm.PutBlob(t, f, 3, 2000, testfarm.AppRepo)
+		took := testfarm.StartPulls(t, testfarm.BlobPull(t, small), survivor)()
+		testfarm.WantWithin(t, "a small blob beside three slow ones", took, time.Second)
+	})
+}

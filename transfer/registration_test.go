@@ -1,0 +1,39 @@
+package transfer
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/test/baddisk"
+)
+
+// routeRegistration returns a function that decides who serves a node, in a farm of size members.
+func routeRegistration(tb testing.TB, size int) (route func(), farm *fixedMembers) {
+	mgr, farm := newManager(tb, size, &baddisk.Disk{})
+	d := oci.FromBytes(oci.SHA256, []byte("blob"))
+	q := &transferpb.RegisterRequest{Node: &transferpb.Node{Id: "n1"}}
+	return func() { mgr.redirectTarget(d, oci.Repository{}, q) }, farm
+}
+
+// P14.
+func TestARegistrationLooksAtNoListOfMembers(t *testing.T) {
+	route, farm := routeRegistration(t, 200)
+	route()
+	farm.lookups = 0
+	if route(); farm.lookups > 5 {
+		t.Errorf("a registration looked up %d of 200 members; want only a few", farm.lookups)
+	}
+}
+
+func BenchmarkRegistration(b *testing.B) {
+	for _, size := range []int{200, 4000} {
+		b.Run(fmt.Sprint("members=", size), func(b *testing.B) {
+			route, _ := routeRegistration(b, size)
+			for b.Loop() {
+				route()
+			}
+		})
+	}
+}
