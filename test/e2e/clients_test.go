@@ -93,8 +93,8 @@ func TestEveryClientPullsByItsOwnConvention(t *testing.T) {
 			}
 		})
 	}
-	w.checkCrossedOnce(t, w.hub, map[string]*images.Image{"library/app:1": app, "team/packed:1": packed})
-	w.checkCrossedOnce(t, quay, map[string]*images.Image{"team/tool:v2": tool})
+	checkCrossedOnce(t, w.hub, map[string]*images.Image{"library/app:1": app, "team/packed:1": packed})
+	checkCrossedOnce(t, quay, map[string]*images.Image{"team/tool:v2": tool})
 	w.checkBlock(t, hosts, clients[0])
 }
 

@@ -3,8 +3,6 @@
 package e2e
 
 import (
-	"regexp"
-	"strconv"
 	"strings"
 	"testing"
 
@@ -13,10 +11,10 @@ import (
 )
 
 // checkCrossedOnce fails the test unless the registry has sent each blob and each manifest of the images once, and no
-// other blob. For each trial, a part of one blob may cross twice.
-func (w *world) checkCrossedOnce(t *testing.T, registry *hub.Hub, repo map[string]*images.Image) {
+// other blob.
+func checkCrossedOnce(t *testing.T, registry *hub.Hub, repo map[string]*images.Image) {
 	t.Helper()
-	stats, trials := registry.Stats(), w.trials()
+	stats := registry.Stats()
 	want, manifests := map[string]int64{}, map[string]bool{}
 	for _, image := range repo {
 		for _, b := range image.Blobs() {
@@ -27,10 +25,7 @@ func (w *world) checkCrossedOnce(t *testing.T, registry *hub.Hub, repo map[strin
 		}
 	}
 	for digest, size := range want {
-		got := stats.Blobs[digest].Bytes
-		if trials > 0 && size < got && got < 2*size {
-			trials--
-		} else if got != size {
+		if got := stats.Blobs[digest].Bytes; got != size {
 			t.Errorf("blob %s: %d bytes crossed the upstream link in %d requests; want %d",
 				digest, got, stats.Blobs[digest].Gets, size)
 		}
@@ -49,20 +44,6 @@ func (w *world) checkCrossedOnce(t *testing.T, registry *hub.Hub, repo map[strin
 	if len(manifests) > 0 {
 		t.Errorf("manifests %v were never asked for", manifests)
 	}
-}
-
-var trialsMetric = regexp.MustCompile(`(?m)^p2pd_transfer_trial_fetches_total (\d+)$`)
-
-// trials returns how often the running nodes have read the upstream beside a slow swarm, which is an exception of P1.
-// On a busy machine, any swarm can be that slow.
-func (w *world) trials() (sum int) {
-	for _, h := range w.farm.Hosts() {
-		if found := trialsMetric.FindSubmatch(metricsOf(h)); found != nil {
-			n, _ := strconv.Atoi(string(found[1]))
-			sum += n
-		}
-	}
-	return sum
 }
 
 // manifestGets returns the number of GET requests by manifest digest. It counts requests by tag and by digest together.

@@ -34,13 +34,13 @@ func TestFarmOfDockerdsPullsOnce(t *testing.T) {
 			Docker: true, Packing: images.GzipStored, Layers: images.RandomLayers(1, 64*mib, 32*mib, 8*mib, 100<<10),
 		})
 		pullOnAll(t, w, docker, "app:1", image)
-		w.checkCrossedOnce(t, w.hub, map[string]*images.Image{"library/app:1": image})
+		checkCrossedOnce(t, w.hub, map[string]*images.Image{"library/app:1": image})
 		stats := w.hub.Stats()
 		ratio := float64(stats.SocketBytes) / float64(image.UniqueBytes())
 		systemtest.Notef(t,
 			"%d bytes crossed the upstream link, %.5f of the image's; %d connections, %d requests for tokens",
 			stats.SocketBytes, ratio, stats.Connections, stats.TokenRequests)
-		if ratio > maxUpstreamRatio && w.trials() == 0 {
+		if ratio > maxUpstreamRatio {
 			t.Errorf("%.5f bytes crossed the upstream link for each of the image's; want at most %v: %v",
 				ratio, maxUpstreamRatio, stats.Sockets)
 		}
@@ -54,7 +54,7 @@ func TestFarmOfDockerdsPullsOnce(t *testing.T) {
 			Packing: images.Gzip, Layers: images.RandomLayers(2, 8*mib, 3*mib, 2048),
 		})
 		pullOnAll(t, w, docker, "team/tool:v1.2", image)
-		w.checkCrossedOnce(t, w.hub, map[string]*images.Image{"team/tool:v1.2": image})
+		checkCrossedOnce(t, w.hub, map[string]*images.Image{"team/tool:v1.2": image})
 	})
 	t.Run("one platform of several", func(t *testing.T) {
 		w.hub.Reset()
@@ -64,7 +64,7 @@ func TestFarmOfDockerdsPullsOnce(t *testing.T) {
 		image := w.image(t, quay, "team/tool", "1",
 			images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(5, 4*mib)})
 		pullOnAll(t, w, docker, "127.0.0.1:5000/quay.io/team/tool:1", image)
-		w.checkCrossedOnce(t, quay, map[string]*images.Image{"team/tool:1": image})
+		checkCrossedOnce(t, quay, map[string]*images.Image{"team/tool:1": image})
 	})
 	t.Run("status", func(t *testing.T) {
 		status := w.status(t, hosts[0])
@@ -131,6 +131,6 @@ func pullOnePlatform(t *testing.T, w *world, docker []*netfarm.Docker) {
 
 	onlyIndex := *index
 	onlyIndex.Children = nil
-	w.checkCrossedOnce(t, w.hub,
+	checkCrossedOnce(t, w.hub,
 		map[string]*images.Image{"library/multi:latest": &onlyIndex, "library/multi@" + own.Digest.String(): own})
 }

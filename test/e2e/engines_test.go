@@ -107,7 +107,7 @@ func TestNewerEnginesPullOnce(t *testing.T) {
 		t.Helper()
 		w.hub.Reset()
 		w.pullAtOnce(t, clients, "docker.io/"+repo+":1", image)
-		w.checkCrossedOnce(t, w.hub, map[string]*images.Image{repo + ":1": image})
+		checkCrossedOnce(t, w.hub, map[string]*images.Image{repo + ":1": image})
 	}
 
 	for repo, spec := range map[string]images.Spec{

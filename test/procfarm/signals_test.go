@@ -30,20 +30,6 @@ func half(t *testing.T, f *procfarm.Farm, size int64) (owner *procfarm.Node) {
 // rate is that of the upstream's network link, in bytes a second.
 const rate = 8 << 20
 
-// trialBytes returns the most that the nodes may have read twice. On a busy machine a swarm can be so slow that a node
-// tries the upstream beside it for about a second, which is an exception of P1.
-func trialBytes(t *testing.T, nodes ...*procfarm.Node) (bytes int64) {
-	t.Helper()
-	for _, n := range nodes {
-		metrics, err := n.Metrics(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
-		bytes += int64(metrics["p2pd_transfer_trial_fetches_total"]) * 2 * rate
-	}
-	return bytes
-}
-
 // checkOthersReadHalf fails the test when all nodes but a paused one have read more than 55% of a blob from the
 // upstream. The upstream's own count cannot show that: the kernel goes on receiving for the paused node, up to 32 MiB
 // with the defaults of recent Linux.
@@ -56,7 +42,7 @@ func checkOthersReadHalf(t *testing.T, f *procfarm.Farm, paused *procfarm.Node, 
 			if err != nil {
 				t.Fatal(err)
 			}
-			read += s.Upstream.BytesReceived - trialBytes(t, n)
+			read += s.Upstream.BytesReceived
 		}
 	}
 	if most := size/2 + size/20; read > most {
@@ -95,7 +81,6 @@ func TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 					victim = f.Nodes[1]
 				}
 			}
-			most := size + trialBytes(t, victim)
 			victim.Signal(c.signal)
 			for n, result := range pulls {
 				if n == victim {
@@ -104,14 +89,13 @@ func TestSystemASuccessorFetchesOnlyWhatNoLiveNodeHas(t *testing.T) {
 				if err := <-result; err != nil {
 					t.Error(err)
 				}
-				most += trialBytes(t, n)
 			}
 			victim.Kill()
 			<-pulls[victim]
 			if c.owner {
 				checkOthersReadHalf(t, f, owner, size)
-			} else if got := h.Stats().BlobBytes; got < size || got > most {
-				t.Errorf("the upstream sent %d bytes of a blob of %d; want at most %d", got, size, most)
+			} else if got := h.Stats().BlobBytes; got != size {
+				t.Errorf("the upstream sent %d bytes; want %d", got, size)
 			}
 		})
 	}

@@ -80,7 +80,7 @@ func (d *day) sentBytes() map[string]int64 {
 //
 // A blob that a healthy host holds throughout is fetched again only by hosts that are offline or degraded. Any other
 // blob is fetched once, and each fault may double that: it takes the only copy with it, or divides the farm, or
-// discredits an owner.
+// discredits an owner. Busy disks do none of that.
 func (d *day) checkOnce(e *episode) {
 	sentAfter, holdersBefore, holdersAfter := d.sentBytes(), d.lastHolders, d.holders()
 	d.lastHolders = holdersAfter
@@ -92,6 +92,9 @@ func (d *day) checkOnce(e *episode) {
 				return slices.Contains(holdersAfter[digest], h) && !e.hits(h.Node, down, offline, degraded)
 			}
 			allowed := int64(1) << len(e.faults)
+			if e.count(busy) > 0 && image == e.image {
+				allowed = 1
+			}
 			if slices.ContainsFunc(holdersBefore[digest], holdsThroughout) {
 				allowed = e.count(offline, degraded)
 			}

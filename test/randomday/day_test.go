@@ -108,8 +108,9 @@ func withSmallCache(c *node.Config) { c.Store.MaxBytes = agentCacheBytes }
 func (d *day) playEpisode() {
 	e := d.newEpisode()
 	e.faults = d.drawFaults(e)
+	e.sentBefore = d.sentBytes()
 	e.serversAreWell = !slices.ContainsFunc(d.Servers(), func(n *testfarm.Node) bool {
-		return e.hits(n, down, offline, degraded)
+		return e.hits(n, down, offline, degraded, busy)
 	})
 	d.findOutlasting(e)
 	delay, waitsForPush := d.upTo(2*time.Second), d.random.IntN(2) == 0

@@ -1,16 +1,21 @@
 package randomday
 
 import (
+	"context"
 	"fmt"
 	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/baddisk"
 	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -34,13 +39,18 @@ const (
 	wrongUpstream               // no host is affected, but one response of the upstream has wrong bytes
 	cutOff                      // the host reaches its peers, but one registry only slowly or not at all
 	outage                      // no host is affected, but one registry fails
+	busy                        // the host's disk is slow, which allows neither a failed pull nor a second copy
+	wrongFile                   // no host is affected, but some have wrong bytes of an interrupted download
 )
 
 // drawFaults chooses the faults of an episode. Only the first may be a replacement, because a push is acknowledged with
 // two replicas, so two lost disks could rightly lose it.
 func (d *day) drawFaults(e *episode) []fault {
-	if d.random.IntN(12) == 0 {
+	switch d.random.IntN(12) {
+	case 0:
 		return []fault{d.blackout()}
+	case 1, 2:
+		return []fault{d.busyDisks()}
 	}
 	kinds := []func(*testfarm.Node) fault{
 		d.kill, d.cutPower, d.restart, d.bitRot, d.disconnect, d.partition, d.slowNetwork, d.slowDisk, d.hungDisk,
@@ -65,6 +75,10 @@ func (d *day) drawFaults(e *episode) []fault {
 	case 2, 3:
 		owner := d.Owner(oci.MustDigest(pick(d, e.image.Layers).Digest.String()))
 		faults = append(faults, d.badUplink(pick(d, []*testfarm.Node{owner, pick(d, d.Servers())}), e.image.registry))
+	case 4:
+		if layer := e.image.Layers[0]; layer.Size > mib {
+			faults = append(faults, d.leaveWrongFiles(e.image, layer))
+		}
 	}
 	return faults
 }
@@ -155,6 +169,30 @@ func (d *day) hungDisk(n *testfarm.Node) fault {
 	return onHost(n, "has a hung disk", degraded, n.Disk.Freeze, n.Disk.Repair)
 }
 
+// busyDisks slows the disks of all hosts at once, as the engines do in a deployment.
+func (d *day) busyDisks() fault {
+	all, duration := slices.Clone(d.Nodes), d.upTo(25*time.Second)
+	what, slowDown := "stall", (*baddisk.Disk).Freeze
+	switch d.random.IntN(3) {
+	case 0:
+		what, slowDown = "need 2.5 s for an fsync", func(disk *baddisk.Disk) { disk.DelaySyncs(2500 * time.Millisecond) }
+	case 1:
+		what, slowDown = "write only 0.5 MiB/s", func(disk *baddisk.Disk) { disk.Limit(mib / 2) }
+	}
+	repair := sync.OnceFunc(func() {
+		for _, n := range all {
+			n.Disk.Repair()
+		}
+	})
+	begin := func() {
+		for _, n := range all {
+			slowDown(n.Disk)
+		}
+		time.AfterFunc(duration, repair)
+	}
+	return fault{fmt.Sprintf("all disks %s, for up to %v", what, duration), all, busy, begin, repair}
+}
+
 func (d *day) fullDisk(n *testfarm.Node) fault {
 	return onHost(n, "has a full disk", degraded, n.Disk.Fill, n.Disk.Repair)
 }
@@ -207,6 +245,27 @@ func (d *day) lyingUpstream(e *episode) fault {
 	})
 	description := fmt.Sprintf("the upstream sends a wrong byte of %.19s once", layer.Digest)
 	return fault{description, nil, wrongUpstream, func() {}, func() { _ = e.image.registry.ClearFault(id) }}
+}
+
+// leaveWrongFiles runs at once. A client gives up a download that has met a wrong byte, which stays in the partial files
+// of its host and of the layer's owner.
+func (d *day) leaveWrongFiles(image upstreamImage, layer images.Blob) fault {
+	n, u := pick(d, d.Nodes), image.registry
+	get := hub.Fault{Kind: hub.Blob, Method: "GET", Ref: layer.Digest.String()}
+	flip, hang := get, get
+	flip.Do, flip.At, flip.Count = hub.FlipAt, d.random.Int64N(mib), 1
+	hang.Do, hang.At = hub.HangAt, mib
+	flipID, hangID := u.MustFault(flip), u.MustFault(hang)
+
+	ctx, cancel := context.WithTimeout(d.t.Context(), 3*time.Second)
+	defer cancel()
+	n.Ask(ctx, http.MethodGet, u.Name+"/"+upstreamRepo+"/blobs/"+layer.Digest.String())
+	time.Sleep(3 * time.Minute) // until all swarms have ended
+	_ = u.ClearFault(flipID)    // it may be used up
+	d.check(u.ClearFault(hangID))
+	d.corrupted = append(d.corrupted, image)
+	description := fmt.Sprintf("%s has left a wrong byte of %.19s on disk", n.Name(), layer.Digest)
+	return fault{description, nil, wrongFile, func() {}, func() {}}
 }
 
 // failingUpstream makes one registry fail for all hosts.

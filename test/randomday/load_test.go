@@ -3,7 +3,9 @@ package randomday
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"slices"
 	"sync"
@@ -12,6 +14,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 	"github.com/pullonce/pullonce/test/images"
@@ -94,7 +97,6 @@ func (d *day) newEpisode() *episode {
 	e := &episode{image: image, firstPushEnded: make(chan struct{})}
 	d.check(image.AddTo(image.registry, upstreamRepo, tagOf(image.Image)))
 	d.upstream = append(d.upstream, e.image)
-	e.sentBefore = d.sentBytes()
 	d.note("episode %d begins", len(d.upstream))
 	return e
 }
@@ -171,9 +173,11 @@ func (d *day) pullOnRecoveredHosts(e *episode) {
 func (d *day) pullUpstream(e *episode, n *testfarm.Node, image upstreamImage) {
 	mayFail := e.hits(n, down, offline) || (e.count(wrongUpstream) > 0 && image == e.image) || e.lacksUpstream(n, image)
 	repo := image.registry.Name + "/" + upstreamRepo
+	start := time.Now()
 	err := d.pull(n, repo, image.Image)
-	if err != nil && !mayFail && slices.Contains(d.corrupted, image) {
-		// An interrupted download has left the wrong byte on a disk, and only the last piece can show that.
+	mayHaveOldBytes := time.Since(start) >= timing.Unproven && slices.Contains(d.corrupted, image)
+	if errors.Is(err, io.ErrUnexpectedEOF) && mayHaveOldBytes && !mayFail {
+		// The download was too slow to prove the pieces of an interrupted one before the client got them.
 		err = d.pull(n, repo, image.Image)
 	}
 	if err == nil && e.reachesQuorum(n) {
