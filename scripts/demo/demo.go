@@ -226,6 +226,7 @@ type pulls struct {
 	nodes   []*procfarm.Node
 	engines []*engine
 	took    time.Duration // until the last one had finished
+	cpuBusy float64       // see report.CPUBusy
 	err     error         // of all that failed
 }
 
@@ -242,7 +243,7 @@ func pull(ctx context.Context, nodes []*procfarm.Node, i image, l *upstreamLink,
 		defer close(shown)
 		newProgress(out, p.nodes, p.engines, l).run(pulling)
 	}()
-	start := time.Now()
+	start, cpuBusy := time.Now(), watchCPU()
 	errs := make([]error, len(p.engines))
 	var group errgroup.Group
 	for i, e := range p.engines {
@@ -254,7 +255,7 @@ func pull(ctx context.Context, nodes []*procfarm.Node, i image, l *upstreamLink,
 		})
 	}
 	_ = group.Wait()
-	p.took = time.Since(start)
+	p.took, p.cpuBusy = time.Since(start), cpuBusy()
 	stop()
 	<-shown
 	p.err = errors.Join(errs...)

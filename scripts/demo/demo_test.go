@@ -123,3 +123,34 @@ func TestImagesAreNamedAsForDocker(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyCountedExceptionsExcuseAFewBytesThatCrossTwice(t *testing.T) {
+	trial := map[string]int64{"trials beside a slow owner": 1}
+	for _, c := range []struct {
+		bytes      int64
+		exceptions map[string]int64
+		ok         bool
+	}{{1004, nil, true}, {1040, nil, false}, {1040, trial, true}, {1110, trial, false}, {900, trial, false}} {
+		r := report{
+			UniqueBytes: 1000, UpstreamBytes: c.bytes, UpstreamRatio: float64(c.bytes) / 1000, Exceptions: c.exceptions,
+			Again: &againReport{},
+		}
+		if err := r.check(); (err == nil) != c.ok {
+			t.Errorf("check of %d bytes with the exceptions %v = %v; want success: %v", c.bytes, c.exceptions, err, c.ok)
+		}
+	}
+}
+
+func TestTheReportNamesExceptionsAndAShortageOfCPU(t *testing.T) {
+	r := report{
+		Hosts: make([]hostReport, 2), UniqueBytes: 1000, UpstreamBytes: 1040, UpstreamRatio: 1.04, hasCounters: true,
+		Exceptions: map[string]int64{"trials beside a slow owner": 1}, CPUBusy: 0.97,
+	}
+	var out strings.Builder
+	r.print(&out)
+	for _, want := range []string{"40 B, because of trials beside a slow owner (1)", "The CPU limited this run"} {
+		if !strings.Contains(out.String(), want) {
+			t.Errorf("the report lacks %q:\n%s", want, &out)
+		}
+	}
+}

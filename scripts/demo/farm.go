@@ -53,6 +53,32 @@ func (f *farm) statuses(ctx context.Context, nodes []*procfarm.Node, served int6
 	return out, nil
 }
 
+// exceptions returns how often the nodes have read the upstream although another node may have had the bytes, by reason.
+func (f *farm) exceptions(ctx context.Context, nodes []*procfarm.Node) (map[string]int64, error) {
+	counts := map[string]int64{}
+	for _, n := range nodes {
+		var metrics map[string]float64
+		err := f.Await(ctx, func(ctx context.Context) (err error) {
+			metrics, err = n.Metrics(ctx)
+			return err
+		})
+		if err != nil {
+			return nil, err
+		}
+		for reason, metric := range map[string]string{
+			"trials beside a slow owner":    "p2pd_transfer_trial_fetches_total",
+			"takeovers from an owner":       "p2pd_transfer_takeover_fetches_total",
+			"fetches without an owner":      "p2pd_transfer_fallback_fetches_total",
+			"blobs that no disk could take": "p2pd_transfer_passed_through_blobs_total",
+		} {
+			if count := int64(metrics[metric]); count > 0 {
+				counts[reason] += count
+			}
+		}
+	}
+	return counts, nil
+}
+
 // A catalogReport describes the replicas of the farm's catalog.
 type catalogReport struct {
 	Leader  string  `json:"leader"` // host

@@ -25,6 +25,11 @@ type report struct {
 	PulledBytes   int64   `json:"pulled_bytes"`   // by all hosts
 	SavedBytes    int64   `json:"saved_bytes"`    // pulled, without those from the upstream
 
+	// Exceptions counts the events for which a farm may read bytes twice, by their name. It is empty if there were none.
+	Exceptions map[string]int64 `json:"exceptions,omitempty"`
+	// CPUBusy is the share of the machine's CPU time that was in use during the first pull; 0 when it is not known.
+	CPUBusy float64 `json:"cpu_busy"`
+
 	// The fluid bound of peer-to-peer distribution: no host can have an image of F bytes before F bytes have crossed
 	// the upstream's link of U bytes a second, so T = F/U. These fields are null when U is not known.
 	Rate         *float64 `json:"rate_bytes_per_second"`
@@ -78,6 +83,7 @@ func newReport(o options) *report { return &report{SchemaVersion: 1, Image: o.im
 // addPulls adds the results of the first pull.
 func (r *report) addPulls(first *pulls) {
 	r.Seconds, r.Hosts = first.took.Seconds(), first.hostReports()
+	r.CPUBusy = first.cpuBusy
 	for i, e := range first.engines {
 		r.PulledBytes += r.Hosts[i].Bytes
 		r.Blobs = max(r.Blobs, len(e.blobs))
@@ -120,7 +126,9 @@ func (r *report) addCounters(ctx context.Context, l *upstreamLink, first *pulls)
 	r.UpstreamBytes = l.bytes(ctx)
 	r.UpstreamRatio = float64(r.UpstreamBytes) / float64(r.UniqueBytes)
 	r.SavedBytes = r.PulledBytes - r.UpstreamBytes
-	return nil
+	var err error
+	r.Exceptions, err = l.farm.exceptions(ctx, first.nodes)
+	return err
 }
 
 // addCounters adds the nodes' counters to the reports. The nodes must not have served anything before this pull.
@@ -156,14 +164,21 @@ func (r *report) addSecondPull(ctx context.Context, l *upstreamLink, second *pul
 	return nil
 }
 
-// check returns an error when a host has not the whole image, when it crossed the upstream link more than once, or when
-// the second pull used the upstream.
+// maxCopies is how often the image may cross the upstream link if counted exceptions explain that.
+const maxCopies = 1.10
+
+// crossedOnce reports whether the link has carried the image, and nothing more than headers and tokens.
+func (r *report) crossedOnce() bool { return ratio(r.UpstreamRatio) == "1.00" }
+
+// check returns an error when a host has not the whole image, when it crossed the upstream link more often than counted
+// exceptions explain, or when the second pull used the upstream.
 func (r *report) check() error {
 	if err := checkSizes(r.Hosts, r.UniqueBytes); err != nil {
 		return err
 	}
-	if text := ratio(r.UpstreamRatio); text != "1.00" {
-		return fmt.Errorf("the image crossed the upstream link %s times; want 1.00", text)
+	isExplained := len(r.Exceptions) > 0 && r.UpstreamRatio > 1 && r.UpstreamRatio <= maxCopies
+	if !r.crossedOnce() && !isExplained {
+		return fmt.Errorf("the image crossed the upstream link %s times; want 1.00", ratio(r.UpstreamRatio))
 	}
 	if r.Again.UpstreamBytes > r.UniqueBytes/100 {
 		return fmt.Errorf("the second pull took %s from the upstream; want next to nothing",

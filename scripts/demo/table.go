@@ -3,6 +3,9 @@ package main
 import (
 	"fmt"
 	"io"
+	"maps"
+	"slices"
+	"strings"
 	"text/tabwriter"
 )
 
@@ -31,8 +34,14 @@ func (r *report) print(out io.Writer) {
 	}
 	p("Over the link   %s, %s × the image's %s (%s)",
 		size(r.UpstreamBytes), ratio(r.UpstreamRatio), size(r.UniqueBytes), counted)
+	if !r.crossedOnce() && len(r.Exceptions) > 0 {
+		p("Read twice      %s, because of %s", size(r.UpstreamBytes-r.UniqueBytes), r.exceptions())
+	}
 	p("Saved           %s", r.saved())
 	p("Time            %s", r.time())
+	if r.CPUBusy >= cpuLimit {
+		p("                The CPU limited this run: all hosts share this machine, which was %.0f%% busy.", 100*r.CPUBusy)
+	}
 	if w := r.Without; w != nil {
 		p("Without a farm  %.2f s, %s over the link", w.Seconds, size(w.UpstreamBytes))
 	}
@@ -66,6 +75,15 @@ func printTable(out io.Writer, rows []string) {
 		_, _ = fmt.Fprint(t, row, "\t\n")
 	}
 	_ = t.Flush()
+}
+
+// exceptions returns a text such as "trials beside a slow owner (2)".
+func (r *report) exceptions() string {
+	var texts []string
+	for _, reason := range slices.Sorted(maps.Keys(r.Exceptions)) {
+		texts = append(texts, fmt.Sprintf("%s (%d)", reason, r.Exceptions[reason]))
+	}
+	return strings.Join(texts, ", ")
 }
 
 // saved returns a text that compares the upstream's bytes with those of hosts without a farm.
