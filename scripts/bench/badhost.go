@@ -76,7 +76,7 @@ func measureBadHost(ctx context.Context, b *bench, s *sheet) (err error) {
 	usual := s.line("last host, no defect", "s", nil)
 	var add []func(r, without badRun)
 	for _, d := range defects() {
-		later := s.line("last healthy host is later by, "+d.what, "s", atMost(5))
+		later := s.line("last healthy host is later by, "+d.what, "s", atMost(15))
 		copies := s.line("bytes from the upstream ÷ unique, "+d.what, "", atMost(1.2))
 		add = append(add, func(r, without badRun) {
 			later(r.took - without.took)

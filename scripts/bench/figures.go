@@ -88,7 +88,13 @@ func figures() []figure {
 		},
 		{
 			name: "starved", about: "8 nodes with 1.5% of a core each start, and pull 20 MB twice",
-			seconds: func(runs, _ int) int { return 90 * runs }, measure: measureStarved,
+			seconds: func(runs, _ int) int { return 90 * runs },
+			measure: measureStarved(massStart{nodes: 8, pulls: 2, formed: atMost(10), sent: atMost(1.3)}, "1500"),
+		},
+		{
+			name: "starved-32", about: "32 nodes with 1.25% of a core each start, and pull 20 MB",
+			seconds: func(runs, _ int) int { return 150 * runs },
+			measure: measureStarved(massStart{nodes: 32, pulls: 1}, "1250"),
 		},
 		{
 			name: "node-cpu", about: "CPU of one node of 8 while all pull 20 MB",
