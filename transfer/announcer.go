@@ -25,12 +25,12 @@ type announcer struct {
 	uploads    *uploader
 	observer   observer
 
-	offered    bool     // a leader has offered neighbours before
+	offered    bool     // a parent has offered neighbours before
 	spare      []string // nodes that were offered as neighbours and not needed so far
 	wasSeeding bool     // what the neighbours were last told
 }
 
-// choose returns the nodes to connect to when a leader has offered some. For a small blob, which needs few neighbours,
+// choose returns the nodes to connect to when a parent has offered some. For a small blob, which needs few neighbours,
 // it prefers this node's neighbours in other swarms, because they probably pull the same image and are already
 // connected. The caller holds mu.
 func (a *announcer) choose(offered []string) []string {

@@ -16,7 +16,7 @@ import (
 // remembers those that have sent wrong bytes.
 type blocklist struct {
 	tracker *tracker.Tracker
-	owners  *recent.Set[suspect] // could not deliver; the cause may be their upstream or their disk
+	parents *recent.Set[suspect] // could not deliver; the cause may be their upstream or their disk
 	unable  *recent.Set[suspect] // have said that they cannot fetch the blob; their pieces still count
 	// Blobs of which a restored list was false. All hosts of an interrupted download have the same one.
 	refuted *recent.Set[oci.Digest]
@@ -30,17 +30,17 @@ type suspect struct {
 
 func newBlocklist(t *tracker.Tracker) *blocklist {
 	return &blocklist{
-		tracker: t, owners: recent.NewSet[suspect](timing.Remember), unable: recent.NewSet[suspect](timing.Remember),
+		tracker: t, parents: recent.NewSet[suspect](timing.Remember), unable: recent.NewSet[suspect](timing.Remember),
 		refuted: recent.NewSet[oci.Digest](timing.Distrust),
 	}
 }
 
-func (b *blocklist) addOwner(of oci.Digest, node string) { b.owners.Add(suspect{of, node}) }
+func (b *blocklist) addParent(of oci.Digest, node string) { b.parents.Add(suspect{of, node}) }
 
 // about returns the nodes that this node avoids for the blob of.
 func (b *blocklist) about(of oci.Digest) []string {
 	nodes := b.tracker.Distrusted(of)
-	for _, s := range b.owners.Keys() {
+	for _, s := range b.parents.Keys() {
 		if s.digest == of {
 			nodes = append(nodes, s.node)
 		}
@@ -64,16 +64,16 @@ func isMismatch(err error) bool {
 }
 
 // receivedWrongPiece implements observer. A wrong piece is the sender's fault, except in two cases that show the piece
-// list to be false. If this node is registered with the sender, it fails over to the next owner.
+// list to be false. If this node is registered with the sender, it fails over to the next source.
 func (b *localBlob) receivedWrongPiece(list *piece.List, i int, node string) {
 	chainIsOpen := i == list.Count()-1 && node == b.listSender() // the list's own sender cannot close it
-	ownerDisagrees := b.yieldsToParent(list) && b.route.find(node) != nil
-	if chainIsOpen || ownerDisagrees {
+	parentDisagrees := b.yieldsToParent(list) && b.route.find(node) != nil
+	if chainIsOpen || parentDisagrees {
 		b.piecesDoNotLeadToDigest(list)
 		return
 	}
 	if b.route.leave(node, fmt.Errorf("%w: it sends pieces that do not match", tracker.ErrDeclined)) {
-		b.blocklist.addOwner(b.digest, node)
+		b.blocklist.addParent(b.digest, node)
 	}
 }
 
@@ -106,18 +106,18 @@ func (b *localBlob) listSender() string {
 	return b.listFrom
 }
 
-// ownerCallsListFalse ends the swarm because the owner says that its piece list does not lead to the digest. The pieces
-// are deleted, and the clients start again. When the list came from that owner, another node issues the next one. A node
-// that reads the upstream itself ignores the owner.
-func (b *localBlob) ownerCallsListFalse(owner string) {
+// parentCallsListFalse ends the swarm because the parent says that its piece list does not lead to the digest. The pieces
+// are deleted, and the clients start again. When the list came from that parent, another node issues the next one. A node
+// that reads the upstream itself ignores the parent.
+func (b *localBlob) parentCallsListFalse(parent string) {
 	list, _ := b.content.get()
 	if list == nil || b.isSource() || b.life.failure() != nil {
 		return
 	}
 	from := b.listSender()
-	if from == owner {
-		b.blocklist.addOwner(b.digest, owner)
+	if from == parent {
+		b.blocklist.addParent(b.digest, parent)
 	}
-	b.log.Warn("owner reported a false piece list", slog.String("peer", owner), slog.String("sender", from))
+	b.log.Warn("parent reported a false piece list", slog.String("peer", parent), slog.String("sender", from))
 	b.life.end(&tracker.FalseError{Node: from, Err: &oci.MismatchError{Digest: b.digest, Piece: -1}})
 }

@@ -13,7 +13,7 @@
 //
 //   - Handle and registration are its users: a client of this node, and another node.
 //   - blobSwarm owns the state, and starts the parts below.
-//   - upstreamReader reads missing pieces from the upstream; ownerCall registers with another node.
+//   - upstreamReader reads missing pieces from the upstream; parentCall registers with another node.
 //   - localBlob is the node's copy of the blob. It has an exchange, which moves the pieces of one piece list, and a
 //     content, which is a partial or a whole file.
 //   - demand records who needs the blob, route the path to the root, and lifetime why the swarm has ended.

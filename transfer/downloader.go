@@ -197,15 +197,15 @@ func (d *downloader) requestFailed(n *neighbour, r swarm.Request, err error) {
 	}
 }
 
-// receiveScatter checks and stores a piece that a node has scattered. isLeader says that this node has registered with
+// receiveScatter checks and stores a piece that a node has scattered. isParent says that this node has registered with
 // the sender; other senders must be neighbours. It fails only for a wrong piece on a clear lane, which the sender must
 // repeat over TLS.
 func (d *downloader) receiveScatter(
-	ctx context.Context, b *bulk.Message, isLeader bool,
+	ctx context.Context, b *bulk.Message, isParent bool,
 ) (*transferpb.ScatterReply, error) {
 	q := b.Head.(*transferpb.ScatterRequest)
 	i, size := int(q.GetPiece()), int64(b.Data.Len())
-	from, had := d.expectScatter(q, isLeader)
+	from, had := d.expectScatter(q, isParent)
 	if from == nil {
 		return &transferpb.ScatterReply{Had: had}, nil
 	}
@@ -237,7 +237,7 @@ func (d *downloader) receiveScatter(
 
 // expectScatter records that a scattered piece is arriving, so that it is not requested. It returns the sender, or nil
 // to refuse the piece. had reports that the piece is here already.
-func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isLeader bool) (from *neighbour, had bool) {
+func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isParent bool) (from *neighbour, had bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	i := int(q.GetPiece())
@@ -248,7 +248,7 @@ func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isLeader bool) 
 		return nil, d.fetcher.Has(i)
 	}
 	from = d.neighbours.byID[q.GetNode()]
-	if from == nil && isLeader {
+	if from == nil && isParent {
 		if m, ok := d.members.Lookup(q.GetNode()); ok {
 			from, _ = d.neighbours.add(m) // it fails only while this node stops
 		}

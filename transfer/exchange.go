@@ -165,7 +165,7 @@ func (x *exchange) connect(ids []string) {
 	x.streams.connect(ids)
 }
 
-// offerNeighbours connects to as many of the nodes that a leader has introduced as the blob needs.
+// offerNeighbours connects to as many of the nodes that a parent has introduced as the blob needs.
 func (x *exchange) offerNeighbours(offered []string) {
 	x.mu.Lock()
 	defer x.mu.Unlock()

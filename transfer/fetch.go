@@ -66,8 +66,8 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 		return tracker.ErrDeclined
 	}
 	token, tokenErr := s.pullToken(ctx, s.demand.access())
-	call := &ownerCall{
-		resources: s.resources, owner: m, life: s.life, demand: s.demand, route: s.route, local: s.local,
+	call := &parentCall{
+		resources: s.resources, parent: m, life: s.life, demand: s.demand, route: s.route, local: s.local,
 		stored: s.stored, opened: s.registered,
 	}
 	err := call.register(ctx, without, token)
@@ -105,7 +105,7 @@ func (s *blobSwarm) fetchHere(ctx context.Context, a tracker.Attempt) error {
 	if err != nil {
 		return err
 	}
-	if !s.hasEgress() && !s.demand.isHosted() && s.route.leader() != "" { // it can only wait for that node
+	if !s.hasEgress() && !s.demand.isHosted() && s.route.parent() != "" { // it can only wait for that node
 		claim.Release(false)
 		return errNoEgress
 	}

@@ -110,7 +110,7 @@ func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transfe
 			return ""
 		}
 		s.stopWaitingFor(q)
-		at := s.route.leader()
+		at := s.route.parent()
 		if at == "" {
 			return mgr.tracker.Holder(d, caller.GetZone(), without) // this node is about to go there as well
 		}
@@ -136,7 +136,7 @@ func (s *blobSwarm) stopWaitingFor(q *transferpb.RegisterRequest) {
 	if !slices.Contains(chain, caller) {
 		return
 	}
-	isAncestor := s.route.isParent(chain[0]) // in the tree of a root that is lost
+	isAncestor := s.route.isDelegate(chain[0]) // in the tree of a root that is lost
 	if isAncestor || cannotFetch(q) {
 		s.route.leave(chain[0], tracker.ErrDeclined)
 	}

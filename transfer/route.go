@@ -17,23 +17,23 @@ type route struct {
 	self string
 
 	mu         sync.Mutex
-	leaders    []*leader     // oldest first; there are several only while the older ones are silent or slow
+	parents    []*parent     // oldest first; there are several only while the older ones are silent or slow
 	changed    chan struct{} // see nextChange; nil while nobody waits
 	handover   *handover     // the next one; nil while nobody waits
 	own        pace          // of this node's download, while it is the root
 	tried      []string      // nodes that turned out to be without the blob
-	parent     string        // the node that this one was delegated to last
+	delegate   string        // the node that this one was delegated to last
 	neighbours []string      // that redirects have named; they are contacted when there is a piece list
 }
 
-// A leader is a node that this one has registered with.
-type leader struct {
+// A parent is a node that this one has registered with.
+type parent struct {
 	id    string
 	leave context.CancelCauseFunc // ends the registration with an error for tracker.RunSearch
 	more  chan struct{}           // has a value when this node needs more neighbours
 
 	// The route's lock guards these.
-	waits []string // the nodes that the leader waits for, the nearest first
+	waits []string // the nodes that the parent waits for, the nearest first
 	pace  pace
 }
 
@@ -51,74 +51,74 @@ type handover struct {
 }
 
 // add records a registration until remove is called.
-func (r *route) add(l *leader) {
+func (r *route) add(p *parent) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.leaders = append(r.leaders, l)
+	r.parents = append(r.parents, p)
 	r.broadcast()
 }
 
-func (r *route) remove(l *leader) {
+func (r *route) remove(p *parent) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.leaders = slices.DeleteFunc(r.leaders, func(other *leader) bool { return other == l })
+	r.parents = slices.DeleteFunc(r.parents, func(other *parent) bool { return other == p })
 	r.broadcast()
 }
 
 // leave ends the registration with a node, and reports whether there was one.
 func (r *route) leave(id string, why error) bool {
-	l := r.find(id)
-	if l == nil {
+	p := r.find(id)
+	if p == nil {
 		return false
 	}
-	r.remove(l)
-	l.leave(why)
+	r.remove(p)
+	p.leave(why)
 	return true
 }
 
 // find returns the registration with a node, or nil.
-func (r *route) find(id string) *leader {
+func (r *route) find(id string) *parent {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if i := slices.IndexFunc(r.leaders, func(l *leader) bool { return l.id == id }); i >= 0 {
-		return r.leaders[i]
+	if i := slices.IndexFunc(r.parents, func(p *parent) bool { return p.id == id }); i >= 0 {
+		return r.parents[i]
 	}
 	return nil
 }
 
-// chain returns the newest leader and the nodes that it waits for, up to the root, and the pace of that path.
+// chain returns the newest parent and the nodes that it waits for, up to the root, and the pace of that path.
 func (r *route) chain() (ids []string, _ pace) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if len(r.leaders) == 0 {
+	if len(r.parents) == 0 {
 		return nil, pace{}
 	}
-	newest := r.leaders[len(r.leaders)-1]
+	newest := r.parents[len(r.parents)-1]
 	ids = append([]string{newest.id}, newest.waits...)
 	return ids[:min(len(ids), maxWaits)], newest.pace
 }
 
-// leader returns the node that this one has registered with last, or "" for none.
-func (r *route) leader() string {
+// parent returns the node that this one has registered with last, or "" for none.
+func (r *route) parent() string {
 	if ids, _ := r.chain(); len(ids) > 0 {
 		return ids[0]
 	}
 	return ""
 }
 
-// noteChain records what a leader reports about the path to the root. While rings differ, nodes may wait for each other
+// noteChain records what a parent reports about the path to the root. While rings differ, nodes may wait for each other
 // in a cycle. noteChain reports whether this node is in such a cycle and must break it: the one with the lowest id
 // does.
-func (r *route) noteChain(l *leader, waits []string, p pace) (breaksCycle bool) {
+func (r *route) noteChain(p *parent, waits []string, current pace) (breaksCycle bool) {
 	waits = waits[:min(len(waits), maxWaits)]
 	if i := slices.Index(waits, r.self); i >= 0 {
 		waits = waits[:i+1]
-		breaksCycle = min(l.id, slices.Min(waits)) == r.self
+		breaksCycle = min(p.id, slices.Min(waits)) == r.self
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if !slices.Equal(l.waits, waits) || l.pace != p {
-		l.waits, l.pace = waits, p
+	if !slices.Equal(p.waits, waits) || p.pace != current {
+		p.waits, p.pace = waits, current
 		r.broadcast()
 	}
 	return breaksCycle
@@ -144,8 +144,8 @@ func (r *route) ownPace() pace {
 func (r *route) requestNeighbours() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for _, l := range r.leaders {
-		chans.Notify(l.more)
+	for _, p := range r.parents {
+		chans.Notify(p.more)
 	}
 }
 
@@ -210,16 +210,16 @@ func (r *route) triedNodes() []string {
 	return slices.Clone(r.tried)
 }
 
-func (r *route) setParent(id string) {
+func (r *route) setDelegate(id string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.parent = id
+	r.delegate = id
 }
 
-func (r *route) isParent(id string) bool {
+func (r *route) isDelegate(id string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.parent == id
+	return r.delegate == id
 }
 
 // addNeighbours keeps neighbours until there is a piece list. The first ones stay: in a tree, they come from the whole

@@ -16,11 +16,10 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// An ownerCall is this node's registration with another node, which leads the swarm of the blob or is this node's
-// parent in it.
-type ownerCall struct {
+// A parentCall is this node's registration with its parent: the root of the swarm, or a node that is registered in turn.
+type parentCall struct {
 	*resources
-	owner  member.Member
+	parent member.Member
 	life   *lifetime
 	demand *demand
 	route  *route
@@ -28,20 +27,20 @@ type ownerCall struct {
 	stored <-chan struct{} // closed when the blob has gone to the store
 	opened chan<- bool     // gets isDistant when the stream is open
 
-	leader *leader
+	link   *parent
 	stream transferpb.Transfer_RegisterClient
-	x      *exchange // of the owner's piece list; nil until that has come
+	x      *exchange // of the parent's piece list; nil until that has come
 }
 
-// register joins the swarm that the owner leads, and blocks until the blob is whole or the owner cannot help. without
-// are the nodes that the search has skipped, and token lets the owner read a private repository. The errors are those
+// register joins the parent's swarm, and blocks until the blob is whole or the parent cannot help. without
+// are the nodes that the search has skipped, and token lets the parent read a private repository. The errors are those
 // of tracker.Search.Remote.
 //
-// When the blob is whole, the registration stays open until the swarm ends, so that the owner can send others to this
+// When the blob is whole, the registration stays open until the swarm ends, so that the parent can send others to this
 // node.
-func (c *ownerCall) register(ctx context.Context, without []string, token string) error {
+func (c *parentCall) register(ctx context.Context, without []string, token string) error {
 	streamCtx, leave := context.WithCancelCause(c.life.ctx)
-	c.leader = &leader{id: c.owner.ID, leave: leave, more: make(chan struct{}, 1)}
+	c.link = &parent{id: c.parent.ID, leave: leave, more: make(chan struct{}, 1)}
 
 	stopCancelling := context.AfterFunc(ctx, func() { leave(nil) })
 	err := c.open(streamCtx, without, token) //nolint:contextcheck // the stream outlives ctx
@@ -51,24 +50,24 @@ func (c *ownerCall) register(ctx context.Context, without []string, token string
 		return fmt.Errorf("%w: %w", tracker.ErrInterrupted, err)
 	}
 
-	c.route.add(c.leader)
+	c.route.add(c.link)
 	c.opened <- c.isDistant()
 	ended := make(chan error, 1)
 	c.group.Go(func() {
 		err := c.receive(streamCtx)
-		c.route.remove(c.leader)
+		c.route.remove(c.link)
 		leave(nil)
 		ended <- err
 	})
 	return c.report(ctx, ended)
 }
 
-func (c *ownerCall) isDistant() bool { return c.owner.Zone != c.cfg.Self.Zone }
+func (c *parentCall) isDistant() bool { return c.parent.Zone != c.cfg.Self.Zone }
 
 // open starts the stream and sends the first request: the blob, this node, and the pieces that it has.
-func (c *ownerCall) open(ctx context.Context, without []string, token string) error {
+func (c *parentCall) open(ctx context.Context, without []string, token string) error {
 	repo := c.demand.access().Repository
-	conn, err := c.conn(c.owner)
+	conn, err := c.conn(c.parent)
 	if err != nil {
 		return err
 	}
@@ -80,7 +79,7 @@ func (c *ownerCall) open(ctx context.Context, without []string, token string) er
 		Size: c.demand.manifestSize(),
 		Node: encodeNode(c.cfg.Self), Lost: without, Tried: c.route.triedNodes(),
 		RingHash: c.members.View().Hash(),
-		Token:    token, DownloadLimit: c.peers.Download.Rate(), Delegated: c.route.isParent(c.owner.ID),
+		Token:    token, DownloadLimit: c.peers.Download.Rate(), Delegated: c.route.isDelegate(c.parent.ID),
 	}
 	if x := c.local.current(); x != nil {
 		q.Neighbours = int32(x.neighbourCount())
@@ -92,9 +91,9 @@ func (c *ownerCall) open(ctx context.Context, without []string, token string) er
 	return c.stream.Send(q)
 }
 
-// report sends status updates to the owner until the blob is whole or the call has ended. It ignores errors of Send,
+// report sends status updates to the parent until the blob is whole or the call has ended. It ignores errors of Send,
 // because they mean that the stream has ended, and receive returns the cause.
-func (c *ownerCall) report(ctx context.Context, ended <-chan error) error {
+func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
 	wanted := c.demand.firstWanted
 	for !c.local.isWhole() {
 		select {
@@ -104,14 +103,14 @@ func (c *ownerCall) report(ctx context.Context, ended <-chan error) error {
 		case <-wanted:
 			_ = c.stream.Send(&transferpb.RegisterRequest{Wanted: true})
 			wanted = nil
-		case <-c.leader.more:
+		case <-c.link.more:
 			_ = c.stream.Send(&transferpb.RegisterRequest{
 				More: true, Neighbours: int32(c.local.current().neighbourCount()),
 			})
 		case <-ctx.Done():
 			if !c.local.isWhole() {
-				c.leader.leave(nil)
-				return <-ended // a late list of this owner must not replace that of the next one
+				c.link.leave(nil)
+				return <-ended // a late list of this parent must not replace that of the next one
 			}
 		}
 	}
@@ -119,15 +118,15 @@ func (c *ownerCall) report(ctx context.Context, ended <-chan error) error {
 	return nil
 }
 
-// reportComplete releases the owner once the blob has gone to the store.
-func (c *ownerCall) reportComplete() {
+// reportComplete releases the parent once the blob has gone to the store.
+func (c *parentCall) reportComplete() {
 	if c.life.await(c.stream.Context(), c.stored) == nil && c.local.current().pieces().Full() {
 		_ = c.stream.Send(&transferpb.RegisterRequest{Complete: true})
 	}
 }
 
-// receive processes the owner's replies until the call ends. It never returns nil.
-func (c *ownerCall) receive(ctx context.Context) error {
+// receive processes the parent's replies until the call ends. It never returns nil.
+func (c *parentCall) receive(ctx context.Context) error {
 	for {
 		reply, err := c.stream.Recv()
 		if ctx.Err() != nil {
@@ -136,22 +135,22 @@ func (c *ownerCall) receive(ctx context.Context) error {
 		if err != nil {
 			return fmt.Errorf("%w: %w", tracker.ErrInterrupted, err)
 		}
-		c.peers.MarkAlive(c.owner.ID)
+		c.peers.MarkAlive(c.parent.ID)
 		if err := c.handle(ctx, reply); err != nil {
 			return err
 		}
 	}
 }
 
-// handle processes one reply of the owner. An error ends the call.
-func (c *ownerCall) handle(ctx context.Context, r *transferpb.RegisterReply) error {
+// handle processes one reply of the parent. An error ends the call.
+func (c *parentCall) handle(ctx context.Context, r *transferpb.RegisterReply) error {
 	switch {
 	case r.GetDeclined():
 		return tracker.ErrDeclined
 	case r.GetError() != nil:
-		err := peers.DecodeError(r.GetError(), c.owner.Label(), c.local.digest)
+		err := peers.DecodeError(r.GetError(), c.parent.Label(), c.local.digest)
 		if isMismatch(err) {
-			c.local.ownerCallsListFalse(c.owner.ID)
+			c.local.parentCallsListFalse(c.parent.ID)
 		}
 		return err
 	case r.GetRedirect() != "":
@@ -171,7 +170,7 @@ func (c *ownerCall) handle(ctx context.Context, r *transferpb.RegisterReply) err
 }
 
 // extendSwarm adds the midstates and the neighbours of a reply to the exchange.
-func (c *ownerCall) extendSwarm(r *transferpb.RegisterReply) error {
+func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 	if c.x == nil || c.local.isWhole() {
 		return nil
 	}
@@ -196,11 +195,11 @@ func (c *ownerCall) extendSwarm(r *transferpb.RegisterReply) error {
 	return nil
 }
 
-// noteHeartbeat records the progress and the chain of waiting nodes in the owner's heartbeat. It returns a MovedError
+// noteHeartbeat records the progress and the chain of waiting nodes in the parent's heartbeat. It returns a MovedError
 // to this node itself if it must break a cycle of waiting nodes.
-func (c *ownerCall) noteHeartbeat(r *transferpb.RegisterReply) error {
+func (c *parentCall) noteHeartbeat(r *transferpb.RegisterReply) error {
 	c.life.meter().Add(decodeProgress(r.GetProgress()))
-	breaksCycle := c.route.noteChain(c.leader, r.GetWaitsFor(), pace{
+	breaksCycle := c.route.noteChain(c.link, r.GetWaitsFor(), pace{
 		throttled:    r.GetThrottled() || c.isDistant(),
 		slowDownload: r.SlowDownload != nil, downloadRate: r.GetSlowDownload(),
 	})
@@ -210,9 +209,9 @@ func (c *ownerCall) noteHeartbeat(r *transferpb.RegisterReply) error {
 	return nil
 }
 
-// useList makes the owner's piece list that of the blob. Only the most recently added source may replace an existing
+// useList makes the parent's piece list that of the blob. Only the most recently added source may replace an existing
 // list.
-func (c *ownerCall) useList(h *transferpb.ListHeader) error {
+func (c *parentCall) useList(h *transferpb.ListHeader) error {
 	list, err := decodeList(h)
 	if err == nil && list.Digest() != c.local.digest {
 		err = fmt.Errorf("the list is for %s", list.Digest())
@@ -221,30 +220,30 @@ func (c *ownerCall) useList(h *transferpb.ListHeader) error {
 		return fmt.Errorf("%w: %w", tracker.ErrDeclined, err)
 	}
 	current, _ := c.local.content.get()
-	isNewest := c.route.leader() == c.owner.ID && !c.local.isSource()
+	isNewest := c.route.parent() == c.parent.ID && !c.local.isSource()
 	if current != nil && current.ID() != list.ID() && !isNewest {
 		return fmt.Errorf("%w: %w", tracker.ErrDeclined, errIncompatibleList)
 	}
-	if err := c.local.useList(list, c.owner.ID); err != nil {
+	if err := c.local.useList(list, c.parent.ID); err != nil {
 		return err
 	}
 	c.x = c.local.current()
 	return nil
 }
 
-// moved converts a redirect to a MovedError. It also merges the owner's members, because the redirect may come from
+// moved converts a redirect to a MovedError. It also merges the parent's members, because the redirect may come from
 // another ring.
-func (c *ownerCall) moved(r *transferpb.RegisterReply) error {
+func (c *parentCall) moved(r *transferpb.RegisterReply) error {
 	if len(r.GetMembers()) > 0 {
 		c.members.Merge(r.GetMembers())
 	}
 	c.route.addNeighbours(r.GetNeighbours())
 	switch {
 	case r.GetDelegated():
-		c.route.setParent(r.GetRedirect())
+		c.route.setDelegate(r.GetRedirect())
 	case c.x == nil: // otherwise it has handed over, and keeps its pieces
-		c.tracker.Forget(c.local.digest, c.owner.ID)
-		c.route.addTried(c.owner.ID)
+		c.tracker.Forget(c.local.digest, c.parent.ID)
+		c.route.addTried(c.parent.ID)
 	}
 	if slices.Contains(c.blocklist.about(c.local.digest), r.GetRedirect()) {
 		return fmt.Errorf("%w: it redirects to a node that has sent wrong bytes", tracker.ErrDeclined)
@@ -252,20 +251,20 @@ func (c *ownerCall) moved(r *transferpb.RegisterReply) error {
 	return &tracker.MovedError{Node: r.GetRedirect()}
 }
 
-// receiveInline verifies and stores a small blob that the owner has sent in one message, after waiting for the download
-// rate limit. If the digest does not match, it blames the owner and returns an error.
-func (c *ownerCall) receiveInline(ctx context.Context, data []byte) error {
+// receiveInline verifies and stores a small blob that the parent has sent in one message, after waiting for the download
+// rate limit. If the digest does not match, it blames the parent and returns an error.
+func (c *parentCall) receiveInline(ctx context.Context, data []byte) error {
 	d, n := c.local.digest, int64(len(data))
-	c.origins.add(d, c.owner.ID, n)
-	c.countReceived(n, c.owner.Zone)
+	c.origins.add(d, c.parent.ID, n)
+	c.countReceived(n, c.parent.Zone)
 	wait := c.peers.Download.Spend(n)
 	c.life.meter().Add(progress.Report{Moved: time.Now().Add(wait)})
 	if err := sleep.For(ctx, wait); err != nil {
 		return err
 	}
 	if oci.FromBytes(d.Algorithm(), data) != d {
-		c.local.log.Error("owner sent another blob", slog.String("peer", c.owner.ID))
-		return c.blameSender(d, c.owner.ID)
+		c.local.log.Error("parent sent another blob", slog.String("peer", c.parent.ID))
+		return c.blameSender(d, c.parent.ID)
 	}
 	return c.local.put(data)
 }
