@@ -12,7 +12,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+	"github.com/pullonce/pullonce/internal/support/outbox"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/codec"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
@@ -130,7 +132,7 @@ func (a *announcer) accept(stream transferpb.Transfer_ExchangeServer, first *tra
 		return err
 	}
 	err = a.talk(n, stream, first, announced)
-	if errors.Is(err, errOutboxClosed) || errors.Is(err, io.EOF) {
+	if errors.Is(err, outbox.ErrClosed) || errors.Is(err, io.EOF) {
 		return nil
 	}
 	return err
@@ -141,8 +143,8 @@ func (a *announcer) firstHaves() (*transferpb.Haves, *piece.Bitmap) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	id, have, h := a.list.ID(), a.fetcher.Bitmap(), a.haves(nil)
-	h.Digest, h.List, h.Header = a.list.Digest().String(), id[:], encodeHeader(a.list.Header())
-	h.Bitmap, h.Node = have.Bytes(), encodeNode(a.cfg.Self)
+	h.Digest, h.List, h.Header = a.list.Digest().String(), id[:], codec.EncodeHeader(a.list.Header())
+	h.Bitmap, h.Node = have.Bytes(), codec.EncodeNode(a.cfg.Self)
 	return h, have
 }
 
@@ -167,7 +169,7 @@ func (a *announcer) talk(n *neighbour, stream haveStream, first *transferpb.Have
 	}
 	defer a.leave(n, out)
 	ended := make(chan error, 2)
-	a.group.Go(func() { ended <- out.sendAll(stream.Context(), stream.Send) })
+	a.group.Go(func() { ended <- out.SendAll(stream.Context(), stream.Send) })
 	a.group.Go(func() {
 		h, err := stream.Recv()
 		for ; err == nil; h, err = stream.Recv() {
@@ -179,7 +181,7 @@ func (a *announcer) talk(n *neighbour, stream haveStream, first *transferpb.Have
 	case err := <-ended:
 		return err
 	case <-a.ctx.Done():
-		return errOutboxClosed
+		return outbox.ErrClosed
 	}
 }
 
@@ -187,11 +189,11 @@ func (a *announcer) talk(n *neighbour, stream haveStream, first *transferpb.Have
 // outbox starts with the pieces that have arrived since this node's first message.
 func (a *announcer) join(
 	n *neighbour, first *transferpb.Haves, announced *piece.Bitmap,
-) (*outbox[*transferpb.Haves], error) {
+) (*outbox.Outbox[*transferpb.Haves], error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.closed {
-		return nil, errOutboxClosed
+		return nil, outbox.ErrClosed
 	}
 	have, err := a.compatiblePieces(first)
 	if err != nil {
@@ -212,9 +214,9 @@ func (a *announcer) join(
 	if have.Full() && sameZone && !n.impaired {
 		a.uploads.noteHolder(n)
 	}
-	out := newOutbox[*transferpb.Haves]()
+	out := outbox.New[*transferpb.Haves]()
 	if pieces := addedPieces(announced, a.fetcher.Bitmap()); len(pieces) > 0 {
-		out.put(a.haves(pieces))
+		out.Put(a.haves(pieces))
 	}
 	n.exchanges = append(n.exchanges, out)
 	a.notify()
@@ -252,11 +254,11 @@ func (a *announcer) compatiblePieces(first *transferpb.Haves) (*piece.Bitmap, er
 
 // leave ends one stream of the neighbour n. When it was the last one, n is no longer a neighbour, and this node
 // requests the pieces that n was to send from others.
-func (a *announcer) leave(n *neighbour, out *outbox[*transferpb.Haves]) {
-	out.close()
+func (a *announcer) leave(n *neighbour, out *outbox.Outbox[*transferpb.Haves]) {
+	out.Close()
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	n.exchanges = slices.DeleteFunc(n.exchanges, func(o *outbox[*transferpb.Haves]) bool { return o == out })
+	n.exchanges = slices.DeleteFunc(n.exchanges, func(o *outbox.Outbox[*transferpb.Haves]) bool { return o == out })
 	if len(n.exchanges) == 0 {
 		a.fetcher.RemovePeer(n.handle)
 		a.notify()
@@ -291,7 +293,7 @@ func (a *announcer) noteHaves(n *neighbour, h *transferpb.Haves) {
 func (a *announcer) announcePieces(now time.Duration) {
 	send := func(n *neighbour, pieces []uint32) {
 		if len(n.exchanges) > 0 {
-			n.exchanges[0].put(a.haves(pieces))
+			n.exchanges[0].Put(a.haves(pieces))
 		}
 	}
 	for _, b := range a.fetcher.Haves(now) {

@@ -70,7 +70,7 @@ func newBlobSwarm(node context.Context, r *resources, u *upstreams, d oci.Digest
 		ticks: make(chan struct{}, 1), readers: make(chan *upstreamReader), registered: make(chan bool),
 		delays: make(chan tracker.Delay), stored: make(chan struct{}), closed: make(chan struct{}),
 	}
-	meter, release := r.meters.acquire(d.String())
+	meter, release := r.meters.Acquire(d.String())
 	s.life.ctx, s.life.cancel = context.WithCancel(progress.With(node, meter))
 	context.AfterFunc(s.life.ctx, release)
 	s.local = newLocalBlob(r, d, s.life, s.route, s.log)

@@ -51,7 +51,7 @@ func (b *blocklist) about(of oci.Digest) []string {
 // blameSender adds the node that sent a false piece list to the blocklist, and returns a FalseError that names it. node
 // is "" if the list did not come from a peer.
 func (r *resources) blameSender(d oci.Digest, node string) error {
-	r.counters.falseLists.Add(1)
+	r.traffic.FalseLists.Add(1)
 	if node != "" {
 		r.tracker.Distrust(d, node)
 	}

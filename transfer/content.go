@@ -106,7 +106,7 @@ func (c *content) readPiece(ctx context.Context, list *piece.List, i int) (*[]by
 		return nil, fmt.Errorf("read piece %d of %s: %w", i, c.digest, errOtherList)
 	}
 	_, n := list.Bounds(i)
-	buf := c.r.buffer(n)
+	buf := c.r.buffers.Get(n)
 	var err error
 	switch {
 	case data.blob != nil:
@@ -117,7 +117,7 @@ func (c *content) readPiece(ctx context.Context, list *piece.List, i int) (*[]by
 		err = oci.ErrNotFound
 	}
 	if err != nil {
-		c.r.recycle(buf)
+		c.r.buffers.Put(buf)
 		return nil, fmt.Errorf("read piece %d of %s: %w", i, c.digest, err)
 	}
 	return buf, nil

@@ -19,6 +19,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/progress"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/codec"
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
@@ -173,7 +174,7 @@ func (d *downloader) fetchPiece(
 		return d.savePiece(ctx, r.Piece, reply.Data, n)
 	case transferpb.PieceReply_STATUS_BUSY:
 		if !isClear {
-			d.meter().Add(decodeProgress(head.GetProgress()))
+			d.meter().Add(codec.DecodeProgress(head.GetProgress()))
 		}
 		return errBusy
 	default:
@@ -296,8 +297,8 @@ func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice,
 	d.mu.Lock()
 	zone := from.node.Zone
 	d.mu.Unlock()
-	d.countReceived(size, zone)
-	d.counters.piecesReceived.Add(1)
+	d.traffic.AddReceived(size, zone)
+	d.traffic.PiecesReceived.Add(1)
 	parts := make([][]byte, len(data)) // as they have arrived: joining them would be a copy
 	for k, part := range data {
 		parts[k] = part.ReadOnlyData()
@@ -307,7 +308,7 @@ func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice,
 	}
 	// Duplicates do not count towards the blob's origin.
 	if list, held := d.content.get(); list == d.list && held.partial != nil && !held.partial.Has(i) {
-		d.origins.add(list.Digest(), from.node.ID, size)
+		d.traffic.Origins.Add(list.Digest(), from.node.ID, size)
 	}
 	if err := d.content.writePiece(d.list, i, parts...); err != nil {
 		return errors.Join(errNotSaved, err)
@@ -327,7 +328,7 @@ func (d *downloader) noteStored(i int, from swarm.Peer, requested bool) {
 		isNew = d.fetcher.Stored(i, d.now())
 	}
 	if !isNew {
-		d.counters.duplicates.Add(1)
+		d.traffic.Duplicates.Add(1)
 	}
 	if from == selfHandle || d.role.gateway {
 		d.uploads.seed(i)
@@ -344,7 +345,7 @@ func (d *downloader) noteStored(i int, from swarm.Peer, requested bool) {
 func (d *downloader) logBadPiece(node string, i int, err error) {
 	switch {
 	case isMismatch(err):
-		d.counters.mismatches.Add(1)
+		d.traffic.Mismatches.Add(1)
 		d.log.Warn("peer sent a piece that does not match", slog.String("peer", node), slog.Int("piece", i))
 	case errors.Is(err, errNotSaved) && !errors.Is(err, errOtherList):
 		d.log.Warn("cannot store a piece", slog.Int("piece", i), slog.Any("error", err))

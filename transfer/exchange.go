@@ -11,7 +11,9 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+	"github.com/pullonce/pullonce/internal/support/outbox"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/codec"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
@@ -186,7 +188,7 @@ func (x *exchange) addAddresses(addresses map[string]bool) {
 // addRegistration adds a registering node to the swarm, with the outbox for replies to it. It returns the node's record
 // and the neighbours that it should connect to.
 func (x *exchange) addRegistration(
-	q *transferpb.RegisterRequest, out *outbox[*transferpb.RegisterReply],
+	q *transferpb.RegisterRequest, out *outbox.Outbox[*transferpb.RegisterReply],
 ) (*neighbour, []string, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -219,7 +221,7 @@ func neighboursToOffer(q *transferpb.RegisterRequest, list *piece.List) int {
 // piecesOf returns the pieces that a registering node has, or nil when they belong to another piece list than want or
 // are malformed.
 func piecesOf(q *transferpb.RegisterRequest, want *piece.List) *piece.Bitmap {
-	list, err := decodeList(q.GetList())
+	list, err := codec.DecodeList(q.GetList())
 	if err != nil || list.ID() != want.ID() {
 		return nil
 	}
@@ -231,11 +233,11 @@ func piecesOf(q *transferpb.RegisterRequest, want *piece.List) *piece.Bitmap {
 }
 
 // removeRegistration removes a stream of a registered node, and the node from the register with its last stream.
-func (x *exchange) removeRegistration(n *neighbour, out *outbox[*transferpb.RegisterReply]) {
-	out.close()
+func (x *exchange) removeRegistration(n *neighbour, out *outbox.Outbox[*transferpb.RegisterReply]) {
+	out.Close()
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	n.registrations = slices.DeleteFunc(n.registrations, func(o *outbox[*transferpb.RegisterReply]) bool {
+	n.registrations = slices.DeleteFunc(n.registrations, func(o *outbox.Outbox[*transferpb.RegisterReply]) bool {
 		return o == out
 	})
 	if len(n.registrations) == 0 {
@@ -246,12 +248,12 @@ func (x *exchange) removeRegistration(n *neighbour, out *outbox[*transferpb.Regi
 
 // noteReport processes a later request of a registered node. A node that needs more neighbours gets them through out. A
 // node that has the whole blob is recorded as a holder.
-func (x *exchange) noteReport(n *neighbour, out *outbox[*transferpb.RegisterReply], q *transferpb.RegisterRequest) {
+func (x *exchange) noteReport(n *neighbour, out *outbox.Outbox[*transferpb.RegisterReply], q *transferpb.RegisterRequest) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if q.GetMore() {
 		more := x.uploads.register.More(n.handle, neighboursToOffer(q, x.list))
-		out.put(&transferpb.RegisterReply{Neighbours: x.neighbours.ids(more)})
+		out.Put(&transferpb.RegisterReply{Neighbours: x.neighbours.ids(more)})
 	}
 	if q.GetComplete() {
 		x.uploads.register.Join(n.handle, false, piece.FullBitmap(x.list.Count()), 0)
@@ -275,7 +277,7 @@ func (x *exchange) close() {
 	x.cancel()
 	for _, n := range x.neighbours.byHandle {
 		for _, o := range n.registrations {
-			o.close()
+			o.Close()
 		}
 	}
 }

@@ -116,10 +116,10 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 // readOne reads piece i from an open response, in a buffer that recycleUpstream takes back.
 func (f *feed) readOne(body io.Reader, i int) (*[]byte, error) {
 	_, n := f.x.list.Bounds(i)
-	buf := f.buffer(n)
+	buf := f.buffers.Get(n)
 	f.buffered.Add(n)
 	m, err := io.ReadFull(body, *buf)
-	f.countUpstream(f.x.list.Digest(), m)
+	f.traffic.AddUpstream(f.x.list.Digest(), m)
 	if err == nil || n == 0 {
 		return buf, nil
 	}

@@ -8,12 +8,14 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"golang.org/x/sync/semaphore"
 
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/cache/pulls"
 	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
@@ -25,11 +27,12 @@ type Manager struct {
 	transferpb.UnimplementedTransferServer
 	*resources
 
-	upstreams   *upstreams
-	setImpaired func(bool)
-	passing     *semaphore.Weighted // limits the bytes of pieces that are passed through
-	started     chan struct{}       // has a value when a swarm has started
-	running     chan struct{}       // closed when Run has begun
+	upstreams     *upstreams
+	setImpaired   func(bool)
+	registrations atomic.Int64        // calls of Register that are being served
+	passing       *semaphore.Weighted // limits the bytes of pieces that are passed through
+	started       chan struct{}       // has a value when a swarm has started
+	running       chan struct{}       // closed when Run has begun
 
 	mu     sync.Mutex
 	ctx    context.Context           //nolint:containedctx // of Run: swarms outlive the requests that started them
@@ -286,6 +289,14 @@ func (mgr *Manager) Unfinished() []oci.Digest {
 		}
 	}
 	return out
+}
+
+// Origin returns where this node last fetched a blob from, or the zero Origin when it does not remember a fetch.
+func (mgr *Manager) Origin(d oci.Digest) pulls.Origin { return mgr.traffic.Origins.Of(d) }
+
+// BytesBySender is traffic.Origins.BytesBySender for this node.
+func (mgr *Manager) BytesBySender(d oci.Digest) map[string]int64 {
+	return mgr.traffic.Origins.BytesBySender(d)
 }
 
 // Idle reports whether this node has no download or upload in flight.

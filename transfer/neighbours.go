@@ -9,6 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/peerid"
 	"github.com/pullonce/pullonce/internal/cache/farm/peers"
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+	"github.com/pullonce/pullonce/internal/support/outbox"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/swarm"
@@ -21,10 +22,10 @@ const selfHandle swarm.Peer = 0
 type neighbour struct {
 	node          member.Member
 	handle        swarm.Peer
-	conn          atomic.Pointer[peers.Conn]           // calls go through call, which checks the peer's identity
-	exchanges     []*outbox[*transferpb.Haves]         // open Exchange streams
-	registrations []*outbox[*transferpb.RegisterReply] // open Register streams to this node
-	dialing       bool                                 // an Exchange stream is about to be opened
+	conn          atomic.Pointer[peers.Conn]                  // calls go through call, which checks the peer's identity
+	exchanges     []*outbox.Outbox[*transferpb.Haves]         // open Exchange streams
+	registrations []*outbox.Outbox[*transferpb.RegisterReply] // open Register streams to this node
+	dialing       bool                                        // an Exchange stream is about to be opened
 	// standby are the pieces of a node in another zone, which are requested only when no others arrive. It is nil for
 	// all other nodes, and when this node fetches for its zone.
 	standby       *piece.Bitmap

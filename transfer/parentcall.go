@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/progress"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/codec"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -77,13 +78,13 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 	q := &transferpb.RegisterRequest{
 		Ahead: !c.demand.wanted.Load(), Digest: c.local.digest.String(), Upstream: repo.Upstream, Repository: repo.Path,
 		Size: c.demand.manifestSize(),
-		Node: encodeNode(c.cfg.Self), Lost: without, Tried: c.route.triedNodes(),
+		Node: codec.EncodeNode(c.cfg.Self), Lost: without, Tried: c.route.triedNodes(),
 		RingHash: c.members.View().Hash(),
 		Token:    token, DownloadLimit: c.peers.Download.Rate(), Delegated: c.route.isDelegate(c.parent.ID),
 	}
 	if x := c.local.current(); x != nil {
 		q.Neighbours = int32(x.neighbourCount())
-		q.List, q.Have = encodeHeader(x.list.Header()), x.pieces().Bytes()
+		q.List, q.Have = codec.EncodeHeader(x.list.Header()), x.pieces().Bytes()
 	}
 	if q.Delegated {
 		q.Neighbours += int32(c.route.neighbourCount())
@@ -198,7 +199,7 @@ func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 // noteHeartbeat records the progress and the chain of waiting nodes in the parent's heartbeat. It returns a MovedError
 // to this node itself if it must break a cycle of waiting nodes.
 func (c *parentCall) noteHeartbeat(r *transferpb.RegisterReply) error {
-	c.life.meter().Add(decodeProgress(r.GetProgress()))
+	c.life.meter().Add(codec.DecodeProgress(r.GetProgress()))
 	breaksCycle := c.route.noteChain(c.link, r.GetWaitsFor(), pace{
 		throttled:    r.GetThrottled() || c.isDistant(),
 		slowDownload: r.SlowDownload != nil, downloadRate: r.GetSlowDownload(),
@@ -212,7 +213,7 @@ func (c *parentCall) noteHeartbeat(r *transferpb.RegisterReply) error {
 // useList makes the parent's piece list that of the blob. Only the most recently added source may replace an existing
 // list.
 func (c *parentCall) useList(h *transferpb.ListHeader) error {
-	list, err := decodeList(h)
+	list, err := codec.DecodeList(h)
 	if err == nil && list.Digest() != c.local.digest {
 		err = fmt.Errorf("the list is for %s", list.Digest())
 	}
@@ -255,8 +256,8 @@ func (c *parentCall) moved(r *transferpb.RegisterReply) error {
 // rate limit. If the digest does not match, it blames the parent and returns an error.
 func (c *parentCall) receiveInline(ctx context.Context, data []byte) error {
 	d, n := c.local.digest, int64(len(data))
-	c.origins.add(d, c.parent.ID, n)
-	c.countReceived(n, c.parent.Zone)
+	c.traffic.Origins.Add(d, c.parent.ID, n)
+	c.traffic.AddReceived(n, c.parent.Zone)
 	wait := c.peers.Download.Spend(n)
 	c.life.meter().Add(progress.Report{Moved: time.Now().Add(wait)})
 	if err := sleep.For(ctx, wait); err != nil {

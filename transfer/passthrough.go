@@ -49,7 +49,7 @@ type chunk struct {
 }
 
 func newPassThrough(mgr *Manager, w Want) *passThrough {
-	mgr.counters.passedThrough.Add(1)
+	mgr.traffic.PassedThrough.Add(1)
 	return &passThrough{manager: mgr, want: w, index: -1}
 }
 
@@ -162,7 +162,7 @@ func (p *passThrough) issueList(ctx context.Context, first chunk) (err error) {
 			return err
 		}
 	}
-	if size < 0 || size > maxBlobBytes {
+	if size < 0 || size > piece.MaxBlobSize {
 		return p.blame(fmt.Errorf("%s cannot have %d bytes: %w", p.want.Digest, size, oci.ErrUnavailable))
 	}
 	p.list = piece.Issue(p.want.Digest, size, blockSize, p.manager.cfg.Self.ID)

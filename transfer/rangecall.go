@@ -64,8 +64,8 @@ func (r *resources) requestRange(
 	case got > n:
 		return chunk{}, fmt.Errorf("%w: %s sent %d of %d bytes", tracker.ErrDeclined, m.Label(), got, n)
 	}
-	r.origins.add(w.Digest, m.ID, got)
-	r.countReceived(got, m.Zone)
+	r.traffic.Origins.Add(w.Digest, m.ID, got)
+	r.traffic.AddReceived(got, m.Zone)
 	return chunk{data: reply.Data.Materialize(), size: head.GetSize(), sender: m.ID}, nil
 }
 
@@ -88,7 +88,7 @@ func (mgr *Manager) handleRange(ctx context.Context, q *transferpb.RangeRequest)
 	default:
 		head.Status, head.Size = transferpb.PieceReply_STATUS_OK, c.size
 		reply.Data = mem.BufferSlice{mem.SliceBuffer(c.data)}
-		mgr.counters.sentBytes.Add(int64(len(c.data)))
+		mgr.traffic.SentBytes.Add(int64(len(c.data)))
 	}
 	return reply, nil
 }
@@ -99,7 +99,7 @@ var errInvalidRange = errors.New("invalid request for a range")
 func (mgr *Manager) readRange(ctx context.Context, q *transferpb.RangeRequest) (chunk, error) {
 	d, repo, err := mgr.parseTarget(q.GetDigest(), q.GetUpstream(), q.GetRepository())
 	off, n := q.GetOffset(), q.GetLength()
-	if err != nil || q.GetNode() == "" || off < 0 || off > maxBlobBytes || n < 0 || n > piece.MaxSize {
+	if err != nil || q.GetNode() == "" || off < 0 || off > piece.MaxBlobSize || n < 0 || n > piece.MaxSize {
 		return chunk{}, errInvalidRange
 	}
 	w := Want{Repository: repo, Digest: d, Size: max(0, q.GetSize()), node: q.GetNode(), token: q.GetToken()}
@@ -127,6 +127,6 @@ func (mgr *Manager) readUnstored(ctx context.Context, w Want, off, n int64) (chu
 func (mgr *Manager) readUpTo(body io.Reader, d oci.Digest, n int64) ([]byte, error) {
 	data := bytes.NewBuffer(make([]byte, 0, n+bytes.MinRead))
 	_, err := data.ReadFrom(io.LimitReader(body, n))
-	mgr.countUpstream(d, data.Len())
+	mgr.traffic.AddUpstream(d, data.Len())
 	return data.Bytes(), err
 }

@@ -61,7 +61,7 @@ type coldRange struct {
 
 func (r coldRange) Read(p []byte) (int, error) {
 	n, err := r.ReadCloser.Read(p)
-	r.resources.countUpstream(r.digest, n)
-	r.resources.counters.coldRangeBytes.Add(int64(n))
+	r.resources.traffic.AddUpstream(r.digest, n)
+	r.resources.traffic.ColdRangeBytes.Add(int64(n))
 	return n, err
 }

@@ -98,7 +98,7 @@ func (u *upstreamReader) hashBacklog(ctx context.Context, x *exchange) error {
 			return err
 		}
 		err = piece.NewHasher(x.list).Piece(*buf)
-		u.recycle(buf)
+		u.buffers.Put(buf)
 		if err != nil {
 			return err
 		}
@@ -271,7 +271,7 @@ func (u *upstreamReader) enterQueue(ctx context.Context) (slot *queueSlot, leave
 	size, upstream := u.demand.manifestSize(), u.demand.access().Repository.Upstream
 	slot = u.queue.enqueue(upstream, size > 0 && size <= smallBlob, &u.demand.wanted)
 	if slot.isWaiting() {
-		stop := u.meters.follow(u.local.life.meter(), upstream)
+		stop := u.meters.Follow(u.local.life.meter(), upstream)
 		err = u.queue.await(ctx, slot)
 		stop()
 	}
@@ -279,7 +279,7 @@ func (u *upstreamReader) enterQueue(ctx context.Context) (slot *queueSlot, leave
 		return nil, nil, err
 	}
 	u.slot = slot
-	allReads, release := u.meters.acquire(upstream)
+	allReads, release := u.meters.Acquire(upstream)
 	unfollow := allReads.Follow(u.local.life.meter())
 	return slot, func() {
 		unfollow()

@@ -17,8 +17,10 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/peers"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/chans"
+	"github.com/pullonce/pullonce/internal/support/outbox"
 	"github.com/pullonce/pullonce/internal/support/progress"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/codec"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -50,8 +52,8 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 		return status.Error(codes.Unavailable, "not running")
 	}
 	defer done()
-	mgr.counters.registrations.Add(1)
-	defer mgr.counters.registrations.Add(-1)
+	mgr.registrations.Add(1)
+	defer mgr.registrations.Add(-1)
 	mgr.tracker.Heard(q.GetNode().GetId(), q.GetRingHash())
 	mgr.tracker.Forget(d, append(q.GetTried(), q.GetNode().GetId())...) // the sender does not have the blob either
 	if q.GetList() != nil && mgr.find(d) == nil {
@@ -72,7 +74,7 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	}
 	defer leave()
 	r := &registration{
-		manager: mgr, swarm: s, stream: stream, out: newOutbox[*transferpb.RegisterReply](),
+		manager: mgr, swarm: s, stream: stream, out: outbox.New[*transferpb.RegisterReply](),
 		joined: make(chan struct{}), ended: make(chan struct{}), handover: s.route.nextHandover(),
 	}
 	mgr.group.Go(func() { r.readReports(release) })
@@ -207,7 +209,7 @@ type registration struct {
 	handover      *handover
 	nextHeartbeat <-chan struct{}
 	stream        transferpb.Transfer_RegisterServer
-	out           *outbox[*transferpb.RegisterReply]
+	out           *outbox.Outbox[*transferpb.RegisterReply]
 	joined        chan struct{} // closed when the node is in the swarm and the fields below are set
 	ended         chan struct{} // closed when the node has ended the stream
 
@@ -265,7 +267,7 @@ func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 func (r *registration) sendHeartbeat() error {
 	s := r.swarm
 	r.nextHeartbeat = s.route.nextChange()
-	reply := &transferpb.RegisterReply{Progress: encodeProgress(s.life.meter().Report())}
+	reply := &transferpb.RegisterReply{Progress: codec.EncodeProgress(s.life.meter().Report())}
 	p := s.route.ownPace()
 	if !s.local.isSource() {
 		reply.WaitsFor, p = s.route.chain()
@@ -308,7 +310,7 @@ func (r *registration) sendInline(ctx context.Context) error {
 	if err != nil {
 		return sendError(r.stream, err)
 	}
-	defer r.manager.recycle(buf)
+	defer r.manager.buffers.Put(buf)
 	n := int64(len(*buf))
 	if wait := r.manager.peers.Upload.Spend(n); wait > 0 {
 		r.swarm.life.meter().Add(progress.Report{Moved: time.Now().Add(wait)})
@@ -319,7 +321,7 @@ func (r *registration) sendInline(ctx context.Context) error {
 			return sendError(r.stream, err)
 		}
 	}
-	r.manager.counters.sentBytes.Add(n)
+	r.manager.traffic.SentBytes.Add(n)
 	return r.stream.Send(&transferpb.RegisterReply{IsInline: true, Inline: slices.Clone(*buf)})
 }
 
@@ -332,9 +334,9 @@ func (r *registration) join(q *transferpb.RegisterRequest) error {
 	}
 	r.x, r.neighbour, r.midstates = x, n, 1
 	first := r.newMidstates()
-	first.List = encodeHeader(x.list.Header())
+	first.List = codec.EncodeHeader(x.list.Header())
 	first.Neighbours = slices.Concat(neighbours, r.manager.otherHolders(r.swarm.digest, "", q))
-	r.out.put(first)
+	r.out.Put(first)
 	x.notify()
 	return nil
 }
@@ -353,15 +355,15 @@ func (r *registration) talk(ctx context.Context) error {
 	for {
 		grown := r.x.list.Grown()
 		if reply := r.newMidstates(); len(reply.GetMidstates()) > 0 {
-			r.out.put(reply)
+			r.out.Put(reply)
 		}
-		for _, m := range r.out.take() {
+		for _, m := range r.out.Take() {
 			if err := r.stream.Send(m); err != nil {
 				return err
 			}
 		}
 		select {
-		case <-r.out.ready:
+		case <-r.out.Ready():
 		case <-grown:
 		case <-r.nextHeartbeat:
 			if err := r.sendHeartbeat(); err != nil {
@@ -375,7 +377,7 @@ func (r *registration) talk(ctx context.Context) error {
 			return sendError(r.stream, &tracker.MovedError{Node: r.handover.to})
 		case <-r.x.ctx.Done():
 			return sendError(r.stream, cmp.Or[error](r.swarm.life.failure(), errEnded))
-		case <-r.out.closed:
+		case <-r.out.Closed():
 			return sendError(r.stream, cmp.Or[error](r.swarm.life.failure(), errEnded))
 		}
 	}

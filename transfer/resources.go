@@ -20,11 +20,11 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/peers"
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/cache/oci"
-	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/support/progress"
 	"github.com/pullonce/pullonce/internal/support/recent"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/tracker"
+	"github.com/pullonce/pullonce/transfer/traffic"
 )
 
 // resources are the limits and services that all swarms of this node share.
@@ -41,9 +41,8 @@ type resources struct {
 	blocklist   *blocklist
 	unstorable  *recent.Set[oci.Digest] // blobs that the disk has recently rejected
 	log         *slog.Logger
-	counters    counters
-	origins     origins
-	meters      meterTable
+	traffic     *traffic.Counters
+	meters      progress.Table      // by the digest of a blob
 	sendMeter   progress.Meter      // of the pieces that this node sends
 	partners    *recent.Set[string] // nodes that have recently been neighbours in any swarm
 	pieceTimes  latency.Meter       // from request to arrival, in all swarms
@@ -55,7 +54,7 @@ type resources struct {
 	sending   sendWindow          // bytes of pieces in flight to peers
 	hashing   chan struct{}       // limits how many pieces are hashed at once
 	writing   *semaphore.Weighted // limits the bytes of pieces that are hashed or written at once
-	buffers   sync.Pool           // of piece buffers
+	buffers   piece.Buffers
 }
 
 func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
@@ -65,8 +64,7 @@ func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 		trials:     trialGate{turn: semaphore.NewWeighted(1)},
 		diskFailed: make(chan struct{}, 1),
 		blocklist:  newBlocklist(parts.Tracker), unstorable: recent.NewSet[oci.Digest](timing.Remember),
-		origins:    origins{blobs: lru.New[oci.Digest, *blobOrigin](maxOrigins, 0)},
-		meters:     meterTable{byName: make(map[string]*sharedMeter)},
+		traffic:    traffic.New(cfg.Self.Zone),
 		pieceTimes: latency.Meter{Max: timing.MaxPatience},
 		sending:    sendWindow{limit: cfg.Budget / 4, to: make(map[string]backlog)}, // enough for any network
 		partners:   recent.NewSet[string](timing.Remember),
@@ -94,19 +92,6 @@ func (r *resources) isImpaired(node string) bool {
 	return m.Impaired
 }
 
-// buffer returns a buffer of n bytes for a piece. recycle takes it back.
-func (r *resources) buffer(n int64) *[]byte {
-	if b, ok := r.buffers.Get().(*[]byte); ok && int64(cap(*b)) >= n {
-		*b = (*b)[:n]
-		return b
-	}
-	b := make([]byte, n, max(n, 1<<20))
-	return &b
-}
-
-// recycle takes back a buffer that buffer has returned. The caller must not use it any more.
-func (r *resources) recycle(b *[]byte) { r.buffers.Put(b) }
-
 // A recycler is a mem.BufferPool that takes the buffer of one piece back.
 type recycler struct {
 	*resources
@@ -114,18 +99,18 @@ type recycler struct {
 }
 
 // Get implements mem.BufferPool.
-func (p recycler) Get(n int) *[]byte { return p.buffer(int64(n)) }
+func (p recycler) Get(n int) *[]byte { return p.buffers.Get(int64(n)) }
 
 // Put implements mem.BufferPool.
 func (p recycler) Put(b *[]byte) {
-	p.recycle(b)
+	p.buffers.Put(b)
 	p.after()
 }
 
 // recycleUpstream takes back the buffer of a piece that came from the upstream.
 func (r *resources) recycleUpstream(buf *[]byte) {
 	r.buffered.Add(-int64(len(*buf)))
-	r.recycle(buf)
+	r.buffers.Put(buf)
 }
 
 // requestable returns how many more pieces may be requested within Config.Budget. Pieces from the upstream count as
@@ -135,37 +120,7 @@ func (r *resources) requestable(pieceSize int64) int {
 	return max(0, int(max(all/4-fromPeers, all-fromPeers-r.buffered.Load())/max(pieceSize, 1)))
 }
 
-// countUpstream counts bytes of a blob that came from an upstream.
-func (r *resources) countUpstream(d oci.Digest, n int) {
-	if n > 0 {
-		r.origins.add(d, "", int64(n))
-		r.counters.upstreamBytes.Add(int64(n))
-	}
-}
-
-func (r *resources) countSent(pieceSize int64) {
-	r.counters.sentBytes.Add(pieceSize)
-	r.counters.piecesSent.Add(1)
-}
-
-// countReceived counts bytes that came from a peer in a zone.
-func (r *resources) countReceived(n int64, zone string) {
-	r.counters.receivedBytes.Add(n)
-	if zone != r.cfg.Self.Zone {
-		r.counters.crossZone.Add(n)
-	}
-}
-
 func newRand() *rand.Rand { return rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64())) }
-
-// counters are the totals behind Stats.
-type counters struct {
-	upstreamBytes, sentBytes, receivedBytes, crossZone atomic.Int64
-	piecesSent, piecesReceived, scatters, busy         atomic.Int64
-	duplicates, mismatches, takeovers, falseLists      atomic.Int64
-	trials, passedThrough, coldRangeBytes              atomic.Int64
-	registrations                                      atomic.Int64
-}
 
 // Stats are totals since the start of the node, except for the last three.
 type Stats struct {
@@ -194,16 +149,16 @@ type Stats struct {
 
 // Stats returns the totals of the manager, the tracker and the connections.
 func (mgr *Manager) Stats() Stats {
-	c, network := &mgr.counters, mgr.peers.Stats()
+	c, network := mgr.traffic, mgr.peers.Stats()
 	s := Stats{
-		UpstreamBytes: c.upstreamBytes.Load(), SentBytes: c.sentBytes.Load(), ReceivedBytes: c.receivedBytes.Load(),
-		CrossZoneBytes: c.crossZone.Load(), PiecesSent: c.piecesSent.Load(), PiecesReceived: c.piecesReceived.Load(),
-		Scatters: c.scatters.Load(), Busy: c.busy.Load(), Duplicates: c.duplicates.Load(),
-		Mismatches: c.mismatches.Load(),
-		Takeovers:  c.takeovers.Load(), Fallbacks: mgr.tracker.Fallbacks(), FalseLists: c.falseLists.Load(),
-		Trials: c.trials.Load(), PassedThrough: c.passedThrough.Load(), Lost: network.Lost,
-		RefusedConnections: network.Refused, ColdRangeBytes: c.coldRangeBytes.Load(),
-		Registrations: int(c.registrations.Load()),
+		UpstreamBytes: c.UpstreamBytes.Load(), SentBytes: c.SentBytes.Load(), ReceivedBytes: c.ReceivedBytes.Load(),
+		CrossZoneBytes: c.CrossZoneBytes.Load(), PiecesSent: c.PiecesSent.Load(), PiecesReceived: c.PiecesReceived.Load(),
+		Scatters: c.Scatters.Load(), Busy: c.Busy.Load(), Duplicates: c.Duplicates.Load(),
+		Mismatches: c.Mismatches.Load(),
+		Takeovers:  c.Takeovers.Load(), Fallbacks: mgr.tracker.Fallbacks(), FalseLists: c.FalseLists.Load(),
+		Trials: c.Trials.Load(), PassedThrough: c.PassedThrough.Load(), Lost: network.Lost,
+		RefusedConnections: network.Refused, ColdRangeBytes: c.ColdRangeBytes.Load(),
+		Registrations: int(mgr.registrations.Load()),
 	}
 	for _, b := range mgr.swarms() {
 		s.Swarms++

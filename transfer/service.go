@@ -15,7 +15,6 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
-	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 // RegisterService adds the manager's calls to the gRPC server of the peer listener, which must have the options of
@@ -163,10 +162,6 @@ func (mgr *Manager) parseTarget(digest, upstream, path string) (oci.Digest, oci.
 	return d, repo, nil
 }
 
-func encodeNode(m member.Member) *transferpb.Node {
-	return &transferpb.Node{Id: m.ID, Address: m.PeerAddr, Zone: m.Zone}
-}
-
 // sender returns the sender of a message as gossip knows it. A node may call before gossip has announced it, in which
 // case its own description is used.
 func (r *resources) sender(n *transferpb.Node) member.Member {
@@ -174,24 +169,4 @@ func (r *resources) sender(n *transferpb.Node) member.Member {
 		return m
 	}
 	return member.Member{ID: n.GetId(), PeerAddr: n.GetAddress(), Zone: n.GetZone()}
-}
-
-func encodeHeader(h piece.Header) *transferpb.ListHeader {
-	return &transferpb.ListHeader{
-		Digest: h.Digest.String(), Size: h.Size, PieceSize: h.PieceSize, Issuer: h.Issuer, Nonce: h.Nonce[:],
-	}
-}
-
-// decodeList returns an empty piece list for the header that a peer has sent.
-func decodeList(h *transferpb.ListHeader) (*piece.List, error) {
-	d, err := oci.ParseDigest(h.GetDigest())
-	if err != nil {
-		return nil, err
-	}
-	if len(h.GetNonce()) != 8 {
-		return nil, fmt.Errorf("piece list of %s: nonce of %d bytes", d, len(h.GetNonce()))
-	}
-	return piece.FromHeader(piece.Header{
-		Digest: d, Size: h.GetSize(), PieceSize: h.GetPieceSize(), Issuer: h.GetIssuer(), Nonce: [8]byte(h.GetNonce()),
-	})
 }

@@ -12,12 +12,8 @@ import (
 // While the two agree, nothing is checked. Otherwise the upstreamReader measures the blob, which costs one more read of
 // it.
 
-const (
-	// maxMeasured limits the blobs whose measured size is remembered.
-	maxMeasured = 4096
-	// maxBlobBytes is the size of the largest blob that can have a piece list.
-	maxBlobBytes = piece.MaxCount * piece.MaxSize
-)
+// maxMeasured limits the blobs whose measured size is remembered.
+const maxMeasured = 4096
 
 // isDoubtful reports whether the blob's size must be measured before the blob is read: the sizes from the upstream, the
 // manifest and list disagree, or none of them is usable. announced is the upstream's size, negative for none. list may
@@ -36,7 +32,7 @@ func (u *upstreamReader) isDoubtful(list *piece.List, announced int64) bool {
 		return true
 	}
 	if announced < 0 {
-		return inManifest == 0 || inManifest > maxBlobBytes
+		return inManifest == 0 || inManifest > piece.MaxBlobSize
 	}
 	return inManifest > 0 && inManifest != announced
 }
@@ -75,7 +71,7 @@ func (u *upstreamReader) issueList(size int64) error {
 
 // checkMaxSize returns oci.ErrUnavailable when a blob of size bytes is too large for a piece list.
 func checkMaxSize(d oci.Digest, size int64) error {
-	if size > maxBlobBytes {
+	if size > piece.MaxBlobSize {
 		return fmt.Errorf("%s has too many bytes for a piece list (%d): %w", d, size, oci.ErrUnavailable)
 	}
 	return nil

@@ -79,7 +79,7 @@ func (w *crawlWatch) measure(x *exchange) (rate float64, crawls bool) {
 		*w = crawlWatch{}
 		return 0, false
 	}
-	now := crawlWatch{since: time.Now(), received: x.peers.Received() + x.counters.upstreamBytes.Load()}
+	now := crawlWatch{since: time.Now(), received: x.peers.Received() + x.traffic.UpstreamBytes.Load()}
 	if w.since.IsZero() {
 		*w = now
 	}

@@ -98,7 +98,7 @@ func contradicts(a, b *piece.List) bool {
 // cut off, so the call is retried for as long as the swarm lives; otherwise the node would resume reading when it comes
 // back.
 func (s *blobSwarm) announceTakeOver(id string, outrun bool) {
-	s.counters.takeovers.Add(1)
+	s.traffic.Takeovers.Add(1)
 	request := &transferpb.TakeOverRequest{Digest: s.digest.String(), Node: s.cfg.Self.ID, Outrun: outrun}
 	s.group.Go(func() {
 		for {

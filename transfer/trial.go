@@ -48,7 +48,7 @@ func (s *blobSwarm) tryUpstream(ctx context.Context, delay tracker.Delay, slow [
 		end(false)
 		return err
 	}
-	s.counters.trials.Add(1)
+	s.traffic.Trials.Add(1)
 	switch {
 	case x == nil:
 	case delay.InDownload: // the root still sends what it has
@@ -94,7 +94,7 @@ func (s *blobSwarm) confirmDelay(ctx context.Context, delay tracker.Delay) bool 
 		return s.awaitDelay(ctx, delay, patience) && !s.life.meter().Report().Moved.After(start)
 	}
 
-	before, inAllBefore := s.deliveredBytes(delay), s.counters.receivedBytes.Load()
+	before, inAllBefore := s.deliveredBytes(delay), s.traffic.ReceivedBytes.Load()
 	if writeTime > maxWriteTime || !s.awaitDelay(ctx, delay, confirmTime) || s.peers.IsShortOfCPU() {
 		return false
 	}
@@ -103,7 +103,7 @@ func (s *blobSwarm) confirmDelay(ctx context.Context, delay tracker.Delay) bool 
 		return false // the wait is cheaper than a second copy
 	}
 	if !delay.InDownload { // all blobs share this node's network link
-		delivered = s.counters.receivedBytes.Load() - inAllBefore
+		delivered = s.traffic.ReceivedBytes.Load() - inAllBefore
 	}
 	limit := min(2*delay.Rate, crawlRate) * confirmTime.Seconds()
 	return float64(delivered-blockSize) <= limit // one piece may have been nearly complete before
@@ -140,7 +140,7 @@ func (s *blobSwarm) deliveredBytes(delay tracker.Delay) int64 {
 	if delay.InDownload {
 		return s.local.rootBytes.Load()
 	}
-	return s.origins.peerBytes(s.digest)
+	return s.traffic.Origins.PeerBytes(s.digest)
 }
 
 // judgeTrial blocks until a trial is decided, and reports whether this node has won. ctx ends with the trial's read.

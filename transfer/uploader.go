@@ -15,6 +15,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/codec"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
@@ -48,7 +49,7 @@ func (u *uploader) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 	reply := &bulk.Message{Head: head}
 	up := u.admit(ctx, q, head)
 	if up == nil {
-		head.Progress = encodeProgress(u.sendProgress())
+		head.Progress = codec.EncodeProgress(u.sendProgress())
 		return reply, nil
 	}
 	if err := u.attach(ctx, reply, int(q.GetPiece()), peers.OnClearLane(ctx), func() { up.end(true) }); err != nil {
@@ -76,7 +77,7 @@ func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bo
 				_ = f.Close()
 				sent()
 			}}
-			u.countSent(size)
+			u.traffic.AddSent(size)
 			return nil
 		}
 	}
@@ -85,11 +86,11 @@ func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bo
 		return err
 	}
 	if ctx.Err() != nil { // gRPC would never put the buffer back
-		u.recycle(buf)
+		u.buffers.Put(buf)
 		return ctx.Err()
 	}
 	m.Data = mem.BufferSlice{mem.NewBuffer(buf, recycler{u.resources, sent})}
-	u.countSent(size)
+	u.traffic.AddSent(size)
 	return nil
 }
 
@@ -118,7 +119,7 @@ func (u *uploader) admit(ctx context.Context, q *transferpb.PieceRequest, head *
 	head.Load = int32(u.slots.load())
 	if up == nil {
 		head.Status, u.busyUntil = transferpb.PieceReply_STATUS_BUSY, u.now()+timing.ServeFor
-		u.counters.busy.Add(1)
+		u.traffic.Busy.Add(1)
 		limitWait(u.peers.Upload, u.meter())
 	}
 	return up
@@ -308,7 +309,7 @@ func (u *uploader) sendScatter(ctx context.Context, n *neighbour, i int) (*trans
 		if err := u.attach(ctx, request, i, isClear, func() {}); err != nil {
 			return err
 		}
-		u.counters.scatters.Add(1)
+		u.traffic.Scatters.Add(1)
 		err := conn.Invoke(ctx, transferpb.Transfer_Scatter_FullMethodName, request, reply)
 		if err == nil && !reply.GetAccepted() && !reply.GetHad() {
 			return peers.ErrDeclined

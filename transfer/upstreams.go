@@ -17,6 +17,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/progress"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 const (
@@ -65,7 +66,7 @@ func (u *upstreams) open(ctx context.Context, blob upstreamBlob, off, n int64) (
 		return body, err
 	}
 	defer meter.Open(maxThrottled + maxRetryAfter)()
-	defer u.meters.follow(meter, r.Repository.Upstream)()
+	defer u.meters.Follow(meter, r.Repository.Upstream)()
 	u.queue.setResting(blob.slot, true) // otherwise other blobs would yield to it, and keep their connections
 	defer u.queue.setResting(blob.slot, false)
 	for ok {
@@ -159,7 +160,7 @@ func (u *upstreams) egressProxy() (proxy member.Member, ok bool) {
 func (u *upstreams) openThrough(ctx context.Context, proxy member.Member, w Want, off, n int64) (Body, error) {
 	r := &proxyReader{off: off, end: off + n}
 	if n < 0 {
-		r.end = maxBlobBytes
+		r.end = piece.MaxBlobSize
 	}
 	r.request = func(off, n int64) (chunk, error) {
 		defer progress.From(ctx).Open(timing.GiveUp)()

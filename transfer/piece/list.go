@@ -19,6 +19,8 @@ const (
 	MaxSize  = 4 << 20 // bytes of the largest piece
 	MaxCount = 1 << 18 // pieces of one blob: 1 TiB at the largest piece
 
+	MaxBlobSize = MaxCount * MaxSize // bytes of the largest blob that can have a list
+
 	maxIssuer      = 255     // bytes
 	maxSmallPieces = 1 << 15 // pieces of one blob, if they are smaller than SizeFor says
 )

@@ -1,4 +1,4 @@
-package transfer
+package codec
 
 import (
 	"bytes"
@@ -18,15 +18,15 @@ func FuzzDecodeList(f *testing.F) {
 	f.Add(digest, int64(5<<20), int64(1<<20), "n1", []byte("12345678"), make([]byte, 33))
 	f.Fuzz(func(t *testing.T, digest string, size, pieceSize int64, issuer string, nonce, midstates []byte) {
 		h := &transferpb.ListHeader{Digest: digest, Size: size, PieceSize: pieceSize, Issuer: issuer, Nonce: nonce}
-		l, err := decodeList(h)
+		l, err := DecodeList(h)
 		if err != nil || l.Extend(1, midstates) != nil {
 			return
 		}
-		if got := encodeHeader(l.Header()); !proto.Equal(got, h) {
-			t.Errorf("decodeList(%v) has the header %v", h, got)
+		if got := EncodeHeader(l.Header()); !proto.Equal(got, h) {
+			t.Errorf("DecodeList(%v) has the header %v", h, got)
 		}
 		if got := l.Midstates(1); !bytes.Equal(got, midstates) {
-			t.Errorf("decodeList with %d bytes of midstates has %d", len(midstates), len(got))
+			t.Errorf("DecodeList with %d bytes of midstates has %d", len(midstates), len(got))
 		}
 	})
 }
@@ -37,8 +37,8 @@ func TestAMembersTinyPiecesMakeNoListTooLongToSend(t *testing.T) {
 		pieces := int64(peers.MaxMessage / d.New().Size())
 		for pieceSize, want := range map[int64]bool{piece.MinSize: false, piece.MaxSize: true} {
 			h := piece.Header{Digest: d, Size: pieces * pieceSize, PieceSize: pieceSize}
-			if _, err := decodeList(encodeHeader(h)); (err == nil) != want {
-				t.Errorf("decodeList of %d pieces of %d bytes = %v; want accepted: %v", pieces, pieceSize, err, want)
+			if _, err := DecodeList(EncodeHeader(h)); (err == nil) != want {
+				t.Errorf("DecodeList of %d pieces of %d bytes = %v; want accepted: %v", pieces, pieceSize, err, want)
 			}
 		}
 	}

@@ -1,4 +1,4 @@
-package transfer
+package outbox
 
 import (
 	"errors"
@@ -9,26 +9,26 @@ import (
 
 func TestAnOutboxSendsInOrderAndEndsWhenItIsClosed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := newOutbox[int]()
+		o := New[int]()
 		var sent []int
 		ended := make(chan error, 1)
 		go func() {
-			ended <- o.sendAll(t.Context(), func(m int) error {
+			ended <- o.SendAll(t.Context(), func(m int) error {
 				sent = append(sent, m)
 				return nil
 			})
 		}()
 		for i := range 3 {
-			o.put(i)
+			o.Put(i)
 			synctest.Wait()
 		}
-		o.put(3)
-		o.put(4)
+		o.Put(3)
+		o.Put(4)
 		synctest.Wait()
-		o.close()
-		o.close()
-		if err := <-ended; !errors.Is(err, errOutboxClosed) {
-			t.Errorf("sendAll = %v; want errOutboxClosed", err)
+		o.Close()
+		o.Close()
+		if err := <-ended; !errors.Is(err, ErrClosed) {
+			t.Errorf("sendAll = %v; want ErrClosed", err)
 		}
 		if want := []int{0, 1, 2, 3, 4}; !slices.Equal(sent, want) {
 			t.Errorf("sent %v; want %v", sent, want)
@@ -37,14 +37,14 @@ func TestAnOutboxSendsInOrderAndEndsWhenItIsClosed(t *testing.T) {
 }
 
 func TestAnOutboxThatNobodyEmptiesIsClosed(t *testing.T) {
-	o := newOutbox[int]()
+	o := New[int]()
 	for i := range maxQueue + 1 {
 		select {
 		case <-o.closed:
 			t.Fatalf("closed after %d messages; want %d", i, maxQueue+1)
 		default:
 		}
-		o.put(i)
+		o.Put(i)
 	}
 	select {
 	case <-o.closed:

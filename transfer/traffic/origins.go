@@ -1,4 +1,4 @@
-package transfer
+package traffic
 
 import (
 	"cmp"
@@ -18,9 +18,9 @@ const (
 	originPause    = time.Minute // bytes after so long a pause belong to a new fetch
 )
 
-// origins remembers where recent blobs came from. It outlives the swarms, because engines may request a prefetched
+// Origins remembers where recent blobs came from. It outlives the swarms, because engines may request a prefetched
 // layer much later.
-type origins struct {
+type Origins struct {
 	mu    sync.Mutex // guards the values
 	blobs *lru.Cache[oci.Digest, *blobOrigin]
 }
@@ -30,8 +30,8 @@ type blobOrigin struct {
 	byPeer map[string]int64 // bytes
 }
 
-// add counts n bytes of a blob from a peer, or from the upstream when peer is "".
-func (o *origins) add(d oci.Digest, peer string, n int64) {
+// Add counts n bytes of a blob from a peer, or from the upstream when peer is "".
+func (o *Origins) Add(d oci.Digest, peer string, n int64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	b, ok := o.blobs.Get(d)
@@ -50,8 +50,8 @@ func (o *origins) add(d oci.Digest, peer string, n int64) {
 	}
 }
 
-// peerBytes returns how many bytes of a blob have come from peers in the current fetch.
-func (o *origins) peerBytes(d oci.Digest) int64 {
+// PeerBytes returns how many bytes of a blob have come from peers in the current fetch.
+func (o *Origins) PeerBytes(d oci.Digest) int64 {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if b, ok := o.blobs.Get(d); ok {
@@ -60,12 +60,12 @@ func (o *origins) peerBytes(d oci.Digest) int64 {
 	return 0
 }
 
-// Origin returns where this node last fetched a blob from. It returns the zero Origin when it does not remember a
+// Of returns where this node last fetched a blob from. It returns the zero Origin when it does not remember a
 // fetch.
-func (mgr *Manager) Origin(d oci.Digest) pulls.Origin {
-	mgr.origins.mu.Lock()
-	defer mgr.origins.mu.Unlock()
-	b, ok := mgr.origins.blobs.Get(d)
+func (o *Origins) Of(d oci.Digest) pulls.Origin {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	b, ok := o.blobs.Get(d)
 	if !ok {
 		return pulls.Origin{}
 	}
@@ -78,10 +78,10 @@ func (mgr *Manager) Origin(d oci.Digest) pulls.Origin {
 
 // BytesBySender returns the bytes of the last fetch of a blob by the ID of their sender. "" stands for the upstream. It
 // returns nil when this node does not remember a fetch.
-func (mgr *Manager) BytesBySender(d oci.Digest) map[string]int64 {
-	mgr.origins.mu.Lock()
-	defer mgr.origins.mu.Unlock()
-	b, ok := mgr.origins.blobs.Get(d)
+func (o *Origins) BytesBySender(d oci.Digest) map[string]int64 {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	b, ok := o.blobs.Get(d)
 	if !ok {
 		return nil
 	}

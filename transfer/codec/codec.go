@@ -1,0 +1,57 @@
+// Package codec converts the values that several calls of the swarm protocol carry to their messages, and back.
+package codec
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/support/progress"
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+// EncodeNode returns the description of a node.
+func EncodeNode(m member.Member) *transferpb.Node {
+	return &transferpb.Node{Id: m.ID, Address: m.PeerAddr, Zone: m.Zone}
+}
+
+// EncodeHeader returns the message for the header of a piece list.
+func EncodeHeader(h piece.Header) *transferpb.ListHeader {
+	return &transferpb.ListHeader{
+		Digest: h.Digest.String(), Size: h.Size, PieceSize: h.PieceSize, Issuer: h.Issuer, Nonce: h.Nonce[:],
+	}
+}
+
+// DecodeList returns an empty piece list for the header that a peer has sent.
+func DecodeList(h *transferpb.ListHeader) (*piece.List, error) {
+	d, err := oci.ParseDigest(h.GetDigest())
+	if err != nil {
+		return nil, err
+	}
+	if len(h.GetNonce()) != 8 {
+		return nil, fmt.Errorf("piece list of %s: nonce of %d bytes", d, len(h.GetNonce()))
+	}
+	return piece.FromHeader(piece.Header{
+		Digest: d, Size: h.GetSize(), PieceSize: h.GetPieceSize(), Issuer: h.GetIssuer(), Nonce: [8]byte(h.GetNonce()),
+	})
+}
+
+// EncodeProgress converts r for another node. Nodes send each other ages, because their clocks may differ.
+func EncodeProgress(r progress.Report) *transferpb.Progress {
+	age := func(t time.Time) int64 { return max(0, time.Since(t).Milliseconds()) }
+	return &transferpb.Progress{MovedAgeMs: age(r.Moved), OpenAgeMs: age(r.Open), TimeoutMs: r.Timeout.Milliseconds()}
+}
+
+// DecodeProgress converts the progress of another node. p may be nil.
+func DecodeProgress(p *transferpb.Progress) progress.Report {
+	if p == nil {
+		return progress.Report{}
+	}
+	at := func(age int64) time.Time { return time.Now().Add(-time.Duration(age) * time.Millisecond) }
+	return progress.Report{
+		Moved: at(p.GetMovedAgeMs()), Open: at(p.GetOpenAgeMs()),
+		Timeout: time.Duration(p.GetTimeoutMs()) * time.Millisecond,
+	}
+}
