@@ -11,6 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/internal/support/progress"
+	"github.com/pullonce/pullonce/transfer/exchange"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -137,7 +138,7 @@ func (s *blobSwarm) during(next state, step func(context.Context) error) error {
 func (s *blobSwarm) enter(next state) {
 	s.state, s.download = next, downloadWatch{}
 	s.route.setOwnPace(pace{})
-	s.local.setRole(role{passive: next < fetching, source: next >= reading, gateway: s.gateway})
+	s.local.setRole(exchange.Role{Passive: next < fetching, Source: next >= reading, Gateway: s.gateway})
 	s.route.sendHeartbeats()
 }
 
@@ -183,7 +184,7 @@ func (s *blobSwarm) check() {
 	}
 	x := s.local.current()
 	if x != nil {
-		x.notify() // neighbours may have fallen silent
+		x.Notify() // neighbours may have fallen silent
 		if s.isInUse(x) {
 			s.demand.keepFor(0)
 		}
@@ -210,34 +211,34 @@ func (s *blobSwarm) check() {
 }
 
 // isInUse reports whether the swarm must stay open even if its demand has no user.
-func (s *blobSwarm) isInUse(x *exchange) bool {
-	if x.isUsed() {
+func (s *blobSwarm) isInUse(x *exchange.Exchange) bool {
+	if x.IsUsed() {
 		return true
 	}
 	switch s.state {
 	case serving:
-		return x.neighbourCount() > 0
+		return x.NeighbourCount() > 0
 	case fetching, reading, storing:
-		return float64(x.pieces().Count()) >= nearlyDone*float64(x.list.Count())
+		return float64(x.Pieces().Count()) >= nearlyDone*float64(x.List.Count())
 	}
 	return false
 }
 
 // checkNeighbours makes a root read the pieces from the upstream that its neighbours have but fail to send.
-func (s *blobSwarm) checkNeighbours(x *exchange) {
+func (s *blobSwarm) checkNeighbours(x *exchange.Exchange) {
 	patience := 2*s.peers.Patience() + s.peers.CPUDelay()
 	if s.demand.isHosted() { // there is no upstream, so this ends the fetch
 		patience = timing.Silence
 	}
 	if x != nil && !s.store.Hangs() && time.Since(s.life.meter().Report().Moved) > patience {
-		x.markStalled()
+		x.MarkStalled()
 	}
 	chans.Notify(s.reader.Load().gaps)
 }
 
 // checkDownload makes a root tell the registered nodes when its download is too slow, so that its successor tries the
 // upstream.
-func (s *blobSwarm) checkDownload(x *exchange) {
+func (s *blobSwarm) checkDownload(x *exchange.Exchange) {
 	reader := s.reader.Load()
 	flow := s.upstreams.upstream.Flow(s.demand.access().Repository)
 	if !reader.isRequesting.Load() || flow.Limited || !s.hasEgress() {
@@ -245,7 +246,7 @@ func (s *blobSwarm) checkDownload(x *exchange) {
 	} else {
 		remaining := s.demand.manifestSize()
 		if x != nil {
-			remaining = x.list.Size() - int64(x.list.Known())*x.list.PieceSize()
+			remaining = x.List.Size() - int64(x.List.Known())*x.List.PieceSize()
 		}
 		s.download.measure(flow, remaining, flow.Patience+s.peers.CPUDelay())
 	}
@@ -253,7 +254,7 @@ func (s *blobSwarm) checkDownload(x *exchange) {
 }
 
 // checkParent tells the search when the swarm of another root has stalled or is too slow.
-func (s *blobSwarm) checkParent(x *exchange) {
+func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 	chain, p := s.route.chain()
 	if len(chain) == 0 {
 		return
@@ -268,13 +269,13 @@ func (s *blobSwarm) checkParent(x *exchange) {
 		delay.Stalled = oci.FarmError("the node " + root.Label() + " sends nothing")
 	case p.slowDownload:
 		delay.Rate, delay.InDownload = float64(p.downloadRate), true
-	case x == nil || hasLimit || s.demand.isHosted(), s.sending.isBacklogged():
+	case x == nil || hasLimit || s.demand.isHosted(), s.exchanges.IsBacklogged():
 		// The rate says nothing about the root here: a backlog, for example, delays this node's own requests.
 		s.crawl = crawlWatch{}
 		return
 	default:
 		var crawls bool
-		if delay.Rate, crawls = s.crawl.measure(x); !crawls {
+		if delay.Rate, crawls = s.crawl.measure(s.resources, x); !crawls {
 			return
 		}
 	}

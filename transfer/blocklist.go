@@ -63,9 +63,9 @@ func isMismatch(err error) bool {
 	return ok
 }
 
-// receivedWrongPiece implements observer. A wrong piece is the sender's fault, except in two cases that show the piece
+// ReceivedWrongPiece implements exchange.Observer. A wrong piece is the sender's fault, except in two cases that show the piece
 // list to be false. If this node is registered with the sender, it fails over to the next source.
-func (b *localBlob) receivedWrongPiece(list *piece.List, i int, node string) {
+func (b *localBlob) ReceivedWrongPiece(list *piece.List, i int, node string) {
 	chainIsOpen := i == list.Count()-1 && node == b.listSender() // the list's own sender cannot close it
 	parentDisagrees := b.yieldsToParent(list) && b.route.find(node) != nil
 	if chainIsOpen || parentDisagrees {

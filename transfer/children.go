@@ -1,6 +1,7 @@
 package transfer
 
 import (
+	"math/rand/v2"
 	"slices"
 	"sync"
 
@@ -32,7 +33,7 @@ func (c *children) admit(
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.tree == nil {
-		c.tree = swarm.NewTree[string](newRand())
+		c.tree = swarm.NewTree[string](rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64())))
 	}
 	if parent, neighbours, delegated := c.tree.Admit(id, usable); delegated {
 		return &transferpb.RegisterReply{Redirect: parent, Delegated: true, Neighbours: neighbours}, nil

@@ -11,6 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/iolock"
+	"github.com/pullonce/pullonce/transfer/exchange"
 	"github.com/pullonce/pullonce/transfer/piece"
 )
 
@@ -93,17 +94,14 @@ func (c *content) close() {
 	data.close()
 }
 
-// errOtherList means that the blob's piece list has been replaced, so a reader must start over.
-var errOtherList = oci.FarmError("the farm has started the download again")
-
-// readPiece returns piece i of list in a buffer that the caller recycles. The error is errOtherList when the blob has
+// ReadPiece returns piece i of list in a buffer that the caller recycles. The error is exchange.ErrOtherList when the blob has
 // another list now.
-func (c *content) readPiece(ctx context.Context, list *piece.List, i int) (*[]byte, error) {
+func (c *content) ReadPiece(ctx context.Context, list *piece.List, i int) (*[]byte, error) {
 	c.files.RLock()
 	defer c.files.RUnlock()
 	current, data := c.get()
 	if current != list {
-		return nil, fmt.Errorf("read piece %d of %s: %w", i, c.digest, errOtherList)
+		return nil, fmt.Errorf("read piece %d of %s: %w", i, c.digest, exchange.ErrOtherList)
 	}
 	_, n := list.Bounds(i)
 	buf := c.r.buffers.Get(n)
@@ -123,9 +121,9 @@ func (c *content) readPiece(ctx context.Context, list *piece.List, i int) (*[]by
 	return buf, nil
 }
 
-// openPiece returns a file at the start of piece i of list, which the caller closes. It returns nil if only readPiece
+// OpenPiece returns a file at the start of piece i of list, which the caller closes. It returns nil if only readPiece
 // can deliver the piece.
-func (c *content) openPiece(list *piece.List, i int) (f *os.File) {
+func (c *content) OpenPiece(list *piece.List, i int) (f *os.File) {
 	c.files.RLock()
 	defer c.files.RUnlock()
 	switch current, data := c.get(); {
@@ -142,15 +140,27 @@ func (c *content) openPiece(list *piece.List, i int) (f *os.File) {
 	return f
 }
 
-// writePiece stores piece i of list, which must have been checked. parts are its bytes in order.
-func (c *content) writePiece(list *piece.List, i int, parts ...[]byte) error {
+// WritePiece stores piece i of list, which must have been checked. parts are its bytes in order.
+func (c *content) WritePiece(list *piece.List, i int, parts ...[]byte) error {
 	c.files.RLock()
 	defer c.files.RUnlock()
 	current, data := c.get()
 	if current != list || data.partial == nil {
-		return errOtherList
+		return exchange.ErrOtherList
 	}
 	return c.checkDisk(data.partial.WritePiece(i, parts...))
+}
+
+// Lacks implements exchange.Store.
+func (c *content) Lacks(list *piece.List, i int) bool {
+	current, data := c.get()
+	return current == list && data.partial != nil && !data.partial.Has(i)
+}
+
+// IsWhole implements exchange.Store.
+func (c *content) IsWhole() bool {
+	_, data := c.get()
+	return data.isWhole()
 }
 
 // discard ends a partial blob after a failed fetch. Its readers get cause. The pieces are kept for a later fetch,

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/transfer/exchange"
 )
 
 const (
@@ -28,7 +29,7 @@ type feed struct {
 	*upstreams
 	open      func(ctx context.Context, from int, n int64) (Body, error) // requests n bytes from a piece on
 	speed     *speedometer
-	x         *exchange
+	x         *exchange.Exchange
 	to        int             // the first piece that is not read
 	ctx       context.Context //nolint:containedctx // of the requests; it ends with close
 	cancel    context.CancelFunc
@@ -74,10 +75,10 @@ func (f *feed) start(r *upstreamRequest, body Body) {
 // sends the request itself if body is empty.
 func (f *feed) read(r *upstreamRequest, body Body) error {
 	if body.ReadCloser == nil {
-		off, _ := f.x.list.Bounds(r.from)
-		end := f.x.list.Size()
-		if r.to < f.x.list.Count() {
-			end, _ = f.x.list.Bounds(r.to)
+		off, _ := f.x.List.Bounds(r.from)
+		end := f.x.List.Size()
+		if r.to < f.x.List.Count() {
+			end, _ = f.x.List.Bounds(r.to)
 		}
 		var err error
 		if body, err = f.open(f.ctx, r.from, end-off); err != nil {
@@ -115,17 +116,17 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 
 // readOne reads piece i from an open response, in a buffer that recycleUpstream takes back.
 func (f *feed) readOne(body io.Reader, i int) (*[]byte, error) {
-	_, n := f.x.list.Bounds(i)
+	_, n := f.x.List.Bounds(i)
 	buf := f.buffers.Get(n)
 	f.buffered.Add(n)
 	m, err := io.ReadFull(body, *buf)
-	f.traffic.AddUpstream(f.x.list.Digest(), m)
+	f.traffic.AddUpstream(f.x.List.Digest(), m)
 	if err == nil || n == 0 {
 		return buf, nil
 	}
 	f.recycleUpstream(buf)
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		err = fmt.Errorf("upstream ended within piece %d of %s: %w", i, f.x.list.Digest(), oci.ErrUnavailable)
+		err = fmt.Errorf("upstream ended within piece %d of %s: %w", i, f.x.List.Digest(), oci.ErrUnavailable)
 	}
 	return nil, err
 }
@@ -179,7 +180,7 @@ func (f *feed) next(ctx context.Context) (*[]byte, error) {
 		f.requests = f.requests[1:]
 		f.requestMore()
 	}
-	return nil, fmt.Errorf("upstream gave fewer pieces of %s than it has: %w", f.x.list.Digest(), oci.ErrUnavailable)
+	return nil, fmt.Errorf("upstream gave fewer pieces of %s than it has: %w", f.x.List.Digest(), oci.ErrUnavailable)
 }
 
 // requestMore sends the next requests: one when the current one is nearly read, or as many as there are connections. It
@@ -194,7 +195,7 @@ func (f *feed) requestMore() {
 			return
 		}
 		to := min(f.to, f.requested+length)
-		if end := f.x.gapEnd(f.requested, to); end < to {
+		if end := f.x.GapEnd(f.requested, to); end < to {
 			f.to, to = end, end
 			if to == f.requested {
 				return

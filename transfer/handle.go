@@ -12,6 +12,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/progress"
+	"github.com/pullonce/pullonce/transfer/exchange"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -31,7 +32,7 @@ type Handle struct {
 
 // A blobReader reads the blob's file for one client. One of whole and partial is set.
 type blobReader struct {
-	x       *exchange // of the piece list that the file belongs to
+	x       *exchange.Exchange // of the piece list that the file belongs to
 	whole   *blobstore.Reader
 	partial *blobstore.PartialReader
 }
@@ -162,7 +163,7 @@ func (h *Handle) try(ctx context.Context, operation func(context.Context) error)
 	case errors.Is(err, context.Canceled), errors.Is(err, blobstore.ErrClosed):
 		return cmp.Or(s.life.failure(), err)
 	case errors.Is(err, blobstore.ErrDropped):
-		return cmp.Or[error](s.life.failure(), errOtherList)
+		return cmp.Or[error](s.life.failure(), exchange.ErrOtherList)
 	}
 	return err
 }
@@ -175,7 +176,7 @@ func (h *Handle) prepareRetry(err error) bool {
 	case errors.Is(err, blobstore.ErrNotStored) && h.through == nil && h.want.passesThrough():
 		h.through = newPassThrough(h.manager, h.want)
 		if h.sent {
-			h.through.list = h.reader.x.list.Clone() // other clients extend their copies
+			h.through.list = h.reader.x.List.Clone() // other clients extend their copies
 			h.through.swarmClosed = h.swarm.closed
 		}
 		h.leaveSwarm()
@@ -188,7 +189,7 @@ func (h *Handle) prepareRetry(err error) bool {
 		h.through.close()
 		h.through = newPassThrough(h.manager, h.want)
 		return true
-	case errors.Is(err, errOtherList):
+	case errors.Is(err, exchange.ErrOtherList):
 		h.closeReader()
 		h.swarm.local.content.files.RLock() // until the new list is in place
 		defer h.swarm.local.content.files.RUnlock()
@@ -235,15 +236,15 @@ func (h *Handle) ready(ctx context.Context, off int64) error {
 		return err
 	}
 	x := s.local.current()
-	if err := h.checkSize(x.list.Size()); err != nil {
+	if err := h.checkSize(x.List.Size()); err != nil {
 		return err
 	}
 	_, data := s.local.content.get()
 	// Only the digest proves that the blob ends before off.
-	if s.local.isWhole() || data.partial == nil || off >= x.list.Size() {
+	if s.local.isWhole() || data.partial == nil || off >= x.List.Size() {
 		return s.life.await(ctx, s.local.whole)
 	}
-	x.setWanted(off)
+	x.SetWanted(off)
 	_, err := data.partial.Readable(ctx, off)
 	return err
 }
@@ -274,11 +275,11 @@ func (h *Handle) writeSome(ctx context.Context, w io.Writer, off, end int64) (in
 		return end, h.reader.whole.WriteRange(ctx, w, off, end-off)
 	}
 	if x := h.reader.x; !h.swarm.local.isWhole() {
-		step := piecesPerStep * x.list.PieceSize()
-		if x.peers.Download.Rate() > 0 { // under a limit, each of the few requests must serve the client
-			step = x.list.PieceSize()
+		step := piecesPerStep * x.List.PieceSize()
+		if h.manager.peers.Download.Rate() > 0 { // under a limit, each of the few requests must serve the client
+			step = x.List.PieceSize()
 		}
-		x.setWanted(off)
+		x.SetWanted(off)
 		end = min(end, off-off%step+step)
 	}
 	err := h.reader.partial.WriteRange(ctx, w, off, end-off)

@@ -69,5 +69,9 @@ func (l *lifetime) await(ctx context.Context, step <-chan struct{}) error {
 	return l.failure()
 }
 
-// meter returns the meter of the blob's progress on this node.
+// meter returns the meter of the blob's progress on this node. A client waits for as long as it counts these events:
+//
+//   - bytes of the blob arrive from the upstream, or from a neighbour in response to a request;
+//   - the blob is queued: for a rate limit, or behind downloads that make progress;
+//   - a parent's heartbeat, or the response of a busy neighbour, reports such an event.
 func (l *lifetime) meter() *progress.Meter { return progress.From(l.ctx) }

@@ -11,6 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/chans"
+	"github.com/pullonce/pullonce/transfer/exchange"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
@@ -39,9 +40,9 @@ type localBlob struct {
 	rootBytes atomic.Int64 // how much of the blob the root has read, as the midstates from parents show
 
 	mu       sync.Mutex // no method of an exchange is called with it
-	exchange *exchange
+	exchange *exchange.Exchange
 	listFrom string // see listSender
-	role     role
+	role     exchange.Role
 	closed   bool
 }
 
@@ -56,7 +57,7 @@ func newLocalBlob(r *resources, d oci.Digest, life *lifetime, route *route, log 
 }
 
 // current returns the exchange of the current piece list, or nil before there is a list.
-func (b *localBlob) current() *exchange {
+func (b *localBlob) current() *exchange.Exchange {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.exchange
@@ -64,7 +65,7 @@ func (b *localBlob) current() *exchange {
 
 func (b *localBlob) pieceCount() int {
 	if x := b.current(); x != nil {
-		return x.pieces().Count()
+		return x.Pieces().Count()
 	}
 	return 0
 }
@@ -76,18 +77,18 @@ func (b *localBlob) isWhole() bool { return chans.IsClosed(b.whole) }
 func (b *localBlob) isSource() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.role.source || b.isWhole()
+	return b.role.Source || b.isWhole()
 }
 
 // setRole sets the role of the current exchange and of later ones. Only the swarm's own goroutine calls it, so roles
 // arrive in order.
-func (b *localBlob) setRole(r role) {
+func (b *localBlob) setRole(r exchange.Role) {
 	b.mu.Lock()
 	b.role = r
 	x := b.exchange
 	b.mu.Unlock()
 	if x != nil {
-		x.setRole(r)
+		x.SetRole(r)
 	}
 }
 
@@ -100,8 +101,8 @@ func (b *localBlob) reach(steps ...chan struct{}) {
 	}
 }
 
-// blobComplete implements observer.
-func (b *localBlob) blobComplete() {
+// BlobComplete implements exchange.Observer.
+func (b *localBlob) BlobComplete() {
 	if _, data := b.content.get(); data.partial != nil && !data.partial.IsVerified() {
 		b.group.Go(func() { b.verify(data.partial) })
 		return
@@ -126,8 +127,8 @@ func (b *localBlob) noteMidstates(list *piece.List, n int) {
 	}
 }
 
-// needsNeighbours implements observer.
-func (b *localBlob) needsNeighbours() { b.route.requestNeighbours() }
+// NeedsNeighbours implements exchange.Observer.
+func (b *localBlob) NeedsNeighbours() { b.route.requestNeighbours() }
 
 // checkDisk returns err, and ends the swarm if err means that the disk cannot store the blob. Clients then fall back to
 // a pass-through, and other nodes fail over to the successor.
@@ -194,7 +195,7 @@ func (b *localBlob) openPartial(list *piece.List, from string) error {
 		b.mu.Lock()
 		b.listFrom = cmp.Or(b.listFrom, from)
 		b.mu.Unlock()
-		return b.current().addMidstates(1, list.Midstates(1))
+		return b.current().AddMidstates(1, list.Midstates(1))
 	case b.isWhole(), data.partial != nil && data.partial.Complete():
 		return nil // the exchange reports the last piece after it is stored
 	}
@@ -238,21 +239,22 @@ func (b *localBlob) replace(list *piece.List, from string, data blobData) error 
 		data.close()
 		return nil
 	}
-	x := newExchange(b.life.ctx, b.content, list, data.pieces(list), b, b.role, b.log)
+	blob := exchange.Blob{List: list, Have: data.pieces(list), Store: b.content, Observer: b}
+	x := exchange.New(b.life.ctx, b.exchanges, blob, b.role, b.log)
 	previous, old := b.exchange, b.content.set(list, data)
 	b.exchange, b.listFrom = x, from
 	b.mu.Unlock()
 	if previous != nil {
-		previous.close()
+		previous.Close()
 	}
 	old.close()
-	b.group.Go(x.run)
+	b.group.Go(x.Run)
 	b.size.Store(list.Size())
 	b.reach(b.sized, b.listed)
 	switch {
 	case data.isWhole():
 		b.reach(b.released, b.whole)
-	case x.pieces().Full():
+	case x.Pieces().Full():
 		b.verify(data.partial)
 	case !b.content.isRestored(list):
 		b.reach(b.released)
@@ -266,14 +268,10 @@ func (b *localBlob) put(data []byte) error {
 		return err
 	}
 	x := b.current()
-	if x.list.Count() != 1 || x.list.Size() != int64(len(data)) {
-		return fmt.Errorf("%w: it sends a blob of %d pieces in one message", tracker.ErrDeclined, x.list.Count())
+	if x.List.Count() != 1 || x.List.Size() != int64(len(data)) {
+		return fmt.Errorf("%w: it sends a blob of %d pieces in one message", tracker.ErrDeclined, x.List.Count())
 	}
-	if err := b.content.writePiece(x.list, 0, data); err != nil {
-		return err
-	}
-	x.noteStored(0, selfHandle, false)
-	return nil
+	return x.StorePiece(0, data)
 }
 
 // commit moves a complete partial blob to its final place on disk, and announces it.
@@ -297,7 +295,7 @@ func (b *localBlob) close() {
 	b.closed = true
 	b.mu.Unlock()
 	if x != nil {
-		x.close()
+		x.Close()
 	}
 	cause := b.life.failure()
 	if falseList, ok := errors.AsType[*tracker.FalseError](cause); ok {

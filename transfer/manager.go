@@ -91,7 +91,7 @@ func (mgr *Manager) closeUnused() {
 	}
 	for _, s := range mgr.swarms() {
 		if x := s.local.current(); x != nil {
-			x.addAddresses(used)
+			x.AddAddresses(used)
 		}
 	}
 	mgr.peers.CloseUnused(func(address string) bool { return used[address] })
@@ -247,7 +247,7 @@ func (mgr *Manager) Corrupted(d oci.Digest, i int) {
 		return
 	}
 	if x := s.local.current(); x != nil {
-		x.drop(i)
+		x.Drop(i)
 	}
 }
 
@@ -271,7 +271,7 @@ func (mgr *Manager) Holding(d oci.Digest) (_ tracker.Holding, ok bool) {
 	if x == nil {
 		return tracker.Holding{}, false
 	}
-	return tracker.Holding{List: x.list, Have: x.pieces(), Restored: !chans.IsClosed(s.local.released)}, true
+	return tracker.Holding{List: x.List, Have: x.Pieces(), Restored: !chans.IsClosed(s.local.released)}, true
 }
 
 // IsReceiving reports whether this node downloads the blob now.
@@ -301,5 +301,5 @@ func (mgr *Manager) BytesBySender(d oci.Digest) map[string]int64 {
 
 // Idle reports whether this node has no download or upload in flight.
 func (mgr *Manager) Idle() bool {
-	return mgr.sending.isIdle() && len(mgr.Unfinished()) == 0
+	return !mgr.exchanges.IsSending() && len(mgr.Unfinished()) == 0
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/codec"
+	"github.com/pullonce/pullonce/transfer/exchange"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -30,7 +31,7 @@ type parentCall struct {
 
 	link   *parent
 	stream transferpb.Transfer_RegisterClient
-	x      *exchange // of the parent's piece list; nil until that has come
+	x      *exchange.Exchange // of the parent's piece list; nil until that has come
 }
 
 // register joins the parent's swarm, and blocks until the blob is whole or the parent cannot help. without
@@ -83,8 +84,8 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 		Token:    token, DownloadLimit: c.peers.Download.Rate(), Delegated: c.route.isDelegate(c.parent.ID),
 	}
 	if x := c.local.current(); x != nil {
-		q.Neighbours = int32(x.neighbourCount())
-		q.List, q.Have = codec.EncodeHeader(x.list.Header()), x.pieces().Bytes()
+		q.Neighbours = int32(x.NeighbourCount())
+		q.List, q.Have = codec.EncodeHeader(x.List.Header()), x.Pieces().Bytes()
 	}
 	if q.Delegated {
 		q.Neighbours += int32(c.route.neighbourCount())
@@ -106,7 +107,7 @@ func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
 			wanted = nil
 		case <-c.link.more:
 			_ = c.stream.Send(&transferpb.RegisterRequest{
-				More: true, Neighbours: int32(c.local.current().neighbourCount()),
+				More: true, Neighbours: int32(c.local.current().NeighbourCount()),
 			})
 		case <-ctx.Done():
 			if !c.local.isWhole() {
@@ -121,7 +122,7 @@ func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
 
 // reportComplete releases the parent once the blob has gone to the store.
 func (c *parentCall) reportComplete() {
-	if c.life.await(c.stream.Context(), c.stored) == nil && c.local.current().pieces().Full() {
+	if c.life.await(c.stream.Context(), c.stored) == nil && c.local.current().Pieces().Full() {
 		_ = c.stream.Send(&transferpb.RegisterRequest{Complete: true})
 	}
 }
@@ -178,20 +179,20 @@ func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 	if c.x != c.local.current() {
 		return fmt.Errorf("%w: the blob has another piece list now", tracker.ErrDeclined)
 	}
-	if err := c.x.addMidstates(int(r.GetMidstatesFrom()), r.GetMidstates()); err != nil {
-		if c.local.yieldsToParent(c.x.list) {
-			c.local.piecesDoNotLeadToDigest(c.x.list)
+	if err := c.x.AddMidstates(int(r.GetMidstatesFrom()), r.GetMidstates()); err != nil {
+		if c.local.yieldsToParent(c.x.List) {
+			c.local.piecesDoNotLeadToDigest(c.x.List)
 		}
 		return fmt.Errorf("%w: %w", tracker.ErrDeclined, err)
 	}
 	if from := int(r.GetMidstatesFrom()); from > 0 {
-		c.local.noteMidstates(c.x.list, from-1+len(r.GetMidstates())/c.local.digest.New().Size())
+		c.local.noteMidstates(c.x.List, from-1+len(r.GetMidstates())/c.local.digest.New().Size())
 	}
 	if len(r.GetMidstates()) > 0 {
 		c.life.meter().Note()
 	}
 	if offered := append(r.GetNeighbours(), c.route.takeNeighbours()...); len(offered) > 0 {
-		c.x.offerNeighbours(offered)
+		c.x.OfferNeighbours(offered)
 	}
 	return nil
 }
@@ -223,7 +224,7 @@ func (c *parentCall) useList(h *transferpb.ListHeader) error {
 	current, _ := c.local.content.get()
 	isNewest := c.route.parent() == c.parent.ID && !c.local.isSource()
 	if current != nil && current.ID() != list.ID() && !isNewest {
-		return fmt.Errorf("%w: %w", tracker.ErrDeclined, errIncompatibleList)
+		return fmt.Errorf("%w: %w", tracker.ErrDeclined, exchange.ErrIncompatibleList)
 	}
 	if err := c.local.useList(list, c.parent.ID); err != nil {
 		return err

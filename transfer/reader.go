@@ -12,6 +12,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
 	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/transfer/exchange"
 	"github.com/pullonce/pullonce/transfer/piece"
 )
 
@@ -61,7 +62,7 @@ func (u *upstreamReader) fillGaps(ctx context.Context) error {
 			if err := u.hashBacklog(ctx, x); err != nil {
 				return err
 			}
-			from, to, ok = x.gap()
+			from, to, ok = x.Gap()
 		}
 		if ok && u.demand.isHosted() {
 			return fmt.Errorf("pieces from %d on of %s: %w", from, u.local.digest, errNobody)
@@ -87,22 +88,22 @@ func (u *upstreamReader) fillGaps(ctx context.Context) error {
 
 // hashBacklog hashes pieces that are here but lie beyond the known midstates, and adds their midstates to the piece
 // list. A node that takes over from a lost owner may have such pieces.
-func (u *upstreamReader) hashBacklog(ctx context.Context, x *exchange) error {
+func (u *upstreamReader) hashBacklog(ctx context.Context, x *exchange.Exchange) error {
 	for {
-		i := x.list.Known()
-		if i == x.list.Count() || !x.pieces().Has(i) {
+		i := x.List.Known()
+		if i == x.List.Count() || !x.Pieces().Has(i) {
 			return nil
 		}
-		buf, err := x.readPiece(ctx, i)
+		buf, err := x.ReadPiece(ctx, i)
 		if err != nil {
 			return err
 		}
-		err = piece.NewHasher(x.list).Piece(*buf)
+		err = piece.NewHasher(x.List).Piece(*buf)
 		u.buffers.Put(buf)
 		if err != nil {
 			return err
 		}
-		x.listGrew()
+		x.ListGrew()
 	}
 }
 
@@ -122,7 +123,7 @@ func (u *upstreamReader) readPieces(ctx context.Context, from, to int) error {
 		return err
 	}
 	defer f.close()
-	w := &pieceWriter{queue: u.queue, x: f.x, slot: slot, stored: &u.stored, next: from}
+	w := &pieceWriter{recycle: u.recycleUpstream, queue: u.queue, x: f.x, slot: slot, stored: &u.stored, next: from}
 	err = u.useFeed(ctx, f, w)
 	return cmp.Or(w.wait(), err)
 }
@@ -148,7 +149,7 @@ func (u *upstreamReader) openFeed(ctx context.Context, from, to int) (*feed, err
 	}
 	x := u.local.current()
 	if to < 0 {
-		to = x.list.Count()
+		to = x.List.Count()
 	}
 	f := &feed{
 		upstreams: u.upstreams, x: x, open: u.request, speed: &u.speed,
@@ -161,8 +162,8 @@ func (u *upstreamReader) openFeed(ctx context.Context, from, to int) (*feed, err
 	}
 	f.pacer = newPacer(most, time.Since(sent))
 	end := to
-	if body.End >= 0 && body.End < x.list.Size() {
-		end = int(body.End / x.list.PieceSize())
+	if body.End >= 0 && body.End < x.List.Size() {
+		end = int(body.End / x.List.PieceSize())
 	}
 	f.start(&upstreamRequest{from: from, to: min(to, end)}, body)
 	f.requested = min(to, end)
@@ -180,18 +181,18 @@ func (u *upstreamReader) firstRequest(from, to, connections int) (end int, n int
 		return to, u.firstBytes(connections)
 	}
 	if to < 0 {
-		to = x.list.Count()
+		to = x.List.Count()
 	}
-	end = x.gapEnd(from, to)
+	end = x.GapEnd(from, to)
 	last := end
 	if end-from >= 2*longRequest && connections > 1 {
 		last = from + longRequest
 	}
-	if last >= x.list.Count() {
+	if last >= x.List.Count() {
 		return end, -1
 	}
-	off, _ := x.list.Bounds(from)
-	behind, _ := x.list.Bounds(last)
+	off, _ := x.List.Bounds(from)
+	behind, _ := x.List.Bounds(last)
 	return end, behind - off
 }
 
@@ -218,8 +219,8 @@ func (u *upstreamReader) useFeed(ctx context.Context, f *feed, w *pieceWriter) e
 		if err != nil {
 			return err
 		}
-		if h == nil || h.Next() != f.x.list.Known() {
-			h = piece.NewHasher(f.x.list)
+		if h == nil || h.Next() != f.x.List.Known() {
+			h = piece.NewHasher(f.x.List)
 		}
 		if err := cmp.Or(u.checkPiece(f.x, h, i, *buf), w.wait()); err != nil {
 			u.recycleUpstream(buf)
@@ -239,24 +240,24 @@ func (u *upstreamReader) useFeed(ctx context.Context, f *feed, w *pieceWriter) e
 // A pieceWriter stores one piece from the upstream while its caller hashes the next. Hashing in order cannot be spread
 // over processors, so its goroutine must do nothing else.
 type pieceWriter struct {
-	queue  *readQueue
-	x      *exchange
-	slot   *queueSlot
-	stored *atomic.Int64 // bytes
-	group  errgroup.Group
-	next   int // the first piece that is not stored; valid after wait
+	recycle func(*[]byte)
+	queue   *readQueue
+	x       *exchange.Exchange
+	slot    *queueSlot
+	stored  *atomic.Int64 // bytes
+	group   errgroup.Group
+	next    int // the first piece that is not stored; valid after wait
 }
 
 // start begins to store the next piece, and takes over its buffer. The caller has called wait before.
 func (w *pieceWriter) start(buf *[]byte) {
 	w.group.Go(func() error {
-		defer w.x.recycleUpstream(buf)
-		if err := w.x.content.writePiece(w.x.list, w.next, *buf); err != nil {
+		defer w.recycle(buf)
+		if err := w.x.StorePiece(w.next, *buf); err != nil {
 			return err
 		}
 		w.stored.Add(int64(len(*buf)))
-		w.x.noteStored(w.next, selfHandle, false)
-		w.x.listGrew()
+		w.x.ListGrew()
 		w.queue.notePiece(w.slot)
 		w.next++
 		return nil
@@ -297,7 +298,7 @@ func (u *upstreamReader) request(ctx context.Context, from int, n int64) (Body, 
 	var list *piece.List
 	var off int64
 	if x != nil {
-		list = x.list
+		list = x.List
 		off, _ = list.Bounds(from)
 	}
 	body, err := u.open(ctx, blob, off, n)
@@ -334,19 +335,19 @@ func (u *upstreamReader) request(ctx context.Context, from int, n int64) (Body, 
 
 // checkPiece checks piece i from the upstream. The next piece of the chain extends the piece list; an earlier one must
 // match it. When it does not match a list from another node, the list may be false, and the swarm ends.
-func (u *upstreamReader) checkPiece(x *exchange, h *piece.Hasher, i int, data []byte) error {
-	known := x.list.Known()
+func (u *upstreamReader) checkPiece(x *exchange.Exchange, h *piece.Hasher, i int, data []byte) error {
+	known := x.List.Known()
 	var err error
 	switch {
 	case i < known:
-		err = x.list.Check(i, data)
+		err = x.List.Check(i, data)
 	case i == h.Next():
 		err = h.Piece(data)
 	default:
 		err = fmt.Errorf("piece %d of %s: only %d can be checked: %w", i, u.local.digest, known, oci.ErrUnavailable)
 	}
 	if err != nil && i < known && !u.isOwnList(x) {
-		u.local.piecesDoNotLeadToDigest(x.list)
+		u.local.piecesDoNotLeadToDigest(x.List)
 		return err
 	}
 	if err != nil {
@@ -355,6 +356,6 @@ func (u *upstreamReader) checkPiece(x *exchange, h *piece.Hasher, i int, data []
 	return nil
 }
 
-func (u *upstreamReader) isOwnList(x *exchange) bool {
-	return u.local.listSender() == "" && !x.content.isRestored(x.list)
+func (u *upstreamReader) isOwnList(x *exchange.Exchange) bool {
+	return u.local.listSender() == "" && !u.local.content.isRestored(x.List)
 }

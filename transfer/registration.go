@@ -17,20 +17,15 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/peers"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/chans"
-	"github.com/pullonce/pullonce/internal/support/outbox"
 	"github.com/pullonce/pullonce/internal/support/progress"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/codec"
+	"github.com/pullonce/pullonce/transfer/exchange"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-const (
-	maxNeighbours   = 24 // that a node gets at most when it registers
-	minNeighbours   = 3  // that a node gets even if it has enough
-	minScatters     = 4  // pieces that a source scatters at once, on a network without delay
-	scattersPerNode = 2  // of these, to one node, unless there are few nodes
-	maxOtherHolders = 3  // holders that a node gets in addition to its neighbours
-)
+// maxOtherHolders is how many holders a node gets in addition to its neighbours.
+const maxOtherHolders = 3
 
 // Register lets another node join the swarm of a blob. It starts the fetch if necessary, with the node's token. It
 // sends the piece list, midstates and neighbours until the node ends the call, or a redirect to the node that leads the
@@ -74,7 +69,7 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	}
 	defer leave()
 	r := &registration{
-		manager: mgr, swarm: s, stream: stream, out: outbox.New[*transferpb.RegisterReply](),
+		manager: mgr, swarm: s, stream: stream, node: q.GetNode().GetId(),
 		joined: make(chan struct{}), ended: make(chan struct{}), handover: s.route.nextHandover(),
 	}
 	mgr.group.Go(func() { r.readReports(release) })
@@ -153,7 +148,7 @@ func cannotFetch(q *transferpb.RegisterRequest) bool {
 // node that the sender is redirected to, or "".
 func (mgr *Manager) otherHolders(d oci.Digest, moved string, q *transferpb.RegisterRequest) []string {
 	without := slices.Concat(q.GetLost(), q.GetTried(), []string{q.GetNode().GetId(), moved})
-	holders := mgr.tracker.Holders(d, without, maxNeighbours)
+	holders := mgr.tracker.Holders(d, without, exchange.MaxNeighbours)
 	rand.Shuffle(len(holders), func(i, j int) { holders[i], holders[j] = holders[j], holders[i] })
 	return holders[:min(len(holders), maxOtherHolders)]
 }
@@ -206,15 +201,15 @@ func (mgr *Manager) redirect(to string, d oci.Digest, q *transferpb.RegisterRequ
 type registration struct {
 	manager       *Manager
 	swarm         *blobSwarm
+	node          string // its id
 	handover      *handover
 	nextHeartbeat <-chan struct{}
 	stream        transferpb.Transfer_RegisterServer
-	out           *outbox.Outbox[*transferpb.RegisterReply]
 	joined        chan struct{} // closed when the node is in the swarm and the fields below are set
 	ended         chan struct{} // closed when the node has ended the stream
 
-	x         *exchange
-	neighbour *neighbour
+	x         *exchange.Exchange
+	child     *exchange.Child
 	midstates int // how many of the list have been sent
 }
 
@@ -237,7 +232,7 @@ func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest)
 	if err := r.join(q); err != nil {
 		return err
 	}
-	defer r.x.removeRegistration(r.neighbour, r.out)
+	defer r.child.Remove()
 	close(r.joined)
 	return r.talk(ctx)
 }
@@ -306,7 +301,7 @@ func (r *registration) sendInline(ctx context.Context) error {
 		return sendError(r.stream, err)
 	}
 	x := r.swarm.local.current()
-	buf, err := x.readPiece(ctx, 0)
+	buf, err := x.ReadPiece(ctx, 0)
 	if err != nil {
 		return sendError(r.stream, err)
 	}
@@ -328,22 +323,22 @@ func (r *registration) sendInline(ctx context.Context) error {
 // join adds the node to the swarm and queues the first reply: the piece list, midstates and neighbours.
 func (r *registration) join(q *transferpb.RegisterRequest) error {
 	x := r.swarm.local.current()
-	n, neighbours, err := x.addRegistration(q, r.out)
+	child, neighbours, err := x.AddChild(q)
 	if err != nil {
 		return err
 	}
-	r.x, r.neighbour, r.midstates = x, n, 1
+	r.x, r.child, r.midstates = x, child, 1
 	first := r.newMidstates()
-	first.List = codec.EncodeHeader(x.list.Header())
+	first.List = codec.EncodeHeader(x.List.Header())
 	first.Neighbours = slices.Concat(neighbours, r.manager.otherHolders(r.swarm.digest, "", q))
-	r.out.Put(first)
-	x.notify()
+	r.child.Replies.Put(first)
+	x.Notify()
 	return nil
 }
 
 // newMidstates returns a reply with the midstates that the node does not have yet.
 func (r *registration) newMidstates() *transferpb.RegisterReply {
-	states := r.x.list.Midstates(r.midstates)
+	states := r.x.List.Midstates(r.midstates)
 	from := r.midstates
 	r.midstates += len(states) / (len(r.swarm.digest.Hex()) / 2) // a midstate is as long as the digest
 	return &transferpb.RegisterReply{MidstatesFrom: int32(from), Midstates: states}
@@ -353,17 +348,17 @@ func (r *registration) newMidstates() *transferpb.RegisterReply {
 // registration ends.
 func (r *registration) talk(ctx context.Context) error {
 	for {
-		grown := r.x.list.Grown()
+		grown := r.x.List.Grown()
 		if reply := r.newMidstates(); len(reply.GetMidstates()) > 0 {
-			r.out.Put(reply)
+			r.child.Replies.Put(reply)
 		}
-		for _, m := range r.out.Take() {
+		for _, m := range r.child.Replies.Take() {
 			if err := r.stream.Send(m); err != nil {
 				return err
 			}
 		}
 		select {
-		case <-r.out.Ready():
+		case <-r.child.Replies.Ready():
 		case <-grown:
 		case <-r.nextHeartbeat:
 			if err := r.sendHeartbeat(); err != nil {
@@ -375,9 +370,9 @@ func (r *registration) talk(ctx context.Context) error {
 			return nil
 		case <-r.handover.done:
 			return sendError(r.stream, &tracker.MovedError{Node: r.handover.to})
-		case <-r.x.ctx.Done():
+		case <-r.x.Done():
 			return sendError(r.stream, cmp.Or[error](r.swarm.life.failure(), errEnded))
-		case <-r.out.Closed():
+		case <-r.child.Replies.Closed():
 			return sendError(r.stream, cmp.Or[error](r.swarm.life.failure(), errEnded))
 		}
 	}
@@ -404,9 +399,9 @@ func (r *registration) readReports(release func()) {
 		}
 		select {
 		case <-r.joined:
-			r.x.noteReport(r.neighbour, r.out, q)
+			r.child.NoteReport(q)
 			if q.GetComplete() {
-				r.manager.tracker.AddHolder(r.swarm.digest, r.neighbour.node.ID)
+				r.manager.tracker.AddHolder(r.swarm.digest, r.node)
 			}
 		case <-r.stream.Context().Done():
 			return

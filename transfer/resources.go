@@ -2,19 +2,14 @@ package transfer
 
 import (
 	"context"
-	"errors"
 	"log/slog"
-	"math/rand/v2"
-	"runtime"
 	"sync"
 	"sync/atomic"
-	"time"
 
 	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
-	"github.com/pullonce/pullonce/internal/cache/farm/latency"
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
 	"github.com/pullonce/pullonce/internal/cache/farm/peerid"
 	"github.com/pullonce/pullonce/internal/cache/farm/peers"
@@ -22,6 +17,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/progress"
 	"github.com/pullonce/pullonce/internal/support/recent"
+	"github.com/pullonce/pullonce/transfer/exchange"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/tracker"
 	"github.com/pullonce/pullonce/transfer/traffic"
@@ -42,39 +38,31 @@ type resources struct {
 	unstorable  *recent.Set[oci.Digest] // blobs that the disk has recently rejected
 	log         *slog.Logger
 	traffic     *traffic.Counters
-	meters      progress.Table      // by the digest of a blob
-	sendMeter   progress.Meter      // of the pieces that this node sends
-	partners    *recent.Set[string] // nodes that have recently been neighbours in any swarm
-	pieceTimes  latency.Meter       // from request to arrival, in all swarms
-	start       time.Time
+	meters      progress.Table // by the digest of a blob
 	group       sync.WaitGroup // all goroutines that Run waits for
 
-	receiving atomic.Int64        // bytes of pieces in flight from peers
-	buffered  atomic.Int64        // bytes of pieces from the upstream in memory
-	sending   sendWindow          // bytes of pieces in flight to peers
-	hashing   chan struct{}       // limits how many pieces are hashed at once
-	writing   *semaphore.Weighted // limits the bytes of pieces that are hashed or written at once
+	exchanges *exchange.Resources
+	buffered  atomic.Int64 // bytes of pieces from the upstream in memory
 	buffers   piece.Buffers
 }
 
 func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
-	return &resources{
-		cfg: cfg, store: parts.Store, peers: parts.Peers, members: parts.Members, log: log, start: time.Now(),
+	r := &resources{
+		cfg: cfg, store: parts.Store, peers: parts.Peers, members: parts.Members, log: log,
 		tracker: parts.Tracker, hosted: parts.Hosted, credentials: parts.Credentials,
 		trials:     trialGate{turn: semaphore.NewWeighted(1)},
 		diskFailed: make(chan struct{}, 1),
 		blocklist:  newBlocklist(parts.Tracker), unstorable: recent.NewSet[oci.Digest](timing.Remember),
-		traffic:    traffic.New(cfg.Self.Zone),
-		pieceTimes: latency.Meter{Max: timing.MaxPatience},
-		sending:    sendWindow{limit: cfg.Budget / 4, to: make(map[string]backlog)}, // enough for any network
-		partners:   recent.NewSet[string](timing.Remember),
-		hashing:    make(chan struct{}, 2*runtime.GOMAXPROCS(0)),
-		writing:    semaphore.NewWeighted(max(cfg.Budget/8, peers.MaxMessage)),
+		traffic: traffic.New(cfg.Self.Zone),
 	}
+	r.exchanges = exchange.NewResources(
+		exchange.Config{Self: cfg.Self, Outstanding: cfg.Outstanding, UploadSlots: cfg.UploadSlots, Budget: cfg.Budget},
+		exchange.Parts{
+			Peers: r.peers, Lookup: r.members.Lookup, Buffers: &r.buffers, Traffic: r.traffic, Group: &r.group,
+			UpstreamBytes: r.buffered.Load,
+		})
+	return r
 }
-
-// now returns the time for package swarm, which counts from the start of the node.
-func (r *resources) now() time.Duration { return time.Since(r.start) }
 
 // conn returns the connection for calls to a node, bound to its id: a wrong piece must be blamed on the node that has
 // really sent it.
@@ -92,35 +80,11 @@ func (r *resources) isImpaired(node string) bool {
 	return m.Impaired
 }
 
-// A recycler is a mem.BufferPool that takes the buffer of one piece back.
-type recycler struct {
-	*resources
-	after func()
-}
-
-// Get implements mem.BufferPool.
-func (p recycler) Get(n int) *[]byte { return p.buffers.Get(int64(n)) }
-
-// Put implements mem.BufferPool.
-func (p recycler) Put(b *[]byte) {
-	p.buffers.Put(b)
-	p.after()
-}
-
 // recycleUpstream takes back the buffer of a piece that came from the upstream.
 func (r *resources) recycleUpstream(buf *[]byte) {
 	r.buffered.Add(-int64(len(*buf)))
 	r.buffers.Put(buf)
 }
-
-// requestable returns how many more pieces may be requested within Config.Budget. Pieces from the upstream count as
-// well, but a quarter of the budget is left to pieces from peers.
-func (r *resources) requestable(pieceSize int64) int {
-	all, fromPeers := r.cfg.Budget, r.receiving.Load()
-	return max(0, int(max(all/4-fromPeers, all-fromPeers-r.buffered.Load())/max(pieceSize, 1)))
-}
-
-func newRand() *rand.Rand { return rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64())) }
 
 // Stats are totals since the start of the node, except for the last three.
 type Stats struct {
@@ -167,17 +131,6 @@ func (mgr *Manager) Stats() Stats {
 		}
 	}
 	return s
-}
-
-// hashPiece verifies piece i, whose bytes are in parts, against its hash in list. It waits until a core is free.
-func (r *resources) hashPiece(ctx context.Context, list *piece.List, i int, parts [][]byte) error {
-	select {
-	case r.hashing <- struct{}{}:
-	case <-ctx.Done():
-		return errors.Join(errNotSaved, ctx.Err())
-	}
-	defer func() { <-r.hashing }()
-	return list.Check(i, parts...)
 }
 
 // isHosted reports whether a repository belongs to the farm and has no upstream.

@@ -6,6 +6,7 @@ import (
 	"sync"
 
 	"github.com/pullonce/pullonce/internal/support/chans"
+	"github.com/pullonce/pullonce/transfer/exchange"
 )
 
 // maxWaits limits the chain of waiting nodes that a node reports.
@@ -228,7 +229,7 @@ func (r *route) addNeighbours(ids []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.neighbours) == 0 {
-		r.neighbours = ids[:min(len(ids), maxNeighbours)]
+		r.neighbours = ids[:min(len(ids), exchange.MaxNeighbours)]
 	}
 }
 

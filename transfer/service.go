@@ -10,7 +10,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/cache/farm/bulk"
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
 	"github.com/pullonce/pullonce/internal/cache/farm/peerid"
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/cache/oci"
@@ -73,7 +72,7 @@ func (mgr *Manager) handlePiece(ctx context.Context, q *transferpb.PieceRequest)
 	if s == nil {
 		return absent, nil
 	}
-	return s.local.current().uploads.sendPiece(ctx, q)
+	return s.local.current().SendPiece(ctx, q)
 }
 
 // handleScatter checks and stores a piece that a node has sent without a request.
@@ -92,7 +91,7 @@ func (mgr *Manager) handleScatter(ctx context.Context, b *bulk.Message) (*transf
 	if s == nil {
 		return &transferpb.ScatterReply{}, nil
 	}
-	return s.local.current().downloads.receiveScatter(ctx, b, s.route.find(q.GetNode()) != nil)
+	return s.local.current().ReceiveScatter(ctx, b, s.route.find(q.GetNode()) != nil)
 }
 
 // Exchange tells a neighbour which pieces this node has and gets, and learns the same of the neighbour, until either
@@ -114,7 +113,7 @@ func (mgr *Manager) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	if s == nil || first.GetNode().GetId() == "" {
 		return status.Error(codes.NotFound, "not in this swarm")
 	}
-	return s.local.current().streams.accept(stream, first)
+	return s.local.current().Accept(stream, first)
 }
 
 // servingSwarm returns the swarm of a blob that another node has named. For a whole or partial blob on disk it starts a
@@ -160,13 +159,4 @@ func (mgr *Manager) parseTarget(digest, upstream, path string) (oci.Digest, oci.
 			oci.ErrNameUnknown, upstream)
 	}
 	return d, repo, nil
-}
-
-// sender returns the sender of a message as gossip knows it. A node may call before gossip has announced it, in which
-// case its own description is used.
-func (r *resources) sender(n *transferpb.Node) member.Member {
-	if m, ok := r.members.Lookup(n.GetId()); ok {
-		return m
-	}
-	return member.Member{ID: n.GetId(), PeerAddr: n.GetAddress(), Zone: n.GetZone()}
 }

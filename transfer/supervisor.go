@@ -6,6 +6,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/support/chans"
+	"github.com/pullonce/pullonce/transfer/exchange"
 )
 
 const (
@@ -74,23 +75,23 @@ type crawlWatch struct {
 // measure returns the download rate in bytes per second since its last result, and whether that is too slow. It returns
 // 0 and false until it has watched for long enough, and while the node that reads the upstream (the root) has no
 // further piece. The bytes of all blobs count, because they share this node's network link.
-func (w *crawlWatch) measure(x *exchange) (rate float64, crawls bool) {
-	if !x.lagsBehindRoot() {
+func (w *crawlWatch) measure(r *resources, x *exchange.Exchange) (rate float64, crawls bool) {
+	if !x.LagsBehindRoot() {
 		*w = crawlWatch{}
 		return 0, false
 	}
-	now := crawlWatch{since: time.Now(), received: x.peers.Received() + x.traffic.UpstreamBytes.Load()}
+	now := crawlWatch{since: time.Now(), received: r.peers.Received() + r.traffic.UpstreamBytes.Load()}
 	if w.since.IsZero() {
 		*w = now
 	}
 	before := *w
-	waited, patience := now.since.Sub(before.since), timing.MinPatience+x.peers.CPUDelay()
+	waited, patience := now.since.Sub(before.since), timing.MinPatience+r.peers.CPUDelay()
 	if waited < patience || now.received-before.received < minCrawlBytes {
 		return 0, false
 	}
 	*w = now
 	rate = float64(now.received-before.received) / waited.Seconds()
-	isNearlyDone := float64(x.missingBytes()) < rate*patience.Seconds()
+	isNearlyDone := float64(x.MissingBytes()) < rate*patience.Seconds()
 	return rate, rate < crawlRate && !isNearlyDone
 }
 

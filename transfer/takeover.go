@@ -55,20 +55,20 @@ func (b *localBlob) continueWith(found []tracker.Holding) error {
 		}
 	}
 	x := b.current()
-	elsewhere := piece.NewBitmap(x.list.Count())
+	elsewhere := piece.NewBitmap(x.List.Count())
 	var nodes []string
 	for _, h := range found {
 		nodes = append(nodes, h.Node.ID)
-		if h.List.ID() != x.list.ID() || h.Node.Impaired {
+		if h.List.ID() != x.List.ID() || h.Node.Impaired {
 			continue
 		}
 		for i := h.Have.Next(0); i >= 0; i = h.Have.Next(i + 1) {
 			elsewhere.Set(i)
 		}
 	}
-	x.setElsewhere(elsewhere)
+	x.SetElsewhere(elsewhere)
 	b.log.Info("taking over a swarm", slog.Int("midstates", best.Known()), slog.Int("nodes", len(nodes)))
-	x.connect(nodes)
+	x.Connect(nodes)
 	return nil
 }
 

@@ -52,9 +52,9 @@ func (s *blobSwarm) tryUpstream(ctx context.Context, delay tracker.Delay, slow [
 	switch {
 	case x == nil:
 	case delay.InDownload: // the root still sends what it has
-		x.expectKnown()
+		x.ExpectKnown()
 	default:
-		x.setBypassed(delay.Node)
+		x.SetBypassed(delay.Node)
 	}
 	reader := s.newReader()
 	reader.isTrial.Store(true)
@@ -72,7 +72,7 @@ func (s *blobSwarm) tryUpstream(ctx context.Context, delay tracker.Delay, slow [
 			return
 		}
 		if x != nil {
-			x.setBypassed("")
+			x.SetBypassed("")
 		}
 		cancel(errTrialLost)
 	})
@@ -99,7 +99,7 @@ func (s *blobSwarm) confirmDelay(ctx context.Context, delay tracker.Delay) bool 
 		return false
 	}
 	delivered := s.deliveredBytes(delay) - before
-	if x := s.local.current(); x != nil && x.missingBytes() <= delivered {
+	if x := s.local.current(); x != nil && x.MissingBytes() <= delivered {
 		return false // the wait is cheaper than a second copy
 	}
 	if !delay.InDownload { // all blobs share this node's network link
@@ -131,7 +131,7 @@ func (s *blobSwarm) isDelayed(delay tracker.Delay) bool {
 	if delay.InDownload {
 		return p.slowDownload && (p.downloadRate == 0) == delay.IsSilence()
 	}
-	return s.local.current().lagsBehindRoot()
+	return s.local.current().LagsBehindRoot()
 }
 
 // deliveredBytes returns a total of the blob's whole pieces that grows as fast as the slow part of the swarm works. For a

@@ -1,4 +1,4 @@
-package transfer
+package exchange
 
 import (
 	"context"
@@ -28,7 +28,7 @@ type downloader struct {
 	*pieceTable
 	neighbours *neighbourTable
 	uploads    *uploader
-	observer   observer
+	observer   Observer
 
 	requests map[swarm.Request]openRequest
 	pipeline pipeline // of the requests
@@ -37,7 +37,7 @@ type downloader struct {
 type openRequest struct {
 	cancel        context.CancelFunc
 	sent          time.Duration
-	releaseBudget func() // stops counting the piece in resources.receiving; it may be called more than once
+	releaseBudget func() // stops counting the piece in Resources.receiving; it may be called more than once
 }
 
 var (
@@ -59,11 +59,11 @@ func (d *downloader) requestPieces(now time.Duration) time.Duration {
 		d.request(r)
 	}
 	d.cancelUnneeded()
-	if d.role.passive || !d.fetcher.HasCandidates() {
+	if d.role.Passive || !d.fetcher.HasCandidates() {
 		return math.MaxInt64
 	}
 	// A blob that waits for one of this node's limits has not stalled.
-	if len(d.requests) == 0 && d.requestable(d.list.PieceSize()) == 0 {
+	if len(d.requests) == 0 && d.requestable(d.List.PieceSize()) == 0 {
 		d.meter().Note()
 	}
 	return limitWait(d.peers.Download, d.meter())
@@ -72,10 +72,10 @@ func (d *downloader) requestPieces(now time.Duration) time.Duration {
 // requestLimit returns how many more pieces may be requested now. The download limit applies here, before a piece is
 // chosen, because a request that waited for it would count as overdue and be sent to a second neighbour.
 func (d *downloader) requestLimit() int {
-	if d.role.passive {
+	if d.role.Passive {
 		return 0
 	}
-	limit := min(d.requestable(d.list.PieceSize()), d.peers.Download.Allows(d.list.PieceSize()))
+	limit := min(d.requestable(d.List.PieceSize()), d.peers.Download.Allows(d.List.PieceSize()))
 	if d.fetcher.Count() == 0 {
 		limit = min(limit, max(0, firstRequests-d.fetcher.Outstanding()))
 	}
@@ -114,7 +114,7 @@ func (d *downloader) cancelUnneeded() {
 func (d *downloader) request(r swarm.Request) {
 	n := d.neighbours.byHandle[r.Peer]
 	ctx, cancel := context.WithCancel(d.ctx)
-	_, size := d.list.Bounds(r.Piece)
+	_, size := d.List.Bounds(r.Piece)
 	d.peers.Download.Spend(size)
 	d.receiving.Add(size)
 	open := openRequest{cancel: cancel, sent: d.now(), releaseBudget: sync.OnceFunc(func() { d.receiving.Add(-size) })}
@@ -133,7 +133,7 @@ func (d *downloader) request(r swarm.Request) {
 		}
 		d.mu.Lock()
 		defer d.mu.Unlock()
-		defer d.notify()
+		defer d.Notify()
 		if err == nil {
 			took := d.now() - open.sent
 			d.pieceTimes.Observe(took)
@@ -155,11 +155,11 @@ func (d *downloader) request(r swarm.Request) {
 func (d *downloader) fetchPiece(
 	ctx context.Context, conn peers.Invoker, isClear bool, n *neighbour, r swarm.Request,
 ) error {
-	id := d.list.ID()
+	id := d.List.ID()
 	head := &transferpb.PieceReply{}
 	reply := &bulk.Message{Head: head}
 	err := conn.Invoke(ctx, transferpb.Transfer_Piece_FullMethodName, &transferpb.PieceRequest{
-		Digest: d.list.Digest().String(), List: id[:], Piece: int32(r.Piece), Node: d.cfg.Self.ID,
+		Digest: d.List.Digest().String(), List: id[:], Piece: int32(r.Piece), Node: d.cfg.Self.ID,
 		OnlySource: r.LastResort, Urgent: r.Urgent(),
 	}, reply)
 	if err != nil {
@@ -198,9 +198,7 @@ func (d *downloader) requestFailed(n *neighbour, r swarm.Request, err error) {
 	}
 }
 
-// receiveScatter checks and stores a piece that a node has scattered. isParent says that this node has registered with
-// the sender; other senders must be neighbours. It fails only for a wrong piece on a clear lane, which the sender must
-// repeat over TLS.
+// receiveScatter fails only for a wrong piece on a clear lane, which the sender must repeat over TLS.
 func (d *downloader) receiveScatter(
 	ctx context.Context, b *bulk.Message, isParent bool,
 ) (*transferpb.ScatterReply, error) {
@@ -242,7 +240,7 @@ func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isParent bool) 
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	i := int(q.GetPiece())
-	if !d.isList(q.GetList()) || i < 0 || i >= d.list.Count() {
+	if !d.isList(q.GetList()) || i < 0 || i >= d.List.Count() {
 		return nil, false
 	}
 	if d.closed || d.fetcher.Has(i) {
@@ -250,7 +248,7 @@ func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isParent bool) 
 	}
 	from = d.neighbours.byID[q.GetNode()]
 	if from == nil && isParent {
-		if m, ok := d.members.Lookup(q.GetNode()); ok {
+		if m, ok := d.lookup(q.GetNode()); ok {
 			from, _ = d.neighbours.add(m) // it fails only while this node stops
 		}
 	}
@@ -267,8 +265,8 @@ func (d *downloader) awaitMidstate(ctx context.Context, i int) error {
 	deadline := time.NewTimer(d.peers.Patience() + d.peers.CPUDelay())
 	defer deadline.Stop()
 	for {
-		grown := d.list.Grown()
-		if i < d.list.Known() {
+		grown := d.List.Grown()
+		if i < d.List.Known() {
 			return nil
 		}
 		select {
@@ -286,9 +284,9 @@ func (d *downloader) awaitMidstate(ctx context.Context, i int) error {
 // savePiece checks a piece that a peer has sent, requested or scattered, and stores it. It blocks while too many pieces
 // are being hashed or written. An *oci.MismatchError is the sender's fault, and errNotSaved is not.
 func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice, from *neighbour) error {
-	_, size := d.list.Bounds(i)
+	_, size := d.List.Bounds(i)
 	if int64(data.Len()) != size {
-		return &oci.MismatchError{Digest: d.list.Digest(), Piece: i}
+		return &oci.MismatchError{Digest: d.List.Digest(), Piece: i}
 	}
 	if err := d.writing.Acquire(ctx, size); err != nil {
 		return errors.Join(errNotSaved, err)
@@ -303,14 +301,14 @@ func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice,
 	for k, part := range data {
 		parts[k] = part.ReadOnlyData()
 	}
-	if err := d.hashPiece(ctx, d.list, i, parts); err != nil {
+	if err := d.hashPiece(ctx, d.List, i, parts); err != nil {
 		return err
 	}
 	// Duplicates do not count towards the blob's origin.
-	if list, held := d.content.get(); list == d.list && held.partial != nil && !held.partial.Has(i) {
-		d.traffic.Origins.Add(list.Digest(), from.node.ID, size)
+	if d.store.Lacks(d.List, i) {
+		d.traffic.Origins.Add(d.List.Digest(), from.node.ID, size)
 	}
-	if err := d.content.writePiece(d.list, i, parts...); err != nil {
+	if err := d.store.WritePiece(d.List, i, parts...); err != nil {
 		return errors.Join(errNotSaved, err)
 	}
 	return nil
@@ -330,14 +328,14 @@ func (d *downloader) noteStored(i int, from swarm.Peer, requested bool) {
 	if !isNew {
 		d.traffic.Duplicates.Add(1)
 	}
-	if from == selfHandle || d.role.gateway {
+	if from == selfHandle || d.role.Gateway {
 		d.uploads.seed(i)
 	}
 	if d.fetcher.Complete() && !d.closed {
-		d.role.source = true
-		d.observer.blobComplete()
+		d.role.Source = true
+		d.observer.BlobComplete()
 	}
-	d.notify()
+	d.Notify()
 }
 
 // logBadPiece logs and counts a wrong piece. It logs a piece that could not be stored, unless the piece list has
@@ -347,7 +345,7 @@ func (d *downloader) logBadPiece(node string, i int, err error) {
 	case isMismatch(err):
 		d.traffic.Mismatches.Add(1)
 		d.log.Warn("peer sent a piece that does not match", slog.String("peer", node), slog.Int("piece", i))
-	case errors.Is(err, errNotSaved) && !errors.Is(err, errOtherList):
+	case errors.Is(err, errNotSaved) && !errors.Is(err, ErrOtherList):
 		d.log.Warn("cannot store a piece", slog.Int("piece", i), slog.Any("error", err))
 	}
 }
@@ -357,9 +355,9 @@ func (d *downloader) logBadPiece(node string, i int, err error) {
 // wrong last piece twice. blameForPiece also tells the observer, which may end the swarm. The caller holds mu.
 func (d *downloader) blameForPiece(n *neighbour, i int) {
 	why := swarm.Mismatch
-	if i == d.list.Count()-1 && !n.sentWrongLast {
+	if i == d.List.Count()-1 && !n.sentWrongLast {
 		why, n.sentWrongLast = swarm.Gone, true
 	}
 	d.fetcher.Failed(n.handle, i, why, d.now())
-	d.observer.receivedWrongPiece(d.list, i, n.node.ID)
+	d.observer.ReceivedWrongPiece(d.List, i, n.node.ID)
 }

@@ -1,4 +1,4 @@
-package transfer
+package exchange
 
 import (
 	"context"
@@ -15,7 +15,7 @@ import (
 // room in the node's send window, and bytes of the upload limit. It has a lock of its own, because gRPC's writer ends
 // uploads: the writer serves all swarms and must not wait for one.
 type uploadSlots struct {
-	*resources
+	*Resources
 	freed chan struct{} // gets a value when a slot becomes free
 
 	mu       sync.Mutex

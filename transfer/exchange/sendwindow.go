@@ -1,4 +1,4 @@
-package transfer
+package exchange
 
 import (
 	"cmp"
@@ -29,6 +29,9 @@ type sendWindow struct {
 	carried   float64            // bytes that had left shortly before lastSent
 	usual     time.Duration      // moving average of the time that a piece needs to leave
 }
+
+// minWindow is the window in bytes of a node that has sent nothing lately, unless two pieces are larger.
+const minWindow = 2 << 20
 
 // A backlog is the bytes in flight to one node.
 type backlog struct {
@@ -67,7 +70,7 @@ func (w *sendWindow) admits(node string, pieceSize int64) bool {
 
 // size returns the window in bytes. The caller holds mu.
 func (w *sendWindow) size(pieceSize int64) int64 {
-	return min(2*max(pieceSize, blockSize, int64(w.carriedNow())), w.limit)
+	return min(max(minWindow, 2*pieceSize, 2*int64(w.carriedNow())), w.limit)
 }
 
 // room returns the unused bytes of a window of that size. The caller holds mu.

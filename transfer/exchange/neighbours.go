@@ -1,4 +1,4 @@
-package transfer
+package exchange
 
 import (
 	"sync/atomic"
@@ -48,14 +48,14 @@ func (n *neighbour) isActive() bool { return n.conn.Load().Silent() < 2*timing.T
 // A neighbourTable holds the nodes that one exchange has met. A node keeps its record when it leaves. The pieceTable's
 // lock guards the table.
 type neighbourTable struct {
-	*resources
+	*Resources
 	byID     map[string]*neighbour
 	byHandle map[swarm.Peer]*neighbour
-	bypassed string // a slow node that counts as impaired, see exchange.setBypassed
+	bypassed string // a slow node that counts as impaired, see Exchange.SetBypassed
 }
 
-func newNeighbourTable(r *resources) *neighbourTable {
-	return &neighbourTable{resources: r, byID: make(map[string]*neighbour), byHandle: make(map[swarm.Peer]*neighbour)}
+func newNeighbourTable(r *Resources) *neighbourTable {
+	return &neighbourTable{Resources: r, byID: make(map[string]*neighbour), byHandle: make(map[swarm.Peer]*neighbour)}
 }
 
 // add returns the record of a node, and creates it if necessary. It updates the address and connection of a node

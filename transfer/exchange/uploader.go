@@ -1,4 +1,4 @@
-package transfer
+package exchange
 
 import (
 	"context"
@@ -20,6 +20,11 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
+const (
+	minScatters     = 4 // pieces that a source scatters at once, on a network without delay
+	scattersPerNode = 2 // of these, to one node, unless there are few nodes
+)
+
 // An uploader sends pieces to other nodes: it serves their requests, and scatters the pieces that only this node has to
 // the nodes that have registered here. Only sendPiece and sendScatter are called without mu.
 type uploader struct {
@@ -38,8 +43,6 @@ type openScatter struct {
 	cancel context.CancelFunc
 }
 
-// sendPiece serves a neighbour's request for a piece. The status of the reply says whether it has the piece, this node
-// is busy, or the piece is not here.
 func (u *uploader) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*bulk.Message, error) {
 	// An immediate "busy" would make the neighbour poll, and a long wait for the limit would look like a stall.
 	if err := sleep.For(ctx, min(u.peers.Upload.Delay(), timing.MinPatience)); err != nil {
@@ -70,9 +73,9 @@ func (u *uploader) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 // A disk error during sendfile only breaks the lane. The piece is then sent again from a buffer, and that read finds
 // the error.
 func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bool, sent func()) error {
-	_, size := u.list.Bounds(i)
+	_, size := u.List.Bounds(i)
 	if asFile {
-		if f := u.content.openPiece(u.list, i); f != nil {
+		if f := u.store.OpenPiece(u.List, i); f != nil {
 			m.File = &bulk.Section{File: f, Size: size, Close: func() {
 				_ = f.Close()
 				sent()
@@ -81,7 +84,7 @@ func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bo
 			return nil
 		}
 	}
-	buf, err := u.readPiece(ctx, i)
+	buf, err := u.ReadPiece(ctx, i)
 	if err != nil {
 		return err
 	}
@@ -89,7 +92,7 @@ func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bo
 		u.buffers.Put(buf)
 		return ctx.Err()
 	}
-	m.Data = mem.BufferSlice{mem.NewBuffer(buf, recycler{u.resources, sent})}
+	m.Data = mem.BufferSlice{mem.NewBuffer(buf, recycler{u.Resources, sent})}
 	u.traffic.AddSent(size)
 	return nil
 }
@@ -103,7 +106,7 @@ func (u *uploader) admit(ctx context.Context, q *transferpb.PieceRequest, head *
 	if u.closed || to == nil || !u.isList(q.GetList()) || !u.fetcher.Has(i) {
 		return nil
 	}
-	_, size := u.list.Bounds(i)
+	_, size := u.List.Bounds(i)
 	isUrgent := q.GetUrgent() || q.GetOnlySource()
 	up := u.slots.begin(ctx, to, size, func(shares *swarm.Uploads) bool {
 		if !shares.Admit(to.handle, isUrgent, u.now()) {
@@ -132,7 +135,7 @@ func (u *uploader) openRegister() *swarm.Register {
 	if u.register != nil {
 		return u.register
 	}
-	cfg := swarm.DefaultRegister(u.list.Count())
+	cfg := swarm.DefaultRegister(u.List.Count())
 	// With few scatters at once, each arrives sooner on a slow network link and is passed on sooner.
 	cfg.Seeder.Slots, cfg.Seeder.PerPeer = u.pipeline.depth, scattersPerNode
 	cfg.Connected = func(a, b swarm.Peer) bool { // known only for this node's own connections
@@ -183,7 +186,7 @@ func (u *uploader) setSlack(slack time.Duration) {
 // noteHolder records that a neighbour has the whole blob.
 func (u *uploader) noteHolder(n *neighbour) {
 	if u.register != nil {
-		u.register.Join(n.handle, false, piece.FullBitmap(u.list.Count()), 0)
+		u.register.Join(n.handle, false, piece.FullBitmap(u.List.Count()), 0)
 	}
 }
 
@@ -221,7 +224,7 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 	if !u.mayScatter() {
 		return math.MaxInt64
 	}
-	s, slots := u.register.Seeder(), u.slots.free(u.list.PieceSize())
+	s, slots := u.register.Seeder(), u.slots.free(u.List.PieceSize())
 	for p, open := range u.scatters {
 		if u.neighbours.byHandle[p.Peer].isActive() {
 			s.Progress(p.Peer, p.Piece, now)
@@ -256,7 +259,7 @@ func (u *uploader) scatter(p swarm.Scatter) {
 		s.Refused(p.Peer, p.Piece, true, u.now())
 		return
 	}
-	_, size := u.list.Bounds(p.Piece)
+	_, size := u.List.Bounds(p.Piece)
 	up := u.slots.begin(u.ctx, n, size, func(shares *swarm.Uploads) bool {
 		if shares.Exhausted(p.Peer) {
 			return false
@@ -293,17 +296,17 @@ func (u *uploader) scatter(p swarm.Scatter) {
 		default:
 			s.Refused(p.Peer, p.Piece, reply.GetHad(), now)
 		}
-		u.notify()
+		u.Notify()
 	})
 }
 
 // sendScatter sends piece i to a registered node and returns its reply.
 func (u *uploader) sendScatter(ctx context.Context, n *neighbour, i int) (*transferpb.ScatterReply, error) {
-	id, reply := u.list.ID(), &transferpb.ScatterReply{}
+	id, reply := u.List.ID(), &transferpb.ScatterReply{}
 	head := &transferpb.ScatterRequest{
-		Digest: u.list.Digest().String(), List: id[:], Piece: int32(i), Node: u.cfg.Self.ID,
+		Digest: u.List.Digest().String(), List: id[:], Piece: int32(i), Node: u.cfg.Self.ID,
 	}
-	_, size := u.list.Bounds(i)
+	_, size := u.List.Bounds(i)
 	err := n.conn.Load().MovePiece(ctx, n.node.ID, size, func(conn peers.Invoker, isClear bool) error {
 		request := &bulk.Message{Head: head}
 		if err := u.attach(ctx, request, i, isClear, func() {}); err != nil {

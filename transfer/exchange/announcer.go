@@ -1,4 +1,4 @@
-package transfer
+package exchange
 
 import (
 	"context"
@@ -25,7 +25,7 @@ type announcer struct {
 	neighbours *neighbourTable
 	slots      *uploadSlots
 	uploads    *uploader
-	observer   observer
+	observer   Observer
 
 	offered    bool     // a parent has offered neighbours before
 	spare      []string // nodes that were offered as neighbours and not needed so far
@@ -36,11 +36,14 @@ type announcer struct {
 // it prefers this node's neighbours in other swarms, because they probably pull the same image and are already
 // connected. The caller holds mu.
 func (a *announcer) choose(offered []string) []string {
-	wanted := swarm.NeighboursFor(a.list.Count())
-	if wanted == maxNeighbours || a.offered {
+	wanted := swarm.NeighboursFor(a.List.Count())
+	if wanted == MaxNeighbours || a.offered {
 		return offered
 	}
-	shared := slices.DeleteFunc(a.partners.Keys(), a.isInOtherZone)
+	shared := slices.DeleteFunc(a.partners.Keys(), func(id string) bool {
+		m, ok := a.lookup(id)
+		return ok && m.Zone != a.cfg.Self.Zone
+	})
 	shared = shared[max(0, len(shared)-wanted):]
 	fresh := min(len(offered), max(1, wanted-len(shared))) // one at least, or the swarm could fall apart
 	a.offered, a.spare = true, offered[fresh:]
@@ -54,17 +57,17 @@ func (a *announcer) findNeighbours(now time.Duration) {
 	if isStarving {
 		a.neighbours.useStandby(a.fetcher)
 	}
-	if a.role.passive || !a.fetcher.NeedsPeers(now) {
+	if a.role.Passive || !a.fetcher.NeedsPeers(now) {
 		return
 	}
-	hasEnough := a.fetcher.Peers()+a.neighbours.connecting() >= swarm.NeighboursFor(a.list.Count())
+	hasEnough := a.fetcher.Peers()+a.neighbours.connecting() >= swarm.NeighboursFor(a.List.Count())
 	switch {
 	case hasEnough && (!isStarving || a.isBusy()):
 	case len(a.spare) > 0:
 		a.connect(a.spare)
 		a.spare = nil
 	default:
-		a.observer.needsNeighbours()
+		a.observer.NeedsNeighbours()
 	}
 }
 
@@ -78,7 +81,7 @@ func (a *announcer) isBusy() bool {
 // other nodes have the pieces as well. The caller holds mu.
 func (a *announcer) connect(ids []string) {
 	for _, id := range ids[:min(len(ids), swarm.MaxNeighbours)] {
-		m, ok := a.members.Lookup(id)
+		m, ok := a.lookup(id)
 		if !ok || id == a.cfg.Self.ID || a.closed {
 			continue
 		}
@@ -118,8 +121,6 @@ func (a *announcer) call(n *neighbour) error {
 	return a.talk(n, stream, first, announced)
 }
 
-// accept serves the Exchange stream that a node has opened, until either side ends it. first is the node's first
-// message.
 func (a *announcer) accept(stream transferpb.Transfer_ExchangeServer, first *transferpb.Haves) error {
 	a.mu.Lock()
 	n, err := a.neighbours.add(a.sender(first.GetNode()))
@@ -142,8 +143,8 @@ func (a *announcer) accept(stream transferpb.Transfer_ExchangeServer, first *tra
 func (a *announcer) firstHaves() (*transferpb.Haves, *piece.Bitmap) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	id, have, h := a.list.ID(), a.fetcher.Bitmap(), a.haves(nil)
-	h.Digest, h.List, h.Header = a.list.Digest().String(), id[:], codec.EncodeHeader(a.list.Header())
+	id, have, h := a.List.ID(), a.fetcher.Bitmap(), a.haves(nil)
+	h.Digest, h.List, h.Header = a.List.Digest().String(), id[:], codec.EncodeHeader(a.List.Header())
 	h.Bitmap, h.Node = have.Bytes(), codec.EncodeNode(a.cfg.Self)
 	return h, have
 }
@@ -202,7 +203,7 @@ func (a *announcer) join(
 	sameZone := a.neighbours.isNear(n)
 	offered := have
 	n.standby = nil
-	if !sameZone && !a.role.gateway {
+	if !sameZone && !a.role.Gateway {
 		n.standby, offered = have, nil
 	}
 	if !a.fetcher.AddPeer(n.handle, swarm.PeerInfo{OtherZone: !sameZone, Seeding: first.GetSeeding()}, offered) {
@@ -219,7 +220,7 @@ func (a *announcer) join(
 		out.Put(a.haves(pieces))
 	}
 	n.exchanges = append(n.exchanges, out)
-	a.notify()
+	a.Notify()
 	return out, nil
 }
 
@@ -232,22 +233,23 @@ func addedPieces(before, after *piece.Bitmap) (pieces []uint32) {
 	return pieces
 }
 
-var errIncompatibleList = errors.New("the blob has another piece list here")
+// ErrIncompatibleList means that two nodes cannot check each other's pieces.
+var ErrIncompatibleList = errors.New("the blob has another piece list here")
 
 // compatiblePieces returns the pieces in a neighbour's first message, or an error when this node could not check them.
 // Both piece lists must be the same, or one side must have the whole blob, which proves its list, with pieces of the
 // same size. The caller holds mu.
 func (a *announcer) compatiblePieces(first *transferpb.Haves) (*piece.Bitmap, error) {
 	h := first.GetHeader()
-	if h.GetSize() != a.list.Size() || h.GetPieceSize() != a.list.PieceSize() {
-		return nil, errIncompatibleList
+	if h.GetSize() != a.List.Size() || h.GetPieceSize() != a.List.PieceSize() {
+		return nil, ErrIncompatibleList
 	}
-	have, err := piece.BitmapFromBytes(a.list.Count(), first.GetBitmap())
+	have, err := piece.BitmapFromBytes(a.List.Count(), first.GetBitmap())
 	if err != nil {
 		return nil, err
 	}
 	if !a.isList(first.GetList()) && !have.Full() {
-		return nil, errIncompatibleList
+		return nil, ErrIncompatibleList
 	}
 	return have, nil
 }
@@ -261,7 +263,7 @@ func (a *announcer) leave(n *neighbour, out *outbox.Outbox[*transferpb.Haves]) {
 	n.exchanges = slices.DeleteFunc(n.exchanges, func(o *outbox.Outbox[*transferpb.Haves]) bool { return o == out })
 	if len(n.exchanges) == 0 {
 		a.fetcher.RemovePeer(n.handle)
-		a.notify()
+		a.Notify()
 	}
 }
 
@@ -285,7 +287,7 @@ func (a *announcer) noteHaves(n *neighbour, h *transferpb.Haves) {
 	if !n.impaired {
 		a.uploads.noteElsewhere(n, pieces)
 	}
-	a.notify()
+	a.Notify()
 }
 
 // announcePieces tells the neighbours which pieces are new here, and when this node starts or stops seeding. The caller

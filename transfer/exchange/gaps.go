@@ -1,31 +1,31 @@
-package transfer
+package exchange
 
 import (
 	"github.com/pullonce/pullonce/transfer/piece"
 )
 
-// setElsewhere records pieces that live nodes have, so that they are not read from the upstream before those nodes have
+// SetElsewhere records pieces that live nodes have, so that they are not read from the upstream before those nodes have
 // had time to send them.
-func (x *exchange) setElsewhere(pieces *piece.Bitmap) {
+func (x *Exchange) SetElsewhere(pieces *piece.Bitmap) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.elsewhere = pieces
 }
 
-// expectKnown records that all pieces with a midstate are on other nodes.
-func (x *exchange) expectKnown() { x.setElsewhere(piece.FullBitmap(x.list.Count())) }
+// ExpectKnown records that all pieces with a midstate are on other nodes.
+func (x *Exchange) ExpectKnown() { x.SetElsewhere(piece.FullBitmap(x.List.Count())) }
 
-// markStalled stops waiting for the pieces of other nodes, because none has arrived for too long.
-func (x *exchange) markStalled() {
+// MarkStalled stops waiting for the pieces of other nodes, because none has arrived for too long.
+func (x *Exchange) MarkStalled() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.elsewhere = nil
 	x.fetcher.MarkStalled()
 }
 
-// setBypassed stops relying on the pieces of the slow node id, without cancelling requests to it. An empty id undoes
+// SetBypassed stops relying on the pieces of the slow node id, without cancelling requests to it. An empty id undoes
 // that.
-func (x *exchange) setBypassed(id string) {
+func (x *Exchange) SetBypassed(id string) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.neighbours.bypassed = id
@@ -35,8 +35,8 @@ func (x *exchange) setBypassed(id string) {
 // missing returns a function that reports whether a piece must be read from the upstream. That is the case when the
 // piece is not here, and either its midstate is unknown or no neighbour can be expected to send it. The caller holds mu
 // for as long as it uses the function.
-func (x *exchange) missing() func(i int) bool {
-	known := x.list.Known()
+func (x *Exchange) missing() func(i int) bool {
+	known := x.List.Known()
 	return func(i int) bool {
 		if x.fetcher.Has(i) {
 			return false
@@ -51,20 +51,20 @@ func (x *exchange) missing() func(i int) bool {
 	}
 }
 
-// gap returns the first run of pieces that must be read from the upstream, from up to, not including, to. ok is false
+// Gap returns the first run of pieces that must be read from the upstream, from up to, not including, to. ok is false
 // when there is none.
-func (x *exchange) gap() (from, to int, ok bool) {
+func (x *Exchange) Gap() (from, to int, ok bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	missing, n := x.missing(), x.list.Count()
+	missing, n := x.missing(), x.List.Count()
 	for from < n && !missing(from) {
 		from++
 	}
 	return from, x.endOfGap(from, n), from < n
 }
 
-// gapEnd returns where the gap that begins at from ends now, and at most to.
-func (x *exchange) gapEnd(from, to int) int {
+// GapEnd returns where the gap that begins at from ends now, and at most to.
+func (x *Exchange) GapEnd(from, to int) int {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	return x.endOfGap(from, to)
@@ -73,7 +73,7 @@ func (x *exchange) gapEnd(from, to int) int {
 // endOfGap returns the first piece in [from, to) that need not be read from the upstream, or to. While a slow node is
 // bypassed, the gap includes the few pieces that it has sent, because each of them would cost one more request. The
 // caller holds mu.
-func (x *exchange) endOfGap(from, to int) int {
+func (x *Exchange) endOfGap(from, to int) int {
 	missing := x.missing()
 	if x.neighbours.bypassed != "" {
 		for to > from && !missing(to-1) {
