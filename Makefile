@@ -120,8 +120,8 @@ fmt: ## format the code and replace old forms
 	$(GO) fix -tags system ./...
 	$(GOFUMPT) -w .
 
-RACE_PATTERNS := ./transfer ./transfer/tracker ./registryapi ./node ./test/simnet ./internal/catalog \
-	./internal/hosted/... ./internal/rollout ./internal/support/iolock \
+RACE_PATTERNS := ./transfer $(addprefix ./transfer/,exchange ingest tracker) ./registryapi ./node ./test/simnet \
+	./internal/catalog ./internal/hosted/... ./internal/rollout ./internal/support/iolock ./internal/support/outbox \
 	$(addprefix ./internal/cache/,auth blobstore/... farm/gossip farm/peers farm/trust/... mirror upstream)
 # The farm tests would take too long. The random day runs whole nodes in their place.
 RACE_PACKAGES = $(filter-out %/farmtest,$(shell $(GO) list $(RACE_PATTERNS)))

@@ -34,22 +34,21 @@ const nearlyDone = 0.9
 // changes the state, and the node's role follows from it.
 type blobSwarm struct {
 	*resources
-	upstreams *upstreams
-	digest    oci.Digest
-	log       *slog.Logger
-	node      context.Context //nolint:containedctx // ends when the node stops
+	digest oci.Digest
+	log    *slog.Logger
+	node   context.Context //nolint:containedctx // ends when the node stops
 
 	life     *lifetime
 	demand   *demand
 	route    *route
 	local    *localBlob
 	children children
-	reader   atomic.Pointer[upstreamReader] // not nil in the state reading
+	reader   atomic.Pointer[upstreamRead] // not nil in the state reading
 
 	// Events for run.
-	ticks      chan struct{}        // the swarm is due for a check
-	readers    chan *upstreamReader // the fetch begins to read the upstream; nil: it has stopped
-	registered chan bool            // the fetch has registered with a node; true: one in another zone
+	ticks      chan struct{}      // the swarm is due for a check
+	readers    chan *upstreamRead // the fetch begins to read the upstream; nil: it has stopped
+	registered chan bool          // the fetch has registered with a node; true: one in another zone
 	// Events of run.
 	delays chan tracker.Delay // for the search: its sources are too slow
 	stored chan struct{}      // closed when the whole blob is in the store, or the store has refused it
@@ -64,11 +63,11 @@ type blobSwarm struct {
 }
 
 // newBlobSwarm returns the swarm of a blob. It does nothing before run is called, and ends with the context node.
-func newBlobSwarm(node context.Context, r *resources, u *upstreams, d oci.Digest) *blobSwarm {
+func newBlobSwarm(node context.Context, r *resources, d oci.Digest) *blobSwarm {
 	s := &blobSwarm{
-		resources: r, upstreams: u, digest: d, log: r.log.With(slog.String("digest", d.String())), node: node,
-		life: &lifetime{}, demand: newDemand(r.isHosted, u.queue), route: &route{self: r.cfg.Self.ID},
-		ticks: make(chan struct{}, 1), readers: make(chan *upstreamReader), registered: make(chan bool),
+		resources: r, digest: d, log: r.log.With(slog.String("digest", d.String())), node: node,
+		life: &lifetime{}, demand: newDemand(r.isHosted, r.upstreams.Reprioritize), route: &route{self: r.cfg.Self.ID},
+		ticks: make(chan struct{}, 1), readers: make(chan *upstreamRead), registered: make(chan bool),
 		delays: make(chan tracker.Delay), stored: make(chan struct{}), closed: make(chan struct{}),
 	}
 	meter, release := r.meters.Acquire(d.String())
@@ -227,24 +226,24 @@ func (s *blobSwarm) isInUse(x *exchange.Exchange) bool {
 // checkNeighbours makes a root read the pieces from the upstream that its neighbours have but fail to send.
 func (s *blobSwarm) checkNeighbours(x *exchange.Exchange) {
 	patience := 2*s.peers.Patience() + s.peers.CPUDelay()
-	if s.demand.isHosted() { // there is no upstream, so this ends the fetch
+	if s.demand.IsHosted() { // there is no upstream, so this ends the fetch
 		patience = timing.Silence
 	}
 	if x != nil && !s.store.Hangs() && time.Since(s.life.meter().Report().Moved) > patience {
 		x.MarkStalled()
 	}
-	chans.Notify(s.reader.Load().gaps)
+	s.reader.Load().CheckGaps()
 }
 
 // checkDownload makes a root tell the registered nodes when its download is too slow, so that its successor tries the
 // upstream.
 func (s *blobSwarm) checkDownload(x *exchange.Exchange) {
 	reader := s.reader.Load()
-	flow := s.upstreams.upstream.Flow(s.demand.access().Repository)
-	if !reader.isRequesting.Load() || flow.Limited || !s.hasEgress() {
+	flow := s.upstreams.Flow(s.demand.Access().Repository)
+	if !reader.IsRequesting() || flow.Limited || !s.hasEgress() {
 		s.download = downloadWatch{}
 	} else {
-		remaining := s.demand.manifestSize()
+		remaining := s.demand.ManifestSize()
 		if x != nil {
 			remaining = x.List.Size() - int64(x.List.Known())*x.List.PieceSize()
 		}
@@ -269,7 +268,7 @@ func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 		delay.Stalled = oci.FarmError("the node " + root.Label() + " sends nothing")
 	case p.slowDownload:
 		delay.Rate, delay.InDownload = float64(p.downloadRate), true
-	case x == nil || hasLimit || s.demand.isHosted(), s.exchanges.IsBacklogged():
+	case x == nil || hasLimit || s.demand.IsHosted(), s.exchanges.IsBacklogged():
 		// The rate says nothing about the root here: a backlog, for example, delays this node's own requests.
 		s.crawl = crawlWatch{}
 		return

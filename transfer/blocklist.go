@@ -1,7 +1,6 @@
 package transfer
 
 import (
-	"errors"
 	"fmt"
 	"log/slog"
 
@@ -56,11 +55,6 @@ func (r *resources) blameSender(d oci.Digest, node string) error {
 		r.tracker.Distrust(d, node)
 	}
 	return &tracker.FalseError{Node: node, Err: &oci.MismatchError{Digest: d, Piece: -1}}
-}
-
-func isMismatch(err error) bool {
-	_, ok := errors.AsType[*oci.MismatchError](err)
-	return ok
 }
 
 // ReceivedWrongPiece implements exchange.Observer. A wrong piece is the sender's fault, except in two cases that show the piece

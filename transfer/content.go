@@ -166,7 +166,7 @@ func (c *content) IsWhole() bool {
 // discard ends a partial blob after a failed fetch. Its readers get cause. The pieces are kept for a later fetch,
 // unless they do not lead to the digest.
 func discard(partial *blobstore.Partial, cause error) {
-	if isMismatch(cause) {
+	if oci.IsMismatch(cause) {
 		partial.Drop()
 		return
 	}

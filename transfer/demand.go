@@ -10,21 +10,22 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/chans"
+	"github.com/pullonce/pullonce/transfer/ingest"
 )
 
 // A demand records who needs a blob, and through which repositories it can be fetched for them. Its users are the
 // clients of this node, and the registered nodes that have not stored the blob yet.
 type demand struct {
-	hosted func(oci.Repository) bool
-	queue  *readQueue
+	hosted   func(oci.Repository) bool
+	onWanted func() // is called when wanted is set
 
 	started     chan struct{} // closed when the blob must be fetched, and not only served
 	firstWanted chan struct{} // closed when wanted is set
 	wanted      atomic.Bool   // a client, here or on another node, waits for the blob: it is not only fetched ahead
 
 	mu       sync.Mutex
-	accesses []UpstreamAccess // repositories and tokens to try, in order
-	refused  int              // how many of accesses the upstream has rejected; the next one is in use
+	accesses []ingest.Access // repositories and tokens to try, in order
+	refused  int             // how many of accesses the upstream has rejected; the next one is in use
 	// Repositories that the upstream or the catalog has confirmed to this node as containing the blob.
 	confirmed []oci.Repository
 	size      int64 // bytes, as a manifest says; 0 when not known
@@ -33,8 +34,8 @@ type demand struct {
 	closed    bool
 }
 
-func newDemand(hosted func(oci.Repository) bool, queue *readQueue) *demand {
-	return &demand{hosted: hosted, queue: queue, started: make(chan struct{}), firstWanted: make(chan struct{})}
+func newDemand(hosted func(oci.Repository) bool, onWanted func()) *demand {
+	return &demand{hosted: hosted, onWanted: onWanted, started: make(chan struct{}), firstWanted: make(chan struct{})}
 }
 
 // add adds a user until release is called. It returns false when the demand is closed, or when the upstream has refused
@@ -60,7 +61,7 @@ func (d *demand) add(w Want) bool {
 	if ownClient && d.hosted(w.Repository) {
 		d.addConfirmed(w.Repository) // the caller has checked the catalog
 	}
-	closeOnce(d.started)
+	chans.CloseOnce(d.started)
 	return true
 }
 
@@ -103,21 +104,25 @@ func (d *demand) isStarted() bool { return chans.IsClosed(d.started) }
 func (d *demand) markWanted() {
 	if d.wanted.CompareAndSwap(false, true) {
 		close(d.firstWanted)
-		d.queue.admit()
+		d.onWanted()
 	}
 }
 
-// access returns the repository and token with which the blob is fetched now. It is empty until the demand has started.
-func (d *demand) access() UpstreamAccess {
+// Wanted implements ingest.Demand.
+func (d *demand) Wanted() *atomic.Bool { return &d.wanted }
+
+// Access returns the repository and token with which the blob is fetched now. It is empty until the demand has started.
+func (d *demand) Access() ingest.Access {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if len(d.accesses) == 0 {
-		return UpstreamAccess{}
+		return ingest.Access{}
 	}
 	return d.accesses[min(d.refused, len(d.accesses)-1)]
 }
 
-func (d *demand) isHosted() bool { return d.hosted(d.access().Repository) }
+// IsHosted reports whether the blob is fetched through a repository that has no upstream.
+func (d *demand) IsHosted() bool { return d.hosted(d.Access().Repository) }
 
 // nextAccess switches the fetch to the next repository and token that err may not apply to, and returns false when none
 // is left. After a rejection any other entry qualifies, but after an upstream failure only one with a different
@@ -132,7 +137,7 @@ func (d *demand) nextAccess(err error) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for d.refused++; d.refused < len(d.accesses); d.refused++ {
-		isSameRepository := func(r UpstreamAccess) bool { return r.Repository == d.accesses[d.refused].Repository }
+		isSameRepository := func(r ingest.Access) bool { return r.Repository == d.accesses[d.refused].Repository }
 		if !hasFailed || !slices.ContainsFunc(d.accesses[:d.refused], isSameRepository) {
 			return true
 		}
@@ -144,11 +149,11 @@ func (d *demand) nextAccess(err error) bool {
 // the client. The blob may still be fetched through another repository or for another client. That includes a hosted
 // blob that no node has, because an upstream may have the same digest.
 func isRepositoryError(err error) bool {
-	return oci.ScopeOf(err) == oci.ScopeRepository || errors.Is(err, errNobody)
+	return oci.ScopeOf(err) == oci.ScopeRepository || errors.Is(err, ingest.ErrNobody)
 }
 
-// confirm records that the upstream has sent the blob through repo, which proves that repo contains it.
-func (d *demand) confirm(repo oci.Repository) {
+// Confirm records that the upstream has sent the blob through repo, which proves that repo contains it.
+func (d *demand) Confirm(repo oci.Repository) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.addConfirmed(repo)
@@ -163,7 +168,7 @@ func (d *demand) addConfirmed(repo oci.Repository) {
 // origin returns what the store records about the blob's source. Another node can name any repository, so only a
 // confirmed one is in it.
 func (d *demand) origin() blobstore.Origin {
-	repo := d.access().Repository
+	repo := d.Access().Repository
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if !slices.Contains(d.confirmed, repo) {
@@ -172,16 +177,9 @@ func (d *demand) origin() blobstore.Origin {
 	return blobstore.Origin{Repository: repo}
 }
 
-// manifestSize returns the blob's size in bytes according to a manifest, or 0 if it is unknown.
-func (d *demand) manifestSize() int64 {
+// ManifestSize returns the blob's size in bytes according to a manifest, or 0 if it is unknown.
+func (d *demand) ManifestSize() int64 {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.size
-}
-
-// closeOnce closes c if it is still open. It must not be called concurrently for one channel.
-func closeOnce(c chan struct{}) {
-	if !chans.IsClosed(c) {
-		close(c)
-	}
 }

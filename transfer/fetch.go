@@ -10,6 +10,9 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/transfer/exchange"
+	"github.com/pullonce/pullonce/transfer/ingest"
+	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -21,8 +24,8 @@ var errNoEgress = oci.FarmError("no node with access to the upstream can be reac
 func (s *blobSwarm) fetch(ctx context.Context) error {
 	for !s.local.isWhole() {
 		err := s.tracker.RunSearch(ctx, tracker.Search{
-			Owner: s.ownerOf(ctx, s.digest, s.demand.access()), Remote: s.fetchFrom, Local: s.fetchHere,
-			Without: s.blocklist.about(s.digest), Hosted: s.demand.isHosted(),
+			Owner: s.ownerOf(ctx, s.digest, s.demand.Access()), Remote: s.fetchFrom, Local: s.fetchHere,
+			Without: s.blocklist.about(s.digest), Hosted: s.demand.IsHosted(),
 			Progress: s.local.pieceCount, Delays: s.delays,
 		})
 		if s.local.isWhole() {
@@ -38,7 +41,7 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 // ownerOf returns the function that names a blob's owner for a search. Only one node of each zone, the gateway, fetches
 // the blob from an owner in another zone; the other nodes of the zone fetch it from the gateway. When only this node
 // can read the blob from the upstream, it counts as the owner.
-func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a UpstreamAccess) func(*ring.View, []string) string {
+func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) func(*ring.View, []string) string {
 	me := r.cfg.Self
 	if _, err := r.pullToken(ctx, a); err != nil { // there is no token that another node could use
 		return func(*ring.View, []string) string { return me.ID }
@@ -65,7 +68,7 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 	if s.blocklist.unable.Has(suspect{s.digest, m.ID}) {
 		return tracker.ErrDeclined
 	}
-	token, tokenErr := s.pullToken(ctx, s.demand.access())
+	token, tokenErr := s.pullToken(ctx, s.demand.Access())
 	call := &parentCall{
 		resources: s.resources, parent: m, life: s.life, demand: s.demand, route: s.route, local: s.local,
 		stored: s.stored, opened: s.registered,
@@ -75,14 +78,14 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 		return nil
 	}
 	if errors.Is(err, oci.ErrUnauthorized) && token != "" {
-		if renewed, err := s.pullToken(ctx, s.demand.access()); err == nil && renewed != token {
+		if renewed, err := s.pullToken(ctx, s.demand.Access()); err == nil && renewed != token {
 			return fmt.Errorf("%w: the token has expired", tracker.ErrInterrupted)
 		}
 	}
 	if isRepositoryError(err) && tokenErr != nil { // the upstream may tell this node something else
 		return fmt.Errorf("%w: %v", tracker.ErrDeclined, err) //nolint:errorlint // it is not the upstream's response
 	}
-	if _, blamed := errors.AsType[*tracker.FalseError](err); isMismatch(err) && !blamed {
+	if _, blamed := errors.AsType[*tracker.FalseError](err); oci.IsMismatch(err) && !blamed {
 		return fmt.Errorf("%s says: %w: %w", m.Label(), oci.ErrUnavailable, err) // another node may get the right bytes
 	}
 	return err
@@ -99,13 +102,13 @@ func (s *blobSwarm) fetchHere(ctx context.Context, a tracker.Attempt) error {
 	}
 	claim, err := s.tracker.Claim(ctx, tracker.ClaimRequest{
 		Digest: s.digest, HasPieces: s.local.current() != nil, Without: a.Without, Final: a.Final,
-		Everybody: s.demand.isHosted(),
+		Everybody: s.demand.IsHosted(),
 		Avoid:     slices.Concat(s.blocklist.about(s.digest), a.Stalled),
 	})
 	if err != nil {
 		return err
 	}
-	if !s.hasEgress() && !s.demand.isHosted() && s.route.parent() != "" { // it can only wait for that node
+	if !s.hasEgress() && !s.demand.IsHosted() && s.route.parent() != "" { // it can only wait for that node
 		claim.Release(false)
 		return errNoEgress
 	}
@@ -121,12 +124,12 @@ func (s *blobSwarm) fetchHere(ctx context.Context, a tracker.Attempt) error {
 
 // readUpstream reads the pieces that no other node can deliver, and releases the claim. It returns a MovedError when
 // another node takes over meanwhile.
-func (s *blobSwarm) readUpstream(ctx context.Context, claim *tracker.Claim, reader *upstreamReader) error {
-	ctx, reader.stop = context.WithCancelCause(ctx)
-	defer reader.stop(nil)
-	s.readers <- reader
-	err := reader.run(ctx)
-	if errors.Is(err, oci.ErrUnavailable) && !s.demand.isHosted() { // other nodes learn only the kind of the error
+func (s *blobSwarm) readUpstream(ctx context.Context, claim *tracker.Claim, reader *ingest.Reader) error {
+	ctx, stop := context.WithCancelCause(ctx)
+	defer stop(nil)
+	s.readers <- &upstreamRead{reader, stop}
+	err := reader.Run(ctx)
+	if errors.Is(err, oci.ErrUnavailable) && !s.demand.IsHosted() { // other nodes learn only the kind of the error
 		s.log.Warn("cannot read a blob from the upstream", slog.Any("error", err))
 	}
 	s.readers <- nil
@@ -134,6 +137,24 @@ func (s *blobSwarm) readUpstream(ctx context.Context, claim *tracker.Claim, read
 	return err
 }
 
-func (s *blobSwarm) newReader() *upstreamReader {
-	return &upstreamReader{upstreams: s.upstreams, local: s.local, demand: s.demand, gaps: make(chan struct{}, 1)}
+// An upstreamRead is a running ingest.Reader.
+type upstreamRead struct {
+	*ingest.Reader
+	stop context.CancelCauseFunc
+}
+
+func (s *blobSwarm) newReader() *ingest.Reader {
+	return s.upstreams.NewReader(s.digest, readerTarget{s.local}, s.demand)
+}
+
+// A readerTarget is a localBlob as an ingest.Blob.
+type readerTarget struct{ local *localBlob }
+
+func (t readerTarget) Exchange() *exchange.Exchange   { return t.local.current() }
+func (t readerTarget) Whole() <-chan struct{}         { return t.local.whole }
+func (t readerTarget) UseList(list *piece.List) error { return t.local.useList(list, "") }
+func (t readerTarget) Refute(list *piece.List)        { t.local.piecesDoNotLeadToDigest(list) }
+
+func (t readerTarget) IsOwnList(list *piece.List) bool {
+	return t.local.listSender() == "" && !t.local.content.isRestored(list)
 }

@@ -97,7 +97,7 @@ func (b *localBlob) reach(steps ...chan struct{}) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for _, step := range steps {
-		closeOnce(step)
+		chans.CloseOnce(step)
 	}
 }
 

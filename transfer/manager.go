@@ -13,12 +13,11 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
-	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/cache/pulls"
 	"github.com/pullonce/pullonce/internal/support/chans"
-	"github.com/pullonce/pullonce/internal/support/lru"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/ingest"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -27,7 +26,6 @@ type Manager struct {
 	transferpb.UnimplementedTransferServer
 	*resources
 
-	upstreams     *upstreams
 	setImpaired   func(bool)
 	registrations atomic.Int64        // calls of Register that are being served
 	passing       *semaphore.Weighted // limits the bytes of pieces that are passed through
@@ -47,10 +45,6 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Manager, error) {
 	r := newResources(cfg, parts, log)
 	return &Manager{
 		resources: r, setImpaired: parts.SetImpaired,
-		upstreams: &upstreams{
-			resources: r, upstream: parts.Upstream, connections: parts.Connections, queue: newReadQueue(cfg.Budget),
-			measured: lru.New[oci.Digest, int64](maxMeasured, timing.Distrust),
-		},
 		passing: semaphore.NewWeighted(cfg.Budget),
 		started: make(chan struct{}, 1), running: make(chan struct{}), latest: make(map[oci.Digest]*blobSwarm),
 	}, nil
@@ -112,11 +106,9 @@ type Want struct {
 }
 
 // access returns the repository and token with which the blob is read from the upstream.
-func (w Want) access() UpstreamAccess {
-	return UpstreamAccess{Repository: w.Repository, Node: w.node, Token: w.token, Anonymous: w.Anonymous}
+func (w Want) access() ingest.Access {
+	return ingest.Access{Repository: w.Repository, Node: w.node, Token: w.token, Anonymous: w.Anonymous}
 }
-
-func (w Want) fromUpstream() upstreamBlob { return upstreamBlob{access: w.access(), digest: w.Digest} }
 
 // passesThrough reports whether the blob is passed through when the disk cannot store it. Other nodes fail over to the
 // successor instead.
@@ -165,7 +157,7 @@ func (mgr *Manager) startSwarm(w Want) (*blobSwarm, error) {
 	if last := mgr.latest[w.Digest]; last != nil {
 		previous = last.closed
 	}
-	s := newBlobSwarm(mgr.ctx, mgr.resources, mgr.upstreams, w.Digest)
+	s := newBlobSwarm(mgr.ctx, mgr.resources, w.Digest)
 	s.demand.add(w)
 	mgr.latest[w.Digest] = s
 	mgr.group.Go(func() {

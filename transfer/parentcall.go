@@ -68,7 +68,7 @@ func (c *parentCall) isDistant() bool { return c.parent.Zone != c.cfg.Self.Zone 
 
 // open starts the stream and sends the first request: the blob, this node, and the pieces that it has.
 func (c *parentCall) open(ctx context.Context, without []string, token string) error {
-	repo := c.demand.access().Repository
+	repo := c.demand.Access().Repository
 	conn, err := c.conn(c.parent)
 	if err != nil {
 		return err
@@ -78,7 +78,7 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 	}
 	q := &transferpb.RegisterRequest{
 		Ahead: !c.demand.wanted.Load(), Digest: c.local.digest.String(), Upstream: repo.Upstream, Repository: repo.Path,
-		Size: c.demand.manifestSize(),
+		Size: c.demand.ManifestSize(),
 		Node: codec.EncodeNode(c.cfg.Self), Lost: without, Tried: c.route.triedNodes(),
 		RingHash: c.members.View().Hash(),
 		Token:    token, DownloadLimit: c.peers.Download.Rate(), Delegated: c.route.isDelegate(c.parent.ID),
@@ -151,7 +151,7 @@ func (c *parentCall) handle(ctx context.Context, r *transferpb.RegisterReply) er
 		return tracker.ErrDeclined
 	case r.GetError() != nil:
 		err := peers.DecodeError(r.GetError(), c.parent.Label(), c.local.digest)
-		if isMismatch(err) {
+		if oci.IsMismatch(err) {
 			c.local.parentCallsListFalse(c.parent.ID)
 		}
 		return err

@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/progress"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/transfer/ingest"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
@@ -158,7 +159,7 @@ func (p *passThrough) issueList(ctx context.Context, first chunk) (err error) {
 	case size < 0 && inManifest > 0:
 		size = inManifest
 	case size < 0, manifestDiffers:
-		if size, err = p.manager.upstreams.measure(ctx, p.want.fromUpstream(), inManifest); err != nil {
+		if size, err = p.manager.upstreams.Measure(ctx, p.want.access(), p.want.Digest, inManifest); err != nil {
 			return err
 		}
 	}
@@ -205,7 +206,7 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 				return &tracker.MovedError{Node: holder}
 			}
 			if hosted {
-				return errNobody
+				return ingest.ErrNobody
 			}
 			return first.keep(p.openUpstream(ctx, off, n))
 		},
@@ -222,7 +223,7 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 func (p *passThrough) openUpstream(ctx context.Context, off, n int64) (chunk, error) {
 	own, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	stop := context.AfterFunc(ctx, cancel)
-	body, err := p.manager.upstreams.open(own, p.want.fromUpstream(), off, -1)
+	body, err := p.manager.upstreams.Open(own, p.want.access(), p.want.Digest, off, -1)
 	stop()
 	if err != nil {
 		cancel()

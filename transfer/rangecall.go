@@ -114,7 +114,7 @@ func (mgr *Manager) readRange(ctx context.Context, q *transferpb.RangeRequest) (
 
 // readUnstored returns n bytes from off, or fewer at the end of the blob, straight from the upstream.
 func (mgr *Manager) readUnstored(ctx context.Context, w Want, off, n int64) (chunk, error) {
-	body, err := mgr.upstreams.open(ctx, w.fromUpstream(), off, n)
+	body, err := mgr.upstreams.Open(ctx, w.access(), w.Digest, off, n)
 	if err != nil {
 		return chunk{}, err
 	}

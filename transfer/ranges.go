@@ -20,7 +20,7 @@ func (mgr *Manager) OpenColdRange(ctx context.Context, w Want, off, n int64) (_ 
 	if !mgr.mayReadRanges(w.Repository) || !mgr.isCold(ctx, w.Digest) {
 		return nil, false
 	}
-	body, err := mgr.upstreams.open(ctx, w.fromUpstream(), off, n)
+	body, err := mgr.upstreams.Open(ctx, w.access(), w.Digest, off, n)
 	if err != nil { // another node may reach the upstream
 		mgr.log.Debug("cannot read a range from the upstream", slog.String("digest", w.Digest.String()),
 			slog.Any("error", err))
@@ -35,7 +35,7 @@ func (mgr *Manager) OpenColdRange(ctx context.Context, w Want, off, n int64) (_ 
 
 // mayReadRanges reports whether this node may read ranges from the upstream of repo, although it is not their owner.
 func (mgr *Manager) mayReadRanges(repo oci.Repository) bool {
-	if mgr.isHosted(repo) || mgr.upstreams.connectionsTo(repo) <= 0 {
+	if mgr.isHosted(repo) || mgr.connectionsTo(repo) <= 0 {
 		return false
 	}
 	return mgr.hasEgress() && mgr.tracker.AllowsFallback()

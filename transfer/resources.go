@@ -4,7 +4,6 @@ import (
 	"context"
 	"log/slog"
 	"sync"
-	"sync/atomic"
 
 	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
@@ -18,6 +17,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/progress"
 	"github.com/pullonce/pullonce/internal/support/recent"
 	"github.com/pullonce/pullonce/transfer/exchange"
+	"github.com/pullonce/pullonce/transfer/ingest"
 	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/tracker"
 	"github.com/pullonce/pullonce/transfer/traffic"
@@ -32,6 +32,7 @@ type resources struct {
 	tracker     *tracker.Tracker
 	hosted      func(oci.Repository) bool
 	credentials tracker.Credentials
+	connections func(oci.Repository) int // may be nil
 	trials      trialGate
 	diskFailed  chan struct{} // has a value when the disk has rejected a blob
 	blocklist   *blocklist
@@ -42,24 +43,27 @@ type resources struct {
 	group       sync.WaitGroup // all goroutines that Run waits for
 
 	exchanges *exchange.Resources
-	buffered  atomic.Int64 // bytes of pieces from the upstream in memory
+	upstreams *ingest.Upstreams
 	buffers   piece.Buffers
 }
 
 func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 	r := &resources{
 		cfg: cfg, store: parts.Store, peers: parts.Peers, members: parts.Members, log: log,
-		tracker: parts.Tracker, hosted: parts.Hosted, credentials: parts.Credentials,
+		tracker: parts.Tracker, hosted: parts.Hosted, credentials: parts.Credentials, connections: parts.Connections,
 		trials:     trialGate{turn: semaphore.NewWeighted(1)},
 		diskFailed: make(chan struct{}, 1),
 		blocklist:  newBlocklist(parts.Tracker), unstorable: recent.NewSet[oci.Digest](timing.Remember),
 		traffic: traffic.New(cfg.Self.Zone),
 	}
+	r.upstreams = ingest.New(cfg.Budget, ingest.Parts{
+		Upstream: parts.Upstream, Connections: r.connectionsTo, Proxy: r.proxy, Buffers: &r.buffers, Traffic: r.traffic,
+	}, log)
 	r.exchanges = exchange.NewResources(
 		exchange.Config{Self: cfg.Self, Outstanding: cfg.Outstanding, UploadSlots: cfg.UploadSlots, Budget: cfg.Budget},
 		exchange.Parts{
 			Peers: r.peers, Lookup: r.members.Lookup, Buffers: &r.buffers, Traffic: r.traffic, Group: &r.group,
-			UpstreamBytes: r.buffered.Load,
+			UpstreamBytes: r.upstreams.Buffered,
 		})
 	return r
 }
@@ -78,12 +82,6 @@ func (r *resources) conn(m member.Member) (grpc.ClientConnInterface, error) {
 func (r *resources) isImpaired(node string) bool {
 	m, _ := r.members.Lookup(node)
 	return m.Impaired
-}
-
-// recycleUpstream takes back the buffer of a piece that came from the upstream.
-func (r *resources) recycleUpstream(buf *[]byte) {
-	r.buffered.Add(-int64(len(*buf)))
-	r.buffers.Put(buf)
 }
 
 // Stats are totals since the start of the node, except for the last three.
@@ -146,9 +144,18 @@ func (r *resources) hasEgress() bool {
 // pullToken returns the token with which another node can read a blob from the upstream for a, or "" when none is
 // needed. An error means that only this node can read the repository. It may call the upstream's token service. On
 // behalf of another node, it returns that node's token.
-func (r *resources) pullToken(ctx context.Context, a UpstreamAccess) (string, error) {
+func (r *resources) pullToken(ctx context.Context, a ingest.Access) (string, error) {
 	if r.credentials == nil || a.Node != "" || a.Anonymous || r.isHosted(a.Repository) {
 		return a.Token, nil
 	}
 	return r.credentials.PullToken(ctx, a.Repository)
+}
+
+// connectionsTo returns how many ranges of one blob of a repository may be read at once. 0 means that its upstream does
+// not support ranges, and a negative result that its upstream is not configured.
+func (r *resources) connectionsTo(repo oci.Repository) int {
+	if r.connections == nil {
+		return r.cfg.UpstreamConnections
+	}
+	return r.connections(repo)
 }

@@ -154,7 +154,7 @@ func (mgr *Manager) parseTarget(digest, upstream, path string) (oci.Digest, oci.
 	if err != nil {
 		return oci.Digest{}, oci.Repository{}, err
 	}
-	if !mgr.isHosted(repo) && mgr.upstreams.connectionsTo(repo) < 0 {
+	if !mgr.isHosted(repo) && mgr.connectionsTo(repo) < 0 {
 		return oci.Digest{}, oci.Repository{}, fmt.Errorf("%w: upstream %.100q is not configured",
 			oci.ErrNameUnknown, upstream)
 	}

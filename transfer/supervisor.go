@@ -7,6 +7,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/transfer/exchange"
+	"github.com/pullonce/pullonce/transfer/ingest"
 )
 
 const (
@@ -107,7 +108,7 @@ type downloadWatch struct {
 }
 
 // measure updates pace. remaining are the bytes of the blob that are still to be read, and a measurement takes patience.
-func (w *downloadWatch) measure(flow Flow, remaining int64, patience time.Duration) {
+func (w *downloadWatch) measure(flow ingest.Flow, remaining int64, patience time.Duration) {
 	now, bytes := time.Now(), flow.Bytes
 	restart := downloadWatch{since: now, moved: now, before: bytes, bytes: bytes}
 	isSilent := w.pace == pace{slowDownload: true}

@@ -75,7 +75,7 @@ func (b *localBlob) continueWith(found []tracker.Holding) error {
 // leftBehind returns the nodes that this one replaces: the ring's owner if the search has skipped it, and the root of a
 // swarm that this node is still registered in.
 func (s *blobSwarm) leftBehind(a tracker.Attempt) []string {
-	if !s.hasEgress() && !s.demand.isHosted() { // it depends on those nodes, and replaces none
+	if !s.hasEgress() && !s.demand.IsHosted() { // it depends on those nodes, and replaces none
 		return nil
 	}
 	var ids []string

@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/peers"
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/support/sleep"
+	"github.com/pullonce/pullonce/transfer/ingest"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -57,15 +58,18 @@ func (s *blobSwarm) tryUpstream(ctx context.Context, delay tracker.Delay, slow [
 		x.SetBypassed(delay.Node)
 	}
 	reader := s.newReader()
-	reader.isTrial.Store(true)
+	reader.SetTrial(true)
 
 	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	// The last piece ends ctx a moment before the reader has counted it.
+	reading, readEnded := context.WithCancel(context.WithoutCancel(ctx))
 	var judge sync.WaitGroup
 	judge.Go(func() {
-		won := s.judgeTrial(ctx, delay, reader)
+		won := s.judgeTrial(reading, delay, reader)
 		end(won || s.local.isWhole()) // a trial that the end of the blob has cut short shows nothing
 		if won {
-			reader.isTrial.Store(false)
+			reader.SetTrial(false)
 			for _, id := range slow {
 				s.announceTakeOver(id, true)
 			}
@@ -77,7 +81,7 @@ func (s *blobSwarm) tryUpstream(ctx context.Context, delay tracker.Delay, slow [
 		cancel(errTrialLost)
 	})
 	err = s.readUpstream(ctx, claim, reader)
-	cancel(nil)
+	readEnded()
 	judge.Wait()
 	return err
 }
@@ -147,18 +151,18 @@ func (s *blobSwarm) deliveredBytes(delay tracker.Delay) int64 {
 //
 // Only verified and stored pieces win, against those that the swarm delivers in the same time. The bytes on the socket
 // can only end a hopeless trial early, because one piece takes long on a slow link.
-func (s *blobSwarm) judgeTrial(ctx context.Context, delay tracker.Delay, reader *upstreamReader) (won bool) {
+func (s *blobSwarm) judgeTrial(ctx context.Context, delay tracker.Delay, reader *ingest.Reader) (won bool) {
 	before := s.deliveredBytes(delay)
 	for {
 		isOver := sleep.For(ctx, timing.Tick) != nil
 		if delay.IsSilence() && !isOver && !s.isDelayed(delay) {
 			return false // the upstream was silent for everybody
 		}
-		arrived, took := reader.speed.read()
+		arrived, took := reader.Arrived()
 		if arrived == 0 { // the wait for the first byte does not count
 			before = s.deliveredBytes(delay)
 		}
-		stored, delivered := reader.stored.Load(), s.deliveredBytes(delay)-before
+		stored, delivered := reader.Stored(), s.deliveredBytes(delay)-before
 		isPromising := float64(arrived) > trialGain*delay.Rate*took.Seconds()
 		isUndecided := took < timing.MinPatience || (isPromising && stored == 0)
 		if isUndecided && !isOver {

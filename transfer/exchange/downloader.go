@@ -187,7 +187,7 @@ func (d *downloader) fetchPiece(
 func (d *downloader) requestFailed(n *neighbour, r swarm.Request, err error) {
 	now := d.now()
 	switch {
-	case isMismatch(err):
+	case oci.IsMismatch(err):
 		d.blameForPiece(n, r.Piece)
 	case errors.Is(err, errBusy):
 		d.fetcher.Busy(r.Peer, r.Piece, now, 0)
@@ -214,7 +214,7 @@ func (d *downloader) receiveScatter(
 	if err == nil {
 		err = d.savePiece(ctx, i, b.Data, from)
 	}
-	mayBeForged := isMismatch(err) && peers.OnClearLane(ctx)
+	mayBeForged := oci.IsMismatch(err) && peers.OnClearLane(ctx)
 	if !mayBeForged {
 		d.logBadPiece(from.node.ID, i, err)
 	}
@@ -228,7 +228,7 @@ func (d *downloader) receiveScatter(
 	if mayBeForged {
 		return nil, status.Error(codes.DataLoss, err.Error())
 	}
-	if isMismatch(err) {
+	if oci.IsMismatch(err) {
 		d.blameForPiece(from, i)
 	}
 	return &transferpb.ScatterReply{}, nil
@@ -342,7 +342,7 @@ func (d *downloader) noteStored(i int, from swarm.Peer, requested bool) {
 // changed. It ignores all other errors.
 func (d *downloader) logBadPiece(node string, i int, err error) {
 	switch {
-	case isMismatch(err):
+	case oci.IsMismatch(err):
 		d.traffic.Mismatches.Add(1)
 		d.log.Warn("peer sent a piece that does not match", slog.String("peer", node), slog.Int("piece", i))
 	case errors.Is(err, errNotSaved) && !errors.Is(err, ErrOtherList):

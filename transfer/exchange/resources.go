@@ -16,7 +16,6 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
 	"github.com/pullonce/pullonce/internal/cache/farm/peers"
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
-	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/progress"
 	"github.com/pullonce/pullonce/internal/support/recent"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
@@ -159,8 +158,3 @@ func (p recycler) Put(b *[]byte) {
 }
 
 func newRand() *rand.Rand { return rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64())) }
-
-func isMismatch(err error) bool {
-	_, ok := errors.AsType[*oci.MismatchError](err)
-	return ok
-}

@@ -13,14 +13,14 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/cache/upstream"
 	"github.com/pullonce/pullonce/internal/support/lru"
-	"github.com/pullonce/pullonce/transfer"
+	"github.com/pullonce/pullonce/transfer/ingest"
 )
 
 // maxUnmirrored bounds the names that Unmirrored returns, and unmirroredTTL is how long it returns one.
 const maxUnmirrored, unmirroredTTL = 8, 24 * time.Hour
 
 // Upstreams sends requests to the registries outside the farm, each with the credential that can read the repository.
-// It implements transfer.Upstream. Close it when nothing uses it any more.
+// It implements ingest.Upstream. Close it when nothing uses it any more.
 type Upstreams struct {
 	cfg         Config
 	clients     map[string]*upstream.Client // by name
@@ -136,12 +136,12 @@ func (u *Upstreams) noteResponse(repo oci.Repository, err error) {
 	}
 }
 
-// Blob implements transfer.Upstream: it opens n bytes of a blob from off, or the rest with n < 0. The caller closes the
+// Blob implements ingest.Upstream: it opens n bytes of a blob from off, or the rest with n < 0. The caller closes the
 // Body. It returns oci.ErrDenied when the upstream's storage refuses the blob, and an *oci.MismatchError when off > 0
 // and the blob has no such range.
 func (u *Upstreams) Blob(
-	ctx context.Context, r transfer.UpstreamAccess, d oci.Digest, off, n int64,
-) (transfer.Body, error) {
+	ctx context.Context, r ingest.Access, d oci.Digest, off, n int64,
+) (ingest.Body, error) {
 	var s *upstream.Stream
 	k := blobKey(r.Repository, d)
 	repoLink, err := u.tryIdentities(ctx, k, rights{credentials: !r.Anonymous, remote: r.Node != "", token: r.Token},
@@ -154,15 +154,15 @@ func (u *Upstreams) Blob(
 	switch {
 	case errors.Is(err, upstream.ErrStorage): // unlike ErrUnavailable, this ends all attempts
 		//nolint:errorlint // it must not be ErrUnavailable
-		return transfer.Body{}, fmt.Errorf("%w: %v", oci.ErrDenied, err)
+		return ingest.Body{}, fmt.Errorf("%w: %v", oci.ErrDenied, err)
 	case errors.Is(err, upstream.ErrNoRange) && off > 0:
 		//nolint:errorlint // as above
-		return transfer.Body{}, fmt.Errorf("%v: %w", err, &oci.MismatchError{Digest: d, Piece: -1})
+		return ingest.Body{}, fmt.Errorf("%v: %w", err, &oci.MismatchError{Digest: d, Piece: -1})
 	case err != nil:
-		return transfer.Body{}, err
+		return ingest.Body{}, err
 	}
 	u.confirmRepoLink(ctx, k, repoLink)
-	return transfer.Body{ReadCloser: s, End: s.End(), Size: s.Size(), Skip: s.Skip()}, nil
+	return ingest.Body{ReadCloser: s, End: s.End(), Size: s.Size(), Skip: s.Skip()}, nil
 }
 
 // confirmRepoLink caches a repository link that a download has confirmed, unless it needs a proof. An agent does not
@@ -178,8 +178,8 @@ func (u *Upstreams) confirmRepoLink(ctx context.Context, k cacheKey, repoLink en
 	u.cache.set(k, repoLink)
 }
 
-// Flow implements transfer.Upstream.
-func (u *Upstreams) Flow(repo oci.Repository) (f transfer.Flow) {
+// Flow implements ingest.Upstream.
+func (u *Upstreams) Flow(repo oci.Repository) (f ingest.Flow) {
 	if c, err := u.client(repo); err == nil {
 		f.Bytes, f.Limited = c.Received()
 		f.Patience, f.Silence = c.Patience(), c.Silence()

@@ -108,3 +108,9 @@ type MismatchError struct {
 	Digest Digest
 	Piece  int // index of the wrong piece; -1: the whole content was checked at once
 }
+
+// IsMismatch reports whether err is or wraps a *MismatchError.
+func IsMismatch(err error) bool {
+	_, ok := errors.AsType[*MismatchError](err)
+	return ok
+}

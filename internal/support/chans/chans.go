@@ -31,3 +31,10 @@ func Wait(ctx context.Context, c <-chan struct{}) error {
 		return context.Cause(ctx)
 	}
 }
+
+// CloseOnce closes c if it is still open. It must not be called concurrently for one channel.
+func CloseOnce(c chan struct{}) {
+	if !IsClosed(c) {
+		close(c)
+	}
+}

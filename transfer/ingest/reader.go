@@ -1,4 +1,4 @@
-package transfer
+package ingest
 
 import (
 	"cmp"
@@ -12,65 +12,115 @@ import (
 
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
 	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/support/chans"
+	"github.com/pullonce/pullonce/internal/support/progress"
 	"github.com/pullonce/pullonce/transfer/exchange"
 	"github.com/pullonce/pullonce/transfer/piece"
 )
 
-// An upstreamReader reads the pieces of a blob that no other node has from the upstream, in order, and issues the
-// blob's piece list if there is none.
-type upstreamReader struct {
-	*upstreams
-	local  *localBlob
-	demand *demand
-	stop   context.CancelCauseFunc // ends the context of run
-	gaps   chan struct{}           // has a value when pieces that other nodes were to send may have to be read
-	speed  speedometer
-	stored atomic.Int64 // bytes of the pieces that the reader has verified and stored
+// A Blob is this node's copy of the blob that a Reader reads.
+type Blob interface {
+	// Exchange returns the exchange of the current piece list, or nil before there is a list.
+	Exchange() *exchange.Exchange
+	// Whole returns a channel that is closed when every piece is here and checked.
+	Whole() <-chan struct{}
+	// UseList gives the blob a piece list that the Reader has issued.
+	UseList(*piece.List) error
+	// IsOwnList reports whether a list comes neither from another node nor from an interrupted download.
+	IsOwnList(*piece.List) bool
+	// Refute reports that the upstream contradicts a list.
+	Refute(*piece.List)
+}
 
-	isTrial      atomic.Bool // another node is the root, until this one wins
-	isRequesting atomic.Bool // the reader waits for the upstream, and not for the queue or its neighbours
+// A Demand says for whom a Reader reads.
+type Demand interface {
+	// Access returns the repository and credential for the next request.
+	Access() Access
+	// IsHosted reports whether that repository has no upstream.
+	IsHosted() bool
+	// ManifestSize returns the blob's size in bytes according to a manifest, or 0.
+	ManifestSize() int64
+	// Wanted returns the flag that is set once a client waits for the blob.
+	Wanted() *atomic.Bool
+	// Confirm reports that the upstream has sent the blob through a repository.
+	Confirm(oci.Repository)
+}
+
+// A Reader reads the pieces of a blob that no other node has from the upstream, in order, and issues the blob's piece
+// list if there is none.
+type Reader struct {
+	upstreams *Upstreams
+	digest    oci.Digest
+	local     Blob
+	demand    Demand
+	gaps      chan struct{} // see CheckGaps
+	speed     speedometer
+	stored    atomic.Int64 // bytes
+
+	isTrial      atomic.Bool
+	isRequesting atomic.Bool
 
 	slot             *queueSlot  // held while pieces are read
 	sizeFromManifest bool        // the piece list has the size of a manifest, because the upstream announces none
 	sizeIsProven     atomic.Bool // the digest has proven the size of the piece list
 }
 
-// errNobody says that no member has a hosted blob, which has no upstream.
-var errNobody = oci.FarmError("no reachable node has the blob")
+// NewReader returns a Reader for the blob d, which does nothing until Run is called.
+func (u *Upstreams) NewReader(d oci.Digest, local Blob, demand Demand) *Reader {
+	return &Reader{upstreams: u, digest: d, local: local, demand: demand, gaps: make(chan struct{}, 1)}
+}
 
-// run reads every piece that no live node has, until the blob is whole here. It returns errNobody when a hosted blob
-// has a gap.
-func (u *upstreamReader) run(ctx context.Context) error {
-	err := u.fillGaps(ctx)
-	if u.local.isWhole() {
+// SetTrial says whether the read is a trial beside another root. A trial uses only one connection.
+func (r *Reader) SetTrial(isTrial bool) { r.isTrial.Store(isTrial) }
+
+// CheckGaps makes the Reader look again for pieces that other nodes were expected to send, and will not.
+func (r *Reader) CheckGaps() { chans.Notify(r.gaps) }
+
+// IsRequesting reports whether the Reader waits for the upstream, and not for the queue or for other nodes.
+func (r *Reader) IsRequesting() bool { return r.isRequesting.Load() }
+
+// Arrived returns the bytes that the upstream has sent so far, and the time since the first of them.
+func (r *Reader) Arrived() (bytes int64, took time.Duration) { return r.speed.read() }
+
+// Stored returns the bytes of the pieces that the Reader has verified and stored.
+func (r *Reader) Stored() int64 { return r.stored.Load() }
+
+// ErrNobody says that no member has a hosted blob, which has no upstream.
+var ErrNobody = oci.FarmError("no reachable node has the blob")
+
+// Run reads every piece that no live node has, until the blob is whole here. It reports progress to the meter in ctx. It
+// returns ErrNobody when a hosted blob has a gap.
+func (r *Reader) Run(ctx context.Context) error {
+	err := r.fillGaps(ctx)
+	if chans.IsClosed(r.local.Whole()) {
 		return nil
 	}
 	return cmp.Or(context.Cause(ctx), err)
 }
 
 // blob returns what the reader requests now.
-func (u *upstreamReader) blob() upstreamBlob {
-	return upstreamBlob{access: u.demand.access(), digest: u.local.digest, slot: u.slot}
+func (r *Reader) blob() upstreamBlob {
+	return upstreamBlob{access: r.demand.Access(), digest: r.digest, slot: r.slot}
 }
 
 // fillGaps reads missing pieces from the upstream until the blob is whole. While other nodes are expected to send all
 // missing pieces, it waits.
-func (u *upstreamReader) fillGaps(ctx context.Context) error {
+func (r *Reader) fillGaps(ctx context.Context) error {
 	for {
 		from, to, ok := 0, -1, true
-		if x := u.local.current(); x != nil {
-			if err := u.hashBacklog(ctx, x); err != nil {
+		if x := r.local.Exchange(); x != nil {
+			if err := r.hashBacklog(ctx, x); err != nil {
 				return err
 			}
 			from, to, ok = x.Gap()
 		}
-		if ok && u.demand.isHosted() {
-			return fmt.Errorf("pieces from %d on of %s: %w", from, u.local.digest, errNobody)
+		if ok && r.demand.IsHosted() {
+			return fmt.Errorf("pieces from %d on of %s: %w", from, r.digest, ErrNobody)
 		}
 		if ok {
-			if err := u.readPieces(ctx, from, to); err != nil {
-				if list, _ := u.local.content.get(); u.sizeFromManifest && ctx.Err() == nil {
-					_ = u.proveSize(ctx, list) // the manifest may be wrong
+			if err := r.readPieces(ctx, from, to); err != nil {
+				if x := r.local.Exchange(); x != nil && r.sizeFromManifest && ctx.Err() == nil {
+					_ = r.proveSize(ctx, x.List) // the manifest may be wrong
 				}
 				return err
 			}
@@ -79,16 +129,16 @@ func (u *upstreamReader) fillGaps(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
-		case <-u.local.whole:
+		case <-r.local.Whole():
 			return nil
-		case <-u.gaps:
+		case <-r.gaps:
 		}
 	}
 }
 
 // hashBacklog hashes pieces that are here but lie beyond the known midstates, and adds their midstates to the piece
 // list. A node that takes over from a lost owner may have such pieces.
-func (u *upstreamReader) hashBacklog(ctx context.Context, x *exchange.Exchange) error {
+func (r *Reader) hashBacklog(ctx context.Context, x *exchange.Exchange) error {
 	for {
 		i := x.List.Known()
 		if i == x.List.Count() || !x.Pieces().Has(i) {
@@ -99,7 +149,7 @@ func (u *upstreamReader) hashBacklog(ctx context.Context, x *exchange.Exchange) 
 			return err
 		}
 		err = piece.NewHasher(x.List).Piece(*buf)
-		u.buffers.Put(buf)
+		r.upstreams.buffers.Put(buf)
 		if err != nil {
 			return err
 		}
@@ -110,52 +160,52 @@ func (u *upstreamReader) hashBacklog(ctx context.Context, x *exchange.Exchange) 
 // readPieces waits in the queue, and then reads the pieces [from, to) from the upstream in order; a to of -1 means
 // that the size is not known. It hashes and stores one piece while the next ones arrive. Errors are final, because the
 // upstream client has already retried.
-func (u *upstreamReader) readPieces(ctx context.Context, from, to int) error {
-	slot, leave, err := u.enterQueue(ctx)
+func (r *Reader) readPieces(ctx context.Context, from, to int) error {
+	slot, leave, err := r.enterQueue(ctx)
 	if err != nil {
 		return err
 	}
 	defer leave()
-	u.isRequesting.Store(true)
-	defer u.isRequesting.Store(false)
-	f, err := u.openFeed(ctx, from, to)
+	r.isRequesting.Store(true)
+	defer r.isRequesting.Store(false)
+	f, err := r.openFeed(ctx, from, to)
 	if f == nil {
 		return err
 	}
 	defer f.close()
-	w := &pieceWriter{recycle: u.recycleUpstream, queue: u.queue, x: f.x, slot: slot, stored: &u.stored, next: from}
-	err = u.useFeed(ctx, f, w)
+	w := &pieceWriter{recycle: r.upstreams.recycle, queue: r.upstreams.queue, x: f.x, slot: slot, stored: &r.stored, next: from}
+	err = r.useFeed(ctx, f, w)
 	return cmp.Or(w.wait(), err)
 }
 
 // openFeed sends the first request for the pieces [from, to); a to of -1 means to the end of a blob of unknown size.
 // The response creates the piece list if there is none. It returns nil without an error when there is nothing left to
 // read. The caller closes the feed.
-func (u *upstreamReader) openFeed(ctx context.Context, from, to int) (*feed, error) {
-	most := max(1, u.connectionsTo(u.demand.access().Repository))
-	if u.isTrial.Load() { // a trial measures one connection
+func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
+	most := max(1, r.upstreams.connections(r.demand.Access().Repository))
+	if r.isTrial.Load() { // a trial measures one connection
 		most = 1
 	}
-	to, n := u.firstRequest(from, to, most)
+	to, n := r.firstRequest(from, to, most)
 	if to == from {
 		return nil, nil //nolint:nilnil // there is nothing to read
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	sent := time.Now()
-	body, err := u.request(ctx, from, n)
+	body, err := r.request(ctx, from, n)
 	if err != nil {
 		cancel()
 		return nil, err
 	}
-	x := u.local.current()
+	x := r.local.Exchange()
 	if to < 0 {
 		to = x.List.Count()
 	}
 	f := &feed{
-		upstreams: u.upstreams, x: x, open: u.request, speed: &u.speed,
+		Upstreams: r.upstreams, x: x, open: r.request, speed: &r.speed,
 		to: to, ctx: ctx, cancel: cancel, width: 1, firstStored: make(chan struct{}),
 	}
-	f.depth = waitingPieces(u.feeds.Add(1))
+	f.depth = waitingPieces(r.upstreams.feeds.Add(1))
 	if f.depth < shortRequest || body.Skip > 0 {
 		// Many blobs saturate the network link together. Without ranges, every request would start at byte 0.
 		most = 1
@@ -175,10 +225,10 @@ func (u *upstreamReader) openFeed(ctx context.Context, from, to int) (*feed, err
 // The caller must read the pieces [from, end). end is less than to when pieces have arrived meanwhile, and equals from
 // when nothing is left to read. n is the request's length in bytes, or -1 for the rest of the blob. When connections is
 // above 1, a long read starts with only longRequest pieces, so that other connections can read the rest.
-func (u *upstreamReader) firstRequest(from, to, connections int) (end int, n int64) {
-	x := u.local.current()
+func (r *Reader) firstRequest(from, to, connections int) (end int, n int64) {
+	x := r.local.Exchange()
 	if x == nil {
-		return to, u.firstBytes(connections)
+		return to, r.firstBytes(connections)
 	}
 	if to < 0 {
 		to = x.List.Count()
@@ -199,8 +249,8 @@ func (u *upstreamReader) firstRequest(from, to, connections int) (end int, n int
 // firstBytes returns how many bytes the first upstream request should fetch of a blob that has no piece list yet. The
 // result covers longRequest pieces, so that other connections can fetch the rest in parallel. It is -1, meaning the
 // whole blob, if the blob is small or connections is below 2.
-func (u *upstreamReader) firstBytes(connections int) int64 {
-	size := u.demand.manifestSize()
+func (r *Reader) firstBytes(connections int) int64 {
+	size := r.demand.ManifestSize()
 	first := longRequest * piece.SizeFor(size)
 	if size < 2*first || connections < 2 {
 		return -1
@@ -209,10 +259,10 @@ func (u *upstreamReader) firstBytes(connections int) int64 {
 }
 
 // useFeed checks the feed's pieces and passes them to w.
-func (u *upstreamReader) useFeed(ctx context.Context, f *feed, w *pieceWriter) error {
+func (r *Reader) useFeed(ctx context.Context, f *feed, w *pieceWriter) error {
 	var h *piece.Hasher
 	for i := w.next; f.hasMore(i); i++ {
-		if err := u.queue.yield(ctx, w.slot); err != nil {
+		if err := r.upstreams.queue.yield(ctx, w.slot); err != nil {
 			return err
 		}
 		buf, err := f.next(ctx)
@@ -222,8 +272,8 @@ func (u *upstreamReader) useFeed(ctx context.Context, f *feed, w *pieceWriter) e
 		if h == nil || h.Next() != f.x.List.Known() {
 			h = piece.NewHasher(f.x.List)
 		}
-		if err := cmp.Or(u.checkPiece(f.x, h, i, *buf), w.wait()); err != nil {
-			u.recycleUpstream(buf)
+		if err := cmp.Or(r.checkPiece(f.x, h, i, *buf), w.wait()); err != nil {
+			r.upstreams.recycle(buf)
 			return err
 		}
 		w.start(buf)
@@ -268,63 +318,63 @@ func (w *pieceWriter) start(buf *[]byte) {
 func (w *pieceWriter) wait() error { return w.group.Wait() }
 
 // enterQueue blocks until the blob may be read from the upstream. The caller calls leave after the read.
-func (u *upstreamReader) enterQueue(ctx context.Context) (slot *queueSlot, leave func(), err error) {
-	size, upstream := u.demand.manifestSize(), u.demand.access().Repository.Upstream
-	slot = u.queue.enqueue(upstream, size > 0 && size <= smallBlob, &u.demand.wanted)
+func (r *Reader) enterQueue(ctx context.Context) (slot *queueSlot, leave func(), err error) {
+	size, upstream := r.demand.ManifestSize(), r.demand.Access().Repository.Upstream
+	slot = r.upstreams.queue.enqueue(upstream, size > 0 && size <= smallBlob, r.demand.Wanted())
 	if slot.isWaiting() {
-		stop := u.meters.Follow(u.local.life.meter(), upstream)
-		err = u.queue.await(ctx, slot)
+		stop := r.upstreams.meters.Follow(progress.From(ctx), upstream)
+		err = r.upstreams.queue.await(ctx, slot)
 		stop()
 	}
 	if err != nil {
 		return nil, nil, err
 	}
-	u.slot = slot
-	allReads, release := u.meters.Acquire(upstream)
-	unfollow := allReads.Follow(u.local.life.meter())
+	r.slot = slot
+	allReads, release := r.upstreams.meters.Acquire(upstream)
+	unfollow := allReads.Follow(progress.From(ctx))
 	return slot, func() {
 		unfollow()
 		release()
-		u.slot = nil
-		u.queue.leave(slot)
+		r.slot = nil
+		r.upstreams.queue.leave(slot)
 	}, nil
 }
 
 // request asks the upstream for n bytes, starting at piece from, or for the rest of the blob if n is negative. If
 // there is no piece list, it issues one with the size in the response. When sizes disagree, it measures the blob first.
 // The caller closes the body.
-func (u *upstreamReader) request(ctx context.Context, from int, n int64) (Body, error) {
-	x, blob := u.local.current(), u.blob()
+func (r *Reader) request(ctx context.Context, from int, n int64) (Body, error) {
+	x, blob := r.local.Exchange(), r.blob()
 	var list *piece.List
 	var off int64
 	if x != nil {
 		list = x.List
 		off, _ = list.Bounds(from)
 	}
-	body, err := u.open(ctx, blob, off, n)
-	if isMismatch(err) && list != nil && !u.sizeIsProven.Load() {
-		return Body{}, errors.Join(err, u.proveSize(ctx, list))
+	body, err := r.upstreams.open(ctx, blob, off, n)
+	if oci.IsMismatch(err) && list != nil && !r.sizeIsProven.Load() {
+		return Body{}, errors.Join(err, r.proveSize(ctx, list))
 	}
 	if err != nil {
 		return Body{}, err
 	}
-	u.demand.confirm(blob.access.Repository)
-	if u.isDoubtful(list, body.Size) {
+	r.demand.Confirm(blob.access.Repository)
+	if r.isDoubtful(list, body.Size) {
 		_ = body.Close() // the upstream may allow only one connection
-		if err := u.proveSize(ctx, list); err != nil {
+		if err := r.proveSize(ctx, list); err != nil {
 			return Body{}, err
 		}
-		return u.request(ctx, from, n)
+		return r.request(ctx, from, n)
 	}
 	if list != nil {
 		return body, nil
 	}
 	// The disk may hang, and an open request keeps clients waiting.
 	defer context.AfterFunc(ctx, func() { _ = body.Close() })()
-	err = u.issueList(body.Size)
-	if err == nil && u.local.isWhole() {
+	err = r.issueList(body.Size)
+	if err == nil && chans.IsClosed(r.local.Whole()) {
 		// Something else has stored it in the meantime.
-		err = fmt.Errorf("read %s: %w", u.local.digest, blobstore.ErrWhole)
+		err = fmt.Errorf("read %s: %w", r.digest, blobstore.ErrWhole)
 	}
 	if err != nil {
 		_ = body.Close()
@@ -335,7 +385,7 @@ func (u *upstreamReader) request(ctx context.Context, from int, n int64) (Body, 
 
 // checkPiece checks piece i from the upstream. The next piece of the chain extends the piece list; an earlier one must
 // match it. When it does not match a list from another node, the list may be false, and the swarm ends.
-func (u *upstreamReader) checkPiece(x *exchange.Exchange, h *piece.Hasher, i int, data []byte) error {
+func (r *Reader) checkPiece(x *exchange.Exchange, h *piece.Hasher, i int, data []byte) error {
 	known := x.List.Known()
 	var err error
 	switch {
@@ -344,18 +394,14 @@ func (u *upstreamReader) checkPiece(x *exchange.Exchange, h *piece.Hasher, i int
 	case i == h.Next():
 		err = h.Piece(data)
 	default:
-		err = fmt.Errorf("piece %d of %s: only %d can be checked: %w", i, u.local.digest, known, oci.ErrUnavailable)
+		err = fmt.Errorf("piece %d of %s: only %d can be checked: %w", i, r.digest, known, oci.ErrUnavailable)
 	}
-	if err != nil && i < known && !u.isOwnList(x) {
-		u.local.piecesDoNotLeadToDigest(x.List)
+	if err != nil && i < known && !r.local.IsOwnList(x.List) {
+		r.local.Refute(x.List)
 		return err
 	}
 	if err != nil {
-		return fmt.Errorf("upstream %s: %w", u.demand.access().Repository.Upstream, err)
+		return fmt.Errorf("upstream %s: %w", r.demand.Access().Repository.Upstream, err)
 	}
 	return nil
-}
-
-func (u *upstreamReader) isOwnList(x *exchange.Exchange) bool {
-	return u.local.listSender() == "" && !u.local.content.isRestored(x.List)
 }

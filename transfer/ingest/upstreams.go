@@ -1,23 +1,20 @@
-package transfer
+package ingest
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"sync/atomic"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/cache/farm/peers"
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/support/progress"
 	"github.com/pullonce/pullonce/internal/support/sleep"
-	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/traffic"
 )
 
 const (
@@ -33,31 +30,86 @@ const (
 	retryWanted, retryAhead = 500 * time.Millisecond, 10 * time.Second
 )
 
-// upstreams is this node's way to the upstreams, for all swarms and pass-throughs.
-type upstreams struct {
-	*resources
+// An OpenFunc is like Upstream.Blob.
+type OpenFunc func(ctx context.Context, a Access, d oci.Digest, off, n int64) (Body, error)
+
+// Parts are the dependencies of Upstreams.
+type Parts struct {
+	Upstream Upstream
+	// Connections returns how many ranges of one blob of a repository may be read at once.
+	Connections func(oci.Repository) int
+	// Proxy returns the way through another node while this one has no egress, and nil otherwise.
+	Proxy   func() OpenFunc
+	Buffers *piece.Buffers
+	Traffic *traffic.Counters
+}
+
+// Upstreams is this node's way to the upstreams, for all swarms and pass-throughs.
+type Upstreams struct {
+	budget      int64    // bytes
 	upstream    Upstream // only open may read from it
 	connections func(oci.Repository) int
-	queue       *readQueue
-	measured    *lru.Cache[oci.Digest, int64] // sizes that the digest has proven, of blobs whose size was in doubt
-	feeds       atomic.Int64                  // blobs that are being read
+	proxy       func() OpenFunc
+	buffers     *piece.Buffers
+	traffic     *traffic.Counters
+	log         *slog.Logger
+
+	queue    *readQueue
+	meters   progress.Table                // of all reads from one upstream, by its name
+	measured *lru.Cache[oci.Digest, int64] // sizes that the digest has proven, of blobs whose size was in doubt
+	feeds    atomic.Int64                  // blobs that are being read
+	buffered atomic.Int64                  // bytes of pieces in memory
+}
+
+// New returns the Upstreams of a node that may keep about budget bytes of pieces in memory.
+func New(budget int64, parts Parts, log *slog.Logger) *Upstreams {
+	return &Upstreams{
+		budget: budget, upstream: parts.Upstream, connections: parts.Connections, proxy: parts.Proxy,
+		buffers: parts.Buffers, traffic: parts.Traffic, log: log,
+		queue: newReadQueue(budget), measured: lru.New[oci.Digest, int64](maxMeasured, timing.Distrust),
+	}
+}
+
+// Buffered returns the bytes of pieces that were read and are not stored yet.
+func (u *Upstreams) Buffered() int64 { return u.buffered.Load() }
+
+// Flow is Upstream.Flow.
+func (u *Upstreams) Flow(repo oci.Repository) Flow { return u.upstream.Flow(repo) }
+
+// Reprioritize starts queued reads that may run now. Call it when a client begins to wait for a blob.
+func (u *Upstreams) Reprioritize() { u.queue.admit() }
+
+// recycle takes back the buffer of a piece.
+func (u *Upstreams) recycle(buf *[]byte) {
+	u.buffered.Add(-int64(len(*buf)))
+	u.buffers.Put(buf)
 }
 
 // An upstreamBlob says what is read from an upstream.
 type upstreamBlob struct {
-	access UpstreamAccess
+	access Access
 	digest oci.Digest
 	slot   *queueSlot // nil for bytes that are passed through
+}
+
+// Open is like Upstream.Blob, for bytes that are not stored. It does not wait in the queue.
+func (u *Upstreams) Open(ctx context.Context, a Access, d oci.Digest, off, n int64) (Body, error) {
+	return u.open(ctx, upstreamBlob{access: a, digest: d}, off, n)
+}
+
+// Measure finds out the size of a blob in bytes by reading all of it, and caches the result. inManifest is the size
+// according to a manifest, or 0.
+func (u *Upstreams) Measure(ctx context.Context, a Access, d oci.Digest, inManifest int64) (int64, error) {
+	return u.measure(ctx, upstreamBlob{access: a, digest: d}, inManifest)
 }
 
 // open is like Upstream.Blob, but reads through another node if this one has no egress, and retries while the upstream
 // responds with 429. Many upstreams limit concurrent downloads, and a client must not get an error because the farm's
 // own prefetches have used up that limit.
-func (u *upstreams) open(ctx context.Context, blob upstreamBlob, off, n int64) (Body, error) {
+func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, off, n int64) (Body, error) {
 	r, d := blob.access, blob.digest
-	if proxy, ok := u.egressProxy(); ok {
-		w := Want{Repository: r.Repository, Digest: d, Anonymous: r.Anonymous, node: r.Node, token: r.Token}
-		return u.openThrough(ctx, proxy, w, off, n)
+	if proxy := u.proxy(); proxy != nil {
+		return proxy(ctx, r, d, off, n)
 	}
 	start, meter := time.Now(), progress.From(ctx)
 	body, err := u.upstream.Blob(ctx, r, d, off, n)
@@ -105,9 +157,7 @@ func pauseThrottled(ctx context.Context, slot *queueSlot, retryAfter time.Durati
 	}
 }
 
-// measure finds out the size of a blob by reading all of it, and caches the result. inManifest is the size according to
-// a manifest, or 0.
-func (u *upstreams) measure(ctx context.Context, blob upstreamBlob, inManifest int64) (int64, error) {
+func (u *Upstreams) measure(ctx context.Context, blob upstreamBlob, inManifest int64) (int64, error) {
 	d := blob.digest
 	if size, known := u.measured.Get(d); known {
 		return size, nil
@@ -125,87 +175,4 @@ func (u *upstreams) measure(ctx context.Context, blob upstreamBlob, inManifest i
 	u.log.Info("blob was measured, because its size was in doubt", slog.String("digest", d.String()),
 		slog.Int64("bytes", size))
 	return size, nil
-}
-
-// connectionsTo returns how many ranges of one blob of a repository may be read at once. 0 means that its upstream does
-// not support ranges, and a negative result that its upstream is not configured.
-func (u *upstreams) connectionsTo(repo oci.Repository) int {
-	if u.connections == nil {
-		return u.cfg.UpstreamConnections
-	}
-	return u.connections(repo)
-}
-
-// egressProxy returns a node through which this one can read the upstream, if it has no egress itself. That is needed
-// only when no node with egress can store the blob. It falls back to a silent node if there is no other, because it may
-// only be busy.
-func (u *upstreams) egressProxy() (proxy member.Member, ok bool) {
-	if u.hasEgress() {
-		return proxy, false
-	}
-	for id := range u.members.View().IDs() {
-		m, _ := u.members.Lookup(id)
-		if !m.Egress {
-			continue
-		}
-		if m.Alive() && u.peers.StatusOf(id) == peers.Responsive {
-			return m, true
-		}
-		proxy, ok = m, true
-	}
-	return proxy, ok
-}
-
-// openThrough is like Upstream.Blob, but reads through the node proxy.
-func (u *upstreams) openThrough(ctx context.Context, proxy member.Member, w Want, off, n int64) (Body, error) {
-	r := &proxyReader{off: off, end: off + n}
-	if n < 0 {
-		r.end = piece.MaxBlobSize
-	}
-	r.request = func(off, n int64) (chunk, error) {
-		defer progress.From(ctx).Open(timing.GiveUp)()
-		defer progress.From(ctx).Note()
-		return u.requestRange(ctx, proxy, w, transferpb.RangeRequest_MODE_UPSTREAM, off, n)
-	}
-	size, err := r.fill()
-	body := Body{ReadCloser: io.NopCloser(r), End: r.end, Size: size}
-	if n < 0 {
-		body.End = size
-	}
-	return body, err
-}
-
-// A proxyReader reads a range of a blob with one request for each block.
-type proxyReader struct {
-	request  func(off, n int64) (chunk, error)
-	off, end int64 // of the bytes that were not requested yet
-	unread   []byte
-}
-
-func (r *proxyReader) Read(p []byte) (int, error) {
-	if len(r.unread) == 0 && r.off < r.end {
-		if _, err := r.fill(); err != nil {
-			return 0, err
-		}
-	}
-	if len(r.unread) == 0 {
-		return 0, io.EOF
-	}
-	n := copy(p, r.unread)
-	r.unread = r.unread[n:]
-	return n, nil
-}
-
-// fill requests the next block, and returns the blob's size.
-func (r *proxyReader) fill() (size int64, err error) {
-	n := min(blockSize, r.end-r.off)
-	c, err := r.request(r.off, n)
-	if err != nil {
-		return 0, err
-	}
-	r.unread, r.off = c.data, r.off+int64(len(c.data))
-	if int64(len(c.data)) < n || r.off == c.size {
-		r.end = r.off
-	}
-	return c.size, nil
 }

@@ -1,4 +1,4 @@
-package transfer
+package ingest
 
 import (
 	"context"
@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/transfer/exchange"
 )
 
@@ -26,7 +27,7 @@ const (
 // when one does not saturate the network link. It never requests a byte twice, and cancels no request while it is in
 // use, because the bytes of an aborted response are already spent. It is not safe for concurrent use.
 type feed struct {
-	*upstreams
+	*Upstreams
 	open      func(ctx context.Context, from int, n int64) (Body, error) // requests n bytes from a piece on
 	speed     *speedometer
 	x         *exchange.Exchange
@@ -99,7 +100,7 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 		select {
 		case r.pieces <- buf:
 		case <-f.ctx.Done():
-			f.recycleUpstream(buf)
+			f.recycle(buf)
 			return f.ctx.Err()
 		}
 		// Clients wait for this piece, and reading ahead would compete with it for the processors.
@@ -114,7 +115,7 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 	return nil
 }
 
-// readOne reads piece i from an open response, in a buffer that recycleUpstream takes back.
+// readOne reads piece i from an open response, in a buffer that recycle takes back.
 func (f *feed) readOne(body io.Reader, i int) (*[]byte, error) {
 	_, n := f.x.List.Bounds(i)
 	buf := f.buffers.Get(n)
@@ -124,7 +125,7 @@ func (f *feed) readOne(body io.Reader, i int) (*[]byte, error) {
 	if err == nil || n == 0 {
 		return buf, nil
 	}
-	f.recycleUpstream(buf)
+	f.recycle(buf)
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		err = fmt.Errorf("upstream ended within piece %d of %s: %w", i, f.x.List.Digest(), oci.ErrUnavailable)
 	}
@@ -153,13 +154,13 @@ func (f *feed) hasMore(at int) bool {
 // hasWaiting reports whether the next piece has arrived.
 func (f *feed) hasWaiting() bool { return len(f.requests) > 0 && len(f.requests[0].pieces) > 0 }
 
-// next blocks until the next piece has arrived, and returns it in a buffer that recycleUpstream takes back.
+// next blocks until the next piece has arrived, and returns it in a buffer that recycle takes back.
 func (f *feed) next(ctx context.Context) (*[]byte, error) {
 	for len(f.requests) > 0 {
 		r := f.requests[0]
 		if r.from == 0 && r.taken == 1 {
 			runtime.Gosched() // the clients that piece 0 has woken run first
-			closeOnce(f.firstStored)
+			chans.CloseOnce(f.firstStored)
 		}
 		select {
 		case buf, ok := <-r.pieces:
@@ -217,7 +218,7 @@ func (f *feed) hasFreeConnection() bool {
 		return open == 0
 	}
 	// A request that is complete leaves its connection to the next one, while its pieces wait for the earlier ones.
-	hasMemory := open < f.width || f.buffered.Load() < f.cfg.Budget/4
+	hasMemory := open < f.width || f.buffered.Load() < f.budget/4
 	return hasMemory && f.running.Load() < int64(f.width)
 }
 
@@ -235,7 +236,7 @@ func (f *feed) close() {
 	f.cancel()
 	for _, r := range f.requests {
 		for buf := range r.pieces {
-			f.recycleUpstream(buf)
+			f.recycle(buf)
 		}
 	}
 	f.readers.Wait()

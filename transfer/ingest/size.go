@@ -1,4 +1,4 @@
-package transfer
+package ingest
 
 import (
 	"context"
@@ -9,7 +9,7 @@ import (
 )
 
 // The size of a blob comes from the upstream's headers or from a manifest. Both can be wrong; only the digest decides.
-// While the two agree, nothing is checked. Otherwise the upstreamReader measures the blob, which costs one more read of
+// While the two agree, nothing is checked. Otherwise the Reader measures the blob, which costs one more read of
 // it.
 
 // maxMeasured limits the blobs whose measured size is remembered.
@@ -18,17 +18,17 @@ const maxMeasured = 4096
 // isDoubtful reports whether the blob's size must be measured before the blob is read: the sizes from the upstream, the
 // manifest and list disagree, or none of them is usable. announced is the upstream's size, negative for none. list may
 // be nil.
-func (u *upstreamReader) isDoubtful(list *piece.List, announced int64) bool {
-	if u.sizeIsProven.Load() {
+func (r *Reader) isDoubtful(list *piece.List, announced int64) bool {
+	if r.sizeIsProven.Load() {
 		return false
 	}
-	inManifest := u.demand.manifestSize()
+	inManifest := r.demand.ManifestSize()
 	if list != nil {
 		upstreamDiffers := announced >= 0 && announced != list.Size()
 		manifestDiffers := inManifest > 0 && inManifest != list.Size()
 		return upstreamDiffers || manifestDiffers
 	}
-	if _, wasMeasured := u.measured.Get(u.local.digest); wasMeasured {
+	if _, wasMeasured := r.upstreams.measured.Get(r.digest); wasMeasured {
 		return true
 	}
 	if announced < 0 {
@@ -39,34 +39,34 @@ func (u *upstreamReader) isDoubtful(list *piece.List, announced int64) bool {
 
 // proveSize measures the blob. Without a piece list, it issues one with that size. If list has another size, it ends
 // the swarm, and the clients start again.
-func (u *upstreamReader) proveSize(ctx context.Context, list *piece.List) error {
-	size, err := u.measure(ctx, u.blob(), u.demand.manifestSize())
+func (r *Reader) proveSize(ctx context.Context, list *piece.List) error {
+	size, err := r.upstreams.measure(ctx, r.blob(), r.demand.ManifestSize())
 	if err != nil {
 		return err
 	}
 	if list != nil && list.Size() != size {
-		u.local.piecesDoNotLeadToDigest(list)
+		r.local.Refute(list)
 		return fmt.Errorf("%s has %d bytes, its piece list says %d: %w",
-			u.local.digest, size, list.Size(), &oci.MismatchError{Digest: u.local.digest, Piece: -1})
+			r.digest, size, list.Size(), &oci.MismatchError{Digest: r.digest, Piece: -1})
 	}
-	u.sizeIsProven.Store(true)
+	r.sizeIsProven.Store(true)
 	if list != nil {
 		return nil
 	}
-	return u.issueList(size)
+	return r.issueList(size)
 }
 
 // issueList issues the piece list of the blob with the size that the upstream has announced or, if that is negative,
 // with the manifest's.
-func (u *upstreamReader) issueList(size int64) error {
-	u.sizeFromManifest = size < 0
-	if u.sizeFromManifest {
-		size = u.demand.manifestSize()
+func (r *Reader) issueList(size int64) error {
+	r.sizeFromManifest = size < 0
+	if r.sizeFromManifest {
+		size = r.demand.ManifestSize()
 	}
-	if err := checkMaxSize(u.local.digest, size); err != nil {
+	if err := checkMaxSize(r.digest, size); err != nil {
 		return err
 	}
-	return u.local.useList(piece.Common(u.local.digest, size), "")
+	return r.local.UseList(piece.Common(r.digest, size))
 }
 
 // checkMaxSize returns oci.ErrUnavailable when a blob of size bytes is too large for a piece list.

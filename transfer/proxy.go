@@ -1,0 +1,103 @@
+package transfer
+
+import (
+	"context"
+	"io"
+
+	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/cache/farm/peers"
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/support/progress"
+	transferpb "github.com/pullonce/pullonce/proto/transfer"
+	"github.com/pullonce/pullonce/transfer/ingest"
+	"github.com/pullonce/pullonce/transfer/piece"
+)
+
+// proxy implements ingest.Parts.Proxy.
+func (r *resources) proxy() ingest.OpenFunc {
+	m, ok := r.egressProxy()
+	if !ok {
+		return nil
+	}
+	return func(ctx context.Context, a ingest.Access, d oci.Digest, off, n int64) (ingest.Body, error) {
+		w := Want{Repository: a.Repository, Digest: d, Anonymous: a.Anonymous, node: a.Node, token: a.Token}
+		return r.openThrough(ctx, m, w, off, n)
+	}
+}
+
+// egressProxy returns a node through which this one can read the upstream, if it has no egress itself. That is needed
+// only when no node with egress can store the blob. It falls back to a silent node if there is no other, because it may
+// only be busy.
+func (r *resources) egressProxy() (proxy member.Member, ok bool) {
+	if r.hasEgress() {
+		return proxy, false
+	}
+	for id := range r.members.View().IDs() {
+		m, _ := r.members.Lookup(id)
+		if !m.Egress {
+			continue
+		}
+		if m.Alive() && r.peers.StatusOf(id) == peers.Responsive {
+			return m, true
+		}
+		proxy, ok = m, true
+	}
+	return proxy, ok
+}
+
+// openThrough is like ingest.Upstream.Blob, but reads through the node proxy.
+func (r *resources) openThrough(
+	ctx context.Context, proxy member.Member, w Want, off, n int64,
+) (ingest.Body, error) {
+	reader := &proxyReader{off: off, end: off + n}
+	if n < 0 {
+		reader.end = piece.MaxBlobSize
+	}
+	reader.request = func(off, n int64) (chunk, error) {
+		defer progress.From(ctx).Open(timing.GiveUp)()
+		defer progress.From(ctx).Note()
+		return r.requestRange(ctx, proxy, w, transferpb.RangeRequest_MODE_UPSTREAM, off, n)
+	}
+	size, err := reader.fill()
+	body := ingest.Body{ReadCloser: io.NopCloser(reader), End: reader.end, Size: size}
+	if n < 0 {
+		body.End = size
+	}
+	return body, err
+}
+
+// A proxyReader reads a range of a blob with one request for each block.
+type proxyReader struct {
+	request  func(off, n int64) (chunk, error)
+	off, end int64 // of the bytes that were not requested yet
+	unread   []byte
+}
+
+func (r *proxyReader) Read(p []byte) (int, error) {
+	if len(r.unread) == 0 && r.off < r.end {
+		if _, err := r.fill(); err != nil {
+			return 0, err
+		}
+	}
+	if len(r.unread) == 0 {
+		return 0, io.EOF
+	}
+	n := copy(p, r.unread)
+	r.unread = r.unread[n:]
+	return n, nil
+}
+
+// fill requests the next block, and returns the blob's size.
+func (r *proxyReader) fill() (size int64, err error) {
+	n := min(blockSize, r.end-r.off)
+	c, err := r.request(r.off, n)
+	if err != nil {
+		return 0, err
+	}
+	r.unread, r.off = c.data, r.off+int64(len(c.data))
+	if int64(len(c.data)) < n || r.off == c.size {
+		r.end = r.off
+	}
+	return c.size, nil
+}
