@@ -81,8 +81,9 @@ func (n *Network) CPUDelay() time.Duration {
 	return min(pausesPerTransfer*n.pauses.Recent(), timing.MaxPatience-timing.MinPatience)
 }
 
-// busyPause is the delay of a timer that shows a shortage of CPU. Go's own scheduler causes up to 20 ms.
-const busyPause = 50 * time.Millisecond
+// busyPause is the delay of a timer that shows a shortage of CPU. On a quiet host timers are late by about 1 ms. On one
+// whose run queue is never empty, most still are, but one in ten is later than this.
+const busyPause = 15 * time.Millisecond
 
 // IsShortOfCPU reports whether this process has lately been kept waiting for a CPU. What it measures of other nodes then
 // says little about them.
