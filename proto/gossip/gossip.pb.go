@@ -95,7 +95,7 @@ type Meta struct {
 	// two queued messages of equal length.
 	Padding        []byte `protobuf:"bytes,15,opt,name=padding,proto3" json:"padding,omitempty"`
 	Token          string `protobuf:"bytes,14,opt,name=token,proto3" json:"token,omitempty"`                                           // id of the agent token that the node has joined with
-	Impaired       bool   `protobuf:"varint,16,opt,name=impaired,proto3" json:"impaired,omitempty"`                                    // its disk cannot store blobs, or its successor was much faster
+	Impaired       bool   `protobuf:"varint,16,opt,name=impaired,proto3" json:"impaired,omitempty"`                                    // its disk cannot store blobs
 	CatalogVersion uint64 `protobuf:"fixed64,20,opt,name=catalog_version,json=catalogVersion,proto3" json:"catalog_version,omitempty"` // of a server: HelloReply.version of the catalog
 	PlanVersion    uint64 `protobuf:"fixed64,21,opt,name=plan_version,json=planVersion,proto3" json:"plan_version,omitempty"`          // of the catalog's leader: a prefix of the hash of the pins and warm images
 	FastStart      bool   `protobuf:"varint,22,opt,name=fast_start,json=fastStart,proto3" json:"fast_start,omitempty"`                 // its host mounts unpacked layers

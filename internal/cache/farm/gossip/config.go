@@ -90,8 +90,8 @@ type Timings struct {
 }
 
 // LAN returns the timings for a datacenter. They are patient, because hosts that are short of CPU respond late, and
-// each false verdict causes more gossip. A dead member counts as gone after about 40 s in a farm of up to ten, 70 s in one
-// of 100, and 100 s in one of 1,000. Pulls do not wait for that: they probe their peers themselves.
+// each false verdict causes more gossip. A dead member counts as gone after about 40 s in a farm of up to ten, and
+// each further factor of ten adds 30 s. Pulls do not wait for that: they probe their peers themselves.
 func LAN() Timings {
 	return Timings{
 		ProbeInterval:    5 * time.Second,
