@@ -57,8 +57,8 @@ func (r *resources) blameSender(d oci.Digest, node string) error {
 	return &tracker.FalseError{Node: node, Err: &oci.MismatchError{Digest: d, Piece: -1}}
 }
 
-// ReceivedWrongPiece implements exchange.Observer. A wrong piece is the sender's fault, except in two cases that show the piece
-// list to be false. If this node is registered with the sender, it fails over to the next source.
+// ReceivedWrongPiece implements exchange.Observer. A wrong piece is the sender's fault, except in two cases that show
+// the piece list to be false. If this node is registered with the sender, it fails over to the next source.
 func (b *localBlob) ReceivedWrongPiece(list *piece.List, i int, node string) {
 	chainIsOpen := i == list.Count()-1 && node == b.listSender() // the list's own sender cannot close it
 	parentDisagrees := b.yieldsToParent(list) && b.route.find(node) != nil
@@ -71,8 +71,8 @@ func (b *localBlob) ReceivedWrongPiece(list *piece.List, i int, node string) {
 	}
 }
 
-// yieldsToParent reports whether list counts as false when a parent contradicts it. A restored list does, unless this node
-// is reading the upstream, which will show the truth.
+// yieldsToParent reports whether list counts as false when a parent contradicts it. A restored list does, unless this
+// node is reading the upstream, which will show the truth.
 func (b *localBlob) yieldsToParent(list *piece.List) bool {
 	return b.content.isRestored(list) && !b.isSource()
 }
@@ -100,9 +100,9 @@ func (b *localBlob) listSender() string {
 	return b.listFrom
 }
 
-// parentCallsListFalse ends the swarm because the parent says that its piece list does not lead to the digest. The pieces
-// are deleted, and the clients start again. When the list came from that parent, another node issues the next one. A node
-// that reads the upstream itself ignores the parent.
+// parentCallsListFalse ends the swarm because the parent says that its piece list does not lead to the digest. The
+// pieces are deleted, and the clients start again. When the list came from that parent, another node issues the next
+// one. A node that reads the upstream itself ignores the parent.
 func (b *localBlob) parentCallsListFalse(parent string) {
 	list, _ := b.content.get()
 	if list == nil || b.isSource() || b.life.failure() != nil {

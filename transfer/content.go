@@ -69,8 +69,8 @@ func (c *content) get() (*piece.List, blobData) {
 	return c.list, c.data
 }
 
-// isRestored reports whether list comes from the file of an interrupted download, on this node or on another. It may hold
-// a wrong byte of the upstream, so it proves nothing against another node, and nobody is to blame for it.
+// isRestored reports whether list comes from the file of an interrupted download, on this node or on another. It may
+// hold a wrong byte of the upstream, so it proves nothing against another node, and nobody is to blame for it.
 func (c *content) isRestored(list *piece.List) bool { return c.restored.Load() == list }
 
 // set replaces the piece list and the data, and returns the old data. The caller holds files exclusively and closes the
@@ -94,8 +94,8 @@ func (c *content) close() {
 	data.close()
 }
 
-// ReadPiece returns piece i of list in a buffer that the caller recycles. The error is exchange.ErrOtherList when the blob has
-// another list now.
+// ReadPiece returns piece i of list in a buffer that the caller recycles. The error is exchange.ErrOtherList when the
+// blob has another list now.
 func (c *content) ReadPiece(ctx context.Context, list *piece.List, i int) (*[]byte, error) {
 	c.files.RLock()
 	defer c.files.RUnlock()

@@ -31,8 +31,8 @@ type localBlob struct {
 	// Each of these channels is closed before the next one.
 	sized  chan struct{} // size is set. This needs no disk, so clients get their headers while it hangs
 	listed chan struct{} // there is a piece list, and an exchange
-	// Clients and registered nodes may have the list and its pieces. A restored list is held back until a parent has sent
-	// the same midstates, the digest has proven it, or timing.Unproven is over.
+	// Clients and registered nodes may have the list and its pieces. A restored list is held back until a parent has
+	// sent the same midstates, the digest has proven it, or timing.Unproven is over.
 	released chan struct{}
 	whole    chan struct{} // every piece is here, and was checked by this process
 

@@ -252,8 +252,8 @@ func (mgr *Manager) Deleted(d oci.Digest) {
 	mgr.tracker.BlobChanged(d)
 }
 
-// Holding returns the piece list of a blob that this node fetches or serves now, and the pieces that it has. ok is false
-// when it does neither, or has no piece list yet.
+// Holding returns the piece list of a blob that this node fetches or serves now, and the pieces that it has. ok is
+// false when it does neither, or has no piece list yet.
 func (mgr *Manager) Holding(d oci.Digest) (_ tracker.Holding, ok bool) {
 	s := mgr.find(d)
 	if s == nil {

@@ -18,7 +18,8 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// A parentCall is this node's registration with its parent: the root of the swarm, or a node that is registered in turn.
+// A parentCall is this node's registration with its parent: the root of the swarm, or a node that is registered in
+// turn.
 type parentCall struct {
 	*resources
 	parent member.Member
@@ -253,8 +254,8 @@ func (c *parentCall) moved(r *transferpb.RegisterReply) error {
 	return &tracker.MovedError{Node: r.GetRedirect()}
 }
 
-// receiveInline verifies and stores a small blob that the parent has sent in one message, after waiting for the download
-// rate limit. If the digest does not match, it blames the parent and returns an error.
+// receiveInline verifies and stores a small blob that the parent has sent in one message, after waiting for the
+// download rate limit. If the digest does not match, it blames the parent and returns an error.
 func (c *parentCall) receiveInline(ctx context.Context, data []byte) error {
 	d, n := c.local.digest, int64(len(data))
 	c.traffic.Origins.Add(d, c.parent.ID, n)

@@ -113,13 +113,13 @@ type Stats struct {
 func (mgr *Manager) Stats() Stats {
 	c, network := mgr.traffic, mgr.peers.Stats()
 	s := Stats{
-		UpstreamBytes: c.UpstreamBytes.Load(), SentBytes: c.SentBytes.Load(), ReceivedBytes: c.ReceivedBytes.Load(),
-		CrossZoneBytes: c.CrossZoneBytes.Load(), PiecesSent: c.PiecesSent.Load(), PiecesReceived: c.PiecesReceived.Load(),
-		Scatters: c.Scatters.Load(), Busy: c.Busy.Load(), Duplicates: c.Duplicates.Load(),
-		Mismatches: c.Mismatches.Load(),
-		Takeovers:  c.Takeovers.Load(), Fallbacks: mgr.tracker.Fallbacks(), FalseLists: c.FalseLists.Load(),
-		Trials: c.Trials.Load(), PassedThrough: c.PassedThrough.Load(), Lost: network.Lost,
-		RefusedConnections: network.Refused, ColdRangeBytes: c.ColdRangeBytes.Load(),
+		UpstreamBytes: c.UpstreamBytes.Load(), ColdRangeBytes: c.ColdRangeBytes.Load(),
+		SentBytes: c.SentBytes.Load(), ReceivedBytes: c.ReceivedBytes.Load(), CrossZoneBytes: c.CrossZoneBytes.Load(),
+		PiecesSent: c.PiecesSent.Load(), PiecesReceived: c.PiecesReceived.Load(),
+		Scatters: c.Scatters.Load(), Busy: c.Busy.Load(),
+		Duplicates: c.Duplicates.Load(), Mismatches: c.Mismatches.Load(), FalseLists: c.FalseLists.Load(),
+		Trials: c.Trials.Load(), Takeovers: c.Takeovers.Load(), PassedThrough: c.PassedThrough.Load(),
+		Fallbacks: mgr.tracker.Fallbacks(), Lost: network.Lost, RefusedConnections: network.Refused,
 		Registrations: int(mgr.registrations.Load()),
 	}
 	for _, b := range mgr.swarms() {

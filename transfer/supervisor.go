@@ -107,7 +107,8 @@ type downloadWatch struct {
 	before, bytes int64     // Flow.Bytes at those times
 }
 
-// measure updates pace. remaining are the bytes of the blob that are still to be read, and a measurement takes patience.
+// measure updates pace. remaining are the bytes of the blob that are still to be read, and a measurement takes
+// patience.
 func (w *downloadWatch) measure(flow ingest.Flow, remaining int64, patience time.Duration) {
 	now, bytes := time.Now(), flow.Bytes
 	restart := downloadWatch{since: now, moved: now, before: bytes, bytes: bytes}

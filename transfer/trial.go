@@ -138,8 +138,8 @@ func (s *blobSwarm) isDelayed(delay tracker.Delay) bool {
 	return s.local.current().LagsBehindRoot()
 }
 
-// deliveredBytes returns a total of the blob's whole pieces that grows as fast as the slow part of the swarm works. For a
-// slow download these are the pieces that the root has read, and otherwise those that peers have sent to this node.
+// deliveredBytes returns a total of the blob's whole pieces that grows as fast as the slow part of the swarm works. For
+// a slow download these are the pieces that the root has read, and otherwise those that peers have sent to this node.
 func (s *blobSwarm) deliveredBytes(delay tracker.Delay) int64 {
 	if delay.InDownload {
 		return s.local.rootBytes.Load()

@@ -136,7 +136,7 @@ func TestOnlyCountedExceptionsExcuseAFewBytesThatCrossTwice(t *testing.T) {
 			Again: &againReport{},
 		}
 		if err := r.check(); (err == nil) != c.ok {
-			t.Errorf("check of %d bytes with the exceptions %v = %v; want success: %v", c.bytes, c.exceptions, err, c.ok)
+			t.Errorf("check of %d bytes and %v = %v; want success: %v", c.bytes, c.exceptions, err, c.ok)
 		}
 	}
 }

@@ -53,7 +53,8 @@ func (f *farm) statuses(ctx context.Context, nodes []*procfarm.Node, served int6
 	return out, nil
 }
 
-// exceptions returns how often the nodes have read the upstream although another node may have had the bytes, by reason.
+// exceptions returns how often the nodes have read the upstream although another node may have had the bytes, by
+// reason.
 func (f *farm) exceptions(ctx context.Context, nodes []*procfarm.Node) (map[string]int64, error) {
 	counts := map[string]int64{}
 	for _, n := range nodes {

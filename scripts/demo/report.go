@@ -25,7 +25,8 @@ type report struct {
 	PulledBytes   int64   `json:"pulled_bytes"`   // by all hosts
 	SavedBytes    int64   `json:"saved_bytes"`    // pulled, without those from the upstream
 
-	// Exceptions counts the events for which a farm may read bytes twice, by their name. It is empty if there were none.
+	// Exceptions counts the events for which a farm may read bytes twice, by their name. It is empty if there were
+	// none.
 	Exceptions map[string]int64 `json:"exceptions,omitempty"`
 	// CPUBusy is the share of the machine's CPU time that was in use during the first pull; 0 when it is not known.
 	CPUBusy float64 `json:"cpu_busy"`

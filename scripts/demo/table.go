@@ -40,7 +40,8 @@ func (r *report) print(out io.Writer) {
 	p("Saved           %s", r.saved())
 	p("Time            %s", r.time())
 	if r.CPUBusy >= cpuLimit {
-		p("                The CPU limited this run: all hosts share this machine, which was %.0f%% busy.", 100*r.CPUBusy)
+		p("                The CPU limited this run: all hosts share this machine, which was %.0f%% busy.",
+			100*r.CPUBusy)
 	}
 	if w := r.Without; w != nil {
 		p("Without a farm  %.2f s, %s over the link", w.Seconds, size(w.UpstreamBytes))

@@ -175,7 +175,8 @@ func (d *day) busyDisks() fault {
 	what, slowDown := "stall", (*baddisk.Disk).Freeze
 	switch d.random.IntN(3) {
 	case 0:
-		what, slowDown = "need 2.5 s for an fsync", func(disk *baddisk.Disk) { disk.DelaySyncs(2500 * time.Millisecond) }
+		const delay = 2500 * time.Millisecond
+		what, slowDown = "need 2.5 s for an fsync", func(disk *baddisk.Disk) { disk.DelaySyncs(delay) }
 	case 1:
 		what, slowDown = "write only 0.5 MiB/s", func(disk *baddisk.Disk) { disk.Limit(mib / 2) }
 	}
@@ -247,8 +248,8 @@ func (d *day) lyingUpstream(e *episode) fault {
 	return fault{description, nil, wrongUpstream, func() {}, func() { _ = e.image.registry.ClearFault(id) }}
 }
 
-// leaveWrongFiles runs at once. A client gives up a download that has met a wrong byte, which stays in the partial files
-// of its host and of the layer's owner.
+// leaveWrongFiles runs at once. A client gives up a download that has met a wrong byte, which stays in the partial
+// files of its host and of the layer's owner.
 func (d *day) leaveWrongFiles(image upstreamImage, layer images.Blob) fault {
 	n, u := pick(d, d.Nodes), image.registry
 	get := hub.Fault{Kind: hub.Blob, Method: "GET", Ref: layer.Digest.String()}

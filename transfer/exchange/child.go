@@ -83,8 +83,8 @@ func (c *Child) Remove() {
 	x.Notify()
 }
 
-// NoteReport processes a later request of the node. It gets more neighbours if it needs them, and is recorded as a holder
-// if it has the whole blob.
+// NoteReport processes a later request of the node. It gets more neighbours if it needs them, and is recorded as a
+// holder if it has the whole blob.
 func (c *Child) NoteReport(q *transferpb.RegisterRequest) {
 	x, n := c.x, c.node
 	x.mu.Lock()

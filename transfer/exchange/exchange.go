@@ -60,7 +60,8 @@ type Observer interface {
 type Store interface {
 	// ReadPiece returns piece i in a buffer from Parts.Buffers.
 	ReadPiece(ctx context.Context, list *piece.List, i int) (*[]byte, error)
-	// OpenPiece returns a file at the start of piece i, which the caller closes, or nil if only ReadPiece can deliver it.
+	// OpenPiece returns a file at the start of piece i, which the caller closes, or nil if only ReadPiece can deliver
+	// it.
 	OpenPiece(list *piece.List, i int) *os.File
 	// WritePiece stores the verified piece i, whose bytes are in parts.
 	WritePiece(list *piece.List, i int, parts ...[]byte) error

@@ -179,7 +179,8 @@ func TestAPieceThatIsLostBeforeTheCommitIsFetchedAgain(t *testing.T) {
 		owner.Disk.DelaySyncs(time.Second)
 		testfarm.PullAt(t, testfarm.AppRepo, d, owner)
 		testfarm.NoError(t, os.Truncate(partialFile(t, owner, d), 2*mib))
-		testfarm.WantWithin(t, "the pull", testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Nodes[0])(), maxBadHostDelay)
+		took := testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Nodes[0])()
+		testfarm.WantWithin(t, "the pull", took, maxBadHostDelay)
 		testfarm.PullAt(t, testfarm.AppRepo, d, owner)
 	})
 }

@@ -88,8 +88,8 @@ func (r *Reader) Stored() int64 { return r.stored.Load() }
 // ErrNobody says that no member has a hosted blob, which has no upstream.
 var ErrNobody = oci.FarmError("no reachable node has the blob")
 
-// Run reads every piece that no live node has, until the blob is whole here. It reports progress to the meter in ctx. It
-// returns ErrNobody when a hosted blob has a gap.
+// Run reads every piece that no live node has, until the blob is whole here. It reports progress to the meter in ctx.
+// It returns ErrNobody when a hosted blob has a gap.
 func (r *Reader) Run(ctx context.Context) error {
 	err := r.fillGaps(ctx)
 	if chans.IsClosed(r.local.Whole()) {
@@ -173,7 +173,7 @@ func (r *Reader) readPieces(ctx context.Context, from, to int) error {
 		return err
 	}
 	defer f.close()
-	w := &pieceWriter{recycle: r.upstreams.recycle, queue: r.upstreams.queue, x: f.x, slot: slot, stored: &r.stored, next: from}
+	w := &pieceWriter{upstreams: r.upstreams, x: f.x, slot: slot, stored: &r.stored, next: from}
 	err = r.useFeed(ctx, f, w)
 	return cmp.Or(w.wait(), err)
 }
@@ -290,25 +290,24 @@ func (r *Reader) useFeed(ctx context.Context, f *feed, w *pieceWriter) error {
 // A pieceWriter stores one piece from the upstream while its caller hashes the next. Hashing in order cannot be spread
 // over processors, so its goroutine must do nothing else.
 type pieceWriter struct {
-	recycle func(*[]byte)
-	queue   *readQueue
-	x       *exchange.Exchange
-	slot    *queueSlot
-	stored  *atomic.Int64 // bytes
-	group   errgroup.Group
-	next    int // the first piece that is not stored; valid after wait
+	upstreams *Upstreams
+	x         *exchange.Exchange
+	slot      *queueSlot
+	stored    *atomic.Int64 // bytes
+	group     errgroup.Group
+	next      int // the first piece that is not stored; valid after wait
 }
 
 // start begins to store the next piece, and takes over its buffer. The caller has called wait before.
 func (w *pieceWriter) start(buf *[]byte) {
 	w.group.Go(func() error {
-		defer w.recycle(buf)
+		defer w.upstreams.recycle(buf)
 		if err := w.x.StorePiece(w.next, *buf); err != nil {
 			return err
 		}
 		w.stored.Add(int64(len(*buf)))
 		w.x.ListGrew()
-		w.queue.notePiece(w.slot)
+		w.upstreams.queue.notePiece(w.slot)
 		w.next++
 		return nil
 	})

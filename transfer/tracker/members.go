@@ -28,7 +28,8 @@ type absences struct {
 	gone, impaired []string
 }
 
-// absent returns the current absences. It looks at all members only after a change, because each registration needs them.
+// absent returns the current absences. It looks at all members only after a change, because each registration needs
+// them.
 func (t *Tracker) absent() *absences {
 	members := t.parts.Members
 	version, view := members.Version(), members.View()

@@ -67,7 +67,8 @@ type Attempt struct {
 
 	IsFallback bool // this node is no owner, but none has delivered
 
-	// Crawl is not nil for a trial in parallel with sources that still work. An error of Local then only ends the trial.
+	// Crawl is not nil for a trial in parallel with sources that still work. An error of Local then only ends the
+	// trial.
 	Crawl *Delay
 	Slow  []string // with Crawl: the root of the swarm, and successors whose trials get nothing either
 }
@@ -342,8 +343,8 @@ func (r *search) start(ctx context.Context, id string, crawl *Delay) {
 	r.startHere(ctx, a, r.t.reachesNobody())
 }
 
-// startHere adds this node as a source. If isFallback is set, Config.UpstreamFallback must allow that, unless the name is
-// hosted.
+// startHere adds this node as a source. If isFallback is set, Config.UpstreamFallback must allow that, unless the name
+// is hosted.
 func (r *search) startHere(ctx context.Context, a Attempt, isFallback bool) {
 	a.IsFallback = isFallback && !r.Hosted
 	r.run(ctx, result{node: r.self, isTrial: a.Crawl != nil}, func() error {

@@ -1,5 +1,5 @@
-// Package traffic counts the bytes and pieces that a node sends and receives, and remembers where recent blobs came from.
-// It decides nothing. Counters are safe for concurrent use.
+// Package traffic counts the bytes and pieces that a node sends and receives, and remembers where recent blobs came
+// from. It decides nothing. Counters are safe for concurrent use.
 package traffic
 
 import (

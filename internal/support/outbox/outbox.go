@@ -1,5 +1,5 @@
-// Package outbox queues the messages of a stream, so that a goroutine that holds a lock never waits for a peer. An Outbox
-// is safe for concurrent use.
+// Package outbox queues the messages of a stream, so that a goroutine that holds a lock never waits for a peer. An
+// Outbox is safe for concurrent use.
 package outbox
 
 import (

@@ -307,8 +307,8 @@ const (
 	pingPause = 500 * time.Millisecond // far below the timeout of a ping
 )
 
-// RespondsOverUDP reports whether any of the members responds to a ping over UDP. It sends five, to one member after the
-// other. Gossip itself falls back to TCP, which hides a closed UDP port. It returns false unless Run is active.
+// RespondsOverUDP reports whether any of the members responds to a ping over UDP. It sends five, to one member after
+// the other. Gossip itself falls back to TCP, which hides a closed UDP port. It returns false unless Run is active.
 func (g *Gossip) RespondsOverUDP(ctx context.Context, members ...member.Member) bool {
 	list := g.list.Load()
 	if list == nil || len(members) == 0 {

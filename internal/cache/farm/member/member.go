@@ -55,8 +55,8 @@ type Member struct {
 	GoneSince time.Time `json:"gone_since,omitzero"`
 	// Egress reports whether the node may contact the upstreams.
 	Egress bool `json:"egress"`
-	// Impaired reports that the node's disk cannot store blobs, or that its successor was much faster. The node stays
-	// in the ring, but gets work only when no other node can do it.
+	// Impaired reports that the node's disk cannot store blobs. The node stays in the ring, but gets work only
+	// when no other node can do it.
 	Impaired bool `json:"impaired,omitempty"`
 	// FastStart reports that the node's host mounts unpacked layers.
 	FastStart bool `json:"fast_start,omitempty"`

@@ -85,8 +85,8 @@ func (n *Network) CPUDelay() time.Duration {
 // whose run queue is never empty, most still are, but one in ten is later than this.
 const busyPause = 15 * time.Millisecond
 
-// IsShortOfCPU reports whether this process has lately been kept waiting for a CPU. What it measures of other nodes then
-// says little about them.
+// IsShortOfCPU reports whether this process has lately been kept waiting for a CPU. What it measures of other nodes
+// then says little about them.
 func (n *Network) IsShortOfCPU() bool { return n.pauses.Recent() >= busyPause }
 
 // Reachable reports whether a peer responds to a ping, and updates its Status. It waits until the peer's connection has

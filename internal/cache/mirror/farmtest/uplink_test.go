@@ -112,7 +112,8 @@ func TestAServerThatIsCutOffDelaysNoManifestLong(t *testing.T) {
 					want, start := testfarm.PutImage(t, f, 4730+i, repo(i), "1", 3000), time.Now()
 					wantImage(t, f.Nodes[i%4], repo(i), want)
 					limit := maxDetour
-					if i%4 == 1 { // nobody else waits for a blob that this server owns, so only its dial timeout ends the wait
+					if i%4 == 1 {
+						// Nobody else waits for a blob that this server owns, so only its dial timeout ends the wait.
 						limit *= 2
 					}
 					testfarm.WantWithin(t, "the pull", time.Since(start), limit)
