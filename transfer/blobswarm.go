@@ -137,7 +137,7 @@ func (s *blobSwarm) during(next state, step func(context.Context) error) error {
 func (s *blobSwarm) enter(next state) {
 	s.state, s.download = next, downloadWatch{}
 	s.route.setOwnPace(pace{})
-	s.local.setRole(exchange.Role{Passive: next < fetching, Source: next >= reading, Gateway: s.gateway})
+	s.local.setRole(exchange.Role{Passive: next < fetching, Root: next >= reading, Gateway: s.gateway})
 	s.route.sendHeartbeats()
 }
 
@@ -188,8 +188,8 @@ func (s *blobSwarm) check() {
 			s.demand.keepFor(0)
 		}
 	}
-	if x != nil && !s.fetchBegan.IsZero() && time.Since(s.fetchBegan) >= timing.Unproven {
-		s.local.reach(s.local.listed, s.local.released)
+	if x != nil && !s.local.isWhole() {
+		s.checkOldPieces(x)
 	}
 	idleFor := timing.Linger
 	if s.state == serving || s.state == seeding {
@@ -206,6 +206,16 @@ func (s *blobSwarm) check() {
 		s.checkDownload(x)
 	case s.state == fetching:
 		s.checkParent(x)
+	}
+}
+
+// checkOldPieces ends the waits that pieces of an interrupted download cause.
+func (s *blobSwarm) checkOldPieces(x *exchange.Exchange) {
+	if !s.fetchBegan.IsZero() && time.Since(s.fetchBegan) >= timing.Unproven {
+		s.local.reach(s.local.listed, s.local.released)
+	}
+	if x.Pieces().Full() { // a failed sync may have undone their verification
+		s.local.BlobComplete()
 	}
 }
 

@@ -17,7 +17,8 @@ type blocklist struct {
 	tracker *tracker.Tracker
 	parents *recent.Set[suspect] // could not deliver; the cause may be their upstream or their disk
 	unable  *recent.Set[suspect] // have said that they cannot fetch the blob; their pieces still count
-	// Blobs of which a restored list was false. All hosts of an interrupted download have the same one.
+	// Blobs of which a list was false, so that no restored one is used: all hosts of an interrupted download have the
+	// same.
 	refuted *recent.Set[oci.Digest]
 }
 
@@ -74,7 +75,7 @@ func (b *localBlob) ReceivedWrongPiece(list *piece.List, i int, node string) {
 // yieldsToParent reports whether list counts as false when a parent contradicts it. A restored list does, unless this
 // node is reading the upstream, which will show the truth.
 func (b *localBlob) yieldsToParent(list *piece.List) bool {
-	return b.content.isRestored(list) && !b.isSource()
+	return b.content.isRestored(list) && !b.isRoot()
 }
 
 // piecesDoNotLeadToDigest ends the swarm and blocklists the sender of the list, so that clients retry with a different
@@ -105,9 +106,10 @@ func (b *localBlob) listSender() string {
 // one. A node that reads the upstream itself ignores the parent.
 func (b *localBlob) parentCallsListFalse(parent string) {
 	list, _ := b.content.get()
-	if list == nil || b.isSource() || b.life.failure() != nil {
+	if list == nil || b.isRoot() || b.life.failure() != nil {
 		return
 	}
+	b.blocklist.refuted.Add(b.digest)
 	from := b.listSender()
 	if from == parent {
 		b.blocklist.addParent(b.digest, parent)

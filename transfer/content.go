@@ -121,7 +121,7 @@ func (c *content) ReadPiece(ctx context.Context, list *piece.List, i int) (*[]by
 	return buf, nil
 }
 
-// OpenPiece returns a file at the start of piece i of list, which the caller closes. It returns nil if only readPiece
+// OpenPiece returns a file at the start of piece i of list, which the caller closes. It returns nil if only ReadPiece
 // can deliver the piece.
 func (c *content) OpenPiece(list *piece.List, i int) (f *os.File) {
 	c.files.RLock()

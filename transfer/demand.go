@@ -149,7 +149,7 @@ func (d *demand) nextAccess(err error) bool {
 // the client. The blob may still be fetched through another repository or for another client. That includes a hosted
 // blob that no node has, because an upstream may have the same digest.
 func isRepositoryError(err error) bool {
-	return oci.ScopeOf(err) == oci.ScopeRepository || errors.Is(err, ingest.ErrNobody)
+	return oci.ScopeOf(err) == oci.ScopeRepository || errors.Is(err, ingest.ErrNoHolder)
 }
 
 // Confirm records that the upstream has sent the blob through repo, which proves that repo contains it.

@@ -22,6 +22,10 @@ var errNoEgress = oci.FarmError("no node with access to the upstream can be reac
 // another node leads (fetchFrom), or from the upstream (fetchHere). When the upstream refuses or fails the request for
 // one client, fetch tries the repository and credential of the next.
 func (s *blobSwarm) fetch(ctx context.Context) error {
+	if s.local.isUnconfirmed() && s.blocklist.refuted.Has(s.digest) { // its file is probably from the same download
+		s.local.piecesDoNotLeadToDigest(s.local.current().List)
+		return s.life.failure()
+	}
 	for !s.local.isWhole() {
 		err := s.tracker.RunSearch(ctx, tracker.Search{
 			Owner: s.ownerOf(ctx, s.digest, s.demand.Access()), Remote: s.fetchFrom, Local: s.fetchHere,

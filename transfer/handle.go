@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/progress"
 	"github.com/pullonce/pullonce/transfer/exchange"
+	"github.com/pullonce/pullonce/transfer/piece"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -28,6 +29,7 @@ type Handle struct {
 	reader  *blobReader  // nil until the first write
 	size    int64        // as reported to the client; 0 until then
 	sent    bool         // the client may have received bytes
+	list    *piece.List  // of the last bytes from a swarm; nil before the first
 }
 
 // A blobReader reads the blob's file for one client. One of whole and partial is set.
@@ -176,12 +178,12 @@ func (h *Handle) prepareRetry(err error) bool {
 	case errors.Is(err, blobstore.ErrNotStored) && h.through == nil && h.want.passesThrough():
 		h.through = newPassThrough(h.manager, h.want)
 		if h.sent {
-			h.through.list = h.reader.x.List.Clone() // other clients extend their copies
+			h.through.list = h.list.Clone() // other clients extend their copies
 			h.through.swarmClosed = h.swarm.closed
 		}
 		h.leaveSwarm()
 		return true
-	case errors.Is(err, errPieceLost) && h.swarm.local.isWhole(): // the digest has proven the bytes so far
+	case errors.Is(err, errPieceLost) && h.sentOnlyProven():
 		return h.rejoin()
 	case h.sent:
 		return false
@@ -200,11 +202,16 @@ func (h *Handle) prepareRetry(err error) bool {
 	return false
 }
 
-// rejoin moves to the blob's next swarm, and reports whether there is one.
+// sentOnlyProven reports whether the digest has proven all bytes that the client has received.
+func (h *Handle) sentOnlyProven() bool {
+	return !h.sent || h.list == h.swarm.local.current().List
+}
+
+// rejoin moves to the blob's next swarm, or to a pass-through, and reports whether that is possible.
 func (h *Handle) rejoin() bool {
 	next, err := h.manager.swarm(h.want)
 	if err != nil {
-		return false
+		return errors.Is(err, blobstore.ErrNotStored) && h.prepareRetry(err)
 	}
 	h.leaveSwarm()
 	h.swarm = next
@@ -270,7 +277,7 @@ func (h *Handle) writeSome(ctx context.Context, w io.Writer, off, end int64) (in
 	if err := h.openReader(); err != nil {
 		return off, err
 	}
-	h.sent = true
+	h.sent, h.list = true, h.reader.x.List
 	if h.reader.whole != nil {
 		return end, h.reader.whole.WriteRange(ctx, w, off, end-off)
 	}

@@ -17,7 +17,8 @@ var (
 	errAbandoned = errors.New("nobody waits for the blob any more")
 	// errEnded is returned to clients when this node ends their fetch.
 	errEnded = oci.FarmError("this node has ended the download")
-	// errPieceLost ends a swarm whose whole blob has turned out to be damaged. Its clients go on with a new swarm.
+	// errPieceLost ends a swarm whose partial file has lost a piece after the digest was proven. Its clients go on with
+	// a new swarm.
 	errPieceLost = fmt.Errorf("%w: a piece on its disk is damaged", errEnded)
 )
 

@@ -39,6 +39,9 @@ type localBlob struct {
 	size      atomic.Int64 // bytes, according to the latest list
 	rootBytes atomic.Int64 // how much of the blob the root has read, as the midstates from parents show
 
+	isVerifying atomic.Bool // see BlobComplete
+	isConfirmed atomic.Bool // a parent has sent all midstates of the restored list
+
 	mu       sync.Mutex // no method of an exchange is called with it
 	exchange *exchange.Exchange
 	listFrom string // see listSender
@@ -73,11 +76,11 @@ func (b *localBlob) pieceCount() int {
 // isWhole reports whether this node has every piece, checked.
 func (b *localBlob) isWhole() bool { return chans.IsClosed(b.whole) }
 
-// isSource reports whether this node is the root of the swarm: it reads the upstream, or has the whole blob.
-func (b *localBlob) isSource() bool {
+// isRoot reports whether this node is the root of the swarm: it reads the upstream, or has the whole blob.
+func (b *localBlob) isRoot() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.role.Source || b.isWhole()
+	return b.role.Root || b.isWhole()
 }
 
 // setRole sets the role of the current exchange and of later ones. Only the swarm's own goroutine calls it, so roles
@@ -104,7 +107,12 @@ func (b *localBlob) reach(steps ...chan struct{}) {
 // BlobComplete implements exchange.Observer.
 func (b *localBlob) BlobComplete() {
 	if _, data := b.content.get(); data.partial != nil && !data.partial.IsVerified() {
-		b.group.Go(func() { b.verify(data.partial) })
+		if b.isVerifying.CompareAndSwap(false, true) {
+			b.group.Go(func() {
+				defer b.isVerifying.Store(false)
+				b.verify(data.partial)
+			})
+		}
 		return
 	}
 	b.reach(b.listed, b.released, b.whole)
@@ -122,9 +130,16 @@ func (b *localBlob) verify(partial *blobstore.Partial) {
 // noteMidstates records that a parent has sent the first n midstates of list.
 func (b *localBlob) noteMidstates(list *piece.List, n int) {
 	b.rootBytes.Store(int64(n) * list.PieceSize())
-	if !chans.IsClosed(b.released) && len(list.Midstates(n+1)) == 0 {
+	if b.isUnconfirmed() && len(list.Midstates(n+1)) == 0 {
+		b.isConfirmed.Store(true)
 		b.reach(b.released)
 	}
+}
+
+// isUnconfirmed reports whether the piece list is a restored one that neither a parent nor the digest has confirmed.
+func (b *localBlob) isUnconfirmed() bool {
+	list, _ := b.content.get()
+	return list != nil && b.content.isRestored(list) && !b.isConfirmed.Load() && !b.isWhole()
 }
 
 // NeedsNeighbours implements exchange.Observer.

@@ -234,8 +234,13 @@ func (mgr *Manager) Corrupted(d oci.Digest, i int) {
 	if s == nil {
 		return
 	}
-	if s.local.isWhole() || i < 0 {
-		s.life.end(errPieceLost) // the next swarm sees the store as it is now
+	// The next swarm sees the store as it is now.
+	if s.local.content.IsWhole() || i < 0 {
+		s.life.end(errEnded)
+		return
+	}
+	if s.local.isWhole() {
+		s.life.end(errPieceLost)
 		return
 	}
 	if x := s.local.current(); x != nil {
@@ -263,7 +268,7 @@ func (mgr *Manager) Holding(d oci.Digest) (_ tracker.Holding, ok bool) {
 	if x == nil {
 		return tracker.Holding{}, false
 	}
-	return tracker.Holding{List: x.List, Have: x.Pieces(), Restored: !chans.IsClosed(s.local.released)}, true
+	return tracker.Holding{List: x.List, Have: x.Pieces(), Restored: s.local.isUnconfirmed()}, true
 }
 
 // IsReceiving reports whether this node downloads the blob now.

@@ -81,8 +81,8 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 		Ahead: !c.demand.wanted.Load(), Digest: c.local.digest.String(), Upstream: repo.Upstream, Repository: repo.Path,
 		Size: c.demand.ManifestSize(),
 		Node: codec.EncodeNode(c.cfg.Self), Lost: without, Tried: c.route.triedNodes(),
-		RingHash: c.members.View().Hash(),
-		Token:    token, DownloadLimit: c.peers.Download.Rate(), Delegated: c.route.isDelegate(c.parent.ID),
+		RingHash: c.members.View().Hash(), Refuted: c.blocklist.refuted.Has(c.local.digest),
+		Token: token, DownloadLimit: c.peers.Download.Rate(), Delegated: c.route.isDelegate(c.parent.ID),
 	}
 	if x := c.local.current(); x != nil {
 		q.Neighbours = int32(x.NeighbourCount())
@@ -206,7 +206,7 @@ func (c *parentCall) noteHeartbeat(r *transferpb.RegisterReply) error {
 		throttled:    r.GetThrottled() || c.isDistant(),
 		slowDownload: r.SlowDownload != nil, downloadRate: r.GetSlowDownload(),
 	})
-	if breaksCycle && !c.local.isSource() {
+	if breaksCycle && !c.local.isRoot() {
 		return &tracker.MovedError{Node: c.cfg.Self.ID}
 	}
 	return nil
@@ -223,7 +223,7 @@ func (c *parentCall) useList(h *transferpb.ListHeader) error {
 		return fmt.Errorf("%w: %w", tracker.ErrDeclined, err)
 	}
 	current, _ := c.local.content.get()
-	isNewest := c.route.parent() == c.parent.ID && !c.local.isSource()
+	isNewest := c.route.parent() == c.parent.ID && !c.local.isRoot()
 	if current != nil && current.ID() != list.ID() && !isNewest {
 		return fmt.Errorf("%w: %w", tracker.ErrDeclined, exchange.ErrIncompatibleList)
 	}

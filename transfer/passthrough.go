@@ -206,7 +206,7 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 				return &tracker.MovedError{Node: holder}
 			}
 			if hosted {
-				return ingest.ErrNobody
+				return ingest.ErrNoHolder
 			}
 			return first.keep(p.openUpstream(ctx, off, n))
 		},

@@ -54,6 +54,9 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	if q.GetList() != nil && mgr.find(d) == nil {
 		mgr.tracker.AddPart(d, q.GetNode().GetId())
 	}
+	if q.GetRefuted() {
+		mgr.blocklist.refuted.Add(d)
+	}
 	s, moved, err := mgr.swarmFor(d, repo, q)
 	if err != nil {
 		return sendError(stream, err)
@@ -103,7 +106,7 @@ func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transfe
 	caller := q.GetNode()
 	without := slices.Concat(q.GetLost(), q.GetTried(), mgr.tracker.Lost(), []string{caller.GetId()})
 	if s := mgr.find(d); s != nil {
-		if s.local.isSource() || q.GetDelegated() {
+		if s.local.isRoot() || q.GetDelegated() {
 			return ""
 		}
 		s.stopWaitingFor(q)
@@ -264,7 +267,7 @@ func (r *registration) sendHeartbeat() error {
 	r.nextHeartbeat = s.route.nextChange()
 	reply := &transferpb.RegisterReply{Progress: codec.EncodeProgress(s.life.meter().Report())}
 	p := s.route.ownPace()
-	if !s.local.isSource() {
+	if !s.local.isRoot() {
 		reply.WaitsFor, p = s.route.chain()
 	}
 	if p.slowDownload {
@@ -272,7 +275,7 @@ func (r *registration) sendHeartbeat() error {
 	}
 	// A successor knows the midstates of pieces that it has not read yet, so a wait for those says nothing about its
 	// network link.
-	isSuccessor := s.local.isSource() && !s.local.isWhole() && s.local.listSender() != ""
+	isSuccessor := s.local.isRoot() && !s.local.isWhole() && s.local.listSender() != ""
 	reply.Throttled = p.throttled || isSuccessor || r.manager.peers.Upload.Rate() > 0
 	return r.stream.Send(reply)
 }

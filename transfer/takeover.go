@@ -106,7 +106,7 @@ func (s *blobSwarm) announceTakeOver(id string, outrun bool) {
 			if !ok || m.State == member.Left || s.sendTakeOver(s.node, m, request) == nil {
 				return
 			}
-			if sleep.For(s.life.ctx, timing.Heartbeat) != nil || !s.local.isSource() {
+			if sleep.For(s.life.ctx, timing.Heartbeat) != nil || !s.local.isRoot() {
 				return
 			}
 		}

@@ -99,7 +99,7 @@ func (s *blobSwarm) confirmDelay(ctx context.Context, delay tracker.Delay) bool 
 	}
 
 	before, inAllBefore := s.deliveredBytes(delay), s.traffic.ReceivedBytes.Load()
-	if writeTime > maxWriteTime || !s.awaitDelay(ctx, delay, confirmTime) || s.peers.IsShortOfCPU() {
+	if !s.awaitDelay(ctx, delay, confirmTime) || writeTime > maxWriteTime || s.peers.IsShortOfCPU() {
 		return false
 	}
 	delivered := s.deliveredBytes(delay) - before

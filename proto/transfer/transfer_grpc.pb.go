@@ -48,7 +48,7 @@ type TransferClient interface {
 	// Range requests bytes of a blob for a node that cannot take part in its swarm. The status is absent when the called
 	// node cannot serve them in the requested mode.
 	Range(ctx context.Context, in *RangeRequest, opts ...grpc.CallOption) (*PieceReply, error)
-	// Scatter sends a piece that was not requested: the owner sends each piece to one node.
+	// Scatter sends a piece that was not requested: a root or gateway sends each piece to one node.
 	Scatter(ctx context.Context, in *ScatterRequest, opts ...grpc.CallOption) (*ScatterReply, error)
 	// TakeOver tells a node that the sender reads the blob from the upstream in its place. The node stops reading, and
 	// redirects the nodes that have registered with it.
@@ -145,7 +145,7 @@ type TransferServer interface {
 	// Range requests bytes of a blob for a node that cannot take part in its swarm. The status is absent when the called
 	// node cannot serve them in the requested mode.
 	Range(context.Context, *RangeRequest) (*PieceReply, error)
-	// Scatter sends a piece that was not requested: the owner sends each piece to one node.
+	// Scatter sends a piece that was not requested: a root or gateway sends each piece to one node.
 	Scatter(context.Context, *ScatterRequest) (*ScatterReply, error)
 	// TakeOver tells a node that the sender reads the blob from the upstream in its place. The node stops reading, and
 	// redirects the nodes that have registered with it.

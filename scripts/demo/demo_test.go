@@ -148,7 +148,7 @@ func TestTheReportNamesExceptionsAndAShortageOfCPU(t *testing.T) {
 	}
 	var out strings.Builder
 	r.print(&out)
-	for _, want := range []string{"40 B, because of trials beside a slow owner (1)", "The CPU limited this run"} {
+	for _, want := range []string{"40 B, because of trials beside a slow owner (1)", "CPU probably limited"} {
 		if !strings.Contains(out.String(), want) {
 			t.Errorf("the report lacks %q:\n%s", want, &out)
 		}

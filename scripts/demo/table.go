@@ -40,7 +40,7 @@ func (r *report) print(out io.Writer) {
 	p("Saved           %s", r.saved())
 	p("Time            %s", r.time())
 	if r.CPUBusy >= cpuLimit {
-		p("                The CPU limited this run: all hosts share this machine, which was %.0f%% busy.",
+		p("                The CPU probably limited this run: all hosts share a machine that was %.0f%% busy.",
 			100*r.CPUBusy)
 	}
 	if w := r.Without; w != nil {

@@ -332,7 +332,7 @@ func (d *downloader) noteStored(i int, from swarm.Peer, requested bool) {
 		d.uploads.seed(i)
 	}
 	if d.fetcher.Complete() && !d.closed {
-		d.role.Source = true
+		d.role.Root = true
 		d.observer.BlobComplete()
 	}
 	d.Notify()

@@ -23,9 +23,8 @@ const (
 
 // An Exchange moves the pieces of one piece list between this node and its neighbours. It drives the scheduler of
 // package swarm with a real clock and network. When a blob's piece list is replaced, so is its exchange.
-//
-// Each part uses only the parts above it in this list.
 type Exchange struct {
+	// Each part uses only the parts above it.
 	*pieceTable
 	neighbours *neighbourTable
 	slots      *uploadSlots
@@ -40,13 +39,13 @@ type Exchange struct {
 
 // A Role says what a node does in a swarm besides the exchange of pieces.
 type Role struct {
-	Source  bool // it reads the upstream for the swarm, or has the whole blob
+	Root    bool // it reads the upstream for the swarm, or has the whole blob
 	Gateway bool // it fetches the blob for its zone from another zone
 	Passive bool // nobody here wants the blob: no pieces are requested
 }
 
 // hasOwnPieces reports whether pieces enter the swarm or the zone through this node, so that others depend on it.
-func (r Role) hasOwnPieces() bool { return r.Source || r.Gateway }
+func (r Role) hasOwnPieces() bool { return r.Root || r.Gateway }
 
 // An Observer receives the events of an exchange. It is called with the exchange's lock held and must not call back
 // into the exchange.
@@ -88,7 +87,7 @@ func New(ctx context.Context, shared *Resources, blob Blob, r Role, log *slog.Lo
 	list, have, o := blob.List, blob.Have, blob.Observer
 	cfg := swarm.Default(list.Count())
 	cfg.Outstanding = shared.cfg.Outstanding
-	r.Source = r.Source || have.Full()
+	r.Root = r.Root || have.Full()
 	ctx, cancel := context.WithCancel(ctx)
 	t := &pieceTable{
 		Resources: shared, List: list, store: blob.Store, log: log, ctx: ctx, changed: make(chan struct{}, 1),
@@ -174,7 +173,7 @@ func (x *Exchange) SetRole(r Role) {
 	}
 	hadOwn := x.role.hasOwnPieces()
 	x.role = r
-	x.role.Source = r.Source || x.fetcher.Complete()
+	x.role.Root = r.Root || x.fetcher.Complete()
 	if !hadOwn {
 		x.uploads.seedAll() // nodes may have registered before this node took over from a lost owner
 	}

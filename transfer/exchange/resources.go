@@ -107,7 +107,7 @@ func (r *Resources) requestable(pieceSize int64) int {
 	return max(0, int(max(all/4-fromPeers, all-fromPeers-r.upstreamBytes())/max(pieceSize, 1)))
 }
 
-// hashPiece verifies piece i, whose bytes are in parts, against its hash in list. It waits until a core is free.
+// hashPiece verifies piece i, whose bytes are in parts, against the midstates in list. It waits until a core is free.
 func (r *Resources) hashPiece(ctx context.Context, list *piece.List, i int, parts [][]byte) error {
 	select {
 	case r.hashing <- struct{}{}:

@@ -184,3 +184,40 @@ func TestAPieceThatIsLostBeforeTheCommitIsFetchedAgain(t *testing.T) {
 		testfarm.PullAt(t, testfarm.AppRepo, d, owner)
 	})
 }
+
+// Each root in turn could continue the same wrong file.
+func TestWrongFilesOnManyIdleHostsCostOneResponse(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 5})
+		withFile := f.Nodes[1:5]
+		d := testfarm.PutOwnedBy(t, f, withFile[0], 1, 4*mib)
+		wrongByte(f)
+		leavePartial(t, f, d, 2*mib, withFile...)
+
+		f.Hub.SetRate(mib / 12)
+		testfarm.StartPulls(t, func(n *testfarm.Node) error {
+			_ = n.Pull(t.Context(), testfarm.AppRepo, d)
+			return n.Pull(t.Context(), testfarm.AppRepo, d)
+		}, f.Others(withFile...)...)()
+	})
+}
+
+// A failing disk loses a piece, and then takes no more (P3).
+func TestAResponseOutlivesALostPieceAndThenAFullDisk(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		n, d := f.Nodes[0], testfarm.PutBlob(t, f, 1, 16*mib, testfarm.AppRepo)
+		n.Disk.DelaySyncs(3 * time.Second)
+		slow := open(t, n, testfarm.AppRepo, d)
+		slow.read(t, 1000)
+		testfarm.PullAt(t, testfarm.AppRepo, d, n)
+		testfarm.NoError(t, os.Truncate(partialFile(t, n, d), 15*mib))
+		n.Disk.Fill()
+		for range 2 { // these clients find the damage
+			_ = n.Pull(t.Context(), testfarm.AppRepo, d)
+		}
+		if _, err := io.Copy(io.Discard, slow.body); err != nil || slow.digest() != d.String() {
+			t.Errorf("the slow client got %s, %v; want %s", slow.digest(), err, d)
+		}
+	})
+}

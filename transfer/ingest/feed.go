@@ -166,7 +166,7 @@ func (f *feed) next(ctx context.Context) (*[]byte, error) {
 		case buf, ok := <-r.pieces:
 			if ok {
 				r.taken++
-				// A trial does not count the time that a new connection needs to start.
+				// A measurement does not count the time that a new connection needs to start.
 				if f.widest.Load() >= int64(f.width) {
 					f.width = f.pacer.noteTotal(f.arrived.Load(), time.Now())
 				}
@@ -244,12 +244,13 @@ func (f *feed) close() {
 }
 
 const (
-	// firstTrial is how long the speed of one connection is measured. Several need longer, because they pause between
+	// firstSample is how long the speed of one connection is measured. Several need longer, because they pause between
 	// requests.
-	firstTrial, laterTrial = 700 * time.Millisecond, 2 * time.Second
+	firstSample, laterSample = 700 * time.Millisecond, 2 * time.Second
 	// distantLatency is the time to the first response from which an upstream counts as distant.
 	distantLatency = 100 * time.Millisecond
-	// fastConnection is the rate in bytes a second from which a trial of all connections cannot starve the first one.
+	// fastConnection is the rate in bytes a second from which a measurement of all connections cannot starve the first
+	// one.
 	fastConnection = 2e6
 	// minGain is how many times faster more connections must be to be kept.
 	minGain = 1.2
@@ -265,7 +266,7 @@ type pacer struct {
 	best    int // the fastest number so far
 	rate    float64
 	settled bool
-	since   time.Time // when the trial began; zero between trials
+	since   time.Time // when the measurement began; zero between measurements
 	before  int64     // bytes that had arrived by then
 }
 
@@ -275,7 +276,7 @@ func newPacer(most int, responseTime time.Duration) pacer {
 }
 
 // noteTotal records the total bytes received so far, including read-ahead, and returns how many connections to use from
-// now on. The result changes after each trial until the fastest number is found.
+// now on. The result changes after each measurement until the fastest number is found.
 func (p *pacer) noteTotal(total int64, now time.Time) int {
 	if p.settled {
 		return p.width
@@ -285,11 +286,11 @@ func (p *pacer) noteTotal(total int64, now time.Time) int {
 		return p.width
 	}
 	spent := now.Sub(p.since)
-	trial := laterTrial
+	period := laterSample
 	if p.width == 1 {
-		trial = firstTrial
+		period = firstSample
 	}
-	if spent < trial {
+	if spent < period {
 		return p.width
 	}
 	p.compare(float64(total-p.before) / spent.Seconds())
@@ -297,8 +298,8 @@ func (p *pacer) noteTotal(total int64, now time.Time) int {
 	return p.width
 }
 
-// compare ends a trial in which rate bytes a second have arrived. When this is clearly faster than with fewer
-// connections, the next trial uses more, up to most. Otherwise the fastest number stays.
+// compare ends a measurement in which rate bytes a second have arrived. When this is clearly faster than with fewer
+// connections, the next measurement uses more, up to most. Otherwise the fastest number stays.
 func (p *pacer) compare(rate float64) {
 	if p.width == 1 || rate >= minGain*p.rate {
 		p.rate, p.best = rate, p.width

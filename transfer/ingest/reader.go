@@ -85,11 +85,11 @@ func (r *Reader) Arrived() (bytes int64, took time.Duration) { return r.speed.re
 // Stored returns the bytes of the pieces that the Reader has verified and stored.
 func (r *Reader) Stored() int64 { return r.stored.Load() }
 
-// ErrNobody says that no member has a hosted blob, which has no upstream.
-var ErrNobody = oci.FarmError("no reachable node has the blob")
+// ErrNoHolder says that no member has a hosted blob, which has no upstream.
+var ErrNoHolder = oci.FarmError("no reachable node has the blob")
 
 // Run reads every piece that no live node has, until the blob is whole here. It reports progress to the meter in ctx.
-// It returns ErrNobody when a hosted blob has a gap.
+// It returns ErrNoHolder when a hosted blob has a gap.
 func (r *Reader) Run(ctx context.Context) error {
 	err := r.fillGaps(ctx)
 	if chans.IsClosed(r.local.Whole()) {
@@ -115,7 +115,7 @@ func (r *Reader) fillGaps(ctx context.Context) error {
 			from, to, ok = x.Gap()
 		}
 		if ok && r.demand.IsHosted() {
-			return fmt.Errorf("pieces from %d on of %s: %w", from, r.digest, ErrNobody)
+			return fmt.Errorf("pieces from %d on of %s: %w", from, r.digest, ErrNoHolder)
 		}
 		if ok {
 			if err := r.readPieces(ctx, from, to); err != nil {
@@ -383,7 +383,7 @@ func (r *Reader) request(ctx context.Context, from int, n int64) (Body, error) {
 }
 
 // checkPiece checks piece i from the upstream. The next piece of the chain extends the piece list; an earlier one must
-// match it. When it does not match a list from another node, the list may be false, and the swarm ends.
+// match it. When it does not match a list from another node, it refutes that list.
 func (r *Reader) checkPiece(x *exchange.Exchange, h *piece.Hasher, i int, data []byte) error {
 	known := x.List.Known()
 	var err error

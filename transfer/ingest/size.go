@@ -37,8 +37,8 @@ func (r *Reader) isDoubtful(list *piece.List, announced int64) bool {
 	return inManifest > 0 && inManifest != announced
 }
 
-// proveSize measures the blob. Without a piece list, it issues one with that size. If list has another size, it ends
-// the swarm, and the clients start again.
+// proveSize measures the blob. Without a piece list, it issues one with that size. If list has another size, it
+// refutes the list.
 func (r *Reader) proveSize(ctx context.Context, list *piece.List) error {
 	size, err := r.upstreams.measure(ctx, r.blob(), r.demand.ManifestSize())
 	if err != nil {

@@ -35,7 +35,9 @@ func (t *Tracker) QueryOwner(
 ) (Response, error) {
 	s := &ownerQuery{Query: q, t: t, key: key}
 	patience, retries := q.Patience, t.documents
-	isQuick := q.Kind != StatBlob // a server may have to download the blob as a proof
+	// If the upstream is slow for everybody, all nodes end up asking it. That is harmless only for a tag: a manifest
+	// counts against rate limits, and a blob may have to be downloaded as a proof.
+	isQuick := q.Kind == ResolveTag
 	if t.ownUplinks.Has(q.Repository.Upstream) {
 		patience, retries, isQuick = patience/16, nil, true // a server that has recovered still responds first
 	}

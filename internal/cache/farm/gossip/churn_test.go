@@ -130,3 +130,14 @@ func TestASilentMemberIsGoneAfterHalfAMinuteToAMinute(t *testing.T) {
 		eventually(t, 30*time.Second, "all miss it", func() bool { return allKnow(rest, 4) })
 	})
 }
+
+// Few survivors must probe all the others, and their unanswered probes slow them down.
+func TestMostOfAFarmIsGoneWithinThreeMinutes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := farm(t, newNetwork(t), 10)
+		for _, nd := range nodes[2:] {
+			nd.kill()
+		}
+		eventually(t, 3*time.Minute, "the survivors miss all others", func() bool { return allKnow(nodes[:2], 2) })
+	})
+}

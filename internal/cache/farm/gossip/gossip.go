@@ -142,6 +142,9 @@ func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, erro
 	conf.Name = g.cfg.ID
 	conf.ProbeInterval, conf.ProbeTimeout, conf.SuspicionMult = t.ProbeInterval, t.ProbeTimeout, t.SuspicionMult
 	conf.SuspicionMaxTimeoutMult = 2 // the wait when no other member confirms a suspicion, as after the loss of many
+	// A node whose probes fail stretches its interval. By the default factor of 8, the loss of most hosts would take
+	// five minutes to show.
+	conf.AwarenessMaxMultiplier = 2
 	conf.GossipInterval, conf.PushPullInterval = t.GossipInterval, t.ExchangeInterval
 	// Below ten members, memberlist sends a broadcast only RetransmitMult times. Sending all copies in one round makes
 	// them go to different members, so that a farm of five always gets the broadcast.

@@ -148,6 +148,19 @@ func TestAgentsPullWhenAllServersAreCutOff(t *testing.T) {
 	}
 }
 
+// Only a GET counts against Docker Hub's limit.
+func TestASlowUpstreamIsNotAskedForAManifestByEveryHost(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 5})
+		testfarm.PutImage(t, f, 4741, testfarm.Web, "1", 3000)
+		f.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Delay, Wait: 9 * time.Second})
+		testfarm.StartPulls(t, tagPull(t, testfarm.Web), f.Nodes...)()
+		if got := f.Hub.Stats().ManifestGets; got > 3 {
+			t.Errorf("the upstream got %d GET requests for the manifest; want at most one of each server", got)
+		}
+	})
+}
+
 // P16.
 func TestTheStatusAdvisesEgressNoForAHostBehindAFirewall(t *testing.T) {
 	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
