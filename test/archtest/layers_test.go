@@ -22,13 +22,14 @@ var layers = [][]string{
 	},
 	{
 		"transfer/swarm", "ring", "internal/cache/blobstore", "internal/hosted/access", "internal/admin/engineconfig",
-		"internal/rollout/p2pengineapi", "registryapi/wire", "transfer/codec", "transfer/traffic",
+		"internal/rollout/p2pengineapi", "registryapi/wire", "transfer/traffic",
 	},
 	{"internal/cache/farm/peers"},
 	{
 		"transfer/tracker", "internal/cache/upstream", "internal/catalog", "internal/cache/farm/gossip",
-		"internal/cache/farm/trust", "internal/cache/farm/drain", "internal/faststart/unpack", "transfer/exchange",
+		"internal/cache/farm/trust", "internal/cache/farm/drain", "internal/faststart/unpack", "transfer/codec",
 	},
+	{"transfer/exchange"},
 	{"transfer/ingest"},
 	{"transfer", "internal/hosted/replicas", "internal/hosted/relay", "internal/admin/hosts"},
 	{"internal/cache/mirror", "internal/hosted"},
