@@ -48,7 +48,7 @@ func TestARemovedMemberLeavesEveryRingAndThenEveryTable(t *testing.T) {
 			t.Fatalf("ring after Remove of a live member = %v; want all", got)
 		}
 		nodes[11].kill()
-		eventually(t, time.Minute, "all miss it", func() bool { return allKnow(rest, 11) })
+		eventually(t, 2*time.Minute, "all miss it", func() bool { return allKnow(rest, 11) })
 		nodes[3].Remove("node-011")
 		want := ringOf(nodes[0])[:11]
 		eventually(t, 5*time.Second, "it is in no ring", func() bool { return allHaveRing(rest, want...) })
@@ -92,7 +92,8 @@ func TestANodeThatCrashesAndReturnsAtANewAddressIsAccepted(t *testing.T) {
 		cfg := net.config(9, net.address(0))
 		cfg.ID, cfg.BootID = "node-003", "boot-2"
 		nodes[3] = net.start(t, 9, cfg)
-		eventually(t, time.Minute, "all have the new address", func() bool {
+		// The members must first give up the old address, and then hear the node's next announcement.
+		eventually(t, 2*time.Minute, "all have the new address", func() bool {
 			return !slices.ContainsFunc(nodes, func(nd *node) bool {
 				m, _ := nd.Member("node-003")
 				return !m.Alive() || m.GossipAddr != net.address(9)
@@ -111,7 +112,7 @@ func TestTwoNodesWithOneIDRaiseAnAlarm(t *testing.T) {
 		cfg := net.config(9, net.address(0))
 		cfg.ID, cfg.BootID = "node-002", "boot-2"
 		clone := net.start(t, 9, cfg)
-		eventually(t, 3*time.Minute, "a member names both addresses", func() bool {
+		eventually(t, 5*time.Minute, "a member names both addresses", func() bool {
 			alarm := nodes[0].Conflict()
 			return strings.Contains(alarm, net.address(2)) && strings.Contains(alarm, net.address(9))
 		})

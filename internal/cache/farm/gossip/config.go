@@ -83,7 +83,7 @@ type Timings struct {
 	RejoinInterval time.Duration
 	// Settle is the time without further changes after which Changed receives a value, and SettleMax the longest delay.
 	Settle, SettleMax time.Duration
-	// DisagreeAfter is the time after which a different ring hash or a duplicate ID is reported.
+	// DisagreeAfter is the time after which a different ring hash is reported. A duplicate ID takes longer.
 	DisagreeAfter time.Duration
 	// GoodbyeTimeout limits the time for announcing that this node stops.
 	GoodbyeTimeout time.Duration

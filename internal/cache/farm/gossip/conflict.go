@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// A conflict records that gossip has one ID at two addresses. That is normal for some seconds after a node has crashed
-// and come back at a new address. If it lasts, two hosts run copies of one data directory.
+// A conflict records that gossip has one ID at two addresses. That is normal when a node has crashed and come back at a
+// new address, until the old one counts as dead. If it lasts, two hosts run copies of one data directory.
 type conflict struct {
 	mu                  sync.Mutex
 	id                  string
@@ -15,8 +15,9 @@ type conflict struct {
 	firstSeen, lastSeen time.Time
 }
 
-// conflictMemory is how long a conflict is remembered after it was last seen, as a multiple of Timings.DisagreeAfter.
-const conflictMemory = 3
+// As multiples of Timings.DisagreeAfter: how long a conflict must last for an alarm, and how long it is remembered
+// after it was last seen.
+const conflictPatience, conflictMemory = 3, 3
 
 // observe records that the member id was seen at two addresses. after is Timings.DisagreeAfter.
 func (c *conflict) observe(id, name, address, otherAddress string, after time.Duration) {
@@ -32,13 +33,12 @@ func (c *conflict) observe(id, name, address, otherAddress string, after time.Du
 		min(address, otherAddress), max(address, otherAddress), name)
 }
 
-// Conflict returns an alarm for the operator when two nodes have had the same ID for Timings.DisagreeAfter, and
-// otherwise "".
+// Conflict returns an alarm for the operator when two nodes have had the same ID for some minutes, and otherwise "".
 func (g *Gossip) Conflict() string {
 	c, after := &g.conflict, g.cfg.Timings.DisagreeAfter
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.lastSeen.Sub(c.firstSeen) < after || time.Since(c.lastSeen) > conflictMemory*after {
+	if c.lastSeen.Sub(c.firstSeen) < conflictPatience*after || time.Since(c.lastSeen) > conflictMemory*after {
 		return ""
 	}
 	return c.text
