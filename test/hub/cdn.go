@@ -52,6 +52,9 @@ func (h *Hub) serveRedirect(a *response, r *http.Request, met []*activeFault) {
 		writeError(a, http.StatusBadRequest, "DIGEST_INVALID", err.Error())
 		return
 	}
+	if f := findFault(met, Elsewhere); f != nil {
+		location = f.URL + strings.TrimPrefix(location, h.publicURL(cdnEndpoint, r))
+	}
 	http.Redirect(a, r, location, http.StatusTemporaryRedirect)
 }
 
@@ -106,7 +109,7 @@ func (h *Hub) serveCDN(w http.ResponseWriter, r *http.Request) {
 
 // cdnRequest parses a signed URL. problem is the error message for an invalid or expired one.
 func (h *Hub) cdnRequest(r *http.Request) (q request, problem string) {
-	q = request{kind: Blob, method: r.Method}
+	q = request{kind: Blob, method: r.Method, from: hostname(r.RemoteAddr)}
 	parts := strings.Split(strings.TrimPrefix(r.URL.Path, cdnPrefix), "/")
 	v := r.URL.Query()
 	if len(parts) != 4 || (r.Method != http.MethodGet && r.Method != http.MethodHead) {

@@ -13,7 +13,8 @@ import (
 func (f Fault) wire(id string) wireFault {
 	w := wireFault{
 		ID: id, Kind: f.Kind, Method: f.Method, Repo: f.Repo, Ref: f.Ref, Count: f.Count,
-		Do: f.Do, At: f.At, Rate: f.Rate, Status: f.Status,
+		From: f.From, Anonymous: f.Anonymous,
+		Do: f.Do, At: f.At, Rate: f.Rate, Status: f.Status, URL: f.URL,
 	}
 	if f.Wait != 0 {
 		w.Wait = f.Wait.String()
@@ -53,6 +54,8 @@ const (
 	WrongTotal  Effect = "wrong-total"  // At: added to the size of the blob in the Content-Range header
 	NoLength    Effect = "no-length"    // no Content-Length, and the Range header is ignored
 	LoginPage   Effect = "login-page"   // 200 with a web page instead of the content
+	Reset       Effect = "reset"        // the connection is closed without a response
+	Elsewhere   Effect = "elsewhere"    // only for Redirect: URL replaces the scheme and host of the CDN
 	Nowhere     Effect = "nowhere"      // a redirect to a page that does not exist
 	Status      Effect = "status"       // Status, and Wait as Retry-After: an error response
 	NoRange     Effect = "no-range"     // the Range header is ignored: 200 with the whole blob
@@ -69,6 +72,10 @@ type Fault struct {
 	Method string
 	Repo   string
 	Ref    string
+	// From selects the requests of one IP address, and Anonymous those that the registry or the token service gets
+	// without a user's credential.
+	From      string
+	Anonymous bool
 	// Count is the number of affected requests (for Down: connections). 0: all until the fault is cleared.
 	Count int
 
@@ -77,21 +84,25 @@ type Fault struct {
 	Rate   int64
 	Status int
 	Wait   time.Duration
+	URL    string
 }
 
 // wireFault is the JSON form of a Fault.
 type wireFault struct {
-	ID     string `json:"id,omitempty"`
-	Kind   Kind   `json:"kind,omitempty"`
-	Method string `json:"method,omitempty"`
-	Repo   string `json:"repo,omitempty"`
-	Ref    string `json:"ref,omitempty"`
-	Count  int    `json:"count,omitempty"`
-	Do     Effect `json:"do"`
-	At     int64  `json:"at,omitempty"`
-	Rate   int64  `json:"rate,omitempty"`
-	Status int    `json:"status,omitempty"`
-	Wait   string `json:"wait,omitempty"`
+	ID        string `json:"id,omitempty"`
+	Kind      Kind   `json:"kind,omitempty"`
+	Method    string `json:"method,omitempty"`
+	Repo      string `json:"repo,omitempty"`
+	Ref       string `json:"ref,omitempty"`
+	Count     int    `json:"count,omitempty"`
+	Do        Effect `json:"do"`
+	At        int64  `json:"at,omitempty"`
+	Rate      int64  `json:"rate,omitempty"`
+	Status    int    `json:"status,omitempty"`
+	Wait      string `json:"wait,omitempty"`
+	URL       string `json:"url,omitempty"`
+	From      string `json:"from,omitempty"`
+	Anonymous bool   `json:"anonymous,omitempty"`
 }
 
 // MarshalJSON encodes f with Wait as text, such as "1.5s".
@@ -105,7 +116,8 @@ func (f *Fault) UnmarshalJSON(raw []byte) error {
 	}
 	*f = Fault{
 		Kind: w.Kind, Method: w.Method, Repo: w.Repo, Ref: w.Ref, Count: w.Count,
-		Do: w.Do, At: w.At, Rate: w.Rate, Status: w.Status,
+		From: w.From, Anonymous: w.Anonymous,
+		Do: w.Do, At: w.At, Rate: w.Rate, Status: w.Status, URL: w.URL,
 	}
 	if w.Wait == "" {
 		return nil
@@ -145,9 +157,11 @@ func (f Fault) Validate() error {
 		check(f.Status >= 200 && f.Status < 600, "status must be from 200 to 599")
 	case Expired:
 		check(f.Kind == Redirect, "only redirects expire")
+	case Elsewhere:
+		check(f.Kind == Redirect && f.URL != "", "only redirects lead elsewhere, and need a url")
 	case Down, Refuse:
 		check(f.Method == "" && f.Repo == "" && f.Ref == "", "picks endpoints by kind alone")
-	case Hang, NoRange, NoLength, LoginPage, Nowhere:
+	case Hang, NoRange, NoLength, LoginPage, Nowhere, Reset:
 	default:
 		errs = append(errs, fmt.Errorf("%q is no effect", string(f.Do)))
 	}
@@ -157,7 +171,8 @@ func (f Fault) Validate() error {
 // meets reports whether the fault applies to a request.
 func (f Fault) meets(q request) bool {
 	return (f.Kind == Any || f.Kind == q.kind) && (f.Method == "" || f.Method == q.method) &&
-		(f.Repo == "" || f.Repo == q.repo) && (f.Ref == "" || f.Ref == q.ref)
+		(f.Repo == "" || f.Repo == q.repo) && (f.Ref == "" || f.Ref == q.ref) &&
+		(f.From == "" || f.From == q.from) && (!f.Anonymous || q.anonymous)
 }
 
 // activeFault is a fault that has been added and not cleared.

@@ -36,6 +36,7 @@ func (e *endpoint) serveHTTP(w http.ResponseWriter, r *http.Request) {
 // serveRegistry answers a request to the registry: faults first, then permissions, the pull limit and the content.
 func (h *Hub) serveRegistry(w http.ResponseWriter, r *http.Request) {
 	q := parseV2(r.Method, r.URL.Path)
+	q.from, q.anonymous = hostname(r.RemoteAddr), h.isAnonymous(r)
 	if q.kind == Blob && q.method == http.MethodGet && !h.cfg.NoRedirect {
 		q.kind = Redirect
 	}

@@ -30,6 +30,9 @@ type request struct {
 	method string
 	repo   string
 	ref    string // tag, digest or upload session
+
+	from      string // the client's IP address
+	anonymous bool   // see Fault.Anonymous
 }
 
 // writes reports whether the request needs the permission to push.

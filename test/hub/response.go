@@ -39,6 +39,9 @@ func (a *response) applyHeaderFaults(r *http.Request, met []*activeFault) bool {
 	if f := findFault(met, Hang); f != nil {
 		a.wait(f, 0)
 	}
+	if findFault(met, Reset) != nil {
+		abort()
+	}
 	if findFault(met, NoRange) != nil || findFault(met, NoLength) != nil {
 		r.Header.Del("Range")
 	}

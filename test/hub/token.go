@@ -60,7 +60,8 @@ type tokenAnswer struct {
 // serveToken answers a token request: GET with or without Basic credentials, or an OAuth2 POST with a password or an
 // identity token.
 func (h *Hub) serveToken(w http.ResponseWriter, r *http.Request) {
-	q := request{kind: Token, method: r.Method}
+	q := request{kind: Token, method: r.Method, from: hostname(r.RemoteAddr), anonymous: h.isAnonymous(r)}
+	q.repo = strings.TrimSuffix(strings.TrimPrefix(r.URL.Query().Get("scope"), "repository:"), ":pull")
 	a := h.newResponse(w, r, q)
 	h.stats.countRequest(q, r)
 	if !a.applyHeaderFaults(r, h.connectionFaults(q)) || !a.applyHeaderFaults(r, h.requestFaults(q)) {
@@ -84,6 +85,15 @@ func (h *Hub) serveToken(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	writeJSON(a, http.StatusOK, h.issueToken(user, r.Form["scope"]))
+}
+
+// isAnonymous reports whether a request has neither a password nor a user's token.
+func (h *Hub) isAnonymous(r *http.Request) bool {
+	if _, _, hasPassword := r.BasicAuth(); hasPassword || r.Method == http.MethodPost {
+		return false
+	}
+	c, _ := h.readToken(strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer "))
+	return c.User == ""
 }
 
 // authenticate returns the name of the user that requests a token, or "" for an anonymous request. It fails for wrong

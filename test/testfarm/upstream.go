@@ -1,7 +1,12 @@
 package testfarm
 
 import (
+	"crypto/tls"
+	"log/slog"
+	"net/http"
+	"net/http/httputil"
 	"net/netip"
+	"net/url"
 	"os"
 	"path/filepath"
 
@@ -43,6 +48,32 @@ func (f *Farm) AddUpstream(name string, change func(*hub.Config)) *Upstream {
 	f.check(err)
 	f.t.Cleanup(func() { _ = u.Close() })
 	return u
+}
+
+// AddStorage starts a further server for the blobs of h, and returns its URL for hub.Elsewhere. Its address is public
+// unless on is a host of the LAN; on may be nil. With TLS, clients trust its certificate and nodes do not.
+func (f *Farm) AddStorage(h *hub.Hub, on *simnet.Host, withTLS bool) string {
+	f.t.Helper()
+	if on == nil {
+		f.upstreams++
+		on = f.Network.AddHost(netip.AddrFrom4([4]byte{203, 0, 113, byte(1 + f.upstreams)}))
+	}
+	cdn, err := url.Parse(h.CDNURL())
+	f.check(err)
+	proxy := httputil.NewSingleHostReverseProxy(cdn)
+	proxy.Transport = f.Client(on).Transport
+
+	listener, scheme := f.Listen(on, ":9000"), "http://"
+	if withTLS {
+		tlsConfig, caPEM, err := hub.SelfSigned(on.IP().String())
+		f.check(err)
+		f.roots.AppendCertsFromPEM(caPEM)
+		listener, scheme = tls.NewListener(listener, tlsConfig), "https://"
+	}
+	server := &http.Server{Handler: proxy, ErrorLog: slog.NewLogLogger(f.log.Handler(), slog.LevelDebug)}
+	go func() { _ = server.Serve(listener) }()
+	f.t.Cleanup(func() { _ = server.Close() })
+	return scheme + listener.Addr().String()
 }
 
 // Mirror adds the upstream to the configuration of a node.

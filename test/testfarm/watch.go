@@ -95,6 +95,12 @@ func (f *Farm) OwnerOfTag(repo oci.Repository, tag string) *Node {
 	return f.byID(f.view().OwnerOf(repo.String() + ":" + tag))
 }
 
+// ServerOfTag returns the server that resolves a tag.
+func (f *Farm) ServerOfTag(repo oci.Repository, tag string) *Node {
+	isServer := func(id string) bool { return f.byID(id).IsServer() }
+	return f.byID(f.view().OwnerAmong(isServer, repo.String()+":"+tag))
+}
+
 // LastOwner returns the node that owns a blob only when all other nodes are lost.
 func (f *Farm) LastOwner(d oci.Digest) *Node {
 	view, lost := f.view(), []string{}
