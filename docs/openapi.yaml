@@ -1191,12 +1191,12 @@ components:
       type: object
     UpstreamStats:
       properties:
-        alarm:
-          type: string
         bytes_received:
           type: integer
-        open_breaker:
-          type: boolean
+        cause:
+          type: string
+        login_problem:
+          type: string
         problem:
           type: string
         rate_limit:
@@ -1209,14 +1209,11 @@ components:
           type: integer
         responses:
           type: integer
-        unreachable:
-          type: boolean
       required:
       - bytes_received
       - requests
       - rate_limit
       - rate_remaining
-      - open_breaker
       type: object
     UserList:
       properties:

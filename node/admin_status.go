@@ -150,9 +150,8 @@ func (o adminBackend) upstreamStatus() adminapi.Upstream {
 	for name, s := range o.n.upstreams.Stats() {
 		stats := adminapi.UpstreamStats{
 			BytesReceived: s.Bytes, Requests: s.Requests, RateLimit: s.RateLimit.Limit,
-			RateRemaining: s.RateLimit.Remaining, OpenBreaker: s.Open,
-			Responses: s.Responses, Problem: s.Problem, Unreachable: s.Unreachable, Repeated: s.Repeated,
-			Alarm: s.Alarm,
+			RateRemaining: s.RateLimit.Remaining, Responses: s.Responses,
+			Problem: s.Problem, Cause: string(s.Cause), Repeated: s.Repeated, LoginProblem: s.LoginProblem,
 		}
 		u.Upstreams[name] = stats
 		u.BytesReceived += s.Bytes

@@ -127,11 +127,11 @@ func (h *Handler) statBlob(w *response, r *http.Request, q wire.Request, etag st
 
 // redirectToStorage sends the client to where the upstream keeps a blob, and reports whether it could. An error would
 // fail the pull, because Podman does not leave a mirror that has served the manifest.
-func (h *Handler) redirectToStorage(w *response, r *http.Request, q wire.Request) bool {
+func (h *Handler) redirectToStorage(w *response, r *http.Request, q wire.Request, cause error) bool {
 	if h.cfg.BlobLocation == nil {
 		return false
 	}
-	location, err := h.cfg.BlobLocation(r.Context(), r.Method, q.Repo, q.Digest)
+	location, err := h.cfg.BlobLocation(r.Context(), r.Method, q.Repo, q.Digest, cause)
 	if err != nil {
 		return false
 	}

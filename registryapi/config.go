@@ -59,9 +59,11 @@ type Config struct {
 	// OnLocalLogin is called when a client on this host has read a manifest with a credential or a grant. It may be
 	// nil.
 	OnLocalLogin func(oci.Repository, auth.Caller)
-	// BlobLocation returns where the upstream keeps a blob that has failed with oci.ErrInternalAddress, so that the
-	// client can fetch it there. Default nil: the client gets the error.
-	BlobLocation func(ctx context.Context, method string, repo oci.Repository, d oci.Digest) (string, error)
+	// BlobLocation returns where the upstream keeps a blob that has failed with cause, a refused redirect, so that
+	// the client can fetch it there. Default nil: the client gets the error.
+	BlobLocation func(
+		ctx context.Context, method string, repo oci.Repository, d oci.Digest, cause error,
+	) (string, error)
 	// OnUnknownUpstream is called when a client wants to pull an image of a registry that Names does not serve. It may
 	// be nil.
 	OnUnknownUpstream func(registry string)

@@ -142,7 +142,7 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	if err = h.authorize(w, r, q); err == nil {
 		err = h.read(w, r, q)
 	}
-	if q.Kind == wire.KindBlob && errors.Is(err, oci.ErrInternalAddress) && h.redirectToStorage(w, r, q) {
+	if q.Kind == wire.KindBlob && oci.IsRefusedRedirect(err) && h.redirectToStorage(w, r, q, err) {
 		return nil
 	}
 	return err

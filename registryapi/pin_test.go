@@ -37,9 +37,10 @@ func (*endingPin) HasImports(context.Context, oci.Repository, bool) bool { retur
 type onlyNode struct{}
 
 func (onlyNode) QueryOwner(
-	ctx context.Context, _ string, _ tracker.Query, own func(context.Context) (tracker.Response, error),
+	ctx context.Context, _ string, _ tracker.Query,
+	own func(context.Context, tracker.Attempt) (tracker.Response, error),
 ) (tracker.Response, error) {
-	return own(ctx)
+	return own(ctx, tracker.Attempt{})
 }
 
 func (onlyNode) QueryServers(context.Context, tracker.Query) []tracker.Response { return nil }
@@ -47,6 +48,8 @@ func (onlyNode) QueryServers(context.Context, tracker.Query) []tracker.Response 
 func (onlyNode) FetchManifest(context.Context, oci.Digest, bool) ([]byte, bool) {
 	return nil, false
 }
+
+func (*endingPin) IsPinned(oci.Repository, oci.Digest) bool { return false }
 
 func (onlyNode) BlobChanged(oci.Digest) {}
 

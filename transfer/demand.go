@@ -130,7 +130,8 @@ func (d *demand) IsHosted() bool { return d.hosted(d.Access().Repository) }
 func (d *demand) nextAccess(err error) bool {
 	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
 	_, isFarmError := errors.AsType[oci.FarmError](err)
-	hasFailed := isLimited || (errors.Is(err, oci.ErrUnavailable) && !isFarmError)
+	_, hasStatus := errors.AsType[*oci.StatusError](err)
+	hasFailed := isLimited || hasStatus || (errors.Is(err, oci.ErrUnavailable) && !isFarmError)
 	if !hasFailed && !isRepositoryError(err) {
 		return false
 	}
@@ -149,7 +150,7 @@ func (d *demand) nextAccess(err error) bool {
 // the client. The blob may still be fetched through another repository or for another client. That includes a hosted
 // blob that no node has, because an upstream may have the same digest.
 func isRepositoryError(err error) bool {
-	return oci.ScopeOf(err) == oci.ScopeRepository || errors.Is(err, ingest.ErrNoHolder)
+	return oci.IsRejection(err) || errors.Is(err, ingest.ErrNoHolder)
 }
 
 // Confirm records that the upstream has sent the blob through repo, which proves that repo contains it.

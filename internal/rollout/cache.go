@@ -98,7 +98,7 @@ func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, err
 
 // remove removes an image from this node's cache, and forgets all tags of its digest. It deletes the manifests and
 // blobs in parts, except those that other images on this node need. Even these leave the image's repository, unless
-// another image there has them.
+// another image there has them, and then they are no longer public.
 func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest) error {
 	unused, unlinked, err := c.unusedByOthers(ctx, image, parts)
 	if err != nil {
@@ -110,8 +110,12 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 		}
 	}
 	c.parts.Images.RemoveRepoLink(image.Repository, image.Digest)
-	for d := range unlinked {
-		c.parts.Images.RemoveRepoLink(image.Repository, d)
+	for _, d := range parts {
+		if unlinked[d] {
+			c.parts.Images.RemoveRepoLink(image.Repository, d)
+		} else {
+			c.parts.Images.EndPublicAccess(ctx, image.Repository, d)
+		}
 	}
 	var errs []error
 	for d := range unused {

@@ -139,6 +139,13 @@ func (p *Pins) Keeps(repo oci.Repository, d oci.Digest) bool {
 	return slices.ContainsFunc(kept, func(i oci.Image) bool { return i.Repository == repo && p.isPartOf(i.Digest, d) })
 }
 
+// IsPinned reports whether d belongs to an image at which a tag of repo is pinned. It implements mirror.Pins.
+func (p *Pins) IsPinned(repo oci.Repository, d oci.Digest) bool {
+	return slices.ContainsFunc(p.KnownPins(), func(pin imageapi.Pin) bool {
+		return pin.Name.Repository == repo && p.isPartOf(pin.Name.Digest, d)
+	})
+}
+
 // isPartOf reports whether d is the image itself, or a manifest or blob of any of its platforms. It reads only stored
 // manifests.
 func (p *Pins) isPartOf(image, d oci.Digest) bool {

@@ -39,6 +39,10 @@ const (
 	Error_CODE_MANIFEST_INVALID  Error_Code = 10
 	Error_CODE_UPSTREAM_FAILED   Error_Code = 11 // the upstream has failed for everybody, so another node need not try it
 	Error_CODE_INTERNAL_ADDRESS  Error_Code = 12 // the upstream points to an address that the node refuses
+	Error_CODE_PLAIN_STORAGE     Error_Code = 13 // the upstream redirects to a storage without TLS
+	Error_CODE_UNTRUSTED_STORAGE Error_Code = 14 // the upstream redirects to a storage whose certificate the node does not trust
+	Error_CODE_UNREACHABLE       Error_Code = 15 // the node gets no response from the upstream at all
+	Error_CODE_STATUS            Error_Code = 16 // the client gets the upstream's status, with the text as its message
 )
 
 // Enum value maps for Error_Code.
@@ -57,6 +61,10 @@ var (
 		10: "CODE_MANIFEST_INVALID",
 		11: "CODE_UPSTREAM_FAILED",
 		12: "CODE_INTERNAL_ADDRESS",
+		13: "CODE_PLAIN_STORAGE",
+		14: "CODE_UNTRUSTED_STORAGE",
+		15: "CODE_UNREACHABLE",
+		16: "CODE_STATUS",
 	}
 	Error_Code_value = map[string]int32{
 		"CODE_UNSPECIFIED":       0,
@@ -72,6 +80,10 @@ var (
 		"CODE_MANIFEST_INVALID":  10,
 		"CODE_UPSTREAM_FAILED":   11,
 		"CODE_INTERNAL_ADDRESS":  12,
+		"CODE_PLAIN_STORAGE":     13,
+		"CODE_UNTRUSTED_STORAGE": 14,
+		"CODE_UNREACHABLE":       15,
+		"CODE_STATUS":            16,
 	}
 )
 
@@ -477,6 +489,8 @@ type Error struct {
 	Text          string                 `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
 	RetryAfterMs  int64                  `protobuf:"varint,3,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
 	InFarm        bool                   `protobuf:"varint,4,opt,name=in_farm,json=inFarm,proto3" json:"in_farm,omitempty"` // with CODE_UNAVAILABLE: no upstream is at fault, and the text says who is
+	Status        int32                  `protobuf:"varint,5,opt,name=status,proto3" json:"status,omitempty"`               // with CODE_STATUS
+	Inconclusive  bool                   `protobuf:"varint,6,opt,name=inconclusive,proto3" json:"inconclusive,omitempty"`   // the refusal does not end the last known response
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -535,6 +549,20 @@ func (x *Error) GetRetryAfterMs() int64 {
 func (x *Error) GetInFarm() bool {
 	if x != nil {
 		return x.InFarm
+	}
+	return false
+}
+
+func (x *Error) GetStatus() int32 {
+	if x != nil {
+		return x.Status
+	}
+	return 0
+}
+
+func (x *Error) GetInconclusive() bool {
+	if x != nil {
+		return x.Inconclusive
 	}
 	return false
 }
@@ -658,12 +686,14 @@ const file_proto_peers_peers_proto_rawDesc = "" +
 	"\rStatusRequest\":\n" +
 	"\vStatusReply\x12\x12\n" +
 	"\x04json\x18\x01 \x01(\fR\x04json\x12\x17\n" +
-	"\atime_ns\x18\x02 \x01(\x03R\x06timeNs\"\xbb\x03\n" +
+	"\atime_ns\x18\x02 \x01(\x03R\x06timeNs\"\xd2\x04\n" +
 	"\x05Error\x12.\n" +
 	"\x04code\x18\x01 \x01(\x0e2\x1a.pullonce.peers.Error.CodeR\x04code\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12$\n" +
 	"\x0eretry_after_ms\x18\x03 \x01(\x03R\fretryAfterMs\x12\x17\n" +
-	"\ain_farm\x18\x04 \x01(\bR\x06inFarm\"\xae\x02\n" +
+	"\ain_farm\x18\x04 \x01(\bR\x06inFarm\x12\x16\n" +
+	"\x06status\x18\x05 \x01(\x05R\x06status\x12\"\n" +
+	"\finconclusive\x18\x06 \x01(\bR\finconclusive\"\x89\x03\n" +
 	"\x04Code\x12\x14\n" +
 	"\x10CODE_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eCODE_NOT_FOUND\x10\x01\x12\x15\n" +
@@ -678,7 +708,11 @@ const file_proto_peers_peers_proto_rawDesc = "" +
 	"\x15CODE_MANIFEST_INVALID\x10\n" +
 	"\x12\x18\n" +
 	"\x14CODE_UPSTREAM_FAILED\x10\v\x12\x19\n" +
-	"\x15CODE_INTERNAL_ADDRESS\x10\f\"4\n" +
+	"\x15CODE_INTERNAL_ADDRESS\x10\f\x12\x16\n" +
+	"\x12CODE_PLAIN_STORAGE\x10\r\x12\x1a\n" +
+	"\x16CODE_UNTRUSTED_STORAGE\x10\x0e\x12\x14\n" +
+	"\x10CODE_UNREACHABLE\x10\x0f\x12\x0f\n" +
+	"\vCODE_STATUS\x10\x10\"4\n" +
 	"\fPullsRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
 	"\x05image\x18\x02 \x01(\tR\x05image\" \n" +

@@ -534,10 +534,9 @@ type DocumentRequest struct {
 	Token      string                 `protobuf:"bytes,9,opt,name=token,proto3" json:"token,omitempty"`                              // allows pulls from the repository at the upstream
 	Anonymous  bool                   `protobuf:"varint,10,opt,name=anonymous,proto3" json:"anonymous,omitempty"`                    // accept only a response that any client may see
 	// The server only tries the token; private in the reply says that it allows pulls from the repository.
-	CheckToken     bool `protobuf:"varint,11,opt,name=check_token,json=checkToken,proto3" json:"check_token,omitempty"`
-	UpstreamSilent bool `protobuf:"varint,12,opt,name=upstream_silent,json=upstreamSilent,proto3" json:"upstream_silent,omitempty"` // the sender has already timed out on the upstream
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	CheckToken    bool `protobuf:"varint,11,opt,name=check_token,json=checkToken,proto3" json:"check_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DocumentRequest) Reset() {
@@ -647,13 +646,6 @@ func (x *DocumentRequest) GetCheckToken() bool {
 	return false
 }
 
-func (x *DocumentRequest) GetUpstreamSilent() bool {
-	if x != nil {
-		return x.UpstreamSilent
-	}
-	return false
-}
-
 type DocumentReply struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Error         *peers.Error           `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
@@ -667,9 +659,6 @@ type DocumentReply struct {
 	Shared        bool                   `protobuf:"varint,9,opt,name=shared,proto3" json:"shared,omitempty"`                          // that credential was the farm's own, in a repository that the operator shares
 	Gone          bool                   `protobuf:"varint,10,opt,name=gone,proto3" json:"gone,omitempty"`                             // cached_only: the upstream has refused the last request, or has not found the content
 	AgeMs         int64                  `protobuf:"varint,11,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`              // time since the upstream was queried
-	Stale         bool                   `protobuf:"varint,12,opt,name=stale,proto3" json:"stale,omitempty"`                           // the upstream is not responding, and this is the last known response
-	Unreached     bool                   `protobuf:"varint,13,opt,name=unreached,proto3" json:"unreached,omitempty"`                   // with stale: the server got no response at all, so another server may get one
-	Unfetched     bool                   `protobuf:"varint,14,opt,name=unfetched,proto3" json:"unfetched,omitempty"`                   // the tag has moved, and no client has fetched the new manifest; request it from this server
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -779,27 +768,6 @@ func (x *DocumentReply) GetAgeMs() int64 {
 		return x.AgeMs
 	}
 	return 0
-}
-
-func (x *DocumentReply) GetStale() bool {
-	if x != nil {
-		return x.Stale
-	}
-	return false
-}
-
-func (x *DocumentReply) GetUnreached() bool {
-	if x != nil {
-		return x.Unreached
-	}
-	return false
-}
-
-func (x *DocumentReply) GetUnfetched() bool {
-	if x != nil {
-		return x.Unfetched
-	}
-	return false
 }
 
 type ManifestRequest struct {
@@ -930,7 +898,7 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x18\n" +
 	"\adigests\x18\x02 \x03(\tR\adigests\"(\n" +
 	"\fMayDropReply\x12\x18\n" +
-	"\adigests\x18\x01 \x03(\tR\adigests\"\x8d\x04\n" +
+	"\adigests\x18\x01 \x03(\tR\adigests\"\xe4\x03\n" +
 	"\x0fDocumentRequest\x12:\n" +
 	"\x04kind\x18\x01 \x01(\x0e2&.pullonce.tracker.DocumentRequest.KindR\x04kind\x12\x1a\n" +
 	"\bupstream\x18\x02 \x01(\tR\bupstream\x12\x1e\n" +
@@ -947,15 +915,14 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\tanonymous\x18\n" +
 	" \x01(\bR\tanonymous\x12\x1f\n" +
 	"\vcheck_token\x18\v \x01(\bR\n" +
-	"checkToken\x12'\n" +
-	"\x0fupstream_silent\x18\f \x01(\bR\x0eupstreamSilent\"\x8a\x01\n" +
+	"checkToken\"\x8a\x01\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10KIND_RESOLVE_TAG\x10\x01\x12\x15\n" +
 	"\x11KIND_GET_MANIFEST\x10\x02\x12\x12\n" +
 	"\x0eKIND_STAT_BLOB\x10\x03\x12\x12\n" +
 	"\x0eKIND_LIST_TAGS\x10\x04\x12\x17\n" +
-	"\x13KIND_LIST_REFERRERS\x10\x05\"\x87\x03\n" +
+	"\x13KIND_LIST_REFERRERS\x10\x05\"\xb5\x02\n" +
 	"\rDocumentReply\x12+\n" +
 	"\x05error\x18\x01 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x1d\n" +
@@ -970,10 +937,7 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\x06shared\x18\t \x01(\bR\x06shared\x12\x12\n" +
 	"\x04gone\x18\n" +
 	" \x01(\bR\x04gone\x12\x15\n" +
-	"\x06age_ms\x18\v \x01(\x03R\x05ageMs\x12\x14\n" +
-	"\x05stale\x18\f \x01(\bR\x05stale\x12\x1c\n" +
-	"\tunreached\x18\r \x01(\bR\tunreached\x12\x1c\n" +
-	"\tunfetched\x18\x0e \x01(\bR\tunfetched\")\n" +
+	"\x06age_ms\x18\v \x01(\x03R\x05ageMs\")\n" +
 	"\x0fManifestRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\"#\n" +
 	"\rManifestReply\x12\x12\n" +

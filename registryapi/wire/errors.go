@@ -87,6 +87,9 @@ func ErrorFor(err error, k Kind) *Error {
 	if _, ok := errors.AsType[*oci.MismatchError](err); ok {
 		return NewError(http.StatusBadGateway, CodeUnknown, "the upstream's bytes do not match the digest")
 	}
+	if refusal, ok := errors.AsType[*oci.StatusError](err); ok {
+		return NewError(refusal.Status, CodeDenied, cmp.Or(refusal.Message, refusal.Error()))
+	}
 	if f := accessResponse(err); f != nil {
 		return f
 	}

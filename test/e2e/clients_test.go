@@ -157,22 +157,32 @@ func (w *world) containersTools(t *testing.T, h *netfarm.Host) []client {
 			out, err := podman.Buildah(ctx, "pull", "--quiet", image)
 			return out, err
 		}},
-		{name: "skopeo", zstd: true, pull: func(ctx context.Context, image string) (string, error) {
-			to, err := os.MkdirTemp(h.Dir(), "skopeo")
-			if err != nil {
-				return "", err
-			}
-			_, err = h.Run(ctx, netfarm.Spec{Args: []string{
-				"skopeo", "--registries-conf", podman.RegistriesFile(), "copy", "docker://" + image, "dir:" + to,
-			}})
-			if err != nil {
-				return "", err
-			}
-			out, err := h.Run(ctx,
-				netfarm.Spec{Args: []string{"skopeo", "manifest-digest", filepath.Join(to, "manifest.json")}})
-			return strings.TrimSpace(out), err
-		}},
+		w.skopeo(t, h, mirrors),
 	}
+}
+
+// skopeo returns a client with this registries.conf.
+func (w *world) skopeo(t *testing.T, h *netfarm.Host, registries string) client {
+	t.Helper()
+	file := filepath.Join(h.Dir(), "skopeo.conf")
+	if err := os.WriteFile(file, []byte(registries), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return client{name: "skopeo", zstd: true, pull: func(ctx context.Context, image string) (string, error) {
+		to, err := os.MkdirTemp(h.Dir(), "skopeo")
+		if err != nil {
+			return "", err
+		}
+		_, err = h.Run(ctx, netfarm.Spec{Args: []string{
+			"skopeo", "--registries-conf", file, "copy", "docker://" + image, "dir:" + to,
+		}})
+		if err != nil {
+			return "", err
+		}
+		out, err := h.Run(ctx,
+			netfarm.Spec{Args: []string{"skopeo", "manifest-digest", filepath.Join(to, "manifest.json")}})
+		return strings.TrimSpace(out), err
+	}}
 }
 
 // crane returns a client that has no mirrors. It uses the node's address in image names.

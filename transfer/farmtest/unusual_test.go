@@ -473,9 +473,12 @@ func TestAStorageThatRefusesIsNotAskedAgainAndAgain(t *testing.T) {
 					if r.Status < 400 {
 						t.Errorf("GET of a layer that the storage refuses = %d", r.Status)
 					}
-					s := f.Hub.Stats()
-					if got := s.Redirects + s.Blobs[d].Gets + s.Blobs[d].Heads; got > 3 {
-						t.Errorf("one GET of a client made %d requests at the upstream; want at most 3", got)
+					s, most := f.Hub.Stats(), int64(3)
+					if status == http.StatusForbidden && nodes > 1 { // it may concern one address, so each node tries
+						most = int64(4 * nodes)
+					}
+					if got := s.Redirects + s.Blobs[d].Gets + s.Blobs[d].Heads; got > most {
+						t.Errorf("one GET of a client made %d requests at the upstream; want at most %d", got, most)
 					}
 					if r := f.Nodes[0].Ask(t.Context(), http.MethodGet, "library/refused/manifests/latest",
 						testfarm.AcceptAll...); r.Status != http.StatusOK {

@@ -2,12 +2,10 @@ package tracker
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
 	"sync/atomic"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -25,100 +23,35 @@ const maxDocument = 17 << 20
 
 // QueryOwner sends q to the server that owns key, and returns its response or its error, such as oci.ErrNotFound.
 // Gossip only suggests which node to call; the table of roles ensures that it has a server's certificate. When that
-// server cannot reach the upstream, the next one gets the query.
+// server cannot reach the upstream, or gets status 403, the next one gets the query.
 //
 // QueryOwner calls local instead in three cases: this node is that server; only a client of this node can read the
-// repository; or no server responds. In the last case it returns oci.ErrUnavailable if this node may not read the
-// upstream.
+// repository; or no server has delivered. In the last case it returns an error if this node may not read the upstream.
 func (t *Tracker) QueryOwner(
-	ctx context.Context, key string, q Query, local func(context.Context) (Response, error),
+	ctx context.Context, key string, q Query, local func(context.Context, Attempt) (Response, error),
 ) (Response, error) {
-	s := &ownerQuery{Query: q, t: t, key: key}
-	patience, retries := q.Patience, t.documents
-	// If the upstream is slow for everybody, all nodes end up asking it. That is harmless only for a tag: a manifest
-	// counts against rate limits, and a blob may have to be downloaded as a proof.
-	isQuick := q.Kind == ResolveTag
-	if t.ownUplinks.Has(q.Repository.Upstream) {
-		patience, retries, isQuick = patience/16, nil, true // a server that has recovered still responds first
-	}
-	err := t.RunSearch(ctx, Search{
-		Owner: s.owner, Retries: retries, Patience: patience, IsQuick: isQuick,
-		Remote: func(ctx context.Context, m member.Member, _ []string) error {
-			return s.ask(m.ID, func() (Response, error) { return t.queryServer(ctx, m, q) })
-		},
-		Local: func(ctx context.Context, a Attempt) error {
-			return s.ask(t.cfg.Self.ID, func() (Response, error) {
-				response, err := local(ctx)
-				if a.IsFallback && err == nil && !response.Stale {
-					t.ownUplinks.Add(q.Repository.Upstream)
-				}
-				return response, err
-			})
-		},
-	})
-	if err == nil {
-		return *s.response.Load(), nil
-	}
-	if stale := s.stale.Load(); stale != nil && oci.ScopeOf(err) != oci.ScopeRepository {
-		return *stale, nil
-	}
-	return Response{}, err
-}
-
-// An ownerQuery is the state of one call of QueryOwner.
-type ownerQuery struct {
-	Query
-	t   *Tracker
-	key string
-
-	response atomic.Pointer[Response]
-	stale    atomic.Pointer[Response] // of a server that did not reach the upstream; the last resort
-}
-
-// An uplink is the path from one server to one upstream.
-type uplink struct{ server, upstream string }
-
-// owner implements Search.Owner. Servers whose uplink has lately failed come last.
-func (s *ownerQuery) owner(view *ring.View, without []string) string {
-	if id := s.connectedOwner(view, without); id != "" {
-		return id
-	}
-	return s.t.serverOwner(view, s.key, without)
-}
-
-// connectedOwner returns the owner among the servers with egress whose uplink has not failed lately, or "".
-func (s *ownerQuery) connectedOwner(view *ring.View, without []string) string {
-	without = slices.Clone(without)
-	for _, broken := range s.t.brokenUplinks.Keys() {
-		if broken.upstream == s.Repository.Upstream {
-			without = append(without, broken.server)
+	var first atomic.Pointer[Response]
+	keep := func(response Response, err error) error {
+		if err == nil {
+			first.CompareAndSwap(nil, &response)
 		}
-	}
-	if view.OwnerAmong(s.t.IsServer, s.key, without...) == "" {
-		return ""
-	}
-	return s.t.serverOwner(view, s.key, without)
-}
-
-// ask runs the query at the node id, and keeps its response.
-func (s *ownerQuery) ask(id string, query func() (Response, error)) error {
-	began := time.Now()
-	a, err := query()
-	_, isFarmError := errors.AsType[oci.FarmError](err)
-	cannotConnect := oci.ScopeOf(err) == oci.ScopeNode && !isFarmError
-	wasOvertaken := err != nil && s.Patience > 0 && time.Since(began) >= s.Patience
-	if a.Unreached || cannotConnect || wasOvertaken {
-		s.t.brokenUplinks.Add(uplink{id, s.Repository.Upstream})
-	}
-	if err != nil {
 		return err
 	}
-	hasOtherServer := a.Unreached && s.connectedOwner(s.t.parts.Members.View(), s.t.Lost()) != ""
-	if hasOtherServer && s.stale.CompareAndSwap(nil, &a) { // two servers that agree show an outage
-		return oci.ErrUnavailable
+	err := t.RunSearch(ctx, Search{
+		Owner: func(view *ring.View, without []string) string { return t.serverOwner(view, key, without) },
+		Remote: func(ctx context.Context, m member.Member, _ []string) error {
+			return keep(t.queryServer(ctx, m, q))
+		},
+		Local:    func(ctx context.Context, a Attempt) error { return keep(local(ctx, a)) },
+		Patience: q.Patience,
+		// If the upstream is slow for everybody, all nodes end up asking it. That is harmless only for a tag: a
+		// manifest counts against rate limits, and a blob may have to be downloaded as a proof.
+		IsQuick: q.Kind == ResolveTag,
+	})
+	if err != nil {
+		return Response{}, err
 	}
-	s.response.CompareAndSwap(nil, &a)
-	return nil
+	return *first.Load(), nil
 }
 
 // queryServer sends q to one server. Its errors are those of Search.Remote.

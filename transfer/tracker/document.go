@@ -52,7 +52,6 @@ func encodeQuery(q Query) *trackerpb.DocumentRequest {
 		Kind: trackerpb.DocumentRequest_Kind(q.Kind), Upstream: q.Repository.Upstream, Repository: q.Repository.Path,
 		Reference: q.Reference.String(), N: int32(q.N), Last: q.Last, Accept: q.Accept,
 		Anonymous: q.Anonymous, Token: q.Token, CheckToken: q.CheckToken, CachedOnly: q.CachedOnly,
-		UpstreamSilent: q.UpstreamSilent,
 	}
 }
 
@@ -77,7 +76,7 @@ func parseQuery(q *trackerpb.DocumentRequest) (Query, error) {
 	return Query{
 		Kind: Kind(q.GetKind()), Repository: repo, Reference: ref, N: int(max(0, q.GetN())), Last: q.GetLast(),
 		Accept: q.GetAccept(), Anonymous: q.GetAnonymous(), Token: q.GetToken(), CheckToken: q.GetCheckToken(),
-		CachedOnly: q.GetCachedOnly(), UpstreamSilent: q.GetUpstreamSilent(),
+		CachedOnly: q.GetCachedOnly(),
 	}, nil
 }
 
@@ -85,8 +84,7 @@ func encodeResponse(a Response) *trackerpb.DocumentReply {
 	ageMs := (a.Age + time.Millisecond - 1).Milliseconds() // an age must never be rounded down
 	return &trackerpb.DocumentReply{
 		Digest: a.Digest.String(), MediaType: a.MediaType, Size: a.Size, Body: a.Body, LinkHeader: a.LinkHeader,
-		Filtered: a.Filtered, Private: a.Private, Shared: a.Shared, Gone: a.Gone, AgeMs: ageMs, Stale: a.Stale,
-		Unreached: a.Unreached, Unfetched: a.Unfetched,
+		Filtered: a.Filtered, Private: a.Private, Shared: a.Shared, Gone: a.Gone, AgeMs: ageMs,
 	}
 }
 
@@ -99,8 +97,7 @@ func decodeResponse(server string, reply *trackerpb.DocumentReply) (a Response, 
 		MediaType: reply.GetMediaType(), Size: reply.GetSize(), Body: reply.GetBody(),
 		LinkHeader: reply.GetLinkHeader(),
 		Filtered:   reply.GetFiltered(), Private: reply.GetPrivate(), Shared: reply.GetShared(), Gone: reply.GetGone(),
-		Age: time.Duration(max(0, reply.GetAgeMs())) * time.Millisecond, Stale: reply.GetStale(),
-		Unreached: reply.GetUnreached(), Unfetched: reply.GetUnfetched(), IsRemote: true,
+		Age: time.Duration(max(0, reply.GetAgeMs())) * time.Millisecond, IsRemote: true,
 	}
 	if reply.GetDigest() != "" {
 		if a.Digest, err = oci.ParseDigest(reply.GetDigest()); err != nil {

@@ -37,7 +37,7 @@ func TestMalformedNamesOfAPeerAreRefused(t *testing.T) {
 func TestAnAnswerSurvivesItsEncoding(t *testing.T) {
 	want := Response{
 		Digest: digestOf("answer"), MediaType: "a/b", Size: 1, Body: []byte("x"), LinkHeader: "next", Filtered: true,
-		Private: true, Shared: true, Gone: true, Age: time.Second, Stale: true, Unreached: true, Unfetched: true,
+		Private: true, Shared: true, Gone: true, Age: time.Second,
 		IsRemote: true,
 	}
 	if got, err := decodeResponse("a", encodeResponse(want)); err != nil || !reflect.DeepEqual(got, want) {

@@ -23,8 +23,6 @@ type Query struct {
 	CheckToken bool
 	CachedOnly bool // the server responds from its own cache, regardless of age
 
-	UpstreamSilent bool // the sender has already timed out on the upstream, so the server need not wait as long
-
 	// Patience is how long QueryOwner waits for the owner before it queries the next server too. 0 means for as long as
 	// the owner is alive. It is not sent.
 	Patience time.Duration
@@ -55,10 +53,7 @@ type Response struct {
 	Shared  bool // that credential was the farm's own, in a repository that the operator shares
 	Gone    bool // CachedOnly: the upstream has refused the last request, or has not found the content
 
-	Age   time.Duration // time since the upstream was queried
-	Stale bool          // the upstream is not responding, and this is the last known response
+	Age time.Duration // time since the upstream was queried
 
-	Unreached bool // with Stale: the server got no response at all, so another server may get one
-	Unfetched bool // ResolveTag: the tag has moved, and no client has fetched the new manifest yet
-	IsRemote  bool // set by QueryOwner: another node has responded
+	IsRemote bool // set by QueryOwner: another node has responded
 }

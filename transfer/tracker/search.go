@@ -9,8 +9,6 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/time/rate"
-
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
 	"github.com/pullonce/pullonce/internal/cache/farm/peers"
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
@@ -28,7 +26,8 @@ const (
 	// maxSilent is how many silent nodes a search skips before it falls back to the upstream, because this node may be
 	// the one that is cut off.
 	maxSilent = 3
-	// maxRefusals is how many nodes may be unable to reach the upstream before this node tries it itself.
+	// maxRefusals is how many nodes may be unable to reach the upstream, or be refused by it, before this node tries it
+	// itself.
 	maxRefusals = 2
 	// maxInterruptions is how often in a row a call to a live node is retried without any progress.
 	maxInterruptions = 3
@@ -54,9 +53,6 @@ type Search struct {
 	// IsQuick says that a working source needs far less than Patience. The next successor is then added after 1.5 times
 	// Patience, and this node itself after twice that time.
 	IsQuick bool
-	// Retries limits how often this node tries an upstream that the owners could not reach, so that one that is down is
-	// not called by every node for every client. Nil means no limit.
-	Retries *rate.Limiter
 }
 
 // An Attempt tells Search.Local why the search has chosen this node.
@@ -65,7 +61,7 @@ type Attempt struct {
 	Stalled []string // those of them that respond but make no progress: their claims do not count
 	Final   bool     // no other node could serve, so Local must not return a MovedError
 
-	IsFallback bool // this node is no owner, but none has delivered
+	Cause error // if this node is no owner: why the last one has not delivered
 
 	// Crawl is not nil for a trial in parallel with sources that still work. An error of Local then only ends the
 	// trial.
@@ -116,8 +112,8 @@ var errNoFallback = oci.FarmError("no other node can be reached, and this one ma
 // its successors, and finally the upstream on this node.
 //
 // It adds one source at a time, when all others have failed or are silent. A silent source is not cancelled, because it
-// may only be busy. A MovedError adds the node that it names. Any other error ends the search, unless its scope is
-// one node (oci.ScopeOf). When no source is left, RunSearch returns the last error.
+// may only be busy. A MovedError adds the node that it names. Any other error ends the search, unless it may
+// concern only one node or its address (oci.ScopeOf). When no source is left, RunSearch returns the last error.
 func (t *Tracker) RunSearch(ctx context.Context, s Search) error {
 	ctx, cancel := context.WithCancel(ctx)
 	r := newSearch(t, s)
@@ -305,13 +301,7 @@ func (r *search) mayFallBack() bool {
 	if slices.Contains(r.spent, r.self) {
 		return false
 	}
-	if r.Hosted {
-		return true
-	}
-	if !r.t.cfg.UpstreamFallback {
-		return false
-	}
-	return r.refusals == 0 || r.Retries == nil || r.Retries.Allow()
+	return r.Hosted || r.t.cfg.UpstreamFallback
 }
 
 // attempt returns what a new source is told about the others.
@@ -346,12 +336,15 @@ func (r *search) start(ctx context.Context, id string, crawl *Delay) {
 // startHere adds this node as a source. If isFallback is set, Config.UpstreamFallback must allow that, unless the name
 // is hosted.
 func (r *search) startHere(ctx context.Context, a Attempt, isFallback bool) {
-	a.IsFallback = isFallback && !r.Hosted
+	isFallback = isFallback && !r.Hosted
+	if isFallback {
+		a.Cause = r.lastErr
+	}
 	r.run(ctx, result{node: r.self, isTrial: a.Crawl != nil}, func() error {
-		if a.IsFallback && !r.t.cfg.UpstreamFallback {
+		if isFallback && !r.t.cfg.UpstreamFallback {
 			return errNoFallback
 		}
-		if a.IsFallback {
+		if isFallback {
 			r.t.fallbacks.Add(1)
 		}
 		return r.Local(ctx, a)
@@ -484,8 +477,11 @@ func (r *search) noteResult(ctx context.Context, end result) (isOver bool) {
 	if blamesNode && end.node != r.self {
 		return false
 	}
-	r.lastErr = end.err
-	if oci.ScopeOf(end.err) != oci.ScopeNode {
+	scope := oci.ScopeOf(end.err)
+	if scope != oci.ScopeNode || oci.ScopeOf(r.lastErr) != oci.ScopeAddress { // a 403 must not turn into an outage
+		r.lastErr = end.err
+	}
+	if scope != oci.ScopeNode && scope != oci.ScopeAddress {
 		r.upstreamFailed = true
 		mayBeOnSilentNode := errors.Is(end.err, oci.ErrUpstreamFailed) && len(r.stalled) == 0
 		return !mayBeOnSilentNode && !r.hasActiveSource()

@@ -7,7 +7,6 @@ import (
 	"slices"
 	"sync/atomic"
 
-	"golang.org/x/time/rate"
 	"google.golang.org/grpc"
 
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
@@ -84,19 +83,16 @@ type Parts struct {
 
 // A Tracker knows which node owns a name and which nodes have a blob.
 type Tracker struct {
-	cfg           Config
-	parts         Parts
-	log           *slog.Logger
-	holders       *holders
-	announcer     *announcer
-	claims        *claims
-	liars         *recent.Set[liar]
-	brokenUplinks *recent.Set[uplink]
-	ownUplinks    *recent.Set[string] // upstreams that have lately responded to this node, and to no server
-	documents     *rate.Limiter       // see Search.Retries
-	absences      atomic.Pointer[absences]
-	fallbacks     atomic.Int64
-	swarms        Swarms // set by Register; nil before
+	cfg       Config
+	parts     Parts
+	log       *slog.Logger
+	holders   *holders
+	announcer *announcer
+	claims    *claims
+	liars     *recent.Set[liar]
+	absences  atomic.Pointer[absences]
+	fallbacks atomic.Int64
+	swarms    Swarms // set by Register; nil before
 }
 
 // A liar is a node that has sent a manifest, a blob or a piece list that does not match its digest.
@@ -112,8 +108,6 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
 	}
 	t := &Tracker{
 		cfg: cfg, parts: parts, log: log, claims: newClaims(cfg.Self.ID), liars: recent.NewSet[liar](timing.Distrust),
-		brokenUplinks: recent.NewSet[uplink](timing.BadUplink), ownUplinks: recent.NewSet[string](timing.BadUplink),
-		documents: rate.NewLimiter(1, 3),
 	}
 	t.holders = newHolders(cfg.Self, t.isGone)
 	t.announcer = newAnnouncer(t)

@@ -145,18 +145,25 @@ type UpstreamStats struct {
 	Requests      int64 `json:"requests"`
 	RateLimit     int64 `json:"rate_limit"`     // number of pulls that the upstream allows; -1 means unknown
 	RateRemaining int64 `json:"rate_remaining"` // number of pulls left; -1 means unknown
-	OpenBreaker   bool  `json:"open_breaker"`   // the node sends no requests for now, because too many failed
 	// Problem says which requests failed recently, and how. It is "" if the latest ones got a response.
 	Problem string `json:"problem,omitempty"`
 	// Responses counts the requests that got a response, with any status.
 	Responses int64 `json:"responses,omitempty"`
-	// Unreachable says that Problem is silence or a failed connection, which may concern only this node.
-	Unreachable bool `json:"unreachable,omitempty"`
-	// Repeated says that more than one request in a row has failed.
+	// Cause is what is to blame for Problem: one of the Cause constants, or "" if that is not known.
+	Cause string `json:"cause,omitempty"`
+	// Repeated says that Problem is more than one unlucky request.
 	Repeated bool `json:"repeated,omitempty"`
-	// Alarm says that the upstream refuses everybody, or that the farm's credential does not work.
-	Alarm string `json:"alarm,omitempty"`
+	// LoginProblem says why a credential of the farm does not work.
+	LoginProblem string `json:"login_problem,omitempty"`
 }
+
+// The causes of a problem with an upstream.
+const (
+	CauseConnection = "connection" // the node gets no connection or no response
+	CauseAddress    = "address"    // the upstream refuses every request of the node with status 403
+	CauseOutage     = "outage"     // the upstream responds, but fails
+	CauseRateLimit  = "rate_limit" // the upstream responds with status 429
+)
 
 // Peers counts what a node exchanged with other nodes.
 type Peers struct {

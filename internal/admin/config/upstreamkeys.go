@@ -18,7 +18,7 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "tag_ttl", field: durationField(&u.TagTTL, 0),
-			Help: "How long the farm caches a tag's digest before it queries the upstream again. 0s: always query.",
+			Help: "How long the farm caches a tag's digest, and a list of tags or referrers. 0s: always query.",
 		},
 		{
 			Path: "proxy", field: single(&c.Proxy, "URL", optional(proxyURL)),

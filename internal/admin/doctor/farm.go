@@ -125,12 +125,13 @@ func checkDisk(s adminapi.Store, minFree int64) Result {
 // checkUpstreams returns a result for each upstream that the node has probed. It warns when less than a tenth of a
 // quota is left.
 func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result) {
+	const quotaHint = "give the farm credentials for this upstream, or wait until the quota is renewed"
 	for _, name := range slices.Sorted(maps.Keys(p.Upstreams)) {
 		r, stats := Result{name, OK, "responds; it has reported no quota to this node", ""}, n.Upstream.Upstreams[name]
 		switch problem := p.Upstreams[name]; {
-		case stats.Alarm != "":
-			const hint = "check its status page, and the farm's credentials"
-			r = Result{name, Failed, "responds, but " + stats.Alarm, hint}
+		case stats.LoginProblem != "":
+			const hint = "check the farm's credentials"
+			r = Result{name, Failed, "responds, but " + stats.LoginProblem, hint}
 		case slices.Contains(p.Failing, name):
 			r = Result{
 				name, Failed, problem, "it accepts connections: check its status page, and the proxy if there is one",
@@ -140,6 +141,8 @@ func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result)
 				name, Failed, problem,
 				"check DNS, and url, proxy and ca_file of the upstream; a host without internet needs egress: no",
 			}
+		case stats.Cause == adminapi.CauseRateLimit:
+			r = Result{name, Warning, "responds, but " + stats.Problem, quotaHint}
 		case stats.Problem != "":
 			const hint = "check its status page, and that this host may reach its CDN and token service"
 			r = Result{name, Warning, "responds, but " + stats.Problem, hint}
@@ -147,8 +150,7 @@ func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result)
 			r.Text = fmt.Sprintf("responds; %d of %d pulls were left at its last report",
 				stats.RateRemaining, stats.RateLimit)
 			if stats.RateRemaining*10 < stats.RateLimit {
-				r.Level, r.Hint = Warning,
-					"give the farm credentials for this upstream, or wait until the quota is renewed"
+				r.Level, r.Hint = Warning, quotaHint
 			}
 		}
 		results = append(results, r)

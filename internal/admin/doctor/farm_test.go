@@ -67,16 +67,16 @@ func TestTheHintNamesTheCause(t *testing.T) {
 	p := adminapi.Probes{
 		Members: []adminapi.MemberProbe{{Error: "refused"}},
 		Upstreams: map[string]string{
-			"blobs.test": "", "breaker.test": "circuit breaker is open", "lost.test": "no such host",
+			"blobs.test": "", "failing.test": "status 503", "lost.test": "no such host",
 		},
-		Failing: []string{"breaker.test"},
+		Failing: []string{"failing.test"},
 	}
 	hints := map[string]string{}
 	for _, r := range doctor.Farm(n, p, adminapi.CatalogStatus{}) {
 		hints[r.Check] = r.Hint
 	}
 	for check, want := range map[string]string{
-		"blobs.test": "CDN", "breaker.test": "status page", "lost.test": "DNS", "to members": "IPv6",
+		"blobs.test": "CDN", "failing.test": "status page", "lost.test": "DNS", "to members": "IPv6",
 	} {
 		if !strings.Contains(hints[check], want) {
 			t.Errorf("hint for %s = %q; want %q in it", check, hints[check], want)

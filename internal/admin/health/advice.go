@@ -74,7 +74,7 @@ func (s *assessment) explain() {
 	kinds, names := WarningKinds(), s.names()
 	for i := range s.Warnings {
 		w := &s.Warnings[i]
-		w.Advice, w.Since = warningKinds[slices.Index(kinds, w.Kind)].advice, s.startOf(*w)
+		w.Advice, w.Since = cmp.Or(w.Advice, warningKinds[slices.Index(kinds, w.Kind)].advice), s.startOf(*w)
 		w.Name, w.Text = names.Replace(w.Member), names.Replace(w.Text)
 	}
 	rank := func(w adminapi.Warning) int {

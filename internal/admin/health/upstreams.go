@@ -12,56 +12,87 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// checkUpstreams adds a warning for each upstream whose requests fail on some members. A bad path is only a notice
-// while other members reach the upstream, because they fetch its blobs for everyone, unless no server reaches it: only
-// servers resolve tags. A single failed request is always a notice.
+// An upstreamReport is what all members say about one upstream.
+type upstreamReport struct {
+	members, connected, serversFailed, serversConnected int
+
+	failed       []string               // IDs of members
+	worst        adminapi.UpstreamStats // of one of them
+	isRepeated   bool
+	loginProblem string
+}
+
+func (r *upstreamReport) add(n *adminapi.NodeStatus, stats adminapi.UpstreamStats) {
+	server := 0
+	if n.Trust.Server {
+		server = 1
+	}
+	r.members++
+	r.loginProblem = cmp.Or(r.loginProblem, stats.LoginProblem)
+	switch {
+	case stats.Problem != "":
+		if r.worst.Problem == "" || (concernsOneHost(r.worst) && !concernsOneHost(stats)) {
+			r.worst = stats
+		}
+		r.isRepeated = r.isRepeated || stats.Repeated || len(r.failed) > 0
+		r.failed = append(r.failed, n.ID)
+		r.serversFailed += server
+	case stats.Requests > 0: // without a request the node cannot know
+		r.connected++
+		r.serversConnected += server
+	}
+}
+
+func concernsOneHost(stats adminapi.UpstreamStats) bool {
+	return stats.Cause == adminapi.CauseConnection || stats.Cause == adminapi.CauseAddress
+}
+
+// degrades reports whether the problem affects pulls. A host's own problem does not while other members reach the
+// upstream, because they fetch for it, unless no server does: only servers resolve tags.
+func (r *upstreamReport) degrades() bool {
+	noServerConnected := r.serversFailed > 0 && r.serversConnected == 0
+	refusesMany := r.worst.Cause == adminapi.CauseAddress && len(r.failed) > 1
+	hasNoWayOut := !concernsOneHost(r.worst) || r.connected == 0 || noServerConnected || refusesMany
+	return hasNoWayOut && r.isRepeated
+}
+
+// upstreamAdvice replaces the usual advice for the causes that have nothing to do with the connection.
+var upstreamAdvice = map[string]string{
+	adminapi.CauseAddress: "find out why the upstream or a proxy refuses that address, or set egress: no on that host",
+	adminapi.CauseOutage:  "see the upstream's status page; the farm serves what it has",
+	adminapi.CauseRateLimit: "give the farm a login in upstreams.NAME.credentials, " +
+		"or hold a tag at a cached version with `p2pctl pin --digest`",
+}
+
+// checkUpstreams adds a warning or a notice for each upstream whose requests fail on some members.
 func (s *assessment) checkUpstreams() {
-	type counts struct {
-		all, failed, connected, serversFailed, serversConnected int
-		concernsAll, isRepeated                                 bool
-	}
-	upstreams, problems, alarms := map[string]counts{}, map[string]string{}, map[string]string{}
+	reports := map[string]*upstreamReport{}
 	for n := range s.statuses() {
-		server := 0
-		if n.Trust.Server {
-			server = 1
-		}
 		for name, stats := range n.Upstream.Upstreams {
-			c := upstreams[name]
-			c.all++
-			switch {
-			case stats.OpenBreaker, stats.Problem != "":
-				problems[name] = cmp.Or(problems[name], stats.Problem)
-				c.concernsAll = c.concernsAll || (stats.Problem != "" && !stats.Unreachable)
-				c.isRepeated = c.isRepeated || stats.Repeated || stats.OpenBreaker || c.failed > 0
-				c.failed++
-				c.serversFailed += server
-			case stats.Requests > 0: // without a request the node cannot know
-				c.connected++
-				c.serversConnected += server
-			}
-			upstreams[name], alarms[name] = c, cmp.Or(alarms[name], stats.Alarm)
+			reports[name] = cmp.Or(reports[name], &upstreamReport{})
+			reports[name].add(n, stats)
 		}
 	}
-	for _, name := range slices.Sorted(maps.Keys(upstreams)) {
-		c := upstreams[name]
-		if alarms[name] != "" {
-			s.warn(adminapi.WarnUpstream, "", name+": "+alarms[name])
+	advise := func(advice string) { s.Warnings[len(s.Warnings)-1].Advice = advice }
+	for _, name := range slices.Sorted(maps.Keys(reports)) {
+		r := reports[name]
+		if r.loginProblem != "" {
+			s.warn(adminapi.WarnUpstream, "", name+": "+r.loginProblem)
+			advise("repair that login in upstreams.NAME.credentials")
 		}
-		if c.failed == 0 {
+		if len(r.failed) == 0 {
 			continue
 		}
+		where := fmt.Sprintf("%d of %d members", len(r.failed), r.members)
+		if concernsOneHost(r.worst) && len(r.failed) < r.members {
+			where += " (" + someHosts(r.failed) + ")"
+		}
 		add := s.notify
-		noServerConnected := c.serversFailed > 0 && c.serversConnected == 0
-		hasNoWayOut := c.concernsAll || c.connected == 0 || noServerConnected
-		if hasNoWayOut && c.isRepeated {
+		if r.degrades() {
 			add = s.warn
 		}
-		text := fmt.Sprintf("%s cannot be reached from %d of %d members", name, c.failed, c.all)
-		if problems[name] != "" {
-			text = fmt.Sprintf("%s fails on %d of %d members: %s", name, c.failed, c.all, problems[name])
-		}
-		add(adminapi.WarnUpstream, "", text)
+		add(adminapi.WarnUpstream, "", fmt.Sprintf("%s fails on %s: %s", name, where, r.worst.Problem))
+		advise(upstreamAdvice[r.worst.Cause])
 	}
 }
 
@@ -79,7 +110,7 @@ func (s *assessment) checkCutOffHosts() {
 		reachesAny, othersDoBetter := false, false
 		for name, stats := range n.Upstream.Upstreams {
 			reachesAny = reachesAny || stats.Responses > 0
-			othersDoBetter = othersDoBetter || (stats.Unreachable && reached[name])
+			othersDoBetter = othersDoBetter || (stats.Cause == adminapi.CauseConnection && reached[name])
 		}
 		if othersDoBetter && !reachesAny && !n.Upstream.NoEgress {
 			hosts = append(hosts, n.ID)

@@ -9,6 +9,8 @@ import (
 )
 
 // A member can cause such an outage, and hosts then get old digests of tags.
+var down = adminapi.UpstreamStats{Requests: 9, Problem: "no route", Cause: adminapi.CauseConnection, Repeated: true}
+
 func TestAMemberCannotHideThatNoOtherNodeReachesAnUpstream(t *testing.T) {
 	with := func(id string, stats adminapi.UpstreamStats) adminapi.NodeStatus {
 		return adminapi.NodeStatus{
@@ -16,7 +18,6 @@ func TestAMemberCannotHideThatNoOtherNodeReachesAnUpstream(t *testing.T) {
 			Upstream: adminapi.Upstream{Upstreams: map[string]adminapi.UpstreamStats{"docker.io": stats}},
 		}
 	}
-	down := adminapi.UpstreamStats{OpenBreaker: true, Requests: 9}
 	for _, report := range []adminapi.UpstreamStats{down, {Requests: 1}} {
 		s := assess(testMember{id: "a", node: with("a", down)},
 			testMember{id: "liar", node: with("liar", report)})
@@ -36,18 +37,18 @@ func TestUnreachableUpstreamDegradesTheFarmWhenNoMemberReachesIt(t *testing.T) {
 		{"all reach it", []adminapi.UpstreamStats{{Requests: 3}, {}}, "", false},
 		{
 			"one does not",
-			[]adminapi.UpstreamStats{{Requests: 3, OpenBreaker: true}, {Requests: 1}, {}},
-			"docker.io cannot be reached from 1 of 3 members", false,
+			[]adminapi.UpstreamStats{down, {Requests: 1}, {}},
+			"docker.io fails on 1 of 3 members (0): no route", false,
 		},
 		{
 			"none does",
-			[]adminapi.UpstreamStats{{Requests: 3, OpenBreaker: true}, {Requests: 2, OpenBreaker: true}},
-			"docker.io cannot be reached from 2 of 2 members", true,
+			[]adminapi.UpstreamStats{down, down},
+			"docker.io fails on 2 of 2 members: no route", true,
 		},
 		{
 			"who has not asked does not know",
-			[]adminapi.UpstreamStats{{Requests: 3, OpenBreaker: true}, {}},
-			"docker.io cannot be reached from 1 of 2 members", true,
+			[]adminapi.UpstreamStats{down, {}},
+			"docker.io fails on 1 of 2 members (0): no route", true,
 		},
 	} {
 		t.Run(test.name, func(t *testing.T) {

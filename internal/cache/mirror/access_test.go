@@ -92,10 +92,10 @@ func TestAPinThatEndsDuringARequestHoldsForThatRequest(t *testing.T) {
 func TestOnlyRepositoriesWithoutPrivatePullsAreKnownAsPublic(t *testing.T) {
 	m := newTestMirror(t)
 	before := m.KnownPublic(testRepo)
-	m.notePulled(testRepo, entry{})
+	m.access.notePulled(testRepo, entry{})
 	public := m.KnownPublic(testRepo)
-	m.notePulled(testRepo, entry{Private: true})
-	m.notePulled(testRepo, entry{})
+	m.access.notePulled(testRepo, entry{Private: true})
+	m.access.notePulled(testRepo, entry{})
 	if after := m.KnownPublic(testRepo); before || !public || after {
 		t.Errorf("KnownPublic at first, after a public and a private pull = %t, %t, %t; want false, true, false",
 			before, public, after)

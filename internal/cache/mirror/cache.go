@@ -17,6 +17,8 @@ import (
 const (
 	// maxEntries limits the entries in memory.
 	maxEntries = 50_000
+	// maxTombstones limits the refusals that replace no entry.
+	maxTombstones = 4096
 	// rewriteRepoLinkEvery is how often an unchanged repository link is written again. Without it, every range of a
 	// blob and every lookup of a tag would cause a write.
 	rewriteRepoLinkEvery = publicTTL / 10
@@ -40,10 +42,9 @@ type entry struct {
 
 	At      time.Time `json:"at"`                // when the upstream was queried
 	Expired bool      `json:"expired,omitempty"` // served only in an outage, whatever its age
-	retryAt time.Time // set after a failed refresh, which is not retried before this time
 
-	unreached bool // that refresh got no response at all
-	unfetched bool // see tagMove; such an entry is not cached
+	retryAt    time.Time // set after a failed refresh, which is not retried before this time
+	staleCause error     // why it has failed
 }
 
 // isStale reports whether e is only the last known entry, because it could not be refreshed.
@@ -54,7 +55,7 @@ func (e entry) forPeer() tracker.Response {
 	return tracker.Response{
 		Digest: e.Digest, MediaType: e.MediaType, Size: e.Size, Body: e.Body, LinkHeader: e.NextPage,
 		Filtered: e.Filtered, Private: e.Private, Shared: e.Shared, Gone: e.Gone,
-		Age: max(0, time.Since(e.At)), Stale: e.isStale(), Unreached: e.unreached, Unfetched: e.unfetched,
+		Age: max(0, time.Since(e.At)),
 	}
 }
 
@@ -63,7 +64,6 @@ func entryFromPeer(e tracker.Response, now time.Time) entry {
 	return entry{
 		Digest: e.Digest, MediaType: e.MediaType, Size: e.Size, Body: e.Body, NextPage: e.LinkHeader,
 		Filtered: e.Filtered, Private: e.Private, Shared: e.Shared, Gone: e.Gone, At: now.Add(-e.Age),
-		unfetched: e.Unfetched,
 	}
 }
 
@@ -75,10 +75,15 @@ type entryCache struct {
 
 	mu     sync.Mutex // makes set atomic
 	recent *lru.Cache[cacheKey, entry]
+	// Any client can cause tombstones, so they must not evict the entries that an outage needs.
+	tombstones *lru.Cache[cacheKey, entry]
 }
 
 func newEntryCache(store *blobstore.Store, log *slog.Logger) *entryCache {
-	return &entryCache{store: store, log: log, recent: lru.New[cacheKey, entry](maxEntries, 0)}
+	return &entryCache{
+		store: store, log: log,
+		recent: lru.New[cacheKey, entry](maxEntries, 0), tombstones: lru.New[cacheKey, entry](maxTombstones, 0),
+	}
 }
 
 // latest returns the newest entry for k among this node's own and ofServers, and false if there is none.
@@ -104,7 +109,7 @@ func (c *entryCache) get(k cacheKey) (entry, bool) {
 	}
 	raw, _, err := c.store.Record(k.record())
 	if err != nil || json.Unmarshal(raw, &e) != nil {
-		return entry{}, false
+		return c.tombstones.Get(k)
 	}
 	if e.At.After(time.Now()) { // the clock was set back, and the entry must not stay fresh for that long
 		e.At, e.Expired = time.Now(), true
@@ -115,24 +120,33 @@ func (c *entryCache) get(k cacheKey) (entry, bool) {
 	return e, true
 }
 
-// set caches e unless the cache has a newer entry for k. If a tag has moved, it also expires the tag's entries for
-// other classes of clients.
+// set caches e unless the cache has a newer entry for k. For a tag, it also ends the entries of other classes of
+// clients that e shows to be outdated.
 func (c *entryCache) set(k cacheKey, e entry) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if now := time.Now(); e.At.After(now) { // the time comes from another host's clock, and would block later entries
 		e.At = now
 	}
-	before, _ := c.get(k)
+	before, known := c.get(k)
 	if before.At.After(e.At) {
 		return
 	}
 	if k.isRepoLink() && repeatsRepoLink(e, before) {
 		return
 	}
-	c.put(k, e)
-	if k.kind == tracker.ResolveTag && e.Digest != before.Digest && !e.Gone {
-		c.expireOtherClasses(k, before, e)
+	if _, isTombstone := c.tombstones.Get(k); e.Gone && (!known || isTombstone) {
+		c.tombstones.Set(k, e)
+	} else {
+		c.put(k, e)
+	}
+	switch {
+	case k.kind == tracker.StatBlob && e.Private && !e.Gone:
+		c.put(privateBlobKey(k.ref.Digest), e)
+	case k.kind == tracker.ResolveTag && e.Gone:
+		c.endOtherClasses(k, e)
+	case k.kind == tracker.ResolveTag && e.Digest != before.Digest:
+		c.moveOtherClasses(k, before, e)
 	}
 }
 
@@ -143,21 +157,56 @@ func repeatsRepoLink(e, before entry) bool {
 	return sameContent && sameAccess && !e.Expired && !before.Expired && e.At.Sub(before.At) < rewriteRepoLinkEvery
 }
 
-// expireOtherClasses expires the older entries of a tag that has moved. Otherwise a host would alternate between two
-// versions.
-func (c *entryCache) expireOtherClasses(k cacheKey, before, now entry) {
+// endOtherClasses applies the refusal of the tag k to the classes for which it holds too. Many registries respond with
+// "not found" to a client that does not accept the manifest's type, or that may not see it.
+func (c *entryCache) endOtherClasses(k cacheKey, gone entry) {
 	for other, old := range c.classes(k.repo, k.ref.Tag) {
-		// The first entry for a class may differ only because the upstream has another format for it.
-		moved := !before.Digest.IsZero() || old.MediaType == now.MediaType
-		if moved && old.Digest != now.Digest && old.At.Before(now.At) {
-			old.Expired = true
-			c.put(other, old)
+		hadRights := gone.Private || !old.Private || old.Shared
+		if hadRights && k.acceptsAll(other.class) && !old.Gone && old.At.Before(gone.At) {
+			c.put(other, gone)
 		}
 	}
 }
 
+// moveOtherClasses keeps the other classes of the tag k from serving a digest that the tag has left.
+func (c *entryCache) moveOtherClasses(k cacheKey, before, now entry) {
+	for other, old := range c.classes(k.repo, k.ref.Tag) {
+		if old.Gone || old.Digest == now.Digest || !old.At.Before(now.At) {
+			continue
+		}
+		// An upstream may have one manifest for each media type, so another digest alone is no move.
+		sameType := old.MediaType == now.MediaType
+		suitsOther := sameType || other.accepts(now.MediaType)
+		hasLeft := old.Digest == before.Digest || sameType || (suitsOther && k.accepts(old.MediaType))
+		switch {
+		case hasLeft && suitsOther:
+			old = now
+		case hasLeft:
+			old = entry{Gone: true, Private: true, At: now.At}
+		case before.Digest.IsZero():
+			continue
+		}
+		old.Expired = true
+		c.put(other, old)
+	}
+}
+
+// makePrivate ends public access to the repository link k, and reports whether there was any.
+func (c *entryCache) makePrivate(k cacheKey) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	e, ok := c.get(k)
+	if !ok || e.Private {
+		return false
+	}
+	e.Private = true
+	c.put(k, e)
+	return true
+}
+
 // put replaces the entry for k in memory and in the store. Lists stay out of memory because they can be large.
 func (c *entryCache) put(k cacheKey, e entry) {
+	c.tombstones.Remove(k)
 	if !k.isList() {
 		e.Body = nil
 		c.recent.Set(k, e)
@@ -175,6 +224,7 @@ func (c *entryCache) put(k cacheKey, e entry) {
 
 func (c *entryCache) remove(k cacheKey) {
 	c.recent.Remove(k)
+	c.tombstones.Remove(k)
 	c.store.DropRecord(k.record())
 }
 

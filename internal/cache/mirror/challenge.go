@@ -10,7 +10,7 @@ import (
 // TokenServiceResponds reports whether the token service of the configured upstream with that name responds within
 // wait. Concurrent callers share one request.
 func (m *Mirror) TokenServiceResponds(ctx context.Context, name string, wait time.Duration) bool {
-	up, err := share(ctx, &m.requests, "token service "+name, func(ctx context.Context) (bool, error) {
+	up, err := share(ctx, m.requests, "token service "+name, func(ctx context.Context) (bool, error) {
 		ctx, cancel := context.WithTimeout(ctx, wait)
 		defer cancel()
 		return m.upstreams.clients[name].TokenServiceResponds(ctx), nil

@@ -12,12 +12,14 @@
 //	pull.go            the steps for a manifest, a blob and a list; images.go has those for operators
 //	route.go           follows a pin and chooses the source: the upstream, hosted.go or imports.go
 //	upstreamsource.go  the steps for content of an upstream
-//	access.go          the one function that decides access; permissions.go checks a client's credential
-//	lookup.go          gets an entry from the cache (cache.go) or from a server; in an outage, the last known one
-//	resolve.go         the server's side, which queries the upstream; proof.go protects hosted content from it
-//	moves.go           keeps a moved tag at its old version for outages, until a client has fetched the new one
-//	refusals.go        what is still served after the upstream has refused it
-//	identities.go      chooses the credential for that request
+//
+// Two types do the rest, and each can be read alone. accessControl (access.go, permissions.go) decides who may read
+// what. It calls resolver, which finds out what the upstream says:
+//
+//	lookup.go      gets an entry from the cache (cache.go) or from a server; afterFailure says what each failure means
+//	resolve.go     the server's side, which queries the upstream; proof.go protects hosted and private content from it
+//	refusals.go    what is still served after the upstream has refused it
+//	identities.go  chooses the credential for a request
 //
 // body.go and ranges.go send the bytes of a blob, and prefetch.go fetches layers before the client requests them. No
 // read returns a blocked digest (plan.go).

@@ -53,7 +53,7 @@ func (s hostedSource) manifest(ctx context.Context, headOnly bool) (out Manifest
 	out.MediaType, out.Raw, out.Size = cmp.Or(out.MediaType, mediaType), raw, int64(len(raw))
 	m.repoLinks.Add(s.repo, out.Digest, out.Size)
 	if !headOnly {
-		m.prefetch.remember(s.repo, out, false)
+		m.served.remember(s.repo, out, false)
 	}
 	return out, nil
 }
@@ -61,21 +61,21 @@ func (s hostedSource) manifest(ctx context.Context, headOnly bool) (out Manifest
 // fetchHostedManifest gets a hosted manifest from the server that owns its digest, or else from any node, and stores
 // it. Concurrent callers share one request.
 func (m *Mirror) fetchHostedManifest(ctx context.Context, k cacheKey) (tracker.Response, error) {
-	return share(ctx, &m.requests, "hosted "+k.String(), func(ctx context.Context) (tracker.Response, error) {
-		if err := m.awaitRing(ctx); err != nil {
+	return share(ctx, m.requests, "hosted "+k.String(), func(ctx context.Context) (tracker.Response, error) {
+		if err := m.ring.await(ctx); err != nil {
 			return tracker.Response{}, err
 		}
 		searched := false
-		here := func(ctx context.Context) (tracker.Response, error) {
+		here := func(ctx context.Context, _ tracker.Attempt) (tracker.Response, error) {
 			searched = true
 			return m.findHostedManifest(ctx, k)
 		}
 		reply, err := m.owners.QueryOwner(ctx, k.ownerKey(), k.query(), here)
-		if isUnreachable(err) && !searched { // QueryOwner falls back only as far as this node may read upstreams
-			reply, err = here(ctx)
+		if isOutage(err) && !searched { // QueryOwner falls back only as far as this node may read upstreams
+			reply, err = here(ctx, tracker.Attempt{})
 		}
 		if err == nil {
-			m.storeManifest(k.repo, reply.Digest, reply.MediaType, reply.Body)
+			m.names.storeManifest(k.repo, reply.Digest, reply.MediaType, reply.Body)
 		}
 		return reply, err
 	})

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/cache/auth"
@@ -45,6 +46,7 @@ type identity struct {
 	upstream.Identity
 	anonymous bool
 	shared    bool            // the farm, in a repository that the operator shares
+	ifPublic  bool            // the farm, only to get past the rate limit for anonymous requests
 	client    upstream.Secret // the client's credential; "" for the others
 }
 
@@ -69,14 +71,16 @@ func (u *Upstreams) tryIdentities(
 		return entry{}, cmp.Or(last.err, oci.ErrUnauthorized)
 	}
 	var anonymousErr error
+	isPublic := sync.OnceValue(func() bool { // call it only after the anonymous request
+		return isRateLimited(anonymousErr) && !k.isList() && client.IsPublic(ctx, k.repo.Path)
+	})
 	for _, who := range identities {
-		if isRateLimited(anonymousErr) && !who.shared && u.wasOpen(k) {
-			break // a rate limit must not turn public content into private content
+		if who.ifPublic && !isPublic() {
+			continue
 		}
 		sent := time.Now()
 		var e entry
 		e, err = request(who, client.As(who.Identity))
-		u.noteResponse(k.repo, err)
 		if who.anonymous {
 			anonymousErr = err
 			u.noteAnonymous(k, err)
@@ -85,8 +89,14 @@ func (u *Upstreams) tryIdentities(
 			if isMissing(anonymousErr) && !k.isList() { // the upstream hides the repository
 				u.refusals.Set(k.repo, refusal{anonymousErr, sent})
 			}
-			e.At, e.Private, e.Shared = sent, !who.anonymous, who.shared
+			e.At, e.Private, e.Shared = sent, !who.anonymous && !isPublic(), who.shared
+			if isRateLimited(anonymousErr) {
+				e = u.keepOpen(k, e)
+			}
 			return e, nil
+		}
+		if who.ifPublic && isRefused(err) {
+			err = anonymousErr
 		}
 		if who.client != "" && errors.Is(err, oci.ErrUnauthorized) {
 			u.credentials.remove(k.repo, who.client)
@@ -98,34 +108,52 @@ func (u *Upstreams) tryIdentities(
 	return entry{}, err
 }
 
-// identities returns the identities that r permits, in the order in which to try them. Those whose results everybody
-// may read come first. For listTTL after a refusal it omits the anonymous identity, because every layer of a
-// private image would otherwise cause refused requests.
-func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r rights) []identity {
-	var all []identity
-	last, refused := u.refusals.Get(k.repo)
-	justRefused := refused && time.Since(last.at) < listTTL
-	if !justRefused || u.wasPublic(k) {
-		all = append(all, identity{Identity: upstream.Anonymous(), anonymous: true})
+// keepOpen returns e as open as the cached entry for k, if both have the same digest. A rate limit must not turn public
+// content into private content.
+func (u *Upstreams) keepOpen(k cacheKey, e entry) entry {
+	before, _ := u.cache.get(k)
+	if e.Private && !k.isList() && before.Digest == e.Digest && u.wasOpen(k) {
+		e.Private, e.Shared = before.Private, before.Shared
 	}
+	return e
+}
+
+// refusalMemory is how long a repository counts as private after a refusal, for requests that have a login.
+const refusalMemory = time.Minute
+
+// identities returns the identities that r permits, in the order in which to try them. After a refusal it omits the
+// anonymous identity for a while, because every layer of a private image would otherwise cause refused requests.
+func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r rights) []identity {
+	var logins []identity
 	shared := u.isShared(k.repo)
 	hasFarm := client.HasCredentials(k.repo.Path)
 	if shared && hasFarm {
-		all = append(all, identity{Identity: upstream.Farm(), shared: true})
+		logins = append(logins, identity{Identity: upstream.Farm(), shared: true})
 	}
 	if r.token != "" {
-		all = append(all, identity{Identity: upstream.ClientIdentity(bearer(r.token)), client: bearer(r.token)})
+		logins = append(logins, identity{Identity: upstream.ClientIdentity(bearer(r.token)), client: bearer(r.token)})
 	}
-	if !r.credentials || r.remote {
-		return all
+	if r.credentials && !r.remote {
+		for _, secret := range u.credentials.list(k.repo) {
+			logins = append(logins, identity{Identity: upstream.ClientIdentity(secret), client: secret})
+		}
+		if !shared && hasFarm {
+			logins = append(logins, identity{Identity: upstream.Farm()})
+		}
 	}
-	for _, secret := range u.credentials.list(k.repo) {
-		all = append(all, identity{Identity: upstream.ClientIdentity(secret), client: secret})
+
+	memory := refusalMemory
+	if len(logins) == 0 { // the refusal is all that the client would get
+		memory = min(memory, u.config(k.repo).TagTTL)
 	}
+	if last, refused := u.refusals.Get(k.repo); refused && time.Since(last.at) < memory && !u.wasPublic(k) {
+		return logins
+	}
+	open := []identity{{Identity: upstream.Anonymous(), anonymous: true}}
 	if !shared && hasFarm {
-		all = append(all, identity{Identity: upstream.Farm()})
+		open = append(open, identity{Identity: upstream.Farm(), ifPublic: true})
 	}
-	return all
+	return append(open, logins...)
 }
 
 // noteAnonymous updates the refusal of a repository after an anonymous request has ended with err.
@@ -138,16 +166,6 @@ func (u *Upstreams) noteAnonymous(k cacheKey, err error) {
 	case isRefused(err):
 		u.refusals.Set(k.repo, refusal{err, time.Now()})
 	}
-}
-
-// lastRefusal returns the error with which the upstream last refused an anonymous request in repo, or nil. It also
-// returns nil for a shared repository, where that error does not apply to clients.
-func (u *Upstreams) lastRefusal(repo oci.Repository) error {
-	if u.isShared(repo) {
-		return nil
-	}
-	last, _ := u.refusals.Get(repo)
-	return last.err
 }
 
 // isShared reports whether the configuration lets every client read what the farm's own credential can read in repo.

@@ -69,7 +69,7 @@ func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Dig
 	classes := c.m.cache.classes(repo, tag)
 	var last entry
 	for k, e := range classes {
-		suitsAll := k.class&indexes == indexes || oci.IsIndexType(e.MediaType)
+		suitsAll := k.acceptsAll(indexes) || oci.IsIndexType(e.MediaType)
 		usable := suitsAll || !forAll
 		if usable && !e.Gone && e.At.After(last.At) {
 			last = e
@@ -78,10 +78,9 @@ func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Dig
 	if last.Digest.IsZero() {
 		return oci.Digest{}, 0
 	}
-	needed := acceptClass([]string{last.MediaType})
 	for k, e := range classes {
 		hadRights := e.Private || c.m.upstreams.isOpen(repo, last) // else the upstream may only hide the tag
-		if e.Gone && hadRights && k.class&needed == needed && !e.At.Before(last.At) {
+		if e.Gone && hadRights && k.accepts(last.MediaType) && !e.At.Before(last.At) {
 			return oci.Digest{}, 0
 		}
 	}
@@ -103,7 +102,7 @@ func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) er
 
 // WasServed reports whether a server has confirmed the manifest d of repo to any node before. It contacts no upstream.
 func (c Images) WasServed(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
-	return c.m.wasConfirmed(ctx, digestKey(repo, d))
+	return c.m.names.wasConfirmed(ctx, digestKey(repo, d))
 }
 
 // Manifest fetches the manifest d of repo to this node's disk, and returns it. A failed write is no error: the store
@@ -126,7 +125,7 @@ func (c Images) Manifest(
 
 // HeldManifest returns the manifest d from any node that has it. It contacts no upstream and stores nothing.
 func (c Images) HeldManifest(ctx context.Context, d oci.Digest) (mediaType string, raw []byte, err error) {
-	raw, ok := c.m.findManifest(ctx, d, true)
+	raw, ok := c.m.names.findManifest(ctx, d, true)
 	if !ok {
 		return "", nil, fmt.Errorf("no node that can be reached has manifest %s: %w", d, oci.ErrUnavailable)
 	}
@@ -213,7 +212,7 @@ func (c Images) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest
 	if c.m.cfg.IsHosted(repo) {
 		e.Body, err = c.m.hosted.ReferrersIndex(ctx, repo, d, "")
 	} else {
-		e, err = c.m.lookUp(ctx, referrersKey(repo, d, ""), withCredentials)
+		e, err = c.m.names.lookUp(ctx, referrersKey(repo, d, ""), withCredentials)
 	}
 	if err != nil {
 		return nil, err
@@ -303,7 +302,22 @@ func (c Images) ExpireTag(image oci.Image, at time.Time) {
 func (c Images) RemoveRepoLink(repo oci.Repository, d oci.Digest) {
 	c.m.repoLinks.Remove(repo, d)
 	c.m.cache.remove(digestKey(repo, d))
-	c.m.prefetch.recent.Remove(repo)
+	c.m.served.recent.Remove(repo)
+}
+
+// EndPublicAccess makes the blob or manifest d of repo private on this node, until the upstream serves it without a
+// credential again. A server checks that at once in the background, because other images need d in an outage.
+func (c Images) EndPublicAccess(ctx context.Context, repo oci.Repository, d oci.Digest) {
+	if c.m.cfg.IsHosted(repo) {
+		return
+	}
+	for _, k := range []cacheKey{digestKey(repo, d), blobKey(repo, d)} {
+		if c.m.cache.makePrivate(k) && c.m.cfg.Server {
+			_, _ = c.m.requests.join(ctx, "check "+k.String(), func(ctx context.Context) (any, error) {
+				return c.m.names.resolve(ctx, k, withoutCredentials)
+			})
+		}
+	}
 }
 
 // Remove deletes a cached blob or manifest from this node, and its repository link for repo. It keeps replicas of

@@ -58,7 +58,7 @@ func (m *Mirror) tagsWithImports(ctx context.Context, k cacheKey) (Page, error) 
 	waiting, cancel := context.WithTimeout(ctx, staleWait)
 	defer cancel()
 	page, err := m.list(waiting, k)
-	if !isUnreachable(err) && !isMissing(err) {
+	if !isOutage(err) && !isMissing(err) {
 		return page, err
 	}
 	n := maxImportedTags

@@ -39,6 +39,11 @@ func blobKey(repo oci.Repository, d oci.Digest) cacheKey {
 	return cacheKey{kind: tracker.StatBlob, repo: repo, ref: oci.Reference{Digest: d}}
 }
 
+// privateBlobKey returns the key of the entry which records that some repository has d as a private blob.
+func privateBlobKey(d oci.Digest) cacheKey {
+	return blobKey(oci.Repository{Upstream: "pullonce.invalid", Path: "private"}, d)
+}
+
 func referrersKey(repo oci.Repository, d oci.Digest, artifactType string) cacheKey {
 	return cacheKey{kind: tracker.ListReferrers, repo: repo, ref: oci.Reference{Digest: d}, last: artifactType}
 }
@@ -133,6 +138,14 @@ func acceptClass(accept []string) int {
 	}
 	return class
 }
+
+// accepts reports whether the clients of the tag k accept a media type.
+func (k cacheKey) accepts(mediaType string) bool {
+	return k.acceptsAll(acceptClass([]string{mediaType}))
+}
+
+// acceptsAll reports whether the clients of the tag k accept all media types of a class.
+func (k cacheKey) acceptsAll(class int) bool { return k.class&class == class }
 
 // acceptTypes returns the media types that the clients of a class accept.
 func acceptTypes(class int) []string {

@@ -13,27 +13,30 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
+// maxPublicAge is for how long an anonymous response shows that the farm's credential downloads nothing private.
+const maxPublicAge = time.Minute
+
 // fetchManifest returns the repository link and the bytes of a manifest. Because upstreams count each manifest download
 // against a rate limit, it takes the bytes from the farm if any node has them (P1), unless the upstream must prove that
 // it has them too.
-func (m *Mirror) fetchManifest(ctx context.Context, k cacheKey, r rights) (entry, error) {
-	raw, held := m.findManifest(ctx, k.ref.Digest, false)
-	if held && m.needsProof(ctx, k) {
-		m.metrics.proofs.Inc()
+func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r rights) (entry, error) {
+	raw, held := n.findManifest(ctx, k.ref.Digest, false)
+	if held && n.needsProof(ctx, k, entry{Private: true}) {
+		n.metrics.proofs.Inc()
 		held = false
 	}
-	repoLink, known := m.cache.get(k)
+	repoLink, known := n.cache.get(k)
 	if held && !known { // another server has owned the digest before
-		repoLink, known = m.cache.latest(k, r, m.queryServers(ctx, k))
+		repoLink, known = n.latest(ctx, k, r)
 	}
-	isFresh := known && m.isFresh(k, repoLink, r)
+	isFresh := known && n.permits(r, k.repo, repoLink) && n.isFresh(k, repoLink)
 	if held && isFresh {
 		repoLink.Body = raw
 		return repoLink, nil
 	}
 
-	knownPublic := isFresh && !repoLink.Private && time.Since(repoLink.At) < listTTL
-	e, err := m.upstreams.tryIdentities(ctx, k, r, func(who identity, c *upstream.Client) (entry, error) {
+	knownPublic := isFresh && !repoLink.Private && time.Since(repoLink.At) < maxPublicAge
+	e, err := n.upstreams.tryIdentities(ctx, k, r, func(who identity, c *upstream.Client) (entry, error) {
 		if held {
 			e, err := headManifest(ctx, c, k)
 			e.Digest, e.Body = k.ref.Digest, raw
@@ -75,36 +78,36 @@ func getManifest(ctx context.Context, c *upstream.Client, k cacheKey) (entry, er
 
 // findManifest returns the bytes of a manifest from this node's disk or from another node, whichever repository they
 // came from. If everywhere is true, it may query all nodes.
-func (m *Mirror) findManifest(ctx context.Context, d oci.Digest, everywhere bool) ([]byte, bool) {
-	if _, raw, err := m.store.Manifest(d); err == nil {
+func (n *resolver) findManifest(ctx context.Context, d oci.Digest, everywhere bool) ([]byte, bool) {
+	if _, raw, err := n.store.Manifest(d); err == nil {
 		return raw, true
 	}
-	return m.owners.FetchManifest(ctx, d, everywhere)
+	return n.owners.FetchManifest(ctx, d, everywhere)
 }
 
 // withStoredBody adds the bytes on this node's disk to the entry for a manifest, and returns false if they are missing.
 // It returns other entries unchanged.
-func (m *Mirror) withStoredBody(k cacheKey, e entry) (entry, bool) {
+func (n *resolver) withStoredBody(k cacheKey, e entry) (entry, bool) {
 	if k.kind != tracker.GetManifest {
 		return e, true
 	}
-	_, raw, err := m.store.Manifest(k.ref.Digest)
+	_, raw, err := n.store.Manifest(k.ref.Digest)
 	e.Body = raw
 	return e, err == nil
 }
 
 // storeManifest stores the manifest d of repo and announces it to the digest's owner. A manifest that is already stored
 // keeps its media type. Disk errors are only logged, because the manifest can still be served.
-func (m *Mirror) storeManifest(repo oci.Repository, d oci.Digest, mediaType string, raw []byte) {
-	info, _ := m.store.Stat(d)
-	if info.MediaType != "" && m.store.HasRepoLink(repo, d) {
+func (n *resolver) storeManifest(repo oci.Repository, d oci.Digest, mediaType string, raw []byte) {
+	info, _ := n.store.Stat(d)
+	if info.MediaType != "" && n.store.HasRepoLink(repo, d) {
 		return
 	}
 	// The store's repository link only lists the image for operators. It has no Private flag, so it grants no access.
 	origin := blobstore.Origin{Repository: repo, MediaType: cmp.Or(info.MediaType, mediaType)}
-	if err := m.store.PutManifest(d, raw, origin); err != nil {
-		m.log.Warn("cannot store a manifest", slog.String("digest", d.String()), slog.Any("error", err))
+	if err := n.store.PutManifest(d, raw, origin); err != nil {
+		n.log.Warn("cannot store a manifest", slog.String("digest", d.String()), slog.Any("error", err))
 		return
 	}
-	m.owners.BlobChanged(d)
+	n.owners.BlobChanged(d)
 }

@@ -54,7 +54,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			"Private pulls that were allowed by an expired permission, "+
 				"because the upstream did not respond."),
 		proofs: counter("p2pd_mirror_proof_downloads_total",
-			"Downloads with which an upstream had to prove that it has a blob or manifest that the farm hosts."),
+			"Downloads with which an upstream had to prove that it has hosted or private content."),
 		repaired: counter("p2pd_mirror_repaired_answers_total",
 			"Responses from disk for which a damaged piece was fetched again."),
 	}

@@ -4,15 +4,12 @@ import (
 	"context"
 	"io"
 	"log/slog"
-	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/pullonce/pullonce/internal/cache/auth"
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
 	"github.com/pullonce/pullonce/internal/cache/oci"
-	"github.com/pullonce/pullonce/internal/cache/upstream"
 	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/support/progress"
@@ -32,7 +29,8 @@ const (
 // Owners queries other nodes. *tracker.Tracker implements and documents it.
 type Owners interface {
 	QueryOwner(
-		ctx context.Context, key string, q tracker.Query, here func(context.Context) (tracker.Response, error),
+		ctx context.Context, key string, q tracker.Query,
+		here func(context.Context, tracker.Attempt) (tracker.Response, error),
 	) (tracker.Response, error)
 	QueryServers(ctx context.Context, q tracker.Query) []tracker.Response
 	FetchManifest(ctx context.Context, d oci.Digest, everywhere bool) (manifest []byte, ok bool)
@@ -73,22 +71,18 @@ type Mirror struct {
 	swarms    Swarms
 	hosted    Hosted
 	plan      Plan
-	joined    <-chan struct{}
-	hasEgress bool
+	ring      ringGate
 	metrics   *metrics
 	log       *slog.Logger
 
-	cache       *entryCache
-	repoLinks   RepoLinks
-	prefetch    *prefetcher
-	coverage    *coverage
-	moves       *lru.Cache[cacheKey, []tagMove] // by the key of the new manifest
-	permissions *auth.Permissions
-	secret      *auth.Secret                     // makes the keys of permissions
-	onlyPublic  *lru.Cache[oci.Repository, bool] // see KnownPublic
-	requests    sharedRequests
-	proofs      sharedRequests // see prove
-	inFlight    sync.Map       // cacheKey to a channel, see awaitInFlight
+	names     *resolver
+	access    *accessControl
+	cache     *entryCache
+	served    *servedManifests
+	repoLinks RepoLinks
+	prefetch  *prefetcher
+	coverage  *coverage
+	requests  *sharedRequests
 }
 
 // New returns a Mirror and registers its metrics with parts.Metrics. It starts no goroutine. It panics when another
@@ -96,49 +90,38 @@ type Mirror struct {
 func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 	m := &Mirror{
 		cfg: cfg, store: parts.Store, upstreams: parts.Upstreams, owners: parts.Owners, swarms: parts.Swarms,
-		joined: parts.Joined, hasEgress: parts.HasEgress, log: log,
-		plan:        emptyPlan{},
-		metrics:     newMetrics(parts.Metrics),
-		repoLinks:   NewRepoLinks(parts.Upstreams, parts.Owners),
-		cache:       parts.Upstreams.cache,
-		prefetch:    newPrefetcher(cfg, parts.Store, parts.Swarms, parts.Joined, log),
-		coverage:    newCoverage(),
-		moves:       lru.New[cacheKey, []tagMove](maxMovedManifests, 0),
-		permissions: auth.NewPermissions(maxPermissions),
-		secret:      auth.NewSecret(),
-		onlyPublic:  lru.New[oci.Repository, bool](maxRepositories, 0),
-		requests:    sharedRequests{timeout: queryTimeout + longestTimeout(cfg)},
-		proofs:      sharedRequests{timeout: proofTimeout},
+		ring: parts.Joined, log: log,
+		plan:      emptyPlan{},
+		metrics:   newMetrics(parts.Metrics),
+		cache:     parts.Upstreams.cache,
+		served:    newServedManifests(),
+		repoLinks: NewRepoLinks(parts.Upstreams, parts.Owners),
+		coverage:  newCoverage(),
+		requests:  &sharedRequests{timeout: queryTimeout + longestTimeout(cfg)},
 	}
-	parts.Upstreams.needsProof = m.needsProof
+	m.names = &resolver{
+		cfg: cfg, store: m.store, upstreams: m.upstreams, owners: m.owners, cache: m.cache, served: m.served,
+		plan: m.plan, ring: m.ring, hasEgress: parts.HasEgress, metrics: m.metrics, log: log, requests: m.requests,
+		proofs:   sharedRequests{timeout: proofTimeout},
+		failures: lru.New[cacheKey, error](maxRepositories, failureTTL),
+	}
+	m.access = newAccessControl(m.names)
+	m.prefetch = newPrefetcher(cfg, m.store, m.swarms, m.served, m.ring, log)
+	parts.Upstreams.needsProof = m.names.needsProof
 	return m
 }
 
 // AttachHosted gives m the source of the names below Config.HostedPrefix. Call it before the first request.
-func (m *Mirror) AttachHosted(h Hosted) { m.hosted = h }
+func (m *Mirror) AttachHosted(h Hosted) { m.hosted, m.names.hosted = h, h }
 
 // AttachPlan makes m apply pins, imports and blocks. Call it before the first request.
-func (m *Mirror) AttachPlan(p Plan) { m.plan = p }
+func (m *Mirror) AttachPlan(p Plan) { m.plan, m.names.plan = p, p }
 
 func longestTimeout(cfg Config) (longest time.Duration) {
 	for _, u := range cfg.Upstreams {
 		longest = max(longest, u.Client.Timeout)
 	}
 	return longest
-}
-
-// awaitUpstream keeps the client of ctx waiting for the timeout of repo's upstream, until done is called. Use it for
-// calls to other nodes that may query the upstream, and for requests that clients share, because these do not report
-// their progress.
-func (m *Mirror) awaitUpstream(ctx context.Context, repo oci.Repository) (done func()) {
-	timeout := upstream.Default().Timeout // a hosted repository has no upstream
-	if client, err := m.upstreams.client(repo); err == nil {
-		timeout = client.Timeout()
-	}
-	if !m.knowsRing() {
-		timeout += MaxJoinWait
-	}
-	return keepWaiting(ctx, timeout)
 }
 
 // keepWaiting lets the client of ctx wait for timeout without progress, until done is called.
@@ -155,7 +138,7 @@ func keepWaiting(ctx context.Context, timeout time.Duration) (done func()) {
 // with transfer.ErrStopped. It may be called twice.
 func (m *Mirror) Stop() {
 	m.prefetch.stop()
-	m.proofs.stop()
+	m.names.proofs.stop()
 	m.requests.stop()
 }
 
@@ -165,13 +148,16 @@ func (m *Mirror) Served(s transfer.Source) Served {
 	return Served{Bytes: served.bytes.Load(), Requests: served.requests.Load()}
 }
 
-func (m *Mirror) knowsRing() bool { return chans.IsClosed(m.joined) }
+// A ringGate opens when this node knows the ring. It is Parts.Joined.
+type ringGate <-chan struct{}
 
-// awaitRing blocks until this node knows the ring.
-func (m *Mirror) awaitRing(ctx context.Context) error {
-	if m.knowsRing() {
+func (g ringGate) isOpen() bool { return chans.IsClosed(g) }
+
+// await blocks until this node knows the ring.
+func (g ringGate) await(ctx context.Context) error {
+	if g.isOpen() {
 		return nil
 	}
 	defer keepWaiting(ctx, MaxJoinWait)()
-	return chans.Wait(ctx, m.joined)
+	return chans.Wait(ctx, g)
 }

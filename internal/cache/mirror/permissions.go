@@ -16,57 +16,50 @@ const (
 	// maxPermissions bounds the clients' credentials that are cached as accepted. Refused ones have the same limit
 	// separately.
 	maxPermissions = 50_000
-	// refusalTTL is how long a refusal is remembered. It is short, so that a new permission is soon noticed.
+	// refusalTTL is how long a refusal is remembered at most. It is short, so that a new permission is soon noticed.
 	refusalTTL = 15 * time.Second
-	// silentPermissionWait is silentWait for the renewal of a permission. The client then waits for its tag too.
-	silentPermissionWait = 300 * time.Millisecond
 )
 
 // hasPermission reports whether the upstream accepted the caller's credential for repo at the last check.
-func (m *Mirror) hasPermission(caller auth.Caller, repo oci.Repository) bool {
+func (a *accessControl) hasPermission(caller auth.Caller, repo oci.Repository) bool {
 	if !hasUpstreamLogin(caller) {
 		return false
 	}
-	last, _, _ := m.permissions.Get(m.secret.KeyOf(caller.Authorization), repo)
+	last, _, _ := a.permissions.Get(a.secret.KeyOf(caller.Authorization), repo)
 	return last == auth.Granted
 }
 
 // checkPermission returns nil when the upstream lets the caller's own credential read k, and otherwise the error for
 // the client. While the upstream is unavailable, an expired permission stays valid for Upstream.AuthStale. See logIn
 // for heard.
-func (m *Mirror) checkPermission(ctx context.Context, caller auth.Caller, k cacheKey) (heard oci.Digest, _ error) {
-	key := m.secret.KeyOf(caller.Authorization)
-	permission, fresh, _ := m.permissions.Get(key, k.repo)
+func (a *accessControl) checkPermission(
+	ctx context.Context, caller auth.Caller, k cacheKey,
+) (heard oci.Digest, _ error) {
+	key := a.secret.KeyOf(caller.Authorization)
+	permission, fresh, _ := a.permissions.Get(key, k.repo)
 	if !fresh {
-		defer m.awaitUpstream(ctx, k.repo)()
+		defer a.names.awaitUpstream(ctx, k.repo)()
 		waiting := ctx
 		if permission == auth.Granted {
-			wait := staleWait
-			if m.upstreams.isSilent(k.repo) {
-				wait = silentPermissionWait
-			}
 			var cancel context.CancelFunc
-			waiting, cancel = context.WithTimeoutCause(ctx, wait, errSlow)
+			waiting, cancel = context.WithTimeoutCause(ctx, staleWait, errSlow)
 			defer cancel()
 		}
-		now, err := share(waiting, &m.requests, "permission "+string(key[:])+k.String(),
+		now, err := share(waiting, a.names.requests, "permission "+string(key[:])+k.String(),
 			func(ctx context.Context) (checkedLogin, error) {
-				return m.requestPermission(ctx, key, caller.Authorization, k)
+				return a.requestPermission(ctx, key, caller.Authorization, k)
 			})
-		if errors.Is(err, errSlow) {
-			m.upstreams.noteSilence(k.repo)
-		}
 		switch {
 		case err == nil:
 			permission, heard = now.permission, now.digest
-		case permission == auth.Granted && isUnreachable(err):
-			m.metrics.stalePermissions.Inc()
+		case permission == auth.Granted && isOutage(err):
+			a.names.metrics.stalePermissions.Inc()
 		default:
 			return heard, err
 		}
 	}
 	if permission == auth.Unauthorized {
-		return heard, m.unauthorized(ctx, caller, k.repo)
+		return heard, a.unauthorized(ctx, caller, k.repo)
 	}
 	return heard, permission.Err()
 }
@@ -79,50 +72,53 @@ type checkedLogin struct {
 
 // requestPermission checks with the upstream whether a credential may read k. It caches the result under key if it
 // applies to the whole repository.
-func (m *Mirror) requestPermission(
+func (a *accessControl) requestPermission(
 	ctx context.Context, key auth.Key, credential auth.Credential, k cacheKey,
 ) (checkedLogin, error) {
-	proof, err := m.sendProbe(ctx, credential, k)
-	m.upstreams.noteResponse(k.repo, err)
+	proof, err := a.sendProbe(ctx, credential, k)
 	permission, err := permissionFrom(err)
 	if err != nil {
 		return checkedLogin{}, err
 	}
-	cfg := m.upstreams.config(k.repo)
+	cfg := a.upstreams.config(k.repo)
 	switch {
 	case permission == auth.Granted && proof.Private:
-		m.permissions.Grant(key, k.repo, cfg.AuthTTL, cfg.AuthStale)
+		a.permissions.Grant(key, k.repo, cfg.AuthTTL, cfg.AuthStale)
 	case permission == auth.Granted: // for k alone
 	case permission == auth.NotFound, k.isList(): // the refusal may be about k alone
-		m.permissions.Forget(key, k.repo)
+		a.permissions.Forget(key, k.repo)
 	default:
-		m.permissions.Refuse(key, k.repo, permission, min(refusalTTL, cfg.AuthTTL))
+		a.permissions.Refuse(key, k.repo, permission, min(refusalTTL, cfg.AuthTTL, cfg.TagTTL))
 	}
 	return checkedLogin{permission, proof.Digest}, nil
 }
 
 // sendProbe runs probeCredential for a client's credential. A node without egress delegates that to a server, with a
 // token for pulls from this one repository, so the client's login stays on this node.
-func (m *Mirror) sendProbe(ctx context.Context, credential auth.Credential, k cacheKey) (tracker.Response, error) {
-	client, err := m.upstreams.client(k.repo)
+func (a *accessControl) sendProbe(
+	ctx context.Context, credential auth.Credential, k cacheKey,
+) (tracker.Response, error) {
+	client, err := a.upstreams.client(k.repo)
 	if err != nil {
 		return tracker.Response{}, err
 	}
 	client = client.As(upstream.ClientIdentity(upstream.Secret(credential)))
-	here := func(ctx context.Context) (tracker.Response, error) { return probeCredential(ctx, client, k) }
-	if m.hasEgress {
-		return here(ctx)
+	if a.names.hasEgress {
+		return probeCredential(ctx, client, k)
 	}
 	token, _, err := client.PullToken(ctx, k.repo.Path)
 	if err != nil {
-		return here(ctx)
+		return probeCredential(ctx, client, k)
 	}
-	if err := m.awaitRing(ctx); err != nil {
+	if err := a.names.ring.await(ctx); err != nil {
 		return tracker.Response{}, err
 	}
 	q := k.query()
 	q.Token, q.CheckToken, q.Patience = string(token), true, client.Patience()
-	return m.owners.QueryOwner(ctx, k.ownerKey(), q, here)
+	return a.names.owners.QueryOwner(ctx, k.ownerKey(), q,
+		func(ctx context.Context, _ tracker.Attempt) (tracker.Response, error) {
+			return probeCredential(ctx, client, k)
+		})
 }
 
 // probeCredential returns the upstream's error unless the credential of c may read k. In the result, Private means that
@@ -135,7 +131,7 @@ func probeCredential(ctx context.Context, c *upstream.Client, k cacheKey) (track
 	}
 	if k.kind == tracker.StatBlob {
 		_, err := probe(ctx, c.As(upstream.Anonymous()), k)
-		return tracker.Response{Private: isRejected(err)}, nil
+		return tracker.Response{Private: oci.IsRejection(err)}, nil
 	}
 	return tracker.Response{Digest: d, Private: !k.isList()}, nil
 }
@@ -178,14 +174,14 @@ func permissionFrom(err error) (auth.Permission, error) {
 //
 // A client that has sent a token learns from the challenge that the token is not sufficient (RFC 6750, section 3.1).
 // Otherwise some clients would send the same token again and again.
-func (m *Mirror) unauthorized(ctx context.Context, caller auth.Caller, repo oci.Repository) error {
-	client, err := m.upstreams.client(repo)
+func (a *accessControl) unauthorized(ctx context.Context, caller auth.Caller, repo oci.Repository) error {
+	client, err := a.upstreams.client(repo)
 	if err != nil {
 		return err
 	}
 	challenge := client.Challenge(repo.Path)
 	if challenge == "" {
-		_, _ = share(ctx, &m.requests, "ping "+repo.Upstream, func(ctx context.Context) (struct{}, error) {
+		_, _ = share(ctx, a.names.requests, "ping "+repo.Upstream, func(ctx context.Context) (struct{}, error) {
 			return struct{}{}, client.Ping(ctx)
 		})
 		challenge = client.Challenge(repo.Path)

@@ -21,6 +21,8 @@ type Pins interface {
 	Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool)
 	// Keeps reports whether d belongs to a pinned, running or warm image of repo that this node keeps.
 	Keeps(repo oci.Repository, d oci.Digest) bool
+	// IsPinned reports whether d belongs to an image at which a tag of repo is pinned.
+	IsPinned(repo oci.Repository, d oci.Digest) bool
 	// PullFailed reports that a client did not get a manifest or a blob.
 	PullFailed(repo oci.Repository, d oci.Digest, err error)
 }
@@ -47,6 +49,7 @@ func (emptyPlan) Pinned(context.Context, oci.Repository, string) (oci.Digest, bo
 	return oci.Digest{}, false
 }
 func (emptyPlan) Keeps(oci.Repository, oci.Digest) bool                 { return false }
+func (emptyPlan) IsPinned(oci.Repository, oci.Digest) bool              { return false }
 func (emptyPlan) PullFailed(oci.Repository, oci.Digest, error)          {}
 func (emptyPlan) CheckBlocked(oci.Repository, oci.Digest) error         { return nil }
 func (emptyPlan) AwaitPlan(context.Context)                             {}
@@ -57,19 +60,13 @@ func (m *Mirror) CheckBlocked(repo oci.Repository, d oci.Digest) error {
 	return m.plan.CheckBlocked(repo, d)
 }
 
-// isKeptAfterDeletion reports whether err says that the upstream has deleted a manifest or blob that the farm keeps.
-// The last known entry is then served, as in an outage, even if it is private or shared.
-func (m *Mirror) isKeptAfterDeletion(k cacheKey, err error) bool {
-	return isMissing(err) && k.isRepoLink() && m.plan.Keeps(k.repo, k.ref.Digest)
-}
-
 // reportFailure tells Pins that the pull of d failed with err, unless err is nil or the client caused it.
 func (m *Mirror) reportFailure(ctx context.Context, repo oci.Repository, d oci.Digest, err error) {
 	if err == nil {
 		return
 	}
 	_, connectionFailed := errors.AsType[*net.OpError](err)
-	clientLost := connectionFailed && !isUnreachable(err)
+	clientLost := connectionFailed && !isOutage(err)
 	clientLeft := errors.Is(context.Cause(ctx), context.Canceled)
 	if clientLost || clientLeft {
 		return

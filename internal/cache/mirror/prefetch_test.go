@@ -33,18 +33,18 @@ func manifestWith(t *testing.T, layers int) (raw []byte, last oci.Digest) {
 }
 
 func TestOnlyTheFirstLayersOfAHugeManifestAreRemembered(t *testing.T) {
-	p := newPrefetcher(Config{}, nil, nil, nil, nil)
+	p := newPrefetcher(Config{}, nil, nil, newServedManifests(), nil, nil)
 	defer p.stop()
 	repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/huge"}
 	raw, last := manifestWith(t, 10*maxNamedBlobs)
-	p.remember(repo, Manifest{Digest: oci.FromBytes(oci.SHA256, raw), MediaType: oci.MediaTypeOCIManifest, Raw: raw},
-		true)
-	recent, _ := p.recent.Get(repo)
+	served := Manifest{Digest: oci.FromBytes(oci.SHA256, raw), MediaType: oci.MediaTypeOCIManifest, Raw: raw}
+	p.served.remember(repo, served, true)
+	recent, _ := p.served.recent.Get(repo)
 	if len(recent) != 1 || len(recent[0].named) != maxNamedBlobs || cap(recent[0].named) > 2*maxNamedBlobs {
 		t.Fatalf("%d manifests are remembered, the first with %d layers; want one with %d",
 			len(recent), len(recent[0].named), maxNamedBlobs)
 	}
-	if p.isNamedByOpenManifest(repo, last) || len(p.nextLayers(repo, last)) != 0 {
+	if p.served.isNamedByOpenManifest(repo, last) || len(p.nextLayers(repo, last)) != 0 {
 		t.Error("a layer beyond the limit is remembered")
 	}
 	named := recent[0].named
@@ -54,7 +54,7 @@ func TestOnlyTheFirstLayersOfAHugeManifestAreRemembered(t *testing.T) {
 }
 
 func TestRememberedManifestsKeepNoTextsOfTheirDescriptors(t *testing.T) {
-	p := newPrefetcher(Config{}, nil, nil, nil, nil)
+	p := newPrefetcher(Config{}, nil, nil, newServedManifests(), nil, nil)
 	defer p.stop()
 	repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/wordy"}
 	long, layer := strings.Repeat("x", 1<<20), oci.FromBytes(oci.SHA256, []byte("layer"))
@@ -64,13 +64,13 @@ func TestRememberedManifestsKeepNoTextsOfTheirDescriptors(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p.remember(repo, Manifest{Digest: oci.FromBytes(oci.SHA256, raw), MediaType: oci.MediaTypeOCIManifest, Raw: raw},
-		true)
-	recent, _ := p.recent.Get(repo)
+	served := Manifest{Digest: oci.FromBytes(oci.SHA256, raw), MediaType: oci.MediaTypeOCIManifest, Raw: raw}
+	p.served.remember(repo, served, true)
+	recent, _ := p.served.recent.Get(repo)
 	if got := len(fmt.Sprint(recent)); got > 4<<10 {
 		t.Errorf("the remembered manifest prints as %d bytes; want at most 4 KiB", got)
 	}
-	if got := p.sizeOf(repo, layer); got != 7 {
+	if got := p.served.sizeOf(repo, layer); got != 7 {
 		t.Errorf("size of the layer = %d; want 7", got)
 	}
 }

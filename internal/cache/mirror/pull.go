@@ -7,7 +7,9 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/cache/auth"
 	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/cache/upstream"
 	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
@@ -19,6 +21,40 @@ type Manifest struct {
 	Size      int64  // bytes
 	Raw       []byte // the unchanged bytes; may be nil if only the size was requested
 	Stale     bool   // the last known digest of the tag, because the upstream or the catalog did not respond
+}
+
+// Allow returns nil if the client may read the target. Otherwise it returns the upstream's refusal: an
+// *auth.UnauthorizedError with the upstream's challenge, oci.ErrDenied or oci.ErrNotFound.
+//
+// The read that follows uses the cache entry that Allow has checked. For a list, and for a layer of a manifest that
+// everybody may read, Allow defers the check to that read, which returns the same errors.
+func (m *Mirror) Allow(ctx context.Context, r auth.Request) error {
+	repo, target := r.Repository, r.Target
+	if _, err := m.upstreams.client(repo); err != nil {
+		return err
+	}
+	// The client gets the reason of a block even if the upstream has deleted the image.
+	if err := m.CheckBlocked(repo, cmp.Or(target.Manifest.Digest, target.Blob)); err != nil {
+		return err
+	}
+	if !m.ring.isOpen() { // pins and imports wait for the farm
+		defer keepWaiting(ctx, MaxJoinWait)()
+	}
+	switch {
+	case target.Manifest != (oci.Reference{}):
+		ref := m.followPin(ctx, repo, target.Manifest)
+		return m.route(ctx, manifestKey(repo, ref, target.Accept)).allow(ctx, r.Caller)
+	case target.Blob.IsZero(), m.served.isNamedByOpenManifest(repo, target.Blob):
+		return nil
+	}
+	return m.route(ctx, blobKey(repo, target.Blob)).allow(ctx, r.Caller)
+}
+
+// KnownPublic reports whether this host's clients have pulled from repo since the node started, and only public
+// content. It decides whether reports may show the name. It grants no access.
+func (m *Mirror) KnownPublic(repo oci.Repository) bool {
+	public, _ := m.access.onlyPublic.Get(repo)
+	return public
 }
 
 // Manifest returns the manifest with the tag or digest ref in repo, for the client of ctx. accept lists the media types
@@ -56,10 +92,31 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 		return nil, err
 	}
 	if !ranged {
-		layer := transfer.Want{Repository: src.repository(), Digest: d, Anonymous: m.isAnonymous(ctx, repo)}
+		layer := transfer.Want{Repository: src.repository(), Digest: d, Anonymous: m.access.isAnonymous(ctx, repo)}
 		m.prefetch.start(ctx, layer, time.Since(start))
 	}
 	return b, nil
+}
+
+// BlobLocation returns the address to which the upstream redirects the client of ctx for a blob, for a request with
+// that method. It is for a blob that has failed with cause, a refused redirect. The upstream itself decides access,
+// because the request carries no credential but the client's own.
+func (m *Mirror) BlobLocation(
+	ctx context.Context, method string, repo oci.Repository, d oci.Digest, cause error,
+) (string, error) {
+	client, err := m.upstreams.client(repo)
+	if err := cmp.Or(err, m.CheckBlocked(repo, d)); err != nil {
+		return "", err
+	}
+	location, err := client.As(upstream.Anonymous()).Location(ctx, method, repo.Path, d)
+	if errors.Is(cause, oci.ErrUntrustedStorage) { // the client may skip the check, and show an impostor a signed URL
+		return location, err
+	}
+	if caller := auth.CallerOf(ctx); credentialMayHelp(err) && hasUpstreamLogin(caller) && !caller.Granted {
+		login := upstream.ClientIdentity(upstream.Secret(caller.Authorization))
+		return client.As(login).Location(ctx, method, repo.Path, d)
+	}
+	return location, err
 }
 
 func (m *Mirror) isStored(d oci.Digest) bool {
@@ -127,7 +184,7 @@ func (m *Mirror) openArriving(ctx context.Context, want transfer.Want) (Blob, er
 		_ = h.Close()
 		return nil, err
 	}
-	m.prefetch.served(want.Digest)
+	m.prefetch.noteReceived(want.Digest)
 	return b, nil
 }
 
@@ -150,7 +207,7 @@ func awaitSize(ctx context.Context, h *transfer.Handle) (int64, error) {
 
 // joinSwarm starts or joins the fetch of a blob as soon as this node knows the ring. The caller closes the handle.
 func (m *Mirror) joinSwarm(ctx context.Context, want transfer.Want) (*transfer.Handle, error) {
-	if err := m.awaitRing(ctx); err != nil {
+	if err := m.ring.await(ctx); err != nil {
 		return nil, err
 	}
 	return m.swarms.Get(want)
@@ -199,6 +256,6 @@ func (m *Mirror) noReferrers() Page {
 }
 
 func (m *Mirror) list(ctx context.Context, k cacheKey) (Page, error) {
-	e, err := m.authorized(ctx, k)
+	e, err := m.access.authorized(ctx, k)
 	return Page{Raw: e.Body, LinkHeader: e.NextPage, Filtered: e.Filtered, Stale: e.isStale()}, err
 }

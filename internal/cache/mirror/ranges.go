@@ -51,7 +51,7 @@ func (b *rangeBlob) Ready(ctx context.Context, parts []Span) (err error) {
 	if b.want.Size > piece.MaxCount*piece.MaxSize { // the size may be false, and would overflow in coverage
 		return fmt.Errorf("%s has too many bytes (%d): %w", b.want.Digest, b.want.Size, oci.ErrUnavailable)
 	}
-	if err := b.m.awaitRing(ctx); err != nil {
+	if err := b.m.ring.await(ctx); err != nil {
 		return err
 	}
 	if len(parts) > maxColdParts || b.isDownload(ctx, parts) {

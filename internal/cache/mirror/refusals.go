@@ -3,7 +3,6 @@ package mirror
 import (
 	"context"
 	"errors"
-	"fmt"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
@@ -11,101 +10,133 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// errSubjectWithdrawn makes a node treat a list of referrers as in an outage, because Docker 29 fails a pull without
-// one.
-var errSubjectWithdrawn = fmt.Errorf("%w: it no longer serves the manifest", oci.ErrUpstreamFailed)
-
-// afterRefusal returns what the farm still serves after the upstream has refused k, or has not found it. Otherwise it
-// marks k as gone and returns refusal.
-func (m *Mirror) afterRefusal(ctx context.Context, k cacheKey, r rights, refusal error) (entry, error) {
-	if m.isKeptAfterDeletion(k, refusal) {
-		return m.lastKnown(ctx, k, r, m.queryServers(ctx, k), refusal)
-	}
-	if isRefused(refusal) || k.isRepoLink() {
-		last, wasOpen := m.lastOpen(ctx, k)
-		if wasOpen && m.staysPublic(ctx, k, &last) {
-			return last, nil
-		}
-		if wasOpen && m.isOutage(ctx, k.repo, last, refusal) {
-			return m.lastKnown(ctx, k, r, []entry{last}, refusal)
-		}
-	}
-	if k.kind == tracker.ListReferrers && isRefused(refusal) && m.isWithdrawn(ctx, digestKey(k.repo, k.ref.Digest)) {
-		return entry{}, errSubjectWithdrawn
-	}
-	m.noteRefusal(k, r, refusal)
-	return entry{}, refusal
+// isOutage reports whether err says that the upstream gives no usable answer.
+func isOutage(err error) bool {
+	return isRateLimited(err) || errors.Is(err, oci.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded)
 }
 
-// lastOpen returns the newest entry for k that any server knows, if every client could read it.
-func (m *Mirror) lastOpen(ctx context.Context, k cacheKey) (entry, bool) {
-	if own, known := m.latest(ctx, k, withoutCredentials, nil); known && !m.permits(withoutCredentials, k.repo, own) {
+func isRateLimited(err error) bool {
+	_, limited := errors.AsType[*oci.TooManyRequestsError](err)
+	return limited
+}
+
+// isRefused reports whether err says that the upstream wants another credential.
+func isRefused(err error) bool {
+	return errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied)
+}
+
+// isMissing reports whether err is the upstream's "not found", for content or for a whole repository.
+func isMissing(err error) bool {
+	return errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrNameUnknown)
+}
+
+// isForbidden reports whether err says that the upstream's policy forbids the tag or manifest k.
+func isForbidden(k cacheKey, err error) bool {
+	status, ok := errors.AsType[*oci.StatusError](err)
+	isManifest := k.kind == tracker.ResolveTag || k.kind == tracker.GetManifest
+	return ok && status.IsPolicy() && isManifest
+}
+
+// credentialMayHelp reports whether a login may succeed where an anonymous request failed with err. Many registries
+// hide private content behind "not found", and a login has its own rate limit.
+func credentialMayHelp(err error) bool { return oci.IsRejection(err) || isRateLimited(err) }
+
+// stillReadable renews the repository link k although the upstream refuses it, if the farm still has the bytes. Anybody
+// could have copied what was public, so a refusal would protect nothing. For a private link, the client's permission
+// has been checked.
+func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r rights) (entry, bool) {
+	e, ok := n.latest(ctx, k, r)
+	if !ok || (e.Private && !r.credentials) {
 		return entry{}, false
 	}
-	last, known := m.latest(ctx, k, withoutCredentials, m.queryServers(ctx, k))
-	return last, known && m.permits(withoutCredentials, k.repo, last)
-}
-
-// staysPublic renews the repository link e although the upstream refuses it, if it was public and the farm still has
-// its bytes. Anybody could have copied them, so a refusal would protect nothing.
-func (m *Mirror) staysPublic(ctx context.Context, k cacheKey, e *entry) (isHeld bool) {
-	if !k.isRepoLink() || e.Gone || e.Private {
-		return false
-	}
 	if k.kind == tracker.GetManifest {
-		e.Body, isHeld = m.findManifest(ctx, k.ref.Digest, true)
+		e.Body, ok = n.findManifest(ctx, k.ref.Digest, true)
 	} else {
-		isHeld = m.owners.IsHeld(ctx, k.ref.Digest)
+		ok = n.owners.IsHeld(ctx, k.ref.Digest)
 	}
-	if isHeld {
+	if !ok {
+		return entry{}, false
+	}
+	if !e.Private {
 		e.At, e.Expired, e.retryAt = time.Now(), false, time.Time{}
-		m.keep(k, *e)
 	}
-	return isHeld
+	n.keep(k, e)
+	return e, true
 }
 
-// isOutage reports whether a refusal says nothing about the entry last of repo: the upstream refuses the farm's login,
-// or everybody.
-func (m *Mirror) isOutage(ctx context.Context, repo oci.Repository, last entry, refusal error) bool {
-	if errors.Is(refusal, upstream.ErrLogin) {
+// isInconclusive reports whether the last known entry for k stays valid, although this node's request got err.
+func (n *resolver) isInconclusive(ctx context.Context, k cacheKey, err error) bool {
+	switch {
+	case isForbidden(k, err):
+		return k.isRepoLink() && n.plan.IsPinned(k.repo, k.ref.Digest)
+	case isMissing(err):
+		return n.isKept(k)
+	case isRefused(err) && n.refusesTheFarm(ctx, k, err):
 		return true
 	}
+	// Docker 29 fails a pull without a list of referrers.
+	return k.kind == tracker.ListReferrers && n.isWithdrawn(ctx, digestKey(k.repo, k.ref.Digest))
+}
+
+// isKept reports whether k is a part of an image that the farm keeps, even after the upstream has deleted it.
+func (n *resolver) isKept(k cacheKey) bool {
+	return k.isRepoLink() && n.plan.Keeps(k.repo, k.ref.Digest)
+}
+
+// refusesTheFarm reports whether every client could read k, and the upstream refuses the farm's login or everybody.
+func (n *resolver) refusesTheFarm(ctx context.Context, k cacheKey, refusal error) bool {
+	last, wasOpen := n.lastOpen(ctx, k)
+	if !wasOpen || errors.Is(refusal, upstream.ErrLogin) {
+		return wasOpen
+	}
 	// A proxy that stands in for Docker Hub may never serve anonymous requests.
-	client := m.upstreams.clients[repo.Upstream]
+	client := n.upstreams.clients[k.repo.Upstream]
 	isOpenToAll := !last.Private || client.IsDockerHub()
-	return isRefused(refusal) && isOpenToAll && client.RefusesEverybody(ctx)
+	return isOpenToAll && client.RefusesEverybody(ctx)
 }
 
 // isWithdrawn reports whether every client could read a manifest, and the upstream now refuses it.
-func (m *Mirror) isWithdrawn(ctx context.Context, manifest cacheKey) bool {
-	if _, wasOpen := m.lastOpen(ctx, manifest); !wasOpen {
+func (n *resolver) isWithdrawn(ctx context.Context, manifest cacheKey) bool {
+	if _, wasOpen := n.lastOpen(ctx, manifest); !wasOpen {
 		return false
 	}
-	_, err := m.upstreams.tryIdentities(ctx, manifest, withoutCredentials,
+	_, err := n.upstreams.tryIdentities(ctx, manifest, withoutCredentials,
 		func(_ identity, c *upstream.Client) (entry, error) { return headManifest(ctx, c, manifest) })
-	return isRejected(err)
+	return err != nil
 }
 
-// noteRefusal marks k as gone if err says that the upstream refused it or does not have it, so that an outage cannot
-// bring back the earlier entry.
-func (m *Mirror) noteRefusal(k cacheKey, r rights, err error) {
-	if !isRejected(err) {
-		return
+// lastOpen returns the newest entry for k that any server knows, if every client could read it.
+func (n *resolver) lastOpen(ctx context.Context, k cacheKey) (entry, bool) {
+	own, known := n.cache.get(k)
+	isFromWarm := k.kind == tracker.ResolveTag && own.MediaType == "" && !own.Gone // see latest
+	if known && !isFromWarm && !n.permits(withoutCredentials, k.repo, own) {
+		return entry{}, false
 	}
+	return n.latest(ctx, k, withoutCredentials)
+}
+
+// noteRefusal marks k as gone if err says that the upstream refuses it or does not have it, so that an outage cannot
+// bring back the earlier entry.
+func (n *resolver) noteRefusal(k cacheKey, r rights, err error) {
 	gone := entry{Gone: true, Private: r.credentials, At: time.Now()}
-	before, known := m.cache.get(k)
+	before, known := n.cache.get(k)
 	switch {
+	case isForbidden(k, err): // for every credential, and every class of clients
+		gone.Private = true
+		n.cache.set(k, gone)
+		n.cache.set(manifestKey(k.repo, k.ref, nil), gone)
+	case !oci.IsRejection(err):
 	case r.credentials:
 		// Some upstreams return "not found" for an expired token, so the token of another node proves no deletion.
-		if known && isMissing(err) && !r.remote {
-			m.cache.set(k, gone)
+		if known && isMissing(err) && !r.remote && !k.isRepoLink() {
+			n.cache.set(k, gone)
 		}
-	case known && k.isRepoLink() && !before.Private: // see staysPublic: its only holder may be rebooting
+	case known && k.isRepoLink() && !before.Private: // see stillReadable: its only holder may be rebooting
 	case known:
-		if m.upstreams.isOpen(k.repo, before) { // private content is always refused to such a lookup
-			m.cache.set(k, gone)
+		if n.upstreams.isOpen(k.repo, before) { // private content is always refused to such a lookup
+			n.cache.set(k, gone)
 		}
 	case k.kind == tracker.ResolveTag: // another server may have an earlier digest
-		m.cache.set(k, gone)
+		n.cache.set(k, gone)
 	}
 }

@@ -36,7 +36,7 @@ func (l RepoLinks) Find(ctx context.Context, repo oci.Repository, d oci.Digest) 
 	k := blobKey(repo, d)
 	e, found := l.cache.get(k)
 	if !found {
-		e, found = l.cache.latest(k, withCredentials, cachedOnServers(ctx, l.owners, k.query()))
+		e, found = l.cache.latest(k, withCredentials, cachedOnServers(ctx, l.owners, k))
 	}
 	return e.Size, found
 }

@@ -18,9 +18,6 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 	if err != nil {
 		return tracker.Response{}, err
 	}
-	if q.UpstreamSilent {
-		m.upstreams.noteSilence(k.repo)
-	}
 	if q.CachedOnly {
 		e, ok := m.cache.get(k)
 		if !ok {
@@ -43,12 +40,9 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 	if !q.Anonymous {
 		r = rights{credentials: true, remote: true, token: q.Token}
 	}
-	e, err := m.resolve(ctx, k, r)
+	e, err := m.names.resolve(ctx, k, r)
 	if err != nil {
 		return tracker.Response{}, err
-	}
-	if k.kind == tracker.GetManifest {
-		m.completeMoves(k)
 	}
 	if k.kind == tracker.StatBlob {
 		if info, err := m.store.Stat(e.Digest); err == nil {
@@ -58,34 +52,51 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 	return e.forPeer(), nil
 }
 
-// resolve returns the entry for k from this node's cache or from the upstream. While the upstream is unavailable, it
-// returns the last entry that any server knows.
-func (m *Mirror) resolve(ctx context.Context, k cacheKey, r rights) (entry, error) {
-	if e, ok := m.cached(k, r); ok {
+// resolve returns the entry for k from this node's cache or from the upstream. It never returns a stale one.
+func (n *resolver) resolve(ctx context.Context, k cacheKey, r rights) (entry, error) {
+	if e, ok := n.cached(k, r); ok {
 		return e, nil
 	}
-	return m.renew(ctx, fromUpstream, k, r, func(ctx context.Context) (entry, error) {
+	if err, failed := n.failures.Get(k); failed && !r.credentials {
+		return entry{}, err
+	}
+	return share(ctx, n.requests, "upstream "+k.String()+r.key(), func(ctx context.Context) (entry, error) {
 		if r.credentials { // each host brings its own token, and one request serves them all
-			defer m.awaitInFlight(ctx, k)()
+			defer n.awaitInFlight(ctx, k)()
 		}
-		if e, ok := m.cached(k, r); ok { // another request has finished in the meantime
+		if e, ok := n.cached(k, r); ok { // another request has finished in the meantime
 			return e, nil
 		}
-		e, err := m.fetch(ctx, k, r)
-		if err == nil && k.kind == tracker.ResolveTag {
-			e, err = m.prepareMove(ctx, k, r, e)
+		e, err := n.fetch(ctx, k, r)
+		if err != nil {
+			return entry{}, n.noteFailure(ctx, k, r, err)
 		}
-		switch {
-		case isUnreachable(err):
-			return m.inOutage(ctx, k, r, m.queryServers(ctx, k), err)
-		case isRejected(err):
-			return m.afterRefusal(ctx, k, r, err)
-		case err != nil:
-			return entry{}, err
-		}
-		m.keep(k, e)
+		n.keep(k, e)
 		return e, nil
 	})
+}
+
+// failureTTL is how long a server repeats that the upstream gives no usable answer for a cached entry. In an outage,
+// all hosts may want the same tag.
+const failureTTL = time.Second
+
+// noteFailure records that this node's request for k has failed with err, and returns the error for the node that has
+// asked.
+func (n *resolver) noteFailure(ctx context.Context, k cacheKey, r rights, err error) error {
+	switch {
+	case ctx.Err() != nil:
+		return err
+	case isOutage(err):
+	case n.isInconclusive(ctx, k, err):
+		err = fmt.Errorf("%w (%w)", err, oci.ErrInconclusive)
+	default:
+		n.noteRefusal(k, r, err)
+		return err
+	}
+	if !r.credentials && n.upstreams.wasOpen(k) {
+		n.failures.Set(k, err)
+	}
+	return err
 }
 
 // maxInFlightWait bounds awaitInFlight. The other request may hang, while the waiting one could succeed with another
@@ -94,12 +105,12 @@ const maxInFlightWait = 2 * time.Second
 
 // awaitInFlight blocks while another request for k is in flight, after which the caller usually finds the entry in the
 // cache. The caller must call done after its own request.
-func (m *Mirror) awaitInFlight(ctx context.Context, k cacheKey) (done func()) {
+func (n *resolver) awaitInFlight(ctx context.Context, k cacheKey) (done func()) {
 	own := make(chan struct{})
-	other, busy := m.inFlight.LoadOrStore(k, own)
+	other, busy := n.inFlight.LoadOrStore(k, own)
 	if !busy {
 		return func() {
-			m.inFlight.Delete(k)
+			n.inFlight.Delete(k)
 			close(own)
 		}
 	}
@@ -112,11 +123,11 @@ func (m *Mirror) awaitInFlight(ctx context.Context, k cacheKey) (done func()) {
 }
 
 // fetch queries the upstream for k with the credentials that r permits, and returns the new entry.
-func (m *Mirror) fetch(ctx context.Context, k cacheKey, r rights) (entry, error) {
+func (n *resolver) fetch(ctx context.Context, k cacheKey, r rights) (entry, error) {
 	if k.kind == tracker.GetManifest {
-		return m.fetchManifest(ctx, k, r)
+		return n.fetchManifest(ctx, k, r)
 	}
-	e, err := m.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (e entry, err error) {
+	e, err := n.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (e entry, err error) {
 		switch k.kind {
 		case tracker.ResolveTag:
 			return headManifest(ctx, c, k)
@@ -133,5 +144,5 @@ func (m *Mirror) fetch(ctx context.Context, k cacheKey, r rights) (entry, error)
 	if err != nil {
 		return entry{}, err
 	}
-	return e, m.prove(ctx, k, r, e)
+	return e, n.prove(ctx, k, r, e)
 }

@@ -2,7 +2,9 @@ package mirror
 
 import (
 	"context"
+	"net/http/httptrace"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/support/progress"
@@ -11,6 +13,8 @@ import (
 
 // sharedRequests runs a request once for all concurrent callers with the same key. Unlike singleflight.Group it lets a
 // caller leave early while the request continues for the others, and stop waits until no request is left.
+//
+// A request ends with its last caller, unless it has reached an upstream: a slow one would otherwise never deliver.
 type sharedRequests struct {
 	timeout time.Duration // of one request
 	running sync.WaitGroup
@@ -21,23 +25,35 @@ type sharedRequests struct {
 }
 
 type sharedRequest struct {
-	cancel context.CancelFunc
-	done   chan struct{} // closed when value and err are set
-	value  any
-	err    error
+	all     *sharedRequests
+	key     string
+	cancel  context.CancelFunc
+	callers int // all.mu guards it
+	wasSent atomic.Bool
+
+	done  chan struct{} // closed when value and err are set
+	value any
+	err   error
 }
 
 // share calls request and returns its result. Concurrent callers with the same key share one call and its result; T
-// must be the same for one key. When ctx ends first, share returns its error, and the request continues for the other
-// callers until s.timeout. After stop it returns transfer.ErrStopped.
+// must be the same for one key. When ctx ends first, share returns its error. After stop it returns
+// transfer.ErrStopped.
 func share[T any](
 	ctx context.Context, s *sharedRequests, key string, request func(context.Context) (T, error),
 ) (T, error) {
-	var none T
 	r, err := s.join(ctx, key, func(ctx context.Context) (any, error) { return request(ctx) })
 	if err != nil {
+		var none T
 		return none, err
 	}
+	defer r.leave()
+	return await[T](ctx, r)
+}
+
+// await returns the result of r, or the cause of ctx if that ends first.
+func await[T any](ctx context.Context, r *sharedRequest) (T, error) {
+	var none T
 	select {
 	case <-r.done:
 		if r.err != nil {
@@ -49,8 +65,8 @@ func share[T any](
 	}
 }
 
-// join returns the request in flight with that key. If there is none, it starts request in a goroutine, with a context
-// that ends after s.timeout and not with ctx. It fails with transfer.ErrStopped after stop.
+// join makes the caller wait for the request with that key until it calls leave. If there is no such request, join
+// starts it in a goroutine. It fails with transfer.ErrStopped after stop.
 func (s *sharedRequests) join(
 	ctx context.Context, key string, request func(context.Context) (any, error),
 ) (*sharedRequest, error) {
@@ -60,25 +76,43 @@ func (s *sharedRequests) join(
 		return nil, transfer.ErrStopped
 	}
 	if r := s.inFlight[key]; r != nil {
+		r.callers++
 		return r, nil
 	}
 	// The request is shared, so it must outlive the first caller.
 	own, cancel := context.WithTimeout(progress.With(context.WithoutCancel(ctx), nil), s.timeout)
-	r := &sharedRequest{cancel: cancel, done: make(chan struct{})}
+	r := &sharedRequest{all: s, key: key, cancel: cancel, callers: 1, done: make(chan struct{})}
+	own = httptrace.WithClientTrace(own, &httptrace.ClientTrace{WroteHeaders: func() { r.wasSent.Store(true) }})
 	if s.inFlight == nil {
 		s.inFlight = make(map[string]*sharedRequest)
 	}
 	s.inFlight[key] = r
 	s.running.Go(func() {
-		defer cancel()
 		growStack(0)
 		r.value, r.err = request(own)
 		s.mu.Lock()
-		delete(s.inFlight, key)
+		r.end()
 		s.mu.Unlock()
 		close(r.done)
 	})
 	return r, nil
+}
+
+func (r *sharedRequest) leave() {
+	r.all.mu.Lock()
+	defer r.all.mu.Unlock()
+	r.callers--
+	if r.callers == 0 && !r.wasSent.Load() {
+		r.end()
+	}
+}
+
+// end cancels r, and lets the next caller start a new request. The caller holds all.mu.
+func (r *sharedRequest) end() {
+	r.cancel()
+	if r.all.inFlight[r.key] == r {
+		delete(r.all.inFlight, r.key)
+	}
 }
 
 // growStack grows the stack of a new goroutine in one step, to the 32 KiB that a request needs. Otherwise the runtime

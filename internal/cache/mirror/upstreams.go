@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"net/http"
 	"slices"
 	"time"
 
@@ -25,11 +26,10 @@ type Upstreams struct {
 	cfg         Config
 	clients     map[string]*upstream.Client // by name
 	unmirrored  *lru.Cache[string, struct{}]
-	silent      *lru.Cache[string, struct{}] // upstreams that have kept a client waiting, until they respond
 	cache       *entryCache
 	credentials *ClientCredentials
 	refusals    *lru.Cache[oci.Repository, refusal]
-	needsProof  func(context.Context, cacheKey) bool // Mirror.needsProof; New sets it
+	needsProof  func(context.Context, cacheKey, entry) bool // resolver.needsProof; New sets it
 }
 
 // OpenUpstreams returns the clients of all configured upstreams. It sends no request, so an upstream may be down. If
@@ -37,7 +37,6 @@ type Upstreams struct {
 func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstreams, error) {
 	u := &Upstreams{
 		cfg: cfg, clients: make(map[string]*upstream.Client), cache: newEntryCache(store, log),
-		silent:     lru.New[string, struct{}](len(cfg.Upstreams), 0),
 		refusals:   lru.New[oci.Repository, refusal](maxRepositories, 0),
 		unmirrored: lru.New[string, struct{}](maxUnmirrored, unmirroredTTL),
 	}
@@ -122,22 +121,17 @@ func (u *Upstreams) config(repo oci.Repository) Upstream { return u.cfg.Upstream
 // Ping returns an error unless the configured upstream with that name responds like a registry.
 func (u *Upstreams) Ping(ctx context.Context, name string) error { return u.clients[name].Ping(ctx) }
 
-func (u *Upstreams) isSilent(repo oci.Repository) bool {
-	_, silent := u.silent.Get(repo.Upstream)
-	return silent
-}
-
-func (u *Upstreams) noteSilence(repo oci.Repository) { u.silent.Set(repo.Upstream, struct{}{}) }
-
-// noteResponse ends the silence of repo's upstream, unless err says that a request got no response.
-func (u *Upstreams) noteResponse(repo oci.Repository, err error) {
-	if !isUnreachable(err) && !errors.Is(err, context.Canceled) {
-		u.silent.Remove(repo.Upstream)
+// probe returns oci.ErrUnreachable unless the upstream of repo responds within a moment.
+func (u *Upstreams) probe(ctx context.Context, repo oci.Repository) error {
+	client, err := u.client(repo)
+	if err != nil {
+		return err
 	}
+	return client.Probe(ctx)
 }
 
 // Blob implements ingest.Upstream: it opens n bytes of a blob from off, or the rest with n < 0. The caller closes the
-// Body. It returns oci.ErrDenied when the upstream's storage refuses the blob, and an *oci.MismatchError when off > 0
+// Body. It returns status 403 when the upstream's storage refuses the blob, and an *oci.MismatchError when off > 0
 // and the blob has no such range.
 func (u *Upstreams) Blob(
 	ctx context.Context, r ingest.Access, d oci.Digest, off, n int64,
@@ -152,9 +146,12 @@ func (u *Upstreams) Blob(
 			return entry{Digest: d, Size: s.Size()}, nil
 		})
 	switch {
-	case errors.Is(err, upstream.ErrStorage): // unlike ErrUnavailable, this ends all attempts
+	case errors.Is(err, upstream.ErrStorageDenied):
 		//nolint:errorlint // it must not be ErrUnavailable
 		return ingest.Body{}, fmt.Errorf("%w: %v", oci.ErrDenied, err)
+	case errors.Is(err, upstream.ErrStorage): // no other node need try
+		//nolint:errorlint // as above
+		return ingest.Body{}, fmt.Errorf("%w: %v", &oci.StatusError{Status: http.StatusForbidden}, err)
 	case errors.Is(err, upstream.ErrNoRange) && off > 0:
 		//nolint:errorlint // as above
 		return ingest.Body{}, fmt.Errorf("%v: %w", err, &oci.MismatchError{Digest: d, Piece: -1})
@@ -169,7 +166,7 @@ func (u *Upstreams) Blob(
 // cache it, so that it queries a server. Otherwise no server would know the repository link, and other hosts could not
 // use the blob while the upstream is down (P3).
 func (u *Upstreams) confirmRepoLink(ctx context.Context, k cacheKey, repoLink entry) {
-	if !u.cfg.Server || u.needsProof(ctx, k) {
+	if !u.cfg.Server || u.needsProof(ctx, k, repoLink) {
 		return
 	}
 	if known, _ := u.cache.get(k); known.Size > 0 { // some upstreams report a wrong size for range requests
@@ -187,8 +184,6 @@ func (u *Upstreams) Flow(repo oci.Repository) (f ingest.Flow) {
 	return f
 }
 
-func (u *Upstreams) patience(repo oci.Repository) time.Duration { return u.Flow(repo).Patience }
-
 // Connections returns how many ranges of one blob may be read from repo's upstream at once. It returns 0 when the
 // upstream does not support ranges, and -1 when the upstream is not configured.
 func (u *Upstreams) Connections(repo oci.Repository) int {
@@ -202,29 +197,4 @@ func (u *Upstreams) Connections(repo oci.Repository) int {
 		return 1
 	}
 	return u.config(repo).Connections
-}
-
-// isRefused reports whether err says that the upstream wants another credential.
-func isRefused(err error) bool {
-	return errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied)
-}
-
-// isMissing reports whether err is the upstream's "not found", for content or for a whole repository.
-func isMissing(err error) bool {
-	return errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrNameUnknown)
-}
-
-// isRejected reports whether err is the upstream's refusal or its "not found".
-func isRejected(err error) bool { return oci.ScopeOf(err) == oci.ScopeRepository }
-
-// isRateLimited reports whether err says that the upstream's limit of requests is reached.
-func isRateLimited(err error) bool {
-	_, limited := errors.AsType[*oci.TooManyRequestsError](err)
-	return limited
-}
-
-// isUnreachable reports whether err says that the upstream is unavailable or rate-limited, in which case the last known
-// entry may be served. Any other error is the upstream's definite response.
-func isUnreachable(err error) bool {
-	return isRateLimited(err) || errors.Is(err, oci.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded)
 }

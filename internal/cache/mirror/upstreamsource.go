@@ -17,7 +17,7 @@ type upstreamSource struct{ target }
 
 // allow authorizes the caller, and saves the entry in the client request for the read that follows.
 func (s upstreamSource) allow(ctx context.Context, caller auth.Caller) error {
-	e, err := s.m.authorize(ctx, caller, s.cacheKey)
+	e, err := s.m.access.authorize(ctx, caller, s.cacheKey)
 	if err != nil {
 		s.m.reportFailure(ctx, s.repo, s.ref.Digest, err)
 		return err
@@ -28,7 +28,7 @@ func (s upstreamSource) allow(ctx context.Context, caller auth.Caller) error {
 }
 
 func (s upstreamSource) manifest(ctx context.Context, headOnly bool) (Manifest, error) {
-	e, err := s.m.authorized(ctx, s.cacheKey)
+	e, err := s.m.access.authorized(ctx, s.cacheKey)
 	if err != nil {
 		return Manifest{}, err
 	}
@@ -46,8 +46,7 @@ func (s upstreamSource) manifest(ctx context.Context, headOnly bool) (Manifest, 
 	}
 	out.MediaType, out.Raw, out.Size = e.MediaType, e.Body, int64(len(e.Body))
 	if !headOnly {
-		s.m.prefetch.remember(s.repo, out, open)
-		s.m.completeMoves(digestKey(s.repo, out.Digest))
+		s.m.served.remember(s.repo, out, open)
 	}
 	return out, nil
 }
@@ -56,20 +55,20 @@ func (s upstreamSource) manifest(ctx context.Context, headOnly bool) (Manifest, 
 // manifest.
 func (s upstreamSource) manifestOfTag(ctx context.Context, tag entry) (entry, error) {
 	k := digestKey(s.repo, tag.Digest)
-	if e, ok := s.m.withStoredBody(k, tag); ok && e.MediaType != "" {
+	if e, ok := s.m.names.withStoredBody(k, tag); ok && e.MediaType != "" {
 		return e, nil
 	}
 	if s.m.upstreams.isOpen(s.repo, tag) {
-		return s.m.lookUp(ctx, k, withoutCredentials)
+		return s.m.names.lookUp(ctx, k, withoutCredentials)
 	}
-	return s.m.lookUp(ctx, k, withCredentials)
+	return s.m.names.lookUp(ctx, k, withCredentials)
 }
 
 func (s upstreamSource) blob(ctx context.Context, ranged bool) (Blob, error) {
 	m, repo, d := s.m, s.repo, s.ref.Digest
-	want := s.want(m.prefetch.sizeOf(repo, d))
-	want.Anonymous = m.isAnonymous(ctx, repo)
-	if !ranged && m.prefetch.isNamedByOpenManifest(repo, d) && !m.isStored(d) {
+	want := s.want(m.served.sizeOf(repo, d))
+	want.Anonymous = m.access.isAnonymous(ctx, repo)
+	if !ranged && m.served.isNamedByOpenManifest(repo, d) && !m.isStored(d) {
 		b, err := s.openBeforeCheck(ctx, want)
 		// Otherwise the layer needs the client's credential, which the check below provides.
 		if !needsLogin(ctx, err) {
@@ -77,11 +76,11 @@ func (s upstreamSource) blob(ctx context.Context, ranged bool) (Blob, error) {
 		}
 	}
 
-	repoLink, err := m.authorized(ctx, s.cacheKey)
+	repoLink, err := m.access.authorized(ctx, s.cacheKey)
 	if err != nil {
 		return nil, err
 	}
-	want.Anonymous = m.upstreams.isOpen(repo, repoLink) && m.isAnonymous(ctx, repo)
+	want.Anonymous = m.upstreams.isOpen(repo, repoLink) && m.access.isAnonymous(ctx, repo)
 	if !ranged {
 		return s.openChecked(ctx, want)
 	}
@@ -101,7 +100,7 @@ func (s upstreamSource) openChecked(ctx context.Context, want transfer.Want) (Bl
 	if !want.Anonymous || !needsLogin(ctx, err) {
 		return b, err
 	}
-	if _, err := s.m.logIn(ctx, auth.CallerOf(ctx), s.cacheKey, err); err != nil {
+	if _, err := s.m.access.logIn(ctx, auth.CallerOf(ctx), s.cacheKey, err); err != nil {
 		return nil, err
 	}
 	want.Anonymous = false
@@ -111,7 +110,7 @@ func (s upstreamSource) openChecked(ctx context.Context, want transfer.Want) (Bl
 // needsLogin reports whether the client of ctx should be asked for its login after err, or has one that may help.
 func needsLogin(ctx context.Context, err error) bool {
 	if hasUpstreamLogin(auth.CallerOf(ctx)) {
-		return isRejected(err)
+		return credentialMayHelp(err)
 	}
 	return errors.Is(err, oci.ErrUnauthorized)
 }
@@ -125,7 +124,7 @@ func (s upstreamSource) openBeforeCheck(ctx context.Context, want transfer.Want)
 		return nil, err
 	}
 	// A manifest can name any digest.
-	if _, err := s.m.authorized(ctx, s.cacheKey); err != nil {
+	if _, err := s.m.access.authorized(ctx, s.cacheKey); err != nil {
 		_ = b.Close()
 		return nil, err
 	}
@@ -133,7 +132,7 @@ func (s upstreamSource) openBeforeCheck(ctx context.Context, want transfer.Want)
 }
 
 func (s upstreamSource) statBlob(ctx context.Context) (int64, error) {
-	repoLink, err := s.m.authorized(ctx, s.cacheKey)
+	repoLink, err := s.m.access.authorized(ctx, s.cacheKey)
 	if err != nil {
 		return 0, err
 	}
@@ -146,7 +145,7 @@ func (s upstreamSource) checkSize(ctx context.Context, announced int64) (int64, 
 	if info, err := s.m.store.Stat(s.ref.Digest); err == nil {
 		return info.Size, nil
 	}
-	inManifest := s.m.prefetch.sizeOf(s.repo, s.ref.Digest)
+	inManifest := s.m.served.sizeOf(s.repo, s.ref.Digest)
 	switch {
 	case inManifest == announced:
 		return announced, nil
@@ -156,7 +155,7 @@ func (s upstreamSource) checkSize(ctx context.Context, announced int64) (int64, 
 		return inManifest, nil
 	}
 	want := s.want(inManifest)
-	want.Anonymous = s.m.isAnonymous(ctx, s.repo)
+	want.Anonymous = s.m.access.isAnonymous(ctx, s.repo)
 	h, err := s.m.joinSwarm(ctx, want)
 	if err != nil {
 		return 0, err
@@ -176,11 +175,11 @@ func (s upstreamSource) referrers(ctx context.Context) (Page, error) {
 	waiting, cancel := context.WithTimeoutCause(ctx, referrersWait, errSlow)
 	defer cancel()
 	page, err := s.m.list(waiting, s.cacheKey)
-	if !isUnreachable(err) {
+	if !isOutage(err) && !errors.Is(err, oci.ErrInconclusive) {
 		return page, err
 	}
 	// Without a list, the subject decides who may read (P6).
-	if _, err := s.m.authorized(ctx, digestKey(s.repo, s.ref.Digest)); err != nil {
+	if _, err := s.m.access.authorized(ctx, digestKey(s.repo, s.ref.Digest)); err != nil {
 		return Page{}, err
 	}
 	return s.m.noReferrers(), nil
@@ -192,7 +191,7 @@ func (s upstreamSource) isPublic(ctx context.Context) bool {
 	if _, err := s.m.upstreams.client(s.repo); err != nil {
 		return false
 	}
-	_, err := s.m.lookUp(ctx, s.cacheKey, withoutCredentials)
+	_, err := s.m.names.lookUp(ctx, s.cacheKey, withoutCredentials)
 	return err == nil
 }
 
@@ -213,13 +212,14 @@ func (s upstreamSource) allowFarm(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	_, err = s.m.lookUp(ctx, s.cacheKey, withoutCredentials)
+	_, err = s.m.names.lookUp(ctx, s.cacheKey, withoutCredentials)
 	if !credentialMayHelp(err) || !client.HasCredentials(s.repo.Path) {
 		return explainRefusal(s.repo, err)
 	}
 	// If the upstream is unreachable, the image may still be in the farm.
 	_, err = probe(ctx, client.As(upstream.Farm()), s.cacheKey)
-	if err != nil && !isUnreachable(err) && !s.m.isKeptAfterDeletion(s.cacheKey, err) {
+	isKept := isMissing(err) && s.m.names.isKept(s.cacheKey)
+	if err != nil && !isOutage(err) && !isKept {
 		return explainRefusal(s.repo, err)
 	}
 	s.m.upstreams.credentials.warmed.Set(s.repo, struct{}{})
@@ -227,14 +227,15 @@ func (s upstreamSource) allowFarm(ctx context.Context) error {
 }
 
 func (s upstreamSource) allowPeer(ctx context.Context) error {
-	if _, err := s.m.lookUp(ctx, s.cacheKey, withoutCredentials); err != nil && !s.m.wasConfirmed(ctx, s.cacheKey) {
+	_, err := s.m.names.lookUp(ctx, s.cacheKey, withoutCredentials)
+	if err != nil && !s.m.names.wasConfirmed(ctx, s.cacheKey) {
 		return err
 	}
 	return nil
 }
 
 func (s upstreamSource) readManifest(ctx context.Context) (Manifest, error) {
-	e, err := s.m.lookUp(ctx, s.cacheKey, withCredentials)
+	e, err := s.m.names.lookUp(ctx, s.cacheKey, withCredentials)
 	return Manifest{MediaType: e.MediaType, Raw: e.Body}, err
 }
 
@@ -242,12 +243,12 @@ func (s upstreamSource) blobSize(ctx context.Context) (int64, error) {
 	if info, err := s.m.store.Stat(s.ref.Digest); err == nil {
 		return info.Size, nil
 	}
-	repoLink, err := s.m.lookUp(ctx, s.cacheKey, withCredentials)
+	repoLink, err := s.m.names.lookUp(ctx, s.cacheKey, withCredentials)
 	return repoLink.Size, err
 }
 
 func (s upstreamSource) confirmRepoLink(ctx context.Context) error {
-	_, err := s.m.lookUp(ctx, s.cacheKey, withCredentials)
+	_, err := s.m.names.lookUp(ctx, s.cacheKey, withCredentials)
 	return err
 }
 

@@ -49,6 +49,12 @@ var (
 	// ErrUpstreamFailed is an ErrUnavailable that concerns everybody: the upstream has responded with a 5xx status, or
 	// has accepted a request and left it unanswered for its whole timeout.
 	ErrUpstreamFailed = fmt.Errorf("%w", ErrUnavailable)
+	// ErrUnreachable is an ErrUnavailable of a node that gets no response from the upstream at all, not even to
+	// GET /v2/.
+	ErrUnreachable = fmt.Errorf("%w", ErrUnavailable)
+	// ErrInconclusive accompanies a refusal that says nothing about what the farm has, for example because the upstream
+	// refuses everybody. The last known response stays valid.
+	ErrInconclusive = errors.New("inconclusive")
 	// ErrUnsupported means that the farm cannot serve the request correctly. The client should fall back to the
 	// upstream.
 	ErrUnsupported = errors.New("unsupported")
@@ -69,9 +75,19 @@ func (e FarmError) Error() string { return string(e) }
 // Unwrap returns ErrUnavailable.
 func (FarmError) Unwrap() error { return ErrUnavailable }
 
-// ErrInternalAddress is returned when a public upstream points to an address inside the node's network.
-const ErrInternalAddress FarmError = "the node refuses to connect to an internal address: " +
-	"if you trust the registry, set its private_redirects"
+// The reasons for which a node does not follow the redirect of a blob. A client may still be able to.
+const (
+	ErrInternalAddress FarmError = "the node refuses to connect to an internal address: " +
+		"if you trust the registry, set its private_redirects"
+	ErrPlainStorage     FarmError = "the node refuses a redirect to a storage without TLS"
+	ErrUntrustedStorage FarmError = "the node does not trust the certificate of the registry's storage: " +
+		"set the registry's ca_file"
+)
+
+// IsRefusedRedirect reports whether err is ErrInternalAddress, ErrPlainStorage or ErrUntrustedStorage.
+func IsRefusedRedirect(err error) bool {
+	return errors.Is(err, ErrInternalAddress) || errors.Is(err, ErrPlainStorage) || errors.Is(err, ErrUntrustedStorage)
+}
 
 // A Scope says whom a failed request concerns, and so what is worth trying next.
 type Scope int
@@ -79,6 +95,7 @@ type Scope int
 // The scopes of errors.
 const (
 	ScopeNode       Scope = iota // another node may succeed
+	ScopeAddress                 // status 403: another credential may succeed, or else another node
 	ScopeRepository              // another repository or credential may succeed
 	ScopeEverybody               // the request fails on every node
 )
@@ -90,13 +107,32 @@ func ScopeOf(err error) Scope {
 		return ScopeEverybody
 	case errors.Is(err, ErrUnavailable):
 		return ScopeNode
-	case errors.Is(err, ErrNotFound), errors.Is(err, ErrNameUnknown):
-		return ScopeRepository
-	case errors.Is(err, ErrUnauthorized), errors.Is(err, ErrDenied):
+	case errors.Is(err, ErrDenied):
+		return ScopeAddress
+	case errors.Is(err, ErrNotFound), errors.Is(err, ErrNameUnknown), errors.Is(err, ErrUnauthorized):
 		return ScopeRepository
 	}
 	return ScopeEverybody
 }
+
+// IsRejection reports whether err is the upstream's refusal of a credential, or its "not found".
+func IsRejection(err error) bool {
+	return ScopeOf(err) == ScopeAddress || ScopeOf(err) == ScopeRepository
+}
+
+// A StatusError is an upstream's status from 400 to 499 that has no error of its own. The client gets the same status.
+type StatusError struct {
+	Status  int
+	Message string // the upstream's own, if the request was anonymous; may be ""
+}
+
+func (e *StatusError) Error() string {
+	return fmt.Sprintf("the upstream responds with status %d", e.Status)
+}
+
+// IsPolicy reports whether the status says that the upstream forbids the content itself, as Harbor does with 412 for a
+// vulnerable image.
+func (e *StatusError) IsPolicy() bool { return e.Status == 412 || e.Status == 451 }
 
 // TooManyRequestsError means that the upstream's rate limit is reached.
 type TooManyRequestsError struct {

@@ -104,7 +104,7 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 	ch := a.registry.lastChallenge.get(repository)
 	needsLogin := ch.scheme == schemeBasic && a.source == nil
 	failed := a.failedChallenge.Load()
-	hasFailed := failed != nil && *failed == ch
+	hasFailed := failed != nil && *failed == ch && !a.hasToken(ch, repository)
 	if ch.scheme == "" || hasFailed || needsLogin {
 		return "", nil
 	}
@@ -121,6 +121,14 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 		}
 	}
 	return authorization, err
+}
+
+// hasToken reports whether a token for the repository is cached. It must go into the first attempt, because the refusal
+// of a second one is final.
+func (a *authorizer) hasToken(ch challenge, repository string) bool {
+	ch.scope = a.scopeFor(repository)
+	_, ok := a.tokens.Get(ch)
+	return ok
 }
 
 // retryAfterChallenge returns the Authorization header for a second attempt, after the registry responded with 401 to

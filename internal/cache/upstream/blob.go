@@ -88,13 +88,11 @@ func (c *Client) Location(ctx context.Context, method, path string, d oci.Digest
 	return target.String(), nil
 }
 
-// mayBePage reports whether the headers of a response to a request for a blob look like those of a web page.
+// mayBePage reports whether the headers of a response to a request for a blob lack all signs of one.
 func (a *response) mayBePage() bool {
-	switch mediaType(a.header.Get("Content-Type")) {
-	case "text/html", "application/xhtml+xml", "text/plain", "application/json":
-		return a.header.Get("Docker-Content-Digest") == ""
-	}
-	return false
+	t := mediaType(a.header.Get("Content-Type"))
+	isBinary := strings.HasSuffix(t, "octet-stream") || strings.HasPrefix(t, "application/vnd.")
+	return !isBinary && a.header.Get("Docker-Content-Digest") == ""
 }
 
 // maxPageBytes is how much text isPage reads to compare it with a digest.

@@ -37,17 +37,12 @@ type registry struct {
 	guard    *addressGuard
 	counters *counters
 	health   health
-	silence  silence
 
 	authorizers     atomic.Pointer[authorizers]
 	lastChallenge   challengeMemory
 	challengeProbes *rate.Limiter // pings that look for a challenge, at a registry that has never sent one
-
-	registryBreaker *breaker
-	breakers        *lru.Cache[string, *breaker] // of other hosts
-	failedRequests  *recent.Set[requestKey]
-	hostIsDown      *lru.Cache[string, bool] // the results of pings
-	pings           singleflight.Group
+	banProbes       *rate.Limiter // pings that tell a refused address from a refused credential
+	canary          singleflight.Group
 
 	blobSlots, otherSlots requestSlots
 	limits                []*rate.Limiter
@@ -73,10 +68,7 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 
 		lastChallenge:   challengeMemory{byRepository: lru.New[string, challenge](maxTokens, maxTokenTTL)},
 		challengeProbes: rate.NewLimiter(rate.Every(time.Minute), 1),
-		registryBreaker: newBreaker(cfg),
-		breakers:        lru.New[string, *breaker](maxBreakers, time.Hour),
-		failedRequests:  recent.NewSet[requestKey](maxProbeWaits * cfg.BreakerWait),
-		hostIsDown:      lru.New[string, bool](maxBreakers, maxProbeWaits*cfg.BreakerWait),
+		banProbes:       rate.NewLimiter(rate.Every(time.Minute), 1),
 		blobSlots:       requestSlots{free: semaphore.NewWeighted(int64(cfg.MaxConcurrent))},
 		otherSlots:      requestSlots{free: semaphore.NewWeighted(int64(cfg.MaxConcurrent))},
 		unsupported:     recent.NewSet[feature](unsupportedFor),
@@ -93,8 +85,11 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 // Timeout returns Config.Timeout.
 func (c *Client) Timeout() time.Duration { return c.cfg.Timeout }
 
-// Close closes the idle connections of all identities. Open bodies stay open, and the Client stays usable.
-func (c *Client) Close() { c.authorizers.Load().transports.closeIdle() }
+// Close ends a running probe, and closes the idle connections of all identities. Open bodies stay open.
+func (c *Client) Close() {
+	c.health.stopProbe()
+	c.authorizers.Load().transports.closeIdle()
+}
 
 // Ping requests /v2/ and learns how the upstream authenticates. It returns nil when the upstream responds like a
 // registry, even with 401.

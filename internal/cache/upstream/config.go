@@ -73,11 +73,6 @@ type Config struct {
 	// RedirectTTL is the time for which the redirect target of a blob is reused without a request to the registry.
 	// Default 60 s; 0: never.
 	RedirectTTL time.Duration
-	// BreakerFailures is the number of failures in a row that opens a host's circuit breaker. Default 8.
-	BreakerFailures int
-	// BreakerWait is the time before an open circuit breaker lets one request through as a probe. It doubles with each
-	// failed probe, up to 16 times. Default 2 s.
-	BreakerWait time.Duration
 
 	// Network is the network of this host. Default: hostnet.OS.
 	Network hostnet.Network
@@ -86,18 +81,16 @@ type Config struct {
 // Default returns the configuration for anonymous access to Docker Hub. For other upstreams, set at least Name.
 func Default() Config {
 	return Config{
-		Network:         hostnet.OS{},
-		Name:            oci.DockerHub,
-		MaxConcurrent:   128,
-		Timeout:         time.Minute,
-		AuthTimeout:     15 * time.Second,
-		StallTimeout:    15 * time.Second,
-		Retries:         3,
-		Resumes:         6,
-		RetryWait:       100 * time.Millisecond,
-		RedirectTTL:     time.Minute,
-		BreakerFailures: 8,
-		BreakerWait:     2 * time.Second,
+		Network:       hostnet.OS{},
+		Name:          oci.DockerHub,
+		MaxConcurrent: 128,
+		Timeout:       time.Minute,
+		AuthTimeout:   15 * time.Second,
+		StallTimeout:  15 * time.Second,
+		Retries:       3,
+		Resumes:       6,
+		RetryWait:     100 * time.Millisecond,
+		RedirectTTL:   time.Minute,
 	}
 }
 
@@ -128,10 +121,8 @@ func (c Config) Validate() error {
 			bad("credentials: rule %d lacks a pattern or a source", i+1)
 		}
 	}
-	for key, value := range map[string]int{"max_concurrent": c.MaxConcurrent, "breaker_failures": c.BreakerFailures} {
-		if value < 1 {
-			bad("%s: is %d, must be at least 1", key, value)
-		}
+	if c.MaxConcurrent < 1 {
+		bad("max_concurrent: is %d, must be at least 1", c.MaxConcurrent)
 	}
 	for key, value := range map[string]int64{
 		"bytes_per_second": c.BytesPerSecond, "retries": int64(c.Retries), "resumes": int64(c.Resumes),
@@ -143,7 +134,7 @@ func (c Config) Validate() error {
 	}
 	for key, value := range map[string]time.Duration{
 		"timeout": c.Timeout, "auth_timeout": c.AuthTimeout, "stall_timeout": c.StallTimeout,
-		"retry_wait": c.RetryWait, "breaker_wait": c.BreakerWait,
+		"retry_wait": c.RetryWait,
 	} {
 		if value <= 0 {
 			bad("%s: is %v, must be positive", key, value)

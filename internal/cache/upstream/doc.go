@@ -11,6 +11,9 @@
 // The package checks manifests against their digest. It does not check blobs: package transfer hashes them as they
 // arrive. It does not cache manifests or tags, and it does not decide which client may read a repository.
 //
+// Each upstream has one record of its health (health.go). When not even GET /v2/ gets a response (probe.go), requests
+// fail at once with oci.ErrUnreachable. No status code has that effect.
+//
 // All retries follow one policy, in retry.go. A request that still fails returns oci.ErrUpstreamFailed if that concerns
 // everybody, and otherwise oci.ErrUnavailable (see oci.Scope). Refusals are the other errors of package oci.
 //

@@ -20,16 +20,18 @@ var (
 	errStalled      = errors.New("stalled")
 	errClosed       = errors.New("body closed")
 	errNoToken      = errors.New("get token")
-	// errServer marks a response with a status of 500 or above. errRequest marks any other status
-	// that has no error of its own in package oci.
-	errServer  = errors.New("status")
-	errRequest = errors.New("request refused with status")
+	errServer       = errors.New("status") // 408, or 500 and above
+	// errNotImplemented is the one errServer that is not worth a retry.
+	errNotImplemented = serverStatusError(http.StatusNotImplemented)
 	// errPage reports a response that is not from a registry, such as the login page of a proxy.
 	errPage = fmt.Errorf("%w: response is not from a registry, but perhaps a login page", oci.ErrUnavailable)
 )
 
 // ErrStorage is returned with oci.ErrUnavailable when a redirect target refuses a request that the registry allowed.
 var ErrStorage = errors.New("redirect target refuses")
+
+// ErrStorageDenied is an ErrStorage with status 403, which may concern only this host's address.
+var ErrStorageDenied = fmt.Errorf("%w", ErrStorage)
 
 // ErrLogin marks an error that is due to the farm's credential: the upstream refuses it, or it cannot be read.
 var ErrLogin = errors.New("the farm's credential does not work")
@@ -46,7 +48,7 @@ func (e *pathError) Unwrap() []error { return []error{oci.ErrUnavailable, e.caus
 const maxErrorBytes = 8 << 10
 
 // statusError returns the error for the status of a response, or nil for 200 and 206. It may read from the body, but
-// does not close it.
+// does not close it. The error's type and scope say what follows from the status; see mirror.resolver.afterFailure.
 func statusError(resp *http.Response) error {
 	switch status := resp.StatusCode; {
 	case status == http.StatusOK || status == http.StatusPartialContent:
@@ -56,18 +58,30 @@ func statusError(resp *http.Response) error {
 	case status == http.StatusForbidden:
 		return oci.ErrDenied
 	case status == http.StatusNotFound || status == http.StatusGone:
-		return notFoundError(resp)
-	case status == http.StatusMethodNotAllowed || status == http.StatusNotImplemented:
+		if readErrorBody(resp).Code == "NAME_UNKNOWN" {
+			return oci.ErrNameUnknown
+		}
+		return oci.ErrNotFound
+	case status == http.StatusMethodNotAllowed:
 		return fmt.Errorf("%w: status %d", oci.ErrUnsupported, status)
 	case status == http.StatusRequestedRangeNotSatisfiable:
 		return ErrNoRange
 	case status == http.StatusTooManyRequests:
 		return tooManyRequestsError(resp)
+	case status == http.StatusNotImplemented:
+		return errNotImplemented
 	case status >= 500 || status == http.StatusRequestTimeout:
 		return serverError(resp)
+	case status >= 400:
+		return &oci.StatusError{Status: status, Message: fmt.Sprintf("%.500s", readErrorBody(resp).Message)}
 	default:
-		return fmt.Errorf("%w: %w %d", oci.ErrUnavailable, errRequest, status)
+		return fmt.Errorf("%w: unexpected status %d", oci.ErrUnavailable, status)
 	}
+}
+
+func isStatusError(err error) bool {
+	_, ok := errors.AsType[*oci.StatusError](err)
+	return ok
 }
 
 // mayAllowGet reports whether a GET request may succeed although the HEAD request failed with err. Some
@@ -76,15 +90,8 @@ func mayAllowGet(err error) bool {
 	if errors.Is(err, errNoToken) || errors.Is(err, ErrLogin) {
 		return false
 	}
-	for _, status := range []error{
-		oci.ErrUnauthorized, oci.ErrDenied, oci.ErrNotFound, oci.ErrNameUnknown, oci.ErrUnsupported, ErrStorage,
-		errServer, errRequest,
-	} {
-		if errors.Is(err, status) {
-			return true
-		}
-	}
-	return false
+	return oci.IsRejection(err) || isStatusError(err) ||
+		errors.Is(err, oci.ErrUnsupported) || errors.Is(err, ErrStorage) || errors.Is(err, errServer)
 }
 
 func tooManyRequestsError(resp *http.Response) error {
@@ -109,21 +116,18 @@ func serverError(resp *http.Response) error {
 	return &transient{err, wait}
 }
 
-// notFoundError returns the error for status 404. It has no text from the upstream, because a hostile one could repeat
-// a secret.
-func notFoundError(resp *http.Response) error {
-	var body struct {
-		Errors []struct{ Code string }
-	}
+// An errorEntry is one error in the body of a registry's response.
+type errorEntry struct{ Code, Message string }
+
+// readErrorBody returns the first error in the body of resp, or the zero value. A hostile upstream could repeat a
+// secret in it, so it belongs in no log.
+func readErrorBody(resp *http.Response) errorEntry {
+	var body struct{ Errors []errorEntry }
 	raw, err := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes))
-	if err == nil && json.Unmarshal(raw, &body) == nil {
-		for _, e := range body.Errors {
-			if e.Code == "NAME_UNKNOWN" {
-				return oci.ErrNameUnknown
-			}
-		}
+	if err != nil || json.Unmarshal(raw, &body) != nil || len(body.Errors) == 0 {
+		return errorEntry{}
 	}
-	return oci.ErrNotFound
+	return body.Errors[0]
 }
 
 // discard reads the rest of a short response and closes it, so that the connection can be reused.

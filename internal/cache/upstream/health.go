@@ -13,26 +13,118 @@ const (
 	overdueAfter = 5 * time.Second
 	// problemLifetime ends a problem that no later request has confirmed. A node may rarely send a request of one kind.
 	problemLifetime = 5 * time.Minute
+	// maxRequestGap ends a silence in which no request was sent, because the path may have been repaired.
+	maxRequestGap = 15 * time.Second
 	// canaryLifetime is how long the refusal of an official image holds without another request for it.
 	canaryLifetime = 10 * time.Second
 	// maxRefusalOutage is how long the refusal of all requests counts as an outage. After that it is a policy.
 	maxRefusalOutage = 24 * time.Hour
 )
 
-// health keeps the last result of each kind of request, for the node's status. The circuit breaker is no substitute,
-// because a few failures do not open it and any response closes it, even while all blobs fail.
+// health is all that a node thinks of one upstream. Only a failed probe stops requests. Any other failure is kept for
+// the node's status, by kind of request, so that a broken storage shows although manifests work.
 type health struct {
 	mu   sync.Mutex
-	last [requestKinds]result
+	last [requestKinds]result // that of kindPing comes from probes
+
+	firstSilent, lastSilent time.Time // of the requests since the last response of any host
+	lastResponse            time.Time // of the registry itself
+
+	probe     *probe        // the running one, or nil
+	probeTime time.Duration // of the last one that got a response
+
 	// When the upstream has first and last refused an official image. Both are zero after an anonymous success.
 	firstRefusal, lastRefusal time.Time
 }
 
 type result struct {
-	problem     string // "" if the upstream responded
-	unreachable bool   // the problem may be this node's own
-	repeated    bool   // the request before has failed too
-	began, at   time.Time
+	problem   string // "" if the upstream responded
+	cause     Cause
+	repeated  bool // it is more than one unlucky request
+	began, at time.Time
+}
+
+func (r result) isProblem() bool { return r.problem != "" && time.Since(r.at) <= problemLifetime }
+
+func (h *health) noteRequest() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if time.Since(h.lastSilent) > maxRequestGap {
+		h.firstSilent = time.Now()
+	}
+	h.lastSilent = time.Now()
+}
+
+// noteResponse records a response with any status, from the registry or from another host of the upstream.
+func (h *health) noteResponse(fromRegistry bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.lastSilent = time.Time{}
+	if !fromRegistry {
+		return
+	}
+	h.lastResponse = time.Now()
+	if h.last[kindPing].cause == CauseConnection {
+		h.last[kindPing] = result{}
+	}
+	if h.probe != nil {
+		h.probeTime = time.Since(h.probe.began)
+		close(h.probe.done)
+		h.probe = nil
+	}
+}
+
+func (h *health) silence() time.Duration {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if time.Since(h.lastSilent) > maxRequestGap {
+		return 0
+	}
+	return time.Since(h.firstSilent)
+}
+
+func (h *health) respondedWithin(d time.Duration) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return time.Since(h.lastResponse) < d
+}
+
+// isInDoubt reports whether a probe is running, or the last one has failed.
+func (h *health) isInDoubt() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	last := h.last[kindPing]
+	return h.probe != nil || (last.isProblem() && last.cause == CauseConnection)
+}
+
+// endProbe ends p, unless a response has done that. failure is why it got no response, or nil.
+func (h *health) endProbe(p *probe, failure error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.probe != p {
+		return
+	}
+	h.probe, h.last[kindPing] = nil, result{}
+	if failure != nil {
+		p.err, h.probeTime = unreachableError(failure), 0
+		h.last[kindPing] = result{problem: failure.Error(), cause: CauseConnection, repeated: true, at: time.Now()}
+	}
+	close(p.done)
+}
+
+func (h *health) stopProbe() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.probe != nil {
+		h.probe.cancel()
+	}
+}
+
+// noteProbeProblem records that the upstream has refused a request that it allows everybody.
+func (h *health) noteProbeProblem(problem string, cause Cause) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.last[kindPing] = result{problem: problem, cause: cause, repeated: true, at: time.Now()}
 }
 
 // record notes that a request has ended with err, or is overdue. A failure does not count if the upstream has responded
@@ -41,76 +133,80 @@ func (h *health) record(kind requestKind, began time.Time, err error) {
 	if kind == kindPing { // doctor sends them to upstreams that the farm may never use
 		return
 	}
-	if kind == kindManifest && oci.ScopeOf(err) == oci.ScopeRepository { // a refusal says nothing about the pull limit
+	if kind == kindManifest && oci.IsRejection(err) { // a refusal says nothing about the pull limit
 		kind = kindOther
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	problem, last := problemOf(kind, err), h.last[kind]
-	succeededSince := last.problem == "" && last.at.After(began)
-	if problem == "" || !succeededSince {
-		_, hasNoPath := errors.AsType[*pathError](err)
-		hasFailedBefore := last.problem != "" && time.Since(last.at) <= problemLifetime
-		isOtherRequest := !began.Equal(last.began)
-		h.last[kind] = result{
-			problem: problem, unreachable: hasNoPath || errors.Is(err, errNoFirstByte),
-			repeated: hasFailedBefore && (last.repeated || isOtherRequest), began: began, at: time.Now(),
-		}
-	}
-	if problem != "" {
+	now, last := resultOf(kind, began, err), h.last[kind]
+	if now.problem == "" {
+		h.last[kind] = now
+		h.clearOthers(kind, began, err == nil)
 		return
 	}
-	if kind == kindOther && h.last[kindManifest].problem != overLimit { // a node may send no GET for a long time
+	if succeededSince := last.problem == "" && last.at.After(began); succeededSince {
+		return
+	}
+	failedBefore := last.isProblem() && (last.repeated || !began.Equal(last.began))
+	now.repeated = failedBefore || now.cause == CauseRateLimit
+	h.last[kind] = now
+}
+
+// clearOthers ends the problems that a response to a request of another kind disproves. The caller holds mu.
+func (h *health) clearOthers(kind requestKind, began time.Time, succeeded bool) {
+	if kind == kindOther && h.last[kindManifest].cause != CauseRateLimit { // a node may send no GET for a long time
 		h.last[kindManifest] = result{}
 	}
-	for other, r := range h.last { // the path works again, unless only the storage was out of reach
-		if r.unreachable && r.at.Before(began) && !requestKind(other).isForBlob() {
+	if succeeded {
+		h.last[kindPing] = result{}
+	}
+	for _, other := range []requestKind{kindOther, kindManifest} { // blobs may come from a storage that is out of reach
+		if r := h.last[other]; r.cause == CauseConnection && r.at.Before(began) {
 			h.last[other] = result{}
 		}
 	}
 }
 
-const overLimit = "exceed its rate limit"
-
-// problemOf returns the end of a sentence about requests that have failed with err, or "" if err is a regular response.
-// It does not repeat err, which can name a private image.
-func problemOf(kind requestKind, err error) string {
+// resultOf describes a request that has ended with err. It does not repeat err, which can name a private image.
+func resultOf(kind requestKind, began time.Time, err error) result {
+	failed := func(how string, cause Cause) result {
+		what := "requests for manifests "
+		if kind.isForBlob() {
+			what = "requests for blobs "
+		}
+		return result{problem: what + how, cause: cause, began: began, at: time.Now()}
+	}
 	path, hasNoPath := errors.AsType[*pathError](err)
 	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
 	switch {
 	case hasNoPath:
-		return "fail: " + path.cause.Error()
+		return failed("fail: "+path.cause.Error(), CauseConnection)
 	case errors.Is(err, errNoFirstByte):
-		return "get no response"
+		return failed("get no response", CauseConnection)
 	case errors.Is(err, errServer):
-		return "get a server error"
+		return failed("get a server error", CauseOutage)
 	case errors.Is(err, errPage):
-		return "get a web page"
-	case isLimited && kind == kindManifest: // for blobs, status 429 is a queue
-		return overLimit
-	case errors.Is(err, errRequest), errors.Is(err, ErrNoRange), errors.Is(err, ErrLogin):
-		return ""
+		return failed("get a web page", CauseUnknown)
+	case isLimited && !kind.isForBlob(): // for blobs, status 429 is a queue
+		return failed("exceed its rate limit", CauseRateLimit)
+	case errors.Is(err, ErrNoRange), errors.Is(err, ErrLogin):
 	case errors.Is(err, oci.ErrUnavailable):
-		return "fail"
+		return failed("fail", CauseUnknown)
 	}
-	return ""
+	return result{began: began, at: time.Now()}
 }
 
-// describe records in s how the last request for a manifest or a blob has failed, if that was recently.
+// describe adds the first current problem to s.
 func (h *health) describe(s *Stats) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	for kind, last := range h.last {
-		if last.problem == "" || time.Since(last.at) > problemLifetime {
+	for _, last := range h.last {
+		if !last.isProblem() {
 			continue
 		}
 		s.Repeated = s.Repeated || last.repeated
-		if s.Problem != "" {
-			continue
-		}
-		s.Problem, s.Unreachable = "requests for manifests "+last.problem, last.unreachable
-		if requestKind(kind).isForBlob() {
-			s.Problem = "requests for blobs " + last.problem
+		if s.Problem == "" {
+			s.Problem, s.Cause = last.problem, last.cause
 		}
 	}
 }

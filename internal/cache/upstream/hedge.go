@@ -2,13 +2,16 @@ package upstream
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
+	"fmt"
 	"net"
 	"net/http"
 	"net/http/httptrace"
-	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/pullonce/pullonce/internal/cache/oci"
 )
 
 // Patience returns how long this node may hear nothing from the upstream before another node tries as well. It is 4 s
@@ -17,39 +20,27 @@ func (g *registry) Patience() time.Duration { return g.cfg.Timeout / 15 }
 
 // Silence returns for how long this node's requests have had no response at all, also those that it has given up. It is
 // 0 when the last request got one.
-func (g *registry) Silence() time.Duration { return g.silence.duration() }
+func (g *registry) Silence() time.Duration { return g.health.silence() }
 
-// maxRequestGap ends a silence in which no request was sent, because the path may have been repaired.
-const maxRequestGap = 15 * time.Second
-
-// A silence is a series of requests without a response.
-type silence struct {
-	mu          sync.Mutex
-	first, last time.Time // of the requests; last is zero after a response
-}
-
-func (s *silence) noteRequest() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if time.Since(s.last) > maxRequestGap {
-		s.first = time.Now()
+// roundTrip sends one HTTP request, and returns the response with any status.
+func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Response, error) {
+	sent := a.registry.sendHedged(ctx, a.transport, req)
+	if a.lacksCertificate && sent.wantsCertificate() {
+		sent.abandon()
+		return nil, fmt.Errorf("%w: registry wants a client certificate", oci.ErrUnauthorized)
 	}
-	s.last = time.Now()
-}
-
-func (s *silence) noteResponse() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.last = time.Time{}
-}
-
-func (s *silence) duration() time.Duration {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if time.Since(s.last) > maxRequestGap {
-		return 0
+	if sent.err != nil {
+		return nil, sent.failure(ctx)
 	}
-	return time.Since(s.first)
+	if sent.resp.StatusCode == http.StatusProxyAuthRequired {
+		discard(sent.resp)
+		return nil, &pathError{errors.New("the proxy wants a login")}
+	}
+	a.registry.counters.responses.Add(1)
+	if sent.resp.StatusCode == http.StatusTooManyRequests {
+		a.registry.counters.tooManyRequests.Add(1)
+	}
+	return sent.resp, nil
 }
 
 // An attempt is one HTTP request on one connection.
@@ -108,12 +99,12 @@ func (g *registry) startAttempt(ctx context.Context, transport *http.Transport, 
 		req.Body, _ = req.GetBody() // the body is in memory
 	}
 	g.counters.requests.Add(1)
-	g.silence.noteRequest()
+	g.health.noteRequest()
 	go func() {
 		defer close(a.done)
 		a.resp, a.err = transport.RoundTrip(req) //nolint:bodyclose // the caller or abandon closes it
-		if a.err == nil {
-			g.silence.noteResponse()
+		if a.err == nil && a.resp.StatusCode != http.StatusProxyAuthRequired {
+			g.health.noteResponse(sameOrigin(req.URL, g.base))
 		}
 	}()
 	return a
@@ -138,6 +129,28 @@ func (a *attempt) isConclusive() bool {
 		return isTimeout(a.err)
 	}
 	return a.resp.StatusCode != http.StatusTooManyRequests && a.resp.StatusCode < http.StatusInternalServerError
+}
+
+// failure returns the error of an attempt that got no response. It concerns only this node, unless the upstream has
+// accepted the request and kept it waiting: by its timeout, another node has tried too.
+func (a *attempt) failure(ctx context.Context) error {
+	cause := context.Cause(ctx)
+	switch {
+	case cause != nil && a.connected.Load():
+		return fmt.Errorf("%w: %w", oci.ErrUpstreamFailed, cause)
+	case cause != nil:
+		return &pathError{cause}
+	case isTimeout(a.err):
+		return &pathError{fmt.Errorf("%w: %v", errNoFirstByte, a.err)} //nolint:errorlint // not the caller's deadline
+	case isUntrusted(a.err), errors.Is(a.err, oci.ErrInternalAddress):
+		return &pathError{a.err}
+	}
+	return &transient{error: &pathError{a.err}}
+}
+
+func isUntrusted(err error) bool {
+	_, ok := errors.AsType[*tls.CertificateVerificationError](err)
+	return ok
 }
 
 func isTimeout(err error) bool {

@@ -163,9 +163,15 @@ func (p *pipes) in(t *testing.T, change func(*upstream.Config)) *upstream.Client
 
 // reply writes a response with a body to a pipe.
 func reply(conn net.Conn, status int, headers, body string) bool {
+	if !strings.Contains(headers, "Content-Type") {
+		headers += binaryType
+	}
 	_, err := fmt.Fprintf(conn, "HTTP/1.1 %d X\r\nContent-Length: %d\r\n%s\r\n%s", status, len(body), headers, body)
 	return err == nil
 }
+
+// binaryType is the header without which a short text counts as a web page.
+const binaryType = "Content-Type: application/octet-stream\r\n"
 
 // hang holds a connection until the client closes it.
 func hang(conn net.Conn) bool {

@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -269,8 +270,7 @@ func TestCredentialsAreInNoErrorAndNoLog(t *testing.T) {
 	})
 	log := &logged{}
 	cfg := upstream.Default()
-	cfg.URL, cfg.Username, cfg.Password, cfg.RetryWait, cfg.BreakerFailures = r.URL, "ann", password, time.Millisecond,
-		2
+	cfg.URL, cfg.Username, cfg.Password, cfg.RetryWait = r.URL, "ann", password, time.Millisecond
 	c, err := upstream.New(cfg, slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug})))
 	if err != nil {
 		t.Fatal(err)
@@ -300,12 +300,17 @@ func TestCredentialsAreInNoErrorAndNoLog(t *testing.T) {
 
 func TestStatusesBecomeTheDocumentedErrors(t *testing.T) {
 	status, headers, body := 0, http.Header{}, ""
-	r := serve(t, func(w http.ResponseWriter, _ *http.Request) {
+	var requests atomic.Int64
+	r := serve(t, func(w http.ResponseWriter, q *http.Request) {
+		if q.URL.Path == "/v2/" { // a probe
+			return
+		}
+		requests.Add(1)
 		maps.Copy(w.Header(), headers)
 		w.WriteHeader(status)
 		_, _ = w.Write([]byte(body))
 	})
-	c := client(t, r.URL, func(cfg *upstream.Config) { cfg.BreakerFailures = 1000 })
+	c := client(t, r.URL, nil)
 	for _, row := range []struct {
 		status   int
 		body     string
@@ -317,30 +322,29 @@ func TestStatusesBecomeTheDocumentedErrors(t *testing.T) {
 		{404, `{"errors":[{"code":"NAME_UNKNOWN"}]}`, oci.ErrNameUnknown, 1},
 		{404, "<html>not found", oci.ErrNotFound, 1},
 		{403, "", oci.ErrDenied, 1},
-		{400, "", oci.ErrUnavailable, 1},
 		{405, "", oci.ErrUnsupported, 1},
 		{416, "", upstream.ErrNoRange, 1},
-		{418, "", oci.ErrUnavailable, 1},
+		{501, "", oci.ErrUpstreamFailed, 1},
 		{204, "", oci.ErrUnavailable, 1},
 		{500, "", oci.ErrUnavailable, 4},
 		{502, "", oci.ErrUnavailable, 4},
 		{504, "", oci.ErrUnavailable, 4},
 	} {
 		status, body = row.status, row.body
-		before := len(r.requests())
+		before := int(requests.Load())
 		if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, row.want) {
 			t.Errorf("status %d %s: %v; want %v", row.status, row.body, err, row.want)
 		}
-		if n := len(r.requests()) - before; n != row.requests {
+		if n := int(requests.Load()) - before; n != row.requests {
 			t.Errorf("status %d: %d requests; want %d", row.status, n, row.requests)
 		}
 	}
 	status, body, headers = 503, "", http.Header{"Retry-After": {"30"}}
-	before, began := len(r.requests()), time.Now()
+	before, began := int(requests.Load()), time.Now()
 	if _, err := fetch(t.Context(), c, digestOf(nil), 0, -1); !errors.Is(err, oci.ErrUnavailable) ||
-		len(r.requests()) != before+1 {
+		int(requests.Load()) != before+1 {
 		t.Errorf("503 with Retry-After 30: %v after %d requests; want ErrUnavailable after 1",
-			err, len(r.requests())-before)
+			err, int(requests.Load())-before)
 	}
 	if took := time.Since(began); took >= 30*time.Second {
 		t.Errorf("503 with Retry-After 30 took %v; want no waiting", took)
@@ -396,7 +400,7 @@ func TestValidateReportsAllErrors(t *testing.T) {
 	cfg := upstream.Config{Name: "", Password: "x", URL: "ftp://x", Proxy: "x", BytesPerSecond: -1}
 	err := cfg.Validate()
 	for _, key := range []string{
-		"name", "username", "proxy", "max_concurrent", "bytes_per_second", "stall_timeout", "breaker_failures",
+		"name", "username", "proxy", "max_concurrent", "bytes_per_second", "stall_timeout",
 	} {
 		if err == nil || !strings.Contains(err.Error(), key+":") {
 			t.Errorf("Validate says nothing of %s: %v", key, err)

@@ -280,7 +280,7 @@ func TestNewWorksWhileTheUpstreamIsDown(t *testing.T) {
 	h := startHub(t, hub.Config{})
 	d, _ := put(t, h, repo, 1000)
 	down := h.MustFault(hub.Fault{Do: hub.Refuse})
-	c := client(t, h.URL(), func(cfg *upstream.Config) { cfg.BreakerWait = time.Millisecond })
+	c := client(t, h.URL(), nil)
 	if err := c.Ping(t.Context()); !errors.Is(err, oci.ErrUnavailable) {
 		t.Errorf("Ping = %v; want ErrUnavailable", err)
 	}

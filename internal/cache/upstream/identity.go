@@ -68,8 +68,8 @@ func (i Identity) GoString() string { return i.String() }
 // LogValue returns String, so that logs show no credential.
 func (i Identity) LogValue() slog.Value { return slog.StringValue(i.String()) }
 
-// As returns a Client that sends requests to the same upstream as identity i. Both share connections, limits, circuit
-// breakers and counters. Tokens and redirects belong to i alone. As is cheap, and the result needs no Close.
+// As returns a Client that sends requests to the same upstream as identity i. Both share connections, limits, health
+// and counters. Tokens and redirects belong to i alone. As is cheap, and the result needs no Close.
 func (c *Client) As(i Identity) *Client {
 	view := &Client{registry: c.registry, identity: i.kind}
 	if i.kind == identityClient {

@@ -167,7 +167,7 @@ func (c *Client) referrersPage(ctx context.Context, r request) ([]byte, http.Hea
 	switch {
 	case errors.Is(err, oci.ErrNotFound), errors.Is(err, oci.ErrNameUnknown), errors.Is(err, oci.ErrUnsupported),
 		// Some registries redirect to a page that does not exist.
-		errors.Is(err, ErrStorage), errors.Is(err, errRequest):
+		errors.Is(err, ErrStorage), errors.Is(err, errNotImplemented), isStatusError(err):
 		return nil, nil, nil
 	case err != nil:
 		return nil, nil, err

@@ -122,13 +122,10 @@ func (c *Client) RefusesEverybody(ctx context.Context) bool {
 		return false
 	}
 	if _, sinceLast := c.health.refusesAll(); sinceLast > canaryLifetime {
-		_, err := share(ctx, &c.pings, canaryPath, c.cfg.AuthTimeout, func(ctx context.Context) (struct{}, error) {
+		// Without a clear response, the last one stands.
+		_, _ = share(ctx, &c.canary, "", c.cfg.AuthTimeout, func(ctx context.Context) (struct{}, error) {
 			return struct{}{}, c.As(Anonymous()).requestCanary(ctx)
 		})
-		if !isRefusal(err) { // an outage often mixes refusals with other failures
-			_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
-			return isLimited || errors.Is(err, oci.ErrUnavailable)
-		}
 	}
 	sinceFirst, _ := c.health.refusesAll()
 	return sinceFirst < maxRefusalOutage
@@ -142,7 +139,12 @@ func (c *Client) requestCanary(ctx context.Context) error {
 	r.method, r.kind = http.MethodHead, kindOther
 	a, err := c.open(ctx, r)
 	if isRefusal(err) {
+		cause := CauseOutage
+		if errors.Is(err, oci.ErrDenied) {
+			cause = CauseAddress
+		}
 		c.health.noteRefusesAll()
+		c.health.noteProbeProblem("it refuses all requests, even for official images", cause)
 	}
 	if err != nil {
 		return err

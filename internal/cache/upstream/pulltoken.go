@@ -45,6 +45,21 @@ func (c *Client) PullToken(ctx context.Context, path string) (token Secret, expi
 	return Secret(text), expires, nil
 }
 
+// IsPublic reports whether the token service grants anonymous pulls from the repository at path now. That can be known
+// while the registry itself limits all anonymous requests. It reports false if the tokens do not state what they grant.
+func (c *Client) IsPublic(ctx context.Context, path string) bool {
+	a, ch := c.authorizers.Load().anonymous, c.lastChallenge.get(path)
+	if ch.scheme != schemeBearer {
+		return false
+	}
+	ctx, cancel := context.WithTimeoutCause(ctx, c.cfg.AuthTimeout, errNoFirstByte)
+	defer cancel()
+	ch.scope = a.scopeFor(path)
+	token, _, err := a.fetchToken(ctx, ch) // a cached one may be from before the repository became private
+	_, grantsPulls := pullTokenExpiry(token, c.prefix+path, time.Now())
+	return err == nil && grantsPulls
+}
+
 // pullTokenExpiry returns the time until which a token is valid, at most maxTokenTTL from now. ok is false unless the
 // token is a JSON Web Token that grants pulls from the repository at path and nothing else, in the format of the
 // distribution project ("Docker Registry v2 Bearer token specification"). The signature is not checked: the registry

@@ -50,11 +50,19 @@ func (c *Client) followRedirects(ctx context.Context, r request, resp *http.Resp
 		if hops == maxRedirects {
 			return nil, fmt.Errorf("%w: more than %d redirects", oci.ErrUnavailable, maxRedirects)
 		}
-		var err error
-		if at, err = redirectTarget(at, resp); err != nil {
+		next, err := redirectTarget(at, resp)
+		if err != nil {
 			return nil, err
 		}
-		if resp, err = c.sendToRedirect(ctx, r, at); err != nil {
+		if at.Scheme == "https" && next.Scheme == "http" {
+			return nil, &pathError{fmt.Errorf("%w: %s", oci.ErrPlainStorage, next.Host)}
+		}
+		at = next
+		resp, err = c.sendToRedirect(ctx, r, at)
+		if isUntrusted(err) {
+			return nil, &pathError{fmt.Errorf("%w: %s", oci.ErrUntrustedStorage, at.Host)}
+		}
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -137,8 +145,12 @@ func targetError(resp *http.Response) error {
 	if resp.StatusCode < 400 || resp.StatusCode >= 500 {
 		return statusError(resp)
 	}
+	refusal := ErrStorage
+	if resp.StatusCode == http.StatusForbidden {
+		refusal = ErrStorageDenied
+	}
 	err := fmt.Errorf("%w: %w, %s returns status %d",
-		oci.ErrUnavailable, ErrStorage, resp.Request.URL.Host, resp.StatusCode)
+		oci.ErrUnavailable, refusal, resp.Request.URL.Host, resp.StatusCode)
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes))
 	if bytes.Contains(bytes.ToLower(text), []byte("expired")) { // as S3 and CloudFront say of a signed URL
 		return &transient{error: err}
@@ -155,8 +167,6 @@ func redirectTarget(from *url.URL, resp *http.Response) (*url.URL, error) {
 		return nil, fmt.Errorf("%w: %s redirects to no usable URL", oci.ErrUnavailable, from.Host)
 	case target.Scheme != "https" && target.Scheme != "http":
 		return nil, fmt.Errorf("%w: %s redirects to a scheme that is not HTTP", oci.ErrUnavailable, from.Host)
-	case from.Scheme == "https" && target.Scheme == "http":
-		return nil, fmt.Errorf("%w: %s redirects to %s without TLS", oci.ErrUnavailable, from.Host, target.Host)
 	}
 	target.Fragment = ""
 	return target, nil

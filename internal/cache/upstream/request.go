@@ -51,6 +51,13 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	if r.budget == nil {
 		r.budget = c.newBudget()
 	}
+	// The content of a blob is always tried, because a client that has its manifest may not fall back any more.
+	failsFast := r.kind != kindBlob && r.kind != kindPing
+	if failsFast {
+		if err := c.checkReachable(ctx); err != nil {
+			return nil, c.wrapError(ctx, r.operation, err)
+		}
+	}
 	releaseSlot, err := c.acquireSlot(ctx, r.kind, timeout)
 	if err != nil {
 		return nil, c.wrapError(ctx, r.operation, err)
@@ -60,6 +67,9 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 		defer time.AfterFunc(overdueAfter, func() { c.health.record(r.kind, began, errNoFirstByte) }).Stop()
 	}
 	own, cancel := context.WithCancelCause(ctx)
+	if failsFast {
+		defer c.watchSilence(ctx, cancel)()
+	}
 	deadline := time.AfterFunc(timeout, func() { cancel(errNoFirstByte) })
 	resp, err := c.send(own, r)
 	for err != nil && r.budget.retry(own, err) {
@@ -69,12 +79,15 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 		_ = resp.Body.Close()
 		err = fmt.Errorf("%w: %w", oci.ErrUpstreamFailed, errNoFirstByte)
 	}
+	if cause := context.Cause(own); err != nil && errors.Is(cause, oci.ErrUnreachable) {
+		err = cause
+	}
 	err = c.noteLogin(ctx, r, err)
 	c.noteHealth(ctx, r.kind, began, err)
 	if err != nil {
 		cancel(errClosed)
 		releaseSlot()
-		return nil, c.wrapError(ctx, r.operation, c.blameLongToken(err))
+		return nil, c.wrapError(ctx, r.operation, c.forIdentity(err))
 	}
 	release := sync.OnceFunc(func() {
 		_ = resp.Body.Close()
@@ -87,13 +100,19 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	}, nil
 }
 
-// noteHealth records the result of a request for the node's status.
+// noteHealth records the result of a request, and starts a probe if the failure may concern all requests.
 func (c *Client) noteHealth(ctx context.Context, kind requestKind, began time.Time, err error) {
 	if err == nil && c.identity == identityAnonymous && c.health.noteAnonymousSuccess() {
 		c.forgetRefusedLogins()
 	}
 	if ctx.Err() == nil {
 		c.health.record(kind, began, err)
+		_, hasNoPath := errors.AsType[*pathError](err)
+		isCutOff := hasNoPath && !c.health.respondedWithin(time.Since(began))
+		mayBeBanned := errors.Is(err, oci.ErrDenied) && c.banProbes.Allow()
+		if kind != kindPing && (isCutOff || mayBeBanned) {
+			c.startProbe(ctx, c.Patience())
+		}
 		return
 	}
 	// Another node takes over from one that cannot connect, long before its timeout.
@@ -106,14 +125,18 @@ func (c *Client) noteHealth(ctx context.Context, kind requestKind, began time.Ti
 // and headers.
 const longToken = 4 << 10
 
-// blameLongToken turns a refusal such as status 400 or 431 into oci.ErrUnauthorized if c sends a client's long token. A
-// user can get a token that fits only into short requests, and the failure of others must not look like an outage.
-func (c *Client) blameLongToken(err error) error {
-	if a := c.clientAuthorizer; a != nil && len(a.clientToken) > longToken && errors.Is(err, errRequest) {
-		//nolint:errorlint // it must not be ErrUnavailable
-		return fmt.Errorf("%w: token of %d bytes: %v", oci.ErrUnauthorized, len(a.clientToken), err)
+// forIdentity adapts an *oci.StatusError to the identity of c, because other clients may get that error too.
+func (c *Client) forIdentity(err error) error {
+	refusal, ok := errors.AsType[*oci.StatusError](err)
+	if !ok || c.identity == identityAnonymous {
+		return err
 	}
-	return err
+	// A user can get a token that fits only into short requests.
+	if a := c.clientAuthorizer; a != nil && len(a.clientToken) > longToken && !refusal.IsPolicy() {
+		return fmt.Errorf("%w: status %d for a token of %d bytes",
+			oci.ErrUnauthorized, refusal.Status, len(a.clientToken))
+	}
+	return &oci.StatusError{Status: refusal.Status} // the message may say what only this identity may know
 }
 
 // send makes one attempt at r, with authentication and redirects. A status other than 200 and 206 is an error.

@@ -33,7 +33,7 @@ func (t *transient) Unwrap() error { return t.error }
 // package do not retry.
 //
 // A new request has Config.Retries, and only for transient errors, because its caller may have a cached result or
-// another source. An open Stream has more to lose, so it has Config.Resumes, and waits out an open circuit breaker or a
+// another source. An open Stream has more to lose, so it has Config.Resumes, and waits out a
 // rate limit too. No request is repeated after Config.Timeout without a response.
 type budget struct {
 	registry  *registry

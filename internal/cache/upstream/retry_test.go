@@ -95,7 +95,7 @@ func TestOnlyAnUpstreamThatWasReachedHasFailed(t *testing.T) {
 		h := startHub(t, hub.Config{})
 		h.MustFault(hub.Fault{Do: effect, Status: http.StatusBadGateway})
 		c := client(t, h.URL(), nil)
-		for range 3 { // the last call meets an open breaker
+		for range 3 {
 			err := read(t.Context(), c, repo, digestOf(nil))
 			if !errors.Is(err, oci.ErrUnavailable) || errors.Is(err, oci.ErrUpstreamFailed) != wantFailed {
 				t.Errorf("%s: read = %v; want ErrUnavailable, and ErrUpstreamFailed: %v", effect, err, wantFailed)

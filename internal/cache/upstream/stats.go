@@ -21,12 +21,23 @@ type Stats struct {
 	Reread          int64 // unrequested bytes from an upstream without range support
 	TooManyRequests int64 // responses with status 429
 	RateLimit       RateLimit
-	Open            bool   // the registry's circuit breaker is open
 	Problem         string // which requests have lately failed, and how; "": none
-	Unreachable     bool   // Problem is that this node gets no connection or no response
-	Repeated        bool   // more than one request in a row has failed
-	Alarm           string // the upstream refuses everybody, or the farm's credential does not work; "": neither
+	Cause           Cause  // of Problem
+	Repeated        bool   // Problem is more than one unlucky request
+	LoginProblem    string // why a credential of the farm does not work; "": all do
 }
+
+// A Cause says what is to blame for a problem, and so what an operator can do about it.
+type Cause string
+
+// The causes of problems. The admin API shows their values.
+const (
+	CauseUnknown    Cause = ""
+	CauseConnection Cause = "connection" // this node gets no connection or no response
+	CauseAddress    Cause = "address"    // it gets status 403 for what everybody may request
+	CauseOutage     Cause = "outage"     // the upstream responds, but fails
+	CauseRateLimit  Cause = "rate_limit"
+)
 
 type counters struct {
 	responses                                                      atomic.Int64
@@ -41,12 +52,12 @@ func (c *Client) Stats() Stats {
 	s := Stats{
 		Bytes: n.bytes.Load(), Requests: n.requests.Load(), Failures: n.failures.Load(), Retries: n.retries.Load(),
 		Reread: n.discarded.Load(), TooManyRequests: n.tooManyRequests.Load(), RateLimit: RateLimit{-1, -1},
-		Responses: n.responses.Load(), Open: c.registryBreaker.isRecentlyOpen(), Alarm: c.loginProblem(),
+		Responses: n.responses.Load(),
+	}
+	if _, sinceLast := c.health.refusesAll(); sinceLast > problemLifetime { // otherwise the login is not to blame
+		s.LoginProblem = c.loginProblem()
 	}
 	c.health.describe(&s)
-	if _, sinceLast := c.health.refusesAll(); sinceLast < problemLifetime {
-		s.Alarm = "it refuses all requests, even for official images"
-	}
 	if limit := n.rateLimit.Load(); limit != nil {
 		s.RateLimit = *limit
 	}

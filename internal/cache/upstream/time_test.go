@@ -48,7 +48,12 @@ func TestARequestWithoutResponseHeadersTimesOut(t *testing.T) {
 			want = 15 * time.Second
 		}
 		synctest.Test(t, func(t *testing.T) {
-			p := &pipes{serve: serve}
+			p := &pipes{serve: func(q *http.Request, conn net.Conn) bool {
+				if q.URL.Path == "/v2/" {
+					return reply(conn, 200, "", "")
+				}
+				return serve(q, conn)
+			}}
 			c := p.in(t, nil)
 			var err error
 			took := elapsed(func() { _, _, err = c.Resolve(t.Context(), repo, "1", nil) })
@@ -95,7 +100,7 @@ func TestABodyThatStallsTimesOut(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			p := &pipes{serve: func(_ *http.Request, conn net.Conn) bool {
-				fmt.Fprintf(conn, "HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\n%s", row.sent)
+				fmt.Fprintf(conn, "HTTP/1.1 200 OK\r\nContent-Length: 10\r\n%s\r\n%s", binaryType, row.sent)
 				return hang(conn)
 			}}
 			c := p.in(t, withoutResumes)
@@ -131,7 +136,7 @@ func TestASlowCallerDoesNotCountAsAStall(t *testing.T) {
 	})
 }
 
-func TestCancelledRequestsDoNotOpenTheBreaker(t *testing.T) {
+func TestCancelledRequestsAreNoFailures(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &pipes{serve: func(_ *http.Request, conn net.Conn) bool { return hang(conn) }}
 		c := p.in(t, nil)
@@ -142,8 +147,8 @@ func TestCancelledRequestsDoNotOpenTheBreaker(t *testing.T) {
 			}
 			cancel()
 		}
-		if s := c.Stats(); s.Open || s.Failures != 0 {
-			t.Errorf("open is %v after %d failures; want false, 0", s.Open, s.Failures)
+		if s := c.Stats(); s.Problem != "" || s.Failures != 0 {
+			t.Errorf("the problem is %q after %d failures; want none, 0", s.Problem, s.Failures)
 		}
 	})
 }
@@ -151,7 +156,7 @@ func TestCancelledRequestsDoNotOpenTheBreaker(t *testing.T) {
 func TestABodyBelowTheMinimumRateTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &pipes{serve: func(_ *http.Request, conn net.Conn) bool {
-			fmt.Fprint(conn, "HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n")
+			fmt.Fprintf(conn, "HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n%s\r\n", binaryType)
 			for {
 				if _, err := conn.Write([]byte("x")); err != nil {
 					return false
@@ -202,46 +207,6 @@ func TestALongRetryAfterIsReturnedAtOnce(t *testing.T) {
 			}
 		})
 	}
-}
-
-func TestAnOpenBreakerFailsRequestsAtOnce(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		down, tries := true, 0
-		p := &pipes{serve: func(_ *http.Request, conn net.Conn) bool {
-			tries++
-			if down {
-				return reply(conn, 500, "", "")
-			}
-			return reply(conn, 200, "", minimalManifest)
-		}}
-		c := p.in(t, nil)
-		get := func() error { _, _, _, err := c.Manifest(t.Context(), repo, "1", nil); return err }
-		for range 10 {
-			if err := get(); !errors.Is(err, oci.ErrUnavailable) {
-				t.Fatalf("Manifest = %v; want ErrUnavailable", err)
-			}
-		}
-		if tries != 8 || !c.Stats().Open {
-			t.Errorf("10 calls made %d requests, open is %v; want 8 (the breaker's limit), true", tries, c.Stats().Open)
-		}
-		if took := elapsed(func() { _ = get() }); took != 0 {
-			t.Errorf("a call with the breaker open took %v; want no time", took)
-		}
-		time.Sleep(2 * time.Second)
-		_, _ = get(), get()
-		if tries != 9 {
-			t.Errorf("%d requests after the first wait; want 9: one probe", tries)
-		}
-		time.Sleep(2 * time.Second)
-		if _ = get(); tries != 9 {
-			t.Errorf("%d requests 2 s after a probe that failed; want 9: the wait doubles", tries)
-		}
-		time.Sleep(2 * time.Second)
-		down = false
-		if err := get(); err != nil || c.Stats().Open {
-			t.Errorf("the probe after it came back = %v, open is %v; want none, false", err, c.Stats().Open)
-		}
-	})
 }
 
 func TestAStreamWaitsForAShortRetryAfterOnly(t *testing.T) {
@@ -484,32 +449,4 @@ func TestARequestGoesThroughTheProxy(t *testing.T) {
 			}
 		}
 	})
-}
-
-func TestAnOpenBreakerRefusesOtherRequestsOnlyIfTheHostFailsAPing(t *testing.T) {
-	for pingStatus, want := range map[int]int{
-		500: 8 + 1,      // the breaker's limit, and the ping
-		401: 8 + 1 + 18, // and one try for each of the other tags
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			tries := 0
-			p := &pipes{serve: func(q *http.Request, conn net.Conn) bool {
-				if tries++; q.URL.Path == "/v2/" {
-					return reply(conn, pingStatus, "", "")
-				}
-				return reply(conn, 500, "", "")
-			}}
-			c := p.in(t, func(cfg *upstream.Config) { cfg.RetryWait = time.Millisecond })
-			for i := range 100 {
-				if _, _, _, err := c.Manifest(t.Context(), repo, fmt.Sprint(i%20), nil); !errors.Is(err,
-					oci.ErrUnavailable) {
-					t.Fatalf("Manifest = %v; want ErrUnavailable", err)
-				}
-			}
-			if tries != want {
-				t.Errorf("ping with status %d: 100 calls for 20 tags made %d requests; want %d",
-					pingStatus, tries, want)
-			}
-		})
-	}
 }

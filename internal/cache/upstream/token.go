@@ -86,7 +86,7 @@ func (a *authorizer) requestToken(
 }
 
 // TokenServiceResponds reports whether the service at Config.AuthRealm currently responds to an anonymous token
-// request. It bypasses the circuit breaker, which would still report an outage after its end.
+// request.
 func (c *Client) TokenServiceResponds(ctx context.Context) bool {
 	req, err := c.tokenRequest(challenge{scheme: schemeBearer, realm: c.cfg.AuthRealm, service: c.cfg.AuthService},
 		Credentials{})
@@ -94,7 +94,7 @@ func (c *Client) TokenServiceResponds(ctx context.Context) bool {
 		return false
 	}
 	for range 2 { // one broken connection is no outage
-		resp, _, err := c.authorizer("").exchange(ctx, req) //nolint:bodyclose // readTokenResponse closes it
+		resp, err := c.authorizer("").roundTrip(ctx, req) //nolint:bodyclose // readTokenResponse closes it
 		if err != nil {
 			continue
 		}

@@ -24,6 +24,9 @@ var errorCodes = []errorCode{
 	{oci.ErrTooLarge, peerspb.Error_CODE_TOO_LARGE},
 	{oci.ErrManifestInvalid, peerspb.Error_CODE_MANIFEST_INVALID},
 	{oci.ErrInternalAddress, peerspb.Error_CODE_INTERNAL_ADDRESS},
+	{oci.ErrPlainStorage, peerspb.Error_CODE_PLAIN_STORAGE},
+	{oci.ErrUntrustedStorage, peerspb.Error_CODE_UNTRUSTED_STORAGE},
+	{oci.ErrUnreachable, peerspb.Error_CODE_UNREACHABLE},
 	{oci.ErrUpstreamFailed, peerspb.Error_CODE_UPSTREAM_FAILED},
 	{oci.ErrUnavailable, peerspb.Error_CODE_UNAVAILABLE},
 }
@@ -32,6 +35,11 @@ var errorCodes = []errorCode{
 // of its own becomes "unavailable", so that the peer can fail over to another node.
 func EncodeError(err error) *peerspb.Error {
 	e := &peerspb.Error{Code: peerspb.Error_CODE_UNAVAILABLE, Text: err.Error()}
+	e.Inconclusive = errors.Is(err, oci.ErrInconclusive)
+	if status, ok := errors.AsType[*oci.StatusError](err); ok {
+		e.Code, e.Status, e.Text = peerspb.Error_CODE_STATUS, int32(status.Status), status.Message
+		return e
+	}
 	if many, ok := errors.AsType[*oci.TooManyRequestsError](err); ok {
 		e.Code, e.RetryAfterMs = peerspb.Error_CODE_TOO_MANY_REQUESTS, many.RetryAfter.Milliseconds()
 		return e
@@ -40,7 +48,7 @@ func EncodeError(err error) *peerspb.Error {
 		e.Code = peerspb.Error_CODE_MISMATCH
 		return e
 	}
-	if fault, ok := errors.AsType[oci.FarmError](err); ok && fault != oci.ErrInternalAddress {
+	if fault, ok := errors.AsType[oci.FarmError](err); ok && !oci.IsRefusedRedirect(err) {
 		e.InFarm, e.Text = true, fault.Error()
 		return e
 	}
@@ -56,7 +64,19 @@ func EncodeError(err error) *peerspb.Error {
 // DecodeError converts the error message of a peer back into an error of package oci, such as oci.ErrNotFound. peer is
 // the host's name, and d is the digest for an *oci.MismatchError. An unknown code becomes oci.ErrUnavailable.
 func DecodeError(e *peerspb.Error, peer string, d oci.Digest) error {
+	err := decodeError(e, peer, d)
+	if e.GetInconclusive() {
+		return fmt.Errorf("%w (%w)", err, oci.ErrInconclusive)
+	}
+	return err
+}
+
+func decodeError(e *peerspb.Error, peer string, d oci.Digest) error {
 	switch e.GetCode() {
+	case peerspb.Error_CODE_STATUS:
+		if status := int(e.GetStatus()); status >= 400 && status < 500 { // a peer must not make this node say 200
+			return &oci.StatusError{Status: status, Message: fmt.Sprintf("%.500s", e.GetText())}
+		}
 	case peerspb.Error_CODE_TOO_MANY_REQUESTS:
 		return &oci.TooManyRequestsError{RetryAfter: time.Duration(e.GetRetryAfterMs()) * time.Millisecond}
 	case peerspb.Error_CODE_MISMATCH:

@@ -50,9 +50,6 @@ const (
 	Remember = 10 * time.Second
 	// Settle is how long an owner expects announcements after the ring has changed. It is one full exchange of gossip.
 	Settle = 30 * time.Second
-	// BadUplink is how long a server that could not reach an upstream is asked last. It covers the pulls of one
-	// deployment.
-	BadUplink = time.Minute
 	// TrialPause is how long a node starts no trial of the upstream after one that was not faster. It bounds their cost
 	// on a slow LAN.
 	TrialPause = 5 * time.Minute

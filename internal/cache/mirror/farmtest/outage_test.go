@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"path"
 	"strings"
 	"testing"
 	"time"
@@ -25,7 +26,6 @@ type outage struct {
 	begin  func(*testfarm.Farm)
 	status string // a part of the first line of p2pctl status
 
-	servesLayers bool // it still responds to HEAD requests, and sends layers
 	checksTokens bool // it still checks a token that a client has
 }
 
@@ -54,7 +54,7 @@ var outages = map[string]outage{
 		begin: hubFault(hub.Fault{
 			Kind: hub.Manifest, Method: http.MethodGet, Do: hub.Status, Status: 429, Wait: time.Hour,
 		}),
-		status: "rate limit", servesLayers: true, checksTokens: true,
+		status: "rate limit", checksTokens: true,
 	},
 	"token service down": {
 		begin:  hubFault(hub.Fault{Kind: hub.Token, Do: hub.Status, Status: 503}),
@@ -126,10 +126,10 @@ func wantAlarm(t *testing.T, f *testfarm.Farm, parts ...string) {
 func fillFarm(t *testing.T, f *testfarm.Farm, at *testfarm.Node) map[string]*images.Image {
 	t.Helper()
 	all := map[string]*images.Image{}
-	for i, state := range []string{"cached", "moved", "moving", "shared", "kept", "pinned"} {
+	for i, state := range []string{"cached", "shared", "kept", "pinned"} {
 		repo := "team/" + state
 		all[repo] = testfarm.PutImage(t, f, 4600+uint64(i), repo, "1", 3000, mib)
-		if i < 4 {
+		if i < 2 {
 			wantImage(t, at, repo, all[repo])
 		}
 	}
@@ -158,26 +158,17 @@ func TestEveryImageThatTheFarmHasOutlastsEveryOutage(t *testing.T) {
 					testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
 				testfarm.PutImage(t, f, 4612, "team/unknown", "1", 3000)
 
-				moved := testfarm.PutImage(t, f, 4613, "team/moved", "1", 3000)
-				for _, n := range f.Nodes {
-					time.Sleep(2 * time.Second)
-					testfarm.StatusOf(t, n, http.MethodHead, "team/moved/manifests/1", testfarm.AcceptAll...)
-				}
-				if o.servesLayers {
-					want["team/moved"] = moved // those requests have brought its manifest into the farm
-				}
 				time.Sleep(6 * time.Minute) // the nodes' tokens expire
 				newToken := testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)
 				o.begin(f)
-				testfarm.PutImage(t, f, 4614, "team/moving", "1", 3000)
 
 				for _, n := range f.Nodes {
 					for repo, i := range want {
 						wantImage(t, n, repo, i)
 					}
 				}
-				wantAlarm(t, f, "docker.io", o.status)
 				wantNoImage(t, first, "team/unknown")
+				wantAlarm(t, f, "docker.io", o.status)
 				wantNoImage(t, first, testfarm.SecretRepo)
 				if o.checksTokens {
 					wantImage(t, first, testfarm.SecretRepo, private, newToken...)
@@ -359,28 +350,30 @@ func TestADeploymentRightAfterAPushGetsTheNewImage(t *testing.T) {
 	})
 }
 
-// P15.
-func TestAnOutageThatMixesRefusalsAndErrorsLosesNoTag(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		want := m.Publish(m.Agent)
-		time.Sleep(testfarm.MirrorTagTTL)
-		m.Hub.MustFault(hub.Fault{Repo: "library/hello-world", Do: hub.Status, Status: http.StatusBadGateway})
-		m.Fail(http.StatusUnauthorized)
-		m.WantLatest(want, "", m.Nodes...)
-	})
-}
-
-// P15.
-func TestANewOwnerOfAMovedTagKeepsItsOldVersionToo(t *testing.T) {
-	testfarm.Test(t, func(t *testing.T) {
-		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 2})
-		owner, old := m.OwnerOfLatest(), ""
-		m.Without(owner, func() { old = m.Publish(m.Others(owner)...) })
-		m.Push("latest", "moved")
-		outages["429 for GET"].begin(m.Farm)
-		time.Sleep(testfarm.MirrorTagTTL)
-		m.WantLatest(old, "", m.Nodes...)
-	})
+// P15, P16.
+func TestAnUnclearResponseForTheOfficialImageShowsNothing(t *testing.T) {
+	t.Parallel()
+	for name, isOutage := range map[string]bool{"it ends no outage": true, "it starts none": false} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+				want := m.Publish(m.Agent)
+				time.Sleep(testfarm.MirrorTagTTL)
+				if isOutage {
+					end := m.Fail(http.StatusUnauthorized)
+					m.WantLatest(want, "", m.Agent)
+					end()
+					time.Sleep(testfarm.MirrorTagTTL)
+				}
+				m.Hub.MustFault(hub.Fault{Repo: "library/hello-world", Do: hub.Status, Status: http.StatusBadGateway})
+				m.Fail(http.StatusUnauthorized)
+				if isOutage {
+					m.WantLatest(want, "", m.Nodes...)
+				} else {
+					m.Want(http.StatusUnauthorized, "", testfarm.MirrorTag, m.Nodes...)
+				}
+			})
+		})
+	}
 }
 
 // P16.
@@ -395,4 +388,36 @@ func TestALoginGetsTheLayersOfARepositoryThatHasBeenHidden(t *testing.T) {
 		m.Want(http.StatusOK, "alice", manifest, m.Agent)
 		m.Want(http.StatusOK, "alice", "blobs/"+i.Layers[0].Digest.String(), m.Agent)
 	})
+}
+
+// The second version shares its layer with the first (P6, P15).
+func TestRemovingAnImageEndsPublicAccessToItsSharedLayer(t *testing.T) {
+	t.Parallel()
+	for name, turnsPrivate := range map[string]bool{"private since": true, "still public": false} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+				m.Publish(m.Nodes...)
+				layer := m.PushBlob("{}")
+				m.Want(http.StatusOK, "", layer, m.Nodes...)
+				if turnsPrivate {
+					m.Restrict("alice")
+				}
+				m.Push("second", "second")
+				m.Want(http.StatusOK, "alice", "manifests/second", m.Nodes...)
+
+				testfarm.Operate(m.T, m.Farm, imageapi.Remove, testfarm.SecretRepo+":latest", imageapi.Request{})
+				time.Sleep(2 * time.Second)
+				if turnsPrivate {
+					m.Want(http.StatusUnauthorized, "", layer, m.Nodes...)
+					m.Want(http.StatusOK, "alice", layer, m.Nodes...)
+				} else {
+					m.Fail(http.StatusServiceUnavailable)
+					m.Want(http.StatusOK, "", layer, m.Nodes...)
+				}
+				if got := m.Hub.Stats().Blobs[path.Base(layer)].Bytes; got != 2 {
+					m.T.Errorf("the upstream sent %d bytes of the layer; want it once", got)
+				}
+			})
+		})
+	}
 }

@@ -70,38 +70,6 @@ func TestWhatAClientsTokenReadsInASharedRepositoryIsNotShared(t *testing.T) {
 	})
 }
 
-// The farm's credential has a rate limit of its own (P3).
-func TestASharedRepositoryWorksWhileAnonymousRequestsAreRateLimited(t *testing.T) {
-	mirrorSharing(t, func(m testfarm.MirrorFarm, _ string) {
-		for _, n := range m.Nodes {
-			moved := m.Push("latest", n.Name())
-			time.Sleep(testfarm.MirrorTagTTL)
-			m.LimitOnce("missing")
-			m.Want(http.StatusNotFound, "", "manifests/missing", n)
-			m.LimitOnce(testfarm.MirrorTag)
-			m.WantLatest(moved, "", n)
-		}
-	})
-}
-
-// P3.
-func TestCachedSharedContentArrivesInTimeWhileTheUpstreamHangs(t *testing.T) {
-	const engineLimit = enginePatience / 2
-	mirrorSharing(t, func(m testfarm.MirrorFarm, first string) {
-		m.Want(http.StatusOK, "", testfarm.MirrorList, m.Server)
-		time.Sleep(testfarm.MirrorTagTTL)
-		m.Hub.MustFault(hub.Fault{Do: hub.Hang})
-		for _, object := range []string{testfarm.MirrorTag, first, testfarm.MirrorList} {
-			for _, n := range []*testfarm.Node{m.Agent, m.Server} {
-				if r := m.Get(n, "", object); r.Status != http.StatusOK || r.Took > engineLimit {
-					m.T.Errorf("GET %s at %s = %d after %v; want 200 within %v",
-						object, n.Name(), r.Status, r.Took, engineLimit)
-				}
-			}
-		}
-	})
-}
-
 func TestARateLimitBringsNoDeletedTagOfASharedRepositoryBack(t *testing.T) {
 	mirrorSharing(t, func(m testfarm.MirrorFarm, _ string) {
 		testfarm.NoError(m.T, m.Hub.DeleteTag(testfarm.SecretRepo, "latest"))

@@ -36,6 +36,7 @@ func TestCachedTagsAnswerQuicklyWhileTheUpstreamIsSilent(t *testing.T) {
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnUpstream); !strings.Contains(got, "docker.io") {
 			t.Errorf("warnings after one pull = %s; want the upstream's name", got)
 		}
+		time.Sleep(15 * time.Second) // the probes fail
 		for _, n := range f.Nodes {
 			for tag, want := range old {
 				if got, took := resolve(n, tag); got != want || took > 4*time.Second {

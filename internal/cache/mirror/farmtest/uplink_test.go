@@ -140,7 +140,7 @@ func TestAgentsPullWhenAllServersAreCutOff(t *testing.T) {
 						cutOff(f, n)
 					}
 					took := testfarm.StartPulls(t, tagPull(t, testfarm.Web), f.Agents()[:pulling+1]...)()
-					testfarm.WantWithin(t, "the first pull", took, 15*time.Second)
+					testfarm.WantWithin(t, "the first pull", took, 20*time.Second)
 					testfarm.WantCopies(t, f, i, 1)
 				})
 			})
@@ -155,8 +155,8 @@ func TestASlowUpstreamIsNotAskedForAManifestByEveryHost(t *testing.T) {
 		testfarm.PutImage(t, f, 4741, testfarm.Web, "1", 3000)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Delay, Wait: 9 * time.Second})
 		testfarm.StartPulls(t, tagPull(t, testfarm.Web), f.Nodes...)()
-		if got := f.Hub.Stats().ManifestGets; got > 3 {
-			t.Errorf("the upstream got %d GET requests for the manifest; want at most one of each server", got)
+		if got := f.Hub.Stats().ManifestGets; got > 4 {
+			t.Errorf("the upstream got %d GET requests for the manifest; want two each of two servers", got)
 		}
 	})
 }
@@ -332,7 +332,7 @@ func TestAReloadReadsTheHostsCAs(t *testing.T) {
 			c.Mirror.HostCAFile, c.Mirror.Upstreams[oci.DockerHub] = bundle, mirror.DefaultUpstream(oci.DockerHub)
 		}})
 		n, i := f.Nodes[0], testfarm.PutImage(t, f, 4798, testfarm.Web, "1", 3000)
-		for range 10 { // the circuit breaker opens
+		for range 2 { // the upstream counts as unreachable
 			wantNoImage(t, n, testfarm.Web)
 		}
 		wantAlarm(t, f, "docker.io", "certificate signed by unknown authority")

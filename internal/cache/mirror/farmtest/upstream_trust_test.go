@@ -3,6 +3,7 @@ package farmtest
 import (
 	"crypto/tls"
 	"fmt"
+	"io"
 	"maps"
 	"net/http"
 	"net/netip"
@@ -165,4 +166,51 @@ func TestAStrangersRegistryIsRefusedAndUnusedOnesCostNothing(t *testing.T) {
 			t.Errorf("after a pull from ghcr.io, the status has the upstreams %v; want it beside docker.io", got)
 		}
 	})
+}
+
+// A broken proxy answers 200 to every request of one upstream. That is no evidence that it has a private layer (P6).
+func TestAResponseToEverythingOpensNoPrivateLayer(t *testing.T) {
+	t.Parallel()
+	const page = "<?xml version=\"1.0\"?><ok/>"
+	for name, c := range map[string]struct {
+		contentType string
+		size        int
+		isEarly     bool // the request comes before the farm has the layer, too
+	}{
+		"XML":                       {"application/xml", 2 * mib, false},
+		"no type":                   {"", 2 * mib, false},
+		"a binary type":             {testfarm.OctetStream, 2 * mib, false},
+		"the size of a small layer": {testfarm.OctetStream, len(page), false},
+		"before the layer":          {"application/xml", 2 * mib, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.New(t, hub.Config{
+					Users:   map[string]string{"alice": "a-pass"},
+					Private: map[string][]string{testfarm.SecretRepo: {"alice"}},
+				})
+				broken := mirror.DefaultUpstream("broken.example")
+				broken.Client.URL = f.Serve(func(w http.ResponseWriter, _ *http.Request) {
+					w.Header()["Content-Type"] = []string{c.contentType}
+					_, _ = io.WriteString(w, page)
+				})
+				f.Start(testfarm.Options{Servers: 2, Agents: 1, Change: func(_ int, c *node.Config) {
+					c.Mirror.Upstreams["broken.example"] = broken
+				}})
+				blob := "/blobs/" + testfarm.PutBlob(t, f, 1, c.size, testfarm.SecretRepo).String()
+				if c.isEarly {
+					f.Nodes[2].Ask(t.Context(), http.MethodHead, "broken.example/x"+blob)
+				}
+				if got := testfarm.StatusOf(t, f.Nodes[2], http.MethodGet, testfarm.SecretRepo+blob,
+					testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...); got != http.StatusOK {
+					t.Fatalf("GET of the private layer by alice = %d; want 200", got)
+				}
+				for _, n := range f.Nodes {
+					if r := n.Ask(t.Context(), http.MethodGet, "broken.example/x"+blob); r.Status == http.StatusOK {
+						t.Errorf("GET without a login at %s = 200 with %d bytes; want an error", n.Name(), r.Size)
+					}
+				}
+			})
+		})
+	}
 }
