@@ -60,8 +60,8 @@ func (r *upstreamReport) degrades() bool {
 var upstreamAdvice = map[string]string{
 	adminapi.CauseAddress: "find out why the upstream or a proxy refuses that address, or set egress: no on that host",
 	adminapi.CauseOutage:  "see the upstream's status page; the farm serves what it has",
-	adminapi.CauseRateLimit: "give the farm a login in upstreams.NAME.credentials, " +
-		"or hold a tag at a cached version with `p2pctl pin --digest`",
+	adminapi.CauseRateLimit: "give the farm a login for it in p2pd.yaml and restart p2pd, " +
+		"or hold a tag at a digest from `p2pctl image ls` with `p2pctl pin --digest`",
 }
 
 // checkUpstreams adds a warning or a notice for each upstream whose requests fail on some members.
@@ -78,7 +78,7 @@ func (s *assessment) checkUpstreams() {
 		r := reports[name]
 		if r.loginProblem != "" {
 			s.warn(adminapi.WarnUpstream, "", name+": "+r.loginProblem)
-			advise("repair that login in upstreams.NAME.credentials")
+			advise("repair that login in p2pd.yaml, or its password file")
 		}
 		if len(r.failed) == 0 {
 			continue

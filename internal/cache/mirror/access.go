@@ -91,6 +91,7 @@ func (a *accessControl) refreshWithLogin(
 		return stale, nil
 	}
 	if err != nil {
+		a.names.noteRefusal(k, withCredentials, err)
 		return entry{}, err
 	}
 	return a.lookUpPrivate(ctx, k, heard)

@@ -89,7 +89,7 @@ func newEntryCache(store *blobstore.Store, log *slog.Logger) *entryCache {
 // latest returns the newest entry for k among this node's own and ofServers, and false if there is none.
 func (c *entryCache) latest(k cacheKey, r rights, ofServers []entry) (entry, bool) {
 	entries := ofServers
-	if own, ok := c.get(k); ok {
+	if own, ok := c.getForOutage(k); ok {
 		entries = append(entries, own)
 	}
 	if r.credentials { // the refusal of an anonymous request says nothing about private content
@@ -99,6 +99,21 @@ func (c *entryCache) latest(k cacheKey, r rights, ofServers []entry) (entry, boo
 		return entry{}, false
 	}
 	return slices.MaxFunc(entries, func(a, b entry) int { return a.At.Compare(b.At) }), true
+}
+
+// getForOutage is get. For a tag without an entry, it returns the newest one that suits k among those of clients that
+// accept more types.
+func (c *entryCache) getForOutage(k cacheKey) (entry, bool) {
+	e, ok := c.get(k)
+	if ok || k.kind != tracker.ResolveTag {
+		return e, ok
+	}
+	for wider, other := range c.classes(k.repo, k.ref.Tag) {
+		if wider.acceptsAll(k.class) && other.At.After(e.At) {
+			e = other
+		}
+	}
+	return e, e.MediaType != "" && k.accepts(e.MediaType)
 }
 
 // get returns the entry for k from memory or from the store, however old it is, and false if there is none.

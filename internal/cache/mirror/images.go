@@ -306,9 +306,10 @@ func (c Images) RemoveRepoLink(repo oci.Repository, d oci.Digest) {
 }
 
 // EndPublicAccess makes the blob or manifest d of repo private on this node, until the upstream serves it without a
-// credential again. A server checks that at once in the background, because other images need d in an outage.
+// credential again. A server checks that at once in the background, because other images need d in an outage. A
+// part of a pinned image stays public.
 func (c Images) EndPublicAccess(ctx context.Context, repo oci.Repository, d oci.Digest) {
-	if c.m.cfg.IsHosted(repo) {
+	if c.m.cfg.IsHosted(repo) || c.m.plan.IsPinned(repo, d) {
 		return
 	}
 	for _, k := range []cacheKey{digestKey(repo, d), blobKey(repo, d)} {

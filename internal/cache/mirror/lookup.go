@@ -78,11 +78,11 @@ func (n *resolver) lookUp(ctx context.Context, k cacheKey, r rights) (entry, err
 	if err != nil {
 		return entry{}, err
 	}
-	defer request.leave()
-
 	wait := staleWait
 	if hasOld && k.isRepoLink() {
 		wait = renewalWait
+	} else {
+		defer request.leave()
 	}
 	waiting, cancel := context.WithTimeoutCause(ctx, wait, errSlow)
 	defer cancel()
@@ -149,10 +149,10 @@ func (n *resolver) isFresh(k cacheKey, e entry) bool {
 		return true
 	case !k.isRepoLink():
 		return false
-	case n.served.isNamedByOpenManifest(k.repo, k.ref.Digest):
-		return true
 	case k.kind == tracker.GetManifest: // the upstream may forbid it by now
 		return false
+	case n.served.isNamedByOpenManifest(k.repo, k.ref.Digest):
+		return true
 	case e.Private: // a client's permission expires on its own, but the farm's right to share does not
 		return !n.upstreams.isOpen(k.repo, e)
 	}
@@ -222,6 +222,9 @@ func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r rights, cause er
 	e, ok := n.latest(ctx, k, r)
 	if ok && k.kind == tracker.GetManifest {
 		e.Body, ok = n.findManifest(ctx, e.Digest, true)
+	}
+	if ok && k.kind == tracker.ResolveTag {
+		ok = !n.wasForbidden(ctx, digestKey(k.repo, e.Digest))
 	}
 	if !ok {
 		return entry{}, cause

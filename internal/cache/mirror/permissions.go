@@ -76,6 +76,10 @@ func (a *accessControl) requestPermission(
 	ctx context.Context, key auth.Key, credential auth.Credential, k cacheKey,
 ) (checkedLogin, error) {
 	proof, err := a.sendProbe(ctx, credential, k)
+	if isForbidden(k, err) && !a.names.isInconclusive(ctx, k, err) {
+		a.names.noteRefusal(k, withCredentials, err)
+		a.permissions.Forget(key, k.repo) // or it would outlast an outage, in which a server may still have k
+	}
 	permission, err := permissionFrom(err)
 	if err != nil {
 		return checkedLogin{}, err

@@ -115,6 +115,12 @@ func (n *resolver) lastOpen(ctx context.Context, k cacheKey) (entry, bool) {
 	return n.latest(ctx, k, withoutCredentials)
 }
 
+// wasForbidden reports whether the upstream's last response for a manifest was 412 or 451. See noteRefusal.
+func (n *resolver) wasForbidden(ctx context.Context, manifest cacheKey) bool {
+	e, _ := n.cache.latest(manifest, withCredentials, cachedOnServers(ctx, n.owners, manifest))
+	return e.Gone
+}
+
 // noteRefusal marks k as gone if err says that the upstream refuses it or does not have it, so that an outage cannot
 // bring back the earlier entry.
 func (n *resolver) noteRefusal(k cacheKey, r rights, err error) {
@@ -125,7 +131,11 @@ func (n *resolver) noteRefusal(k cacheKey, r rights, err error) {
 		gone.Private = true
 		n.cache.set(k, gone)
 		n.cache.set(manifestKey(k.repo, k.ref, nil), gone)
+		if !before.Digest.IsZero() && !n.plan.IsPinned(k.repo, before.Digest) {
+			n.cache.set(digestKey(k.repo, before.Digest), gone)
+		}
 	case !oci.IsRejection(err):
+	case errors.Is(err, oci.ErrDenied) && n.upstreams.clients[k.repo.Upstream].IsBanned():
 	case r.credentials:
 		// Some upstreams return "not found" for an expired token, so the token of another node proves no deletion.
 		if known && isMissing(err) && !r.remote && !k.isRepoLink() {

@@ -19,7 +19,7 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 		return tracker.Response{}, err
 	}
 	if q.CachedOnly {
-		e, ok := m.cache.get(k)
+		e, ok := m.cache.getForOutage(k)
 		if !ok {
 			return tracker.Response{}, fmt.Errorf("%q of %s in the cache: %w", k.ref, k.repo, oci.ErrNotFound)
 		}
@@ -39,6 +39,11 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 	r := withoutCredentials
 	if !q.Anonymous {
 		r = rights{credentials: true, remote: true, token: q.Token}
+	}
+	if _, isCached := m.names.cached(k, r); !isCached {
+		if err := client.CheckSilence(ctx); err != nil {
+			return tracker.Response{}, err
+		}
 	}
 	e, err := m.names.resolve(ctx, k, r)
 	if err != nil {

@@ -58,10 +58,14 @@ func (s upstreamSource) manifestOfTag(ctx context.Context, tag entry) (entry, er
 	if e, ok := s.m.names.withStoredBody(k, tag); ok && e.MediaType != "" {
 		return e, nil
 	}
-	if s.m.upstreams.isOpen(s.repo, tag) {
-		return s.m.names.lookUp(ctx, k, withoutCredentials)
+	if !s.m.upstreams.isOpen(s.repo, tag) {
+		return s.m.names.lookUp(ctx, k, withCredentials)
 	}
-	return s.m.names.lookUp(ctx, k, withCredentials)
+	e, err := s.m.names.lookUp(ctx, k, withoutCredentials)
+	if caller := auth.CallerOf(ctx); isRateLimited(err) && hasUpstreamLogin(caller) {
+		return s.m.access.authorize(ctx, caller, k)
+	}
+	return e, err
 }
 
 func (s upstreamSource) blob(ctx context.Context, ranged bool) (Blob, error) {

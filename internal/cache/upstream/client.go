@@ -87,7 +87,7 @@ func (c *Client) Timeout() time.Duration { return c.cfg.Timeout }
 
 // Close ends a running probe, and closes the idle connections of all identities. Open bodies stay open.
 func (c *Client) Close() {
-	c.health.stopProbe()
+	c.health.stopProbes()
 	c.authorizers.Load().transports.closeIdle()
 }
 

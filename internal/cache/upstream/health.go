@@ -32,6 +32,8 @@ type health struct {
 
 	probe     *probe        // the running one, or nil
 	probeTime time.Duration // of the last one that got a response
+	nextProbe *time.Timer   // non-nil while the upstream counts as unreachable
+	lastNeed  time.Time     // when a request has last wanted a probe; zero after stopProbes
 
 	// When the upstream has first and last refused an official image. Both are zero after an anonymous success.
 	firstRefusal, lastRefusal time.Time
@@ -64,6 +66,7 @@ func (h *health) noteResponse(fromRegistry bool) {
 		return
 	}
 	h.lastResponse = time.Now()
+	h.cancelNextProbe()
 	if h.last[kindPing].cause == CauseConnection {
 		h.last[kindPing] = result{}
 	}
@@ -89,35 +92,57 @@ func (h *health) respondedWithin(d time.Duration) bool {
 	return time.Since(h.lastResponse) < d
 }
 
-// isInDoubt reports whether a probe is running, or the last one has failed.
-func (h *health) isInDoubt() bool {
+// isUnreachable reports whether the last probe has failed, and probes still look for the upstream's return.
+func (h *health) isUnreachable() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	last := h.last[kindPing]
-	return h.probe != nil || (last.isProblem() && last.cause == CauseConnection)
+	return h.nextProbe != nil
 }
 
-// endProbe ends p, unless a response has done that. failure is why it got no response, or nil.
-func (h *health) endProbe(p *probe, failure error) {
+// endProbe ends p, unless a response has done that. failure is why it got no response, or nil. After a failure, repeat
+// runs a little later, unless no request has needed the upstream for problemLifetime.
+func (h *health) endProbe(p *probe, failure error, repeat func()) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.probe != p {
 		return
 	}
+	defer close(p.done)
 	h.probe, h.last[kindPing] = nil, result{}
-	if failure != nil {
-		p.err, h.probeTime = unreachableError(failure), 0
-		h.last[kindPing] = result{problem: failure.Error(), cause: CauseConnection, repeated: true, at: time.Now()}
+	h.cancelNextProbe()
+	if failure == nil {
+		return
 	}
-	close(p.done)
+	p.err, h.probeTime = unreachableError(failure), 0
+	if time.Since(h.lastNeed) < problemLifetime {
+		h.last[kindPing] = result{problem: failure.Error(), cause: CauseConnection, repeated: true, at: time.Now()}
+		h.nextProbe = time.AfterFunc(probePause, repeat)
+	}
 }
 
-func (h *health) stopProbe() {
+// cancelNextProbe makes the upstream count as reachable. The caller holds mu.
+func (h *health) cancelNextProbe() {
+	if h.nextProbe != nil {
+		h.nextProbe.Stop()
+		h.nextProbe = nil
+	}
+}
+
+func (h *health) stopProbes() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	h.lastNeed = time.Time{}
+	h.cancelNextProbe()
 	if h.probe != nil {
 		h.probe.cancel()
 	}
+}
+
+// noteNeed records that a request has had no response, so that a failed probe counts.
+func (h *health) noteNeed() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.lastNeed = time.Now()
 }
 
 // noteProbeProblem records that the upstream has refused a request that it allows everybody.

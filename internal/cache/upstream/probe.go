@@ -14,6 +14,9 @@ import (
 // a row, at two servers and at its own node, and must get its error within 2 s.
 const probeWait = 600 * time.Millisecond
 
+// probePause is the time between two probes of an unreachable upstream, while no request starts one.
+const probePause = 5 * time.Second
+
 // A probe is a GET /v2/ that tells an upstream that cannot be reached from one request that is slow or fails. Only one
 // runs at a time, and any response of the registry ends it.
 type probe struct {
@@ -27,15 +30,28 @@ type probe struct {
 // Probe returns oci.ErrUnreachable unless the registry responds within a moment. It is for a node that has learned that
 // others cannot reach the upstream, and spares it the timeouts of a request.
 func (c *Client) Probe(ctx context.Context) error {
+	c.health.noteNeed()
 	return c.startProbe(ctx, probeWait).wait(ctx)
 }
 
-// checkReachable returns nil at once unless the upstream is in doubt. Otherwise it waits for a probe.
+// checkReachable returns nil at once unless the last probe has failed. Otherwise it waits for a probe.
 func (c *Client) checkReachable(ctx context.Context) error {
-	if !c.health.isInDoubt() {
+	if !c.health.isUnreachable() {
 		return nil
 	}
 	return c.Probe(ctx)
+}
+
+// CheckSilence returns an error of this node's scope if the first probe is overdue. The upstream may only be slow, so
+// the error is for a caller that has other sources.
+func (c *Client) CheckSilence(ctx context.Context) error {
+	c.health.mu.Lock()
+	p, hasFailed := c.health.probe, c.health.nextProbe != nil
+	c.health.mu.Unlock()
+	if p == nil || hasFailed || p.wait(ctx) == nil {
+		return nil
+	}
+	return c.wrapError(ctx, "wait for a response", &pathError{errNoFirstByte})
 }
 
 // watchSilence starts a probe if the registry stays silent, and calls abort if that fails, until stop is called.
@@ -45,6 +61,7 @@ func (c *Client) watchSilence(ctx context.Context, abort func(error)) (stop func
 		if c.health.respondedWithin(c.Patience() * 3 / 8) { // more than a pause between two retries
 			return
 		}
+		c.health.noteNeed()
 		p := c.startProbe(ctx, c.Patience()*3/2)
 		select {
 		case <-stopped:
@@ -70,15 +87,24 @@ func (c *Client) startProbe(ctx context.Context, wait time.Duration) *probe {
 	}
 	// It gets as much time as dockerd gives it, and more from an operator who expects a slow upstream.
 	timeout := max(c.cfg.AuthTimeout, c.cfg.Timeout/4)
-	ctx, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), timeout, errNoFirstByte)
+	ctx = context.WithoutCancel(ctx)
+	limited, cancel := context.WithTimeoutCause(ctx, timeout, errNoFirstByte)
 	now := time.Now()
 	p := &probe{began: now, overdue: now.Add(wait + 2*h.probeTime), cancel: cancel, done: make(chan struct{})}
 	h.probe = p
 	go func() {
 		defer cancel()
-		h.endProbe(p, c.sendProbe(ctx))
+		h.endProbe(p, c.sendProbe(limited), func() { c.startProbe(ctx, probeWait) })
 	}()
 	return p
+}
+
+// IsBanned reports whether the upstream refuses every request from this host's address.
+func (c *Client) IsBanned() bool {
+	c.health.mu.Lock()
+	defer c.health.mu.Unlock()
+	last := c.health.last[kindPing]
+	return last.isProblem() && last.cause == CauseAddress
 }
 
 // sendProbe returns the reason why the registry does not respond, or nil if it does.

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
+	"slices"
 	"sync"
 	"time"
 
@@ -110,6 +111,9 @@ func (c *Client) noteHealth(ctx context.Context, kind requestKind, began time.Ti
 		_, hasNoPath := errors.AsType[*pathError](err)
 		isCutOff := hasNoPath && !c.health.respondedWithin(time.Since(began))
 		mayBeBanned := errors.Is(err, oci.ErrDenied) && c.banProbes.Allow()
+		if kind != kindPing && isCutOff {
+			c.health.noteNeed()
+		}
 		if kind != kindPing && (isCutOff || mayBeBanned) {
 			c.startProbe(ctx, c.Patience())
 		}
@@ -175,7 +179,8 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 	if err != nil {
 		return nil, err
 	}
-	mayHideContent := resp.StatusCode == http.StatusNotFound || resp.StatusCode == http.StatusForbidden
+	loginMayHelp := slices.Contains(
+		[]int{http.StatusNotFound, http.StatusForbidden, http.StatusTooManyRequests}, resp.StatusCode)
 	second := ""
 	switch {
 	case resp.StatusCode == http.StatusUnauthorized:
@@ -183,7 +188,7 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 		second, err = a.retryAfterChallenge(ctx, r.repository, first, resp.Header.Values("WWW-Authenticate"))
 	case resp.StatusCode == http.StatusForbidden && first != "":
 		second, err = a.retryAfterDenial(ctx, r.repository, first)
-	case mayHideContent && first == "" && a.source != nil:
+	case loginMayHelp && first == "" && a.source != nil:
 		second, err = c.authorizeWithoutChallenge(ctx, a, r.repository)
 	}
 	if second == "" || err != nil {
@@ -196,8 +201,8 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 	return c.sendTo(ctx, r, target, second)
 }
 
-// authorizeWithoutChallenge returns an Authorization header for a registry that hides private content without a
-// challenge. It returns "" when even /v2/ has none.
+// authorizeWithoutChallenge returns an Authorization header for a registry that refuses an anonymous request
+// without a challenge. It returns "" when even /v2/ has none.
 func (c *Client) authorizeWithoutChallenge(ctx context.Context, a *authorizer, repository string) (string, error) {
 	if c.lastChallenge.get(repository).scheme == "" && c.challengeProbes.Allow() {
 		resp, err := c.ping(ctx, a)

@@ -196,8 +196,10 @@ func (s scenario) knownDifference() string {
 	if s.where == "HEAD" && s.isPodman() && getsNoDigest {
 		return "a node resolves a tag with HEAD, and Podman with GET"
 	}
-	if s.where == "GET" && s.isForbidden() && isOneOf(s.image, "cached", "private", "shared") {
-		return "a node checks a cached manifest with HEAD"
+	farmLoginDownloads := s.whom == "anonymous" && s.farmLogin == "farm-login"
+	sendsNoGET := farmLoginDownloads || isOneOf(s.image, "cached", "private", "shared")
+	if s.where == "GET" && s.isForbidden() && sendsNoGET {
+		return "a node checks access to a manifest with HEAD"
 	}
 	return ""
 }
