@@ -1,10 +1,15 @@
 package farmtest
 
 import (
+	"bytes"
+	"context"
 	"io"
+	"log/slog"
 	"net/http"
 	"os"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/cache/farm/peers"
 	"github.com/pullonce/pullonce/internal/cache/oci"
@@ -257,4 +262,48 @@ func TestANodeStoresALayerForAHardLinkWithoutSendingIt(t *testing.T) {
 			t.Errorf("the node's file at the end of the answer: %d bytes, %v; want the unpacked layer", len(data), err)
 		}
 	})
+}
+
+func TestARepositoryThatNoServerMayReadIsLoggedOnce(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.New(t, hub.Config{
+			Basic: true, Users: map[string]string{"alice": "a-pass"},
+			Private: map[string][]string{testfarm.SecretRepo: {"alice"}},
+		})
+		var lines lineCounter
+		f.Open = func(ctx context.Context, cfg node.Config, _ *slog.Logger) (testfarm.Daemon, error) {
+			return node.Open(ctx, cfg, slog.New(slog.NewTextHandler(&lines, nil)))
+		}
+		f.Start(testfarm.Options{Servers: 1, Agents: 1})
+		layer := testfarm.ImageAt(t, f, testfarm.SecretRepo, 5900, 5000).Layers[0]
+		agent, login := f.Agents()[0], []string{"Authorization", testfarm.BasicLogin("alice:a-pass")}
+		for range 3 {
+			for _, path := range []string{"/manifests/1", "/blobs/" + layer.Digest.String()} {
+				if r := agent.Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+path, login...); r.Status != 200 {
+					t.Fatalf("GET %s = %+v", path, r)
+				}
+			}
+			if _, err := testfarm.OpenLayer(t, agent, testfarm.LayerOf(testfarm.SecretRepo, layer)); err == nil {
+				t.Fatal("the layer is unpacked")
+			}
+			time.Sleep(time.Minute)
+		}
+		if got := lines.Load(); got != 1 {
+			t.Errorf("the server has logged %d lines about it; want 1", got)
+		}
+
+		// One pull on the server is the cure.
+		f.Servers()[0].Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+"/blobs/"+layer.Digest.String(), login...)
+		testfarm.AwaitUnpacked(t, f, agent, testfarm.LayerOf(testfarm.SecretRepo, layer))
+	})
+}
+
+// A lineCounter counts the log lines about layers that get no fast start.
+type lineCounter struct{ atomic.Int32 }
+
+func (c *lineCounter) Write(line []byte) (int, error) {
+	if bytes.Contains(line, []byte("not unpacked")) || bytes.Contains(line, []byte("no fast start")) {
+		c.Add(1)
+	}
+	return len(line), nil
 }

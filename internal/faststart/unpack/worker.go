@@ -2,7 +2,6 @@ package unpack
 
 import (
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 	"io"
@@ -19,6 +18,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/faststart/erofs"
+	"github.com/pullonce/pullonce/internal/support/lru"
 	unpackpb "github.com/pullonce/pullonce/proto/unpack"
 )
 
@@ -55,6 +55,8 @@ type worker struct {
 	results *prometheus.CounterVec
 	queue   chan source
 	core    chan struct{} // a semaphore for Convert
+	// unreadable has the first refused layer of each repository. Only that one is logged.
+	unreadable *lru.Cache[oci.Repository, *source]
 
 	mu     sync.Mutex
 	queued map[oci.Digest]bool // includes layers that are being unpacked
@@ -63,7 +65,7 @@ type worker struct {
 func newWorker(parts Parts, log *slog.Logger) *worker {
 	w := &worker{
 		parts: parts, log: log, queue: make(chan source, maxQueued), core: make(chan struct{}, 1),
-		queued: map[oci.Digest]bool{},
+		queued: map[oci.Digest]bool{}, unreadable: lru.New[oci.Repository, *source](maxQueued, 0),
 	}
 	w.results = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "p2pd_unpack_layers_total",
@@ -164,6 +166,12 @@ func (w *worker) process(ctx context.Context, s source) {
 		err = errors.Join(err, w.record(s.digest, &unpackpb.FindReply{}, time.Now().Add(refusalLifetime)))
 		w.results.WithLabelValues(resultRefused).Inc()
 		w.log.Info("layer not unpacked", name, slog.Any("error", err))
+	case oci.IsRejection(err): // it is tried again, because the next host may bring a token
+		w.results.WithLabelValues(resultFailed).Inc()
+		if first := w.unreadable.GetOrSet(s.repo, &s); first == &s {
+			w.log.Info("no fast start for a private repository, until a server has a login for it",
+				slog.String("repository", s.repo.String()), slog.Any("error", err))
+		}
 	default:
 		w.results.WithLabelValues(resultFailed).Inc()
 		w.log.Warn("layer not unpacked", name, slog.Any("error", err))
@@ -272,11 +280,10 @@ func (w *worker) store(ctx context.Context, image io.ReaderAt, size int64) (oci.
 		return oci.Digest{}, err
 	}
 	defer func() { _ = upload.Close() }()
-	hash := sha256.New()
-	if _, err := upload.Append(ctx, io.TeeReader(io.NewSectionReader(image, 0, size), hash)); err != nil {
+	if _, err := upload.Append(ctx, io.NewSectionReader(image, 0, size)); err != nil {
 		return oci.Digest{}, err
 	}
-	d := oci.FromHash(oci.SHA256, hash)
+	d := upload.Digest()
 	if err := upload.Commit(ctx, d, blobstore.Origin{}); err != nil {
 		return oci.Digest{}, err
 	}

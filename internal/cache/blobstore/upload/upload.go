@@ -53,6 +53,9 @@ func (u *Upload) Repository() oci.Repository { return u.repo }
 // Offset returns how many bytes have arrived. It may be called at any time.
 func (u *Upload) Offset() int64 { return u.offset.Load() }
 
+// Digest returns the digest of the bytes that have arrived, with the algorithm of the upload.
+func (u *Upload) Digest() oci.Digest { return u.tally.Digest() }
+
 // usable returns ErrClosed after Commit, Cancel and Close, the error that broke the upload, or nil.
 func (u *Upload) usable() error {
 	if u.ended {
