@@ -128,7 +128,6 @@ func TestContainerdPulls(t *testing.T) {
 	for _, c := range []client{
 		{prefix: "library/app", query: "?ns=docker.io"},
 		{prefix: "team/tool", query: "?ns=quay.io"},
-		{prefix: "quay.io/team/tool", query: "?ns=quay.io"}, // override_path
 	} {
 		c.t, c.server, c.accept = t, server, accept
 		c.header = []string{"Accept-Encoding", "zstd;q=1.0, gzip;q=0.8, deflate;q=0.5"}

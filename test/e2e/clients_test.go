@@ -34,11 +34,6 @@ const (
 	anyToml = `[host."http://127.0.0.1:5000"]
   capabilities = ["pull", "resolve"]
 `
-	quayPathToml = `server = "https://quay.io"
-[host."http://127.0.0.1:5000/v2/quay.io"]
-  capabilities = ["pull", "resolve"]
-  override_path = true
-`
 )
 
 // mirrors is a registries.conf for podman, buildah and skopeo.
@@ -125,7 +120,6 @@ func (w *world) containerd(t *testing.T, h *netfarm.Host) []client {
 	}{
 		{"containerd by ns", map[string]string{"docker.io": hubToml, "quay.io": quayToml}},
 		{"containerd by default", map[string]string{"_default": anyToml}},
-		{"containerd by path", map[string]string{"docker.io": hubToml, "quay.io": quayPathToml}},
 	} {
 		namespace := strings.ReplaceAll(way.name, " ", "-")
 		clients = append(clients,

@@ -96,12 +96,13 @@ func (n Names) repository(path, ns string) (Repository, error) {
 }
 
 // inNamespace returns the repository for a request whose parameter "ns" names the upstream.
-// containerd may repeat the upstream as the first element of path; that element is dropped.
+// Only the hosted prefix may be repeated as the first element of path, as containerd does with override_path. An
+// upstream can have a repository that begins with its own name.
 func (n Names) inNamespace(path, upstream string) (Repository, error) {
 	if !n.Serves(upstream) {
 		return Repository{}, fmt.Errorf("%w: upstream %.100q is not configured", ErrNameUnknown, upstream)
 	}
-	if first, rest, ok := strings.Cut(path, "/"); ok && canonicalUpstream(first) == upstream {
+	if first, rest, ok := strings.Cut(path, "/"); ok && first == upstream && upstream == n.HostedPrefix {
 		path = rest
 	}
 	return n.complete(upstream, path), nil

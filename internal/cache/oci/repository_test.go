@@ -38,13 +38,8 @@ func TestRepositoryResolvesEveryFormOfName(t *testing.T) {
 			"org/app", "registry.example.com:5000",
 			oci.Repository{Upstream: "registry.example.com:5000", Path: "org/app"},
 		},
-		// ns repeated as the first element of the path.
-		{"ghcr.io/org/app", "ghcr.io", oci.Repository{Upstream: "ghcr.io", Path: "org/app"}},
-		{
-			"docker.io/library/nginx", "registry-1.docker.io",
-			oci.Repository{Upstream: "docker.io", Path: "library/nginx"},
-		},
-		{"docker.io/nginx", "docker.io", oci.Repository{Upstream: "docker.io", Path: "library/nginx"}},
+		// A repository may begin with the name of its upstream.
+		{"ghcr.io/org/app", "ghcr.io", oci.Repository{Upstream: "ghcr.io", Path: "ghcr.io/org/app"}},
 		// podman, or docker pull localhost:5000/ghcr.io/org/app.
 		{"ghcr.io/org/app", "", oci.Repository{Upstream: "ghcr.io", Path: "org/app"}},
 		{"ghcr.io/app", "", oci.Repository{Upstream: "ghcr.io", Path: "app"}},
@@ -179,9 +174,9 @@ func FuzzRepository(f *testing.F) {
 		if err != nil || again != r {
 			t.Fatalf("Repository(%q) = %v, %v; want %v, as it was written", r.String(), again, err, r)
 		}
-		again, err = names.Repository(r.String(), r.Upstream)
-		if err != nil || again != r {
-			t.Fatalf("Repository(%q, %q) = %v, %v; want %v", r.String(), r.Upstream, again, err, r)
+		again, err = names.Repository(r.Path, r.Upstream)
+		if r.Upstream != names.HostedPrefix && (err != nil || again != r) {
+			t.Fatalf("Repository(%q, %q) = %v, %v; want %v", r.Path, r.Upstream, again, err, r)
 		}
 	})
 }
