@@ -44,6 +44,8 @@ type Config struct {
 	Node string `json:"node"`
 	// HostedPrefix is the name of the farm's own registry, which exists only at the node.
 	HostedPrefix string `json:"hosted_prefix"`
+	// CertsDir has a directory with dockerd's certificates for each registry that needs some.
+	CertsDir string `json:"certs_dir"`
 	// Registries are the upstreams whose pulls go to the node, by their name in image references.
 	Registries map[string]Registry `json:"registries"`
 }

@@ -21,12 +21,17 @@ import (
 
 // A Proxy serves the connections of dockerd. New creates one.
 type Proxy struct {
+	// MaxReloadWait limits how long a reload waits. A container that logs through the proxy never lets it become idle.
+	MaxReloadWait time.Duration
+
 	hostedPrefix string
-	tls          *tls.Config             // nil: the proxy's files are bad
-	registries   map[string]http.Handler // by the host:port of a CONNECT
+	tls          *tls.Config        // nil: the proxy's files are bad
+	routers      map[string]*router // by the host:port of a CONNECT
+	node         *nodeWatch
 	hosted       http.Handler
 	plain        http.Handler // for requests that dockerd sends without TLS
 	dialer       dialer
+	buffers      bufferPool
 	log          *slog.Logger
 }
 
@@ -37,7 +42,10 @@ type Proxy struct {
 func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 	cfg, configErr := ReadConfig(dir)
 	certificate, certificateErr := cfg.ReadCertificate(dir)
-	p := &Proxy{hostedPrefix: cfg.HostedPrefix, dialer: dialer{parent.ProxyFunc()}, log: log}
+	p := &Proxy{
+		MaxReloadWait: 50 * time.Minute, hostedPrefix: cfg.HostedPrefix, dialer: dialer{parent.ProxyFunc()}, log: log,
+	}
+	p.node = &nodeWatch{address: cfg.Node, log: log, suspected: make(chan struct{}, 1)}
 	plain := newTransport()
 	plain.Proxy = func(r *http.Request) (*url.URL, error) { return p.dialer.parentFor(r.URL) }
 	p.plain = p.forward("http", "", plain)
@@ -48,9 +56,9 @@ func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 
 	p.tls = &tls.Config{Certificates: []tls.Certificate{*certificate}, MinVersion: tls.VersionTLS12}
 	p.hosted = p.newHosted(cfg.Node)
-	p.registries = map[string]http.Handler{}
-	for name, registry := range cfg.Registries {
-		p.registries[Address(name)] = p.forward("https", Address(name), p.newRouter(cfg.Node, name, registry))
+	p.routers = map[string]*router{}
+	for name := range cfg.Registries {
+		p.routers[Address(name)] = p.newRouter(cfg, name)
 	}
 	return p
 }
@@ -58,16 +66,18 @@ func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 // Serve serves the connections that the user with the ID user makes to l, until ctx ends. l must be on IPv4 loopback.
 //
 // After a value on reload, Serve returns as soon as it has no connection. It serves new ones until then, so the caller
-// can restart the process without interrupting a transfer.
+// can restart the process without interrupting a transfer. After Proxy.MaxReloadWait it closes the remaining ones.
 func (p *Proxy) Serve(ctx context.Context, l *net.TCPListener, user uint32, reload <-chan os.Signal) error {
 	listener := &userListener{TCPListener: l, user: user, log: p.log, logRefusal: rate.Sometimes{Interval: time.Minute}}
-	var stopper sync.WaitGroup
-	defer stopper.Wait()
+	var tasks sync.WaitGroup
+	defer tasks.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stopper.Go(func() {
+	tasks.Go(func() { p.node.run(ctx) })
+	tasks.Go(func() {
 		select {
 		case <-reload:
+			time.AfterFunc(p.MaxReloadWait, cancel)
 			listener.waitUntilIdle(ctx)
 		case <-ctx.Done():
 		}
@@ -120,8 +130,8 @@ func (p *Proxy) serveProxyRequest(w http.ResponseWriter, r *http.Request) {
 		refuse(client, http.StatusBadGateway, "the registry proxy's files are bad: run p2pctl setup docker --proxy")
 	case isHosted:
 		p.intercept(r.Context(), client, p.hosted)
-	case p.registries[target] != nil && !isGit:
-		p.intercept(r.Context(), client, p.registries[target])
+	case p.routers[target] != nil && !isGit && !p.routers[target].mustTunnel(r.Context()):
+		p.intercept(r.Context(), client, p.forward("https", target, p.routers[target]))
 	default:
 		p.tunnel(r.Context(), client, target)
 	}

@@ -1,6 +1,7 @@
 package dockerproxy_test
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -19,11 +20,13 @@ import (
 	"sync"
 	"syscall"
 	"testing"
+	"time"
 
 	"golang.org/x/net/http/httpproxy"
 
 	"github.com/pullonce/pullonce/internal/cache/dockerproxy"
 	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/test/process"
 )
 
 const (
@@ -44,6 +47,35 @@ type world struct {
 	user           uint32
 	reload         chan os.Signal
 	stopped        chan struct{}
+	maxReloadWait  time.Duration // 0: the default
+	log            lockedBuffer
+	frozen         sync.RWMutex // the node responds to nothing while it is locked
+}
+
+type lockedBuffer struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+func (b *lockedBuffer) Write(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.text.Write(p)
+}
+
+// await blocks until the proxy has logged text.
+func (b *lockedBuffer) await(t *testing.T, text string) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	check(t, process.Poll(ctx, func(context.Context) error {
+		b.mu.Lock()
+		defer b.mu.Unlock()
+		if !strings.Contains(b.text.String(), text) {
+			return fmt.Errorf("no %q in the log:\n%s", text, &b.text)
+		}
+		return nil
+	}))
 }
 
 func check(t *testing.T, err error) {
@@ -63,7 +95,13 @@ func describe(w http.ResponseWriter, name string, r *http.Request) {
 func newWorld(t *testing.T) *world {
 	t.Helper()
 	w := &world{dir: t.TempDir(), roots: x509.NewCertPool(), user: uint32(os.Geteuid())}
+	frozen := &w.frozen
 	w.node = httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		frozen.RLock()
+		defer frozen.RUnlock()
+		if strings.Contains(r.URL.Path, "slow") {
+			time.Sleep(7 * time.Second)
+		}
 		describe(w, "node", r)
 		if strings.Contains(r.URL.Path, "blocked") {
 			w.Header().Set(oci.BlockedHeader, "true")
@@ -84,7 +122,7 @@ func newWorld(t *testing.T) *world {
 
 	ca := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: w.registry.Certificate().Raw})
 	config := dockerproxy.Config{
-		Node: w.node.Listener.Addr().String(), HostedPrefix: "farm.internal",
+		Node: w.node.Listener.Addr().String(), HostedPrefix: "farm.internal", CertsDir: w.dir,
 		Registries: map[string]dockerproxy.Registry{mirrored: {CA: string(ca)}},
 	}
 	encoded, err := json.Marshal(config)
@@ -133,7 +171,8 @@ func (w *world) start(t *testing.T) *http.Transport {
 	t.Helper()
 	listener, err := net.ListenTCP("tcp4", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	check(t, err)
-	proxy := dockerproxy.New(w.dir, w.parent, slog.New(slog.DiscardHandler))
+	proxy := dockerproxy.New(w.dir, w.parent, slog.New(slog.NewTextHandler(&w.log, nil)))
+	proxy.MaxReloadWait = cmp.Or(w.maxReloadWait, proxy.MaxReloadWait)
 	ctx, cancel := context.WithCancel(t.Context())
 	w.reload, w.stopped = make(chan os.Signal), make(chan struct{})
 	go func() {
@@ -310,4 +349,68 @@ func TestAReloadWaitsUntilNoConnectionIsOpen(t *testing.T) {
 	}
 	client.CloseIdleConnections()
 	<-w.stopped
+}
+
+func TestAReloadEndsAlthoughAConnectionStaysOpen(t *testing.T) {
+	w := newWorld(t)
+	w.maxReloadWait = time.Millisecond
+	mustServe(t, w.start(t), "GET", "https://"+other+"/", "", "registry / token")
+	w.reload <- syscall.SIGHUP
+	select {
+	case <-w.stopped:
+	case <-time.After(time.Minute):
+		t.Error("the proxy still runs")
+	}
+}
+
+// P3, P16.
+func TestAFrozenNodeIsLeftOutUntilItResponds(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t)
+	client := w.start(t)
+	const path = "/v2/a/manifests/1"
+	var first sync.WaitGroup
+	defer first.Wait()
+	w.frozen.Lock()
+	thaw := sync.OnceFunc(w.frozen.Unlock)
+	defer thaw()
+	first.Go(func() { _, _, _ = send(client, "GET", "https://"+mirrored+path, "") })
+	w.log.await(t, "pulls bypass the node")
+	mustServe(t, client, "GET", "https://"+mirrored+path, "", "registry "+path+" token")
+	w.log.await(t, `reason="the node does not respond" total=1`)
+
+	thaw()
+	w.log.await(t, "pulls go to the node again")
+	mustServe(t, client, "GET", "https://"+mirrored+path, "", "node "+path+"?ns=example.com token")
+}
+
+func TestASlowOrFailedRequestLeavesTheNodeIn(t *testing.T) {
+	t.Parallel()
+	client := newWorld(t).start(t)
+	mustServe(t, client, "GET", "https://example.com/v2/503/manifests/1", "", "registry /v2/503/manifests/1 token")
+	for _, path := range []string{"/v2/slow/manifests/1", "/v2/a/manifests/1"} {
+		mustServe(t, client, "GET", "https://"+mirrored+path, "", "node "+path+"?ns=example.com token")
+	}
+}
+
+func TestDockerVerifiesARegistryWithANewCAItself(t *testing.T) {
+	w := newWorld(t)
+	config, err := dockerproxy.ReadConfig(w.dir)
+	check(t, err)
+	config.Registries[mirrored] = dockerproxy.Registry{}
+	encoded, err := json.Marshal(config)
+	check(t, err)
+	w.write(t, dockerproxy.ConfigFile, encoded)
+	client := w.start(t)
+
+	// As long as Docker has no CA of its own, the farm's images remain.
+	const path = "/v2/a/manifests/1"
+	mustServe(t, client, "GET", "https://example.com/v2/", "", "")
+	mustServe(t, client, "GET", "https://"+mirrored+path, "", "node "+path+"?ns=example.com token")
+
+	w.write(t, mirrored+"/ca.crt", nil)
+	mustServe(t, client, "GET", "https://example.com/v2/", "", "")
+	if isIntercepted(mustServe(t, client, "GET", "https://example.com/v2/", "", "registry /v2/ token")) {
+		t.Error("the proxy still opens TLS")
+	}
 }

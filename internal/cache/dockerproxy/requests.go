@@ -3,19 +3,14 @@ package dockerproxy
 import (
 	"cmp"
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"log/slog"
 	"net/http"
 	"net/http/httputil"
-	"regexp"
 	"strings"
 	"sync"
 	"time"
-
-	"github.com/pullonce/pullonce/internal/cache/oci"
 )
 
 const (
@@ -49,7 +44,7 @@ func (p *Proxy) forward(scheme, address string, transport http.RoundTripper) htt
 		},
 		Transport:     transport,
 		FlushInterval: -1,
-		BufferPool:    &bufferPool{},
+		BufferPool:    &p.buffers,
 		ErrorLog:      slog.NewLogLogger(p.log.Handler(), slog.LevelWarn),
 		ErrorHandler:  p.writeError,
 	}
@@ -70,6 +65,7 @@ func (p *Proxy) writeError(w http.ResponseWriter, r *http.Request, err error) {
 	}
 	entry := map[string]string{"code": "UNAVAILABLE", "message": "registry proxy: " + err.Error()}
 	w.Header().Set("Content-Type", "application/json")
+	w.Header().Set("Connection", "close") // the next connection may be a tunnel
 	w.WriteHeader(http.StatusBadGateway)
 	_ = json.NewEncoder(w).Encode(map[string]any{"errors": []any{entry}})
 }
@@ -87,75 +83,6 @@ func (p *Proxy) newHosted(node string) http.Handler {
 		r.Host = p.hostedPrefix
 		forward.ServeHTTP(w, r)
 	})
-}
-
-// A router sends each request for one mirrored registry to the node or to the registry.
-type router struct {
-	name       string // of the registry, such as docker.io
-	node       string // host:port
-	toNode     http.RoundTripper
-	toRegistry http.RoundTripper
-}
-
-func (p *Proxy) newRouter(node, name string, registry Registry) router {
-	toNode, toRegistry := newTransport(), newTransport()
-	toNode.ResponseHeaderTimeout = nodeTimeout
-	toRegistry.DialContext = p.dialer.dial
-	if registry.CA != "" {
-		roots, err := x509.SystemCertPool()
-		if err != nil {
-			roots = x509.NewCertPool()
-		}
-		roots.AppendCertsFromPEM([]byte(registry.CA))
-		toRegistry.TLSClientConfig = &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}
-	}
-	return router{name: name, node: node, toNode: toNode, toRegistry: toRegistry}
-}
-
-// RoundTrip returns the node's response to a pull if that is a success, or the refusal of a blocked image. Otherwise it
-// asks the registry, so every challenge that dockerd sees is the registry's own.
-func (t router) RoundTrip(r *http.Request) (*http.Response, error) {
-	if r.Header.Get(ProbeHeader) != "" { // it must not wait for the registry
-		return t.toNode.RoundTrip(t.forNode(r))
-	}
-	if !isPull(r) {
-		return t.toRegistry.RoundTrip(r)
-	}
-	response, err := t.toNode.RoundTrip(t.forNode(r))
-	if err == nil {
-		if response.StatusCode < http.StatusMultipleChoices || response.Header.Get(oci.BlockedHeader) != "" {
-			return response, nil
-		}
-		_ = response.Body.Close()
-	}
-	return t.toRegistry.RoundTrip(r)
-}
-
-// forNode returns r as containerd would send it to a mirror.
-func (t router) forNode(r *http.Request) *http.Request {
-	r = r.Clone(r.Context())
-	r.URL.Scheme, r.URL.Host, r.Host = "http", t.node, t.node
-	r.URL.RawQuery = strings.TrimPrefix(r.URL.RawQuery+"&ns="+t.name, "&")
-	return r
-}
-
-var contentPath = regexp.MustCompile(`^/v2/.+/(manifests|blobs|referrers)/[^/]+$`)
-
-// isPull reports whether r is clearly part of a pull.
-//
-// A push sends a HEAD to learn whether the registry has a blob or manifest already. If the node responded from its
-// cache or a pin, the push would skip the upload and report success. Such a HEAD accepts at most one media type, while
-// a pull accepts all types of manifests.
-func isPull(r *http.Request) bool {
-	found := contentPath.FindStringSubmatch(r.URL.Path)
-	if found == nil || r.ContentLength != 0 {
-		return false
-	}
-	if r.Method == http.MethodHead {
-		accepted := strings.Join(r.Header.Values("Accept"), ",")
-		return found[1] == "manifests" && strings.Count(accepted, "application/") > 1
-	}
-	return r.Method == http.MethodGet
 }
 
 // bufferPool has larger buffers than ReverseProxy's own, which saves system calls.

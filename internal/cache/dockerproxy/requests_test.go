@@ -37,7 +37,8 @@ func TestThePingOfASilentRegistryEndsBeforeDockerGivesUp(t *testing.T) {
 
 func TestAPullLeavesASilentNodeBeforeDockerGivesUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		router := new(Proxy).newRouter("127.0.0.1:5000", "ghcr.io", Registry{})
+		p := &Proxy{log: slog.New(slog.DiscardHandler), node: &nodeWatch{address: "127.0.0.1:5000"}}
+		router := p.newRouter(Config{}, "ghcr.io")
 		router.toNode.(*http.Transport).DialContext = silence
 		router.toRegistry = roundTripFunc(func(*http.Request) (*http.Response, error) {
 			return &http.Response{StatusCode: http.StatusOK}, nil
