@@ -26,6 +26,10 @@ components:
           items:
             type: string
           type: array
+        seeds:
+          items:
+            type: string
+          type: array
       required:
       - registry
       - peer
@@ -653,12 +657,16 @@ components:
           type: string
         next_pin_end:
           $ref: '#/components/schemas/imageapi.PinEnd'
+        no_udp:
+          type: boolean
         on_any_node:
           type: boolean
         peers:
           $ref: '#/components/schemas/Peers'
         pin_count:
           type: integer
+        proxy_problem:
+          type: string
         ring:
           $ref: '#/components/schemas/Ring'
         ring_disagreements:
@@ -756,12 +764,16 @@ components:
           type: string
         next_pin_end:
           $ref: '#/components/schemas/imageapi.PinEnd'
+        no_udp:
+          type: boolean
         on_any_node:
           type: boolean
         peers:
           $ref: '#/components/schemas/Peers'
         pin_count:
           type: integer
+        proxy_problem:
+          type: string
         ring:
           $ref: '#/components/schemas/Ring'
         ring_disagreements:

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/engineconfig"
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
 	"github.com/pullonce/pullonce/internal/cache/farm/peers"
 	"github.com/pullonce/pullonce/internal/cache/oci"
@@ -50,7 +51,7 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 		InPod: n.cfg.InPod, OnAnyNode: n.cfg.OnAnyNode, Trust: o.trustStatus(),
 		Addresses: adminapi.Addresses{
 			Registry: n.RegistryAddresses(), Peer: self.PeerAddr, Gossip: self.GossipAddr, Admin: n.cfg.AdminListen,
-			Containers: n.ContainerAddress(),
+			Containers: n.ContainerAddress(), Seeds: n.cfg.Gossip.Seeds,
 		},
 		Ring: adminapi.Ring{
 			Hash: fmt.Sprintf("%016x", view.Hash()), Epoch: view.Epoch(), Partitions: view.Partitions(),
@@ -83,6 +84,10 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 		s.Drain = new(adminapi.Drain(p))
 	}
 	s.Engine, s.Unkept = n.rollout.EngineStatus(), n.rollout.Unkept()
+	if n.cfg.HostFiles != nil {
+		s.ProxyProblem = engineconfig.ProxyProblem(n.cfg.HostFiles)
+	}
+	s.NoUDP = n.gossip.ReceivesNoUDP()
 	s.PinCount, s.NextPinEnd = len(n.pins.KnownPins()), n.pins.NextPinEnd()
 	alarms := slices.Concat([]string{usage.Alarm}, n.trust.Alarms(), n.portAlarms(), n.rollout.Alarms(),
 		[]string{n.gossip.Conflict()}, n.hostedAlarms())

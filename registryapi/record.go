@@ -28,7 +28,7 @@ type recording struct {
 // or without Config.Pulls.
 func (h *Handler) beginRecording(w *response, r *http.Request, q wire.Request) {
 	isContent := q.Kind == wire.KindManifest || q.Kind == wire.KindBlob
-	if h.cfg.Pulls == nil || !isContent {
+	if h.cfg.Pulls == nil || !isContent || strings.HasPrefix(q.Repo.Path, oci.CheckPrefix) {
 		return
 	}
 	name, _, _ := strings.Cut(r.UserAgent(), " ")

@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/adminclient"
 	"github.com/pullonce/pullonce/internal/admin/doctor"
 	"github.com/pullonce/pullonce/internal/admin/engineconfig"
 	"github.com/pullonce/pullonce/internal/cache/oci"
@@ -35,6 +36,9 @@ files, keeps all other settings, and reloads the engine. A test pull from each m
 registry must then reach the node, or setup restores the files. One line for each registry
 says which pulls use the farm. The command is idempotent. Run it as root, and run it again
 after you add an upstream or a registry's certificate, or upgrade Docker.
+
+If the engine reaches a registry with a proxy, mirror or CA that the farm lacks, setup leaves
+that registry alone, prints the setting for the node, and fails.
 
 containerd is restarted if its config_path was empty; containers keep running.
 
@@ -164,6 +168,9 @@ type setupPlan struct {
 	effects []string
 	done    string                      // the message after apply
 	routes  func() []engineconfig.Route // returns what apply has found; may be nil
+	// unreached are the upstreams that the farm does not reach, and failure is the error if one of them matters.
+	unreached []engineconfig.Unreached
+	failure   error
 }
 
 // mirrorSetup returns the plan that adds the mirror to an engine, or removes it with undo.
@@ -178,8 +185,12 @@ func (a *app) mirrorSetup(
 	if err != nil {
 		return setupPlan{}, err
 	}
+	m, plan, err := checkUpstreams(ctx, e, m, false)
+	if err != nil {
+		return plan, err
+	}
 	var routes []engineconfig.Route
-	plan := setupPlan{done: e.Name + " uses the mirror at " + m.Address + "."}
+	plan.done = e.Name + " uses the mirror at " + m.Address + "."
 	plan.apply = func(ctx context.Context, changes []engineconfig.Change) (err error) {
 		routes, err = e.Apply(ctx, m, changes)
 		if m.NotRunning { // no pull has proved the other routes
@@ -192,6 +203,60 @@ func (a *app) mirrorSetup(
 	plan.routes = func() []engineconfig.Route { return routes }
 	plan.changes, err = e.Plan(ctx, m)
 	return plan, err
+}
+
+// checkUpstreams returns m without the registries that only the engine reaches, and a plan that reports them.
+func checkUpstreams(
+	ctx context.Context, e engineconfig.Engine, m engineconfig.Mirror, withProxy bool,
+) (_ engineconfig.Mirror, plan setupPlan, err error) {
+	plan.unreached, err = e.CheckUpstreams(ctx, m, withProxy)
+	for _, u := range plan.unreached {
+		if u.Fix != "" && slices.Contains(m.Upstreams, u.Registry) {
+			plan.failure = cmp.Or(plan.failure, fmt.Errorf(
+				"%s reaches %s, but the farm does not: on all hosts, %s; then restart p2pd, and repeat this command",
+				e.Name, u.Registry, u.Fix))
+		}
+	}
+	return m.Without(plan.unreached), plan, err
+}
+
+// allRoutes returns the routes that apply has found, together with what is known about the farm's way to each registry.
+func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
+	if p.routes != nil {
+		routes = p.routes()
+	}
+	for _, u := range p.unreached {
+		at := slices.IndexFunc(routes, func(r engineconfig.Route) bool { return r.Registry == u.Registry })
+		if at < 0 {
+			at, routes = len(routes), append(routes, engineconfig.Route{Registry: u.Registry})
+		}
+		if u.Fix == "" {
+			routes[at].Unchecked = u.Cause
+		} else {
+			routes[at].Reach, routes[at].Reason = engineconfig.NotAtAll, "the farm does not reach it: "+u.Fix
+		}
+	}
+	return routes
+}
+
+// routesText returns a line for each route. Registries that bypass the farm for the same reason share one.
+func routesText(routes []engineconfig.Route) string {
+	count := map[string]int{} // by summary
+	for _, r := range routes {
+		count[r.Summary()]++
+	}
+	var text strings.Builder
+	for _, r := range routes {
+		name, same := r.Registry, count[r.Summary()]
+		if r.Reach == engineconfig.NotAtAll && same > 1 {
+			name += fmt.Sprintf(" and %d more", same-1)
+			count[r.Summary()] = 0
+		}
+		if same > 0 {
+			_, _ = fmt.Fprintf(&text, "%-20s %s\n", name, printable(r.Summary()))
+		}
+	}
+	return text.String()
 }
 
 // setUp prints the files that a plan changes and its effects, and applies it. With dryRun, it only prints the diff.
@@ -217,19 +282,17 @@ func (a *app) setUp(ctx context.Context, name string, plan setupPlan, dryRun boo
 	}
 	files := plural(len(plan.changes), "file")
 	if dryRun {
-		return a.print(result, files+" would change.\n")
+		return cmp.Or(a.print(result, files+" would change.\n"), plan.failure)
 	}
 	if err := plan.apply(ctx, plan.changes); err != nil {
 		return err
 	}
-	if plan.routes != nil {
-		result.Registries = plan.routes()
+	result.Registries = plan.allRoutes()
+	summary := files + " changed."
+	if plan.failure == nil {
+		summary += " " + plan.done
 	}
-	var text strings.Builder
-	for _, r := range result.Registries {
-		_, _ = fmt.Fprintf(&text, "%-20s %s\n", r.Registry, printable(r.Summary()))
-	}
-	return a.print(result, text.String()+files+" changed. "+plan.done+"\n")
+	return cmp.Or(a.print(result, routesText(result.Registries)+summary+"\n"), plan.failure)
 }
 
 // mirror returns the mirror to configure: given, if the flags have set it, or else the one that the node reports.
@@ -307,6 +370,9 @@ func selectEngines(names []string) ([]engineconfig.Engine, error) {
 // examine runs all checks of p2pctl doctor, and prints each result when it is known.
 func (a *app) examine(ctx context.Context, engines []engineconfig.Engine, image string) error {
 	n, err := a.client.Node(ctx, a.queryTimeout())
+	if _, isDown := errors.AsType[*adminclient.UnreachableError](err); isDown {
+		return cmp.Or(a.examineService(ctx), err)
+	}
 	if err != nil {
 		return err
 	}
@@ -338,6 +404,29 @@ func (a *app) examine(ctx context.Context, engines []engineconfig.Engine, image 
 	}
 	report(doctor.Farm(n, probes, catalog)...)
 	return cmp.Or(a.print(doctorResults{header, all}, ""), doctorVerdict(all))
+}
+
+// examineService prints what may keep the installed node from running. It prints nothing without the package.
+func (a *app) examineService(ctx context.Context) error {
+	state := engineconfig.ServiceState(ctx)
+	if state == "" {
+		return nil
+	}
+	results := []doctor.Result{{
+		Check: "service", Level: doctor.Failed, Text: "p2pd.service is " + state,
+		Hint: "see journalctl -u p2pd, and run sudo systemctl restart p2pd",
+	}}
+	problems, _ := a.configProblems(ctx, nil) // the state of the service is useful alone
+	for _, p := range problems {
+		results = append(results, doctor.Result{
+			Check: "config", Level: doctor.Failed, Text: strings.TrimSpace(configText([]configProblem{p})),
+		})
+	}
+	var text strings.Builder
+	for _, r := range results {
+		text.WriteString(resultText(r, useColour(a.stdout)))
+	}
+	return a.print(doctorResults{header, results}, text.String())
 }
 
 // doctorResults is the result of doctor.

@@ -4,9 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strconv"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -103,7 +106,7 @@ func keepToken(path string, fresh token.Token) (token.Token, error) {
 			return token.Token{}, err
 		}
 	}
-	text, err := os.ReadFile(path)
+	text, err := readOwnFile(path)
 	if err != nil {
 		return token.Token{}, err
 	}
@@ -112,6 +115,28 @@ func keepToken(path string, fresh token.Token) (token.Token, error) {
 		return token.Token{}, fmt.Errorf("%s: %w", path, err)
 	}
 	return kept, nil
+}
+
+// readOwnFile reads a file that belongs to this user, to root, or to the user who ran sudo. Anybody else who can write
+// to its directory could have planted it. That includes a symbolic link to a file whose content they know.
+func readOwnFile(path string) ([]byte, error) {
+	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NOFOLLOW|syscall.O_NONBLOCK, 0)
+	if errors.Is(err, syscall.ELOOP) {
+		return nil, fmt.Errorf("%s is a symbolic link, which another user may have planted", path)
+	}
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = f.Close() }()
+	info, err := f.Stat()
+	if err != nil {
+		return nil, err
+	}
+	owner := int(info.Sys().(*syscall.Stat_t).Uid)
+	if owner != 0 && owner != os.Geteuid() && strconv.Itoa(owner) != os.Getenv("SUDO_UID") {
+		return nil, fmt.Errorf("%s belongs to another user, who would own the farm: use a directory of your own", path)
+	}
+	return io.ReadAll(f)
 }
 
 // printTokens prints the two tokens of a farm. If they are in files in dir, the text shows their

@@ -16,6 +16,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/adminclient"
 	"github.com/pullonce/pullonce/internal/admin/engineconfig"
 	"github.com/pullonce/pullonce/internal/cache/farm/gossip"
@@ -47,7 +48,10 @@ servers. Run it as root, after you have installed the package. It is safe to rep
 
 With an agent token, nothing changes if the seeds refuse the token, or if the peer port of a
 seed is closed. If no seed responds, the node waits for one. All other settings and comments
-in p2pd.yaml are kept, and no engine is restarted without a question.`,
+in p2pd.yaml are kept, and no engine is restarted without a question.
+
+The exit code is 3 if the host is set up, but has not met the farm or has a closed port. The
+first server of a new farm gets 0 if its own address is among the seeds.`,
 		Example: "  p2pctl join 10.0.0.11 10.0.0.12 10.0.0.13 --token-file agent.token",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: a.command(func(ctx context.Context, seeds []string) error {
@@ -92,7 +96,8 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 			return err
 		}
 	}
-	isAccepted, err := a.checkSeeds(ctx, tok, seeds)
+	addresses := withGossipPort(seeds)
+	check, err := a.checkSeeds(ctx, tok, addresses)
 	if err != nil {
 		return err
 	}
@@ -100,23 +105,69 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 		return a.printJoinPlan(plan, engines, o)
 	}
 
-	if err := plan.Apply(ctx, tok.Text()); err != nil {
+	if err := plan.Apply(ctx, tok.Text(), !a.runsWith(ctx, tok, addresses)); err != nil {
 		return err
 	}
 	if err := a.prepare(); err != nil { // the node's socket exists now
 		return err
 	}
-	if isAccepted {
-		_ = retryFor(ctx, joinWait, a.checkJoined) // the status says what is missing
+	if check.Accepted {
+		_ = retryFor(ctx, joinWait, a.checkJoined) // reportJoin says what is missing
 	}
 	if err := a.setUpEngines(ctx, engines, o); err != nil {
 		return fmt.Errorf("the node is running, but %w", err)
+	}
+	isFirstServer := tok.IsServer() && check.HasSelf && !check.Accepted
+	return a.reportJoin(ctx, isFirstServer)
+}
+
+// runsWith reports whether a node is running with this token and these seeds. After an interrupted join, only its files
+// have them.
+func (a *app) runsWith(ctx context.Context, tok token.Token, seeds []string) bool {
+	n, err := a.client.Node(ctx, a.queryTimeout())
+	isCurrent := slices.Equal(n.Addresses.Seeds, seeds) && n.Trust.CA == tok.Farm() && n.Trust.Server == tok.IsServer()
+	return err == nil && isCurrent
+}
+
+// reportJoin prints the summary of the farm's status. It returns an error with exit code 3 if this host cannot take
+// part in the farm. Other problems of the farm do not count.
+func (a *app) reportJoin(ctx context.Context, isFirstServer bool) error {
+	problem := a.checkJoined(ctx)
+	if problem == nil {
+		problem = retryFor(ctx, joinWait, func(context.Context) error { return a.checkPorts(ctx) })
 	}
 	s, err := a.client.BriefStatus(ctx, a.queryTimeout())
 	if err != nil {
 		return err
 	}
-	return a.print(s, printable(plural(s.Totals.Members, "member")+". "+s.Summary)+"\n")
+	summary := s.Summary
+	if isFirstServer && errors.Is(problem, errAlone) {
+		summary, problem = "This is the first server of its farm. It serves pulls, and waits for the others.", nil
+	}
+	err = a.print(s, printable(plural(s.Totals.Members, "member")+". "+summary)+"\n")
+	if err != nil || problem == nil {
+		return err
+	}
+	return &exitError{exitDegraded, fmt.Errorf("this host is set up, but %w", problem)}
+}
+
+// checkPorts returns an error unless the node can exchange gossip and connections with at least one member.
+func (a *app) checkPorts(ctx context.Context) error {
+	probes, err := a.client.Probe(ctx)
+	if err != nil {
+		return err
+	}
+	n, err := a.client.Node(ctx, a.queryTimeout())
+	if err != nil {
+		return err
+	}
+	if !slices.ContainsFunc(probes.Members, func(m adminapi.MemberProbe) bool { return m.ReachesBack }) {
+		return errors.New("no member can connect to " + n.Addresses.Peer + ": open that TCP port on all hosts")
+	}
+	if !slices.ContainsFunc(probes.Members, func(m adminapi.MemberProbe) bool { return m.UDP }) {
+		return errors.New("no gossip arrives at " + n.Addresses.Gossip + " over UDP: open that port on all hosts")
+	}
+	return nil
 }
 
 // nodeConfigFile returns the path of the installed node's configuration.
@@ -124,6 +175,9 @@ func nodeConfigFile() string { return cmp.Or(os.Getenv("P2PD_CONFIG"), "/etc/p2p
 
 // readToken returns the token in the file, if it has the role that the flags expect.
 func (o joinOptions) readToken() (token.Token, error) {
+	if token.Resembles(o.tokenFile) {
+		return token.Token{}, usageError("--token-file takes the name of a file with the token, or - for stdin")
+	}
 	text, err := readInput(o.tokenFile)
 	if err != nil {
 		return token.Token{}, err
@@ -178,18 +232,23 @@ func (a *app) checkMayLeave(ctx context.Context, tok token.Token, dataDir string
 	return nil
 }
 
-// checkSeeds reports whether a seed accepts the token. For an agent it returns an error if joining cannot work. A
-// server only gets a warning, because the other servers may not have joined yet.
-func (a *app) checkSeeds(ctx context.Context, tok token.Token, seeds []string) (isAccepted bool, _ error) {
+// withGossipPort returns the seeds as host:port.
+func withGossipPort(seeds []string) []string {
 	addresses := slices.Clone(seeds)
 	for i, seed := range seeds {
 		if _, _, err := net.SplitHostPort(seed); err != nil {
 			addresses[i] = net.JoinHostPort(strings.Trim(seed, "[]"), strconv.Itoa(gossip.DefaultPort))
 		}
 	}
+	return addresses
+}
+
+// checkSeeds tries the token at the seeds. For an agent it returns an error if joining cannot work. A server only gets
+// a warning, because the other servers may not have joined yet.
+func (a *app) checkSeeds(ctx context.Context, tok token.Token, addresses []string) (trust.SeedCheck, error) {
 	check, err := trust.CheckSeeds(ctx, hostnet.OS{}, tok, addresses)
 	if err != nil {
-		return false, err
+		return check, err
 	}
 	problem := check.Closed
 	if !check.Accepted {
@@ -197,13 +256,13 @@ func (a *app) checkSeeds(ctx context.Context, tok token.Token, seeds []string) (
 	}
 	switch {
 	case problem != nil && !tok.IsServer():
-		return false, fmt.Errorf("nothing has changed: %w", problem)
+		return check, fmt.Errorf("nothing has changed: %w", problem)
 	case problem != nil:
 		a.inform("warning: %v", problem)
 	case !check.Accepted:
 		a.inform("no other seed responds yet, so the node will wait for one of %s", strings.Join(addresses, ", "))
 	}
-	return check.Accepted, nil
+	return check, nil
 }
 
 func (a *app) printJoinPlan(plan engineconfig.Join, engines []engineconfig.Engine, o joinOptions) error {
@@ -228,12 +287,15 @@ func (a *app) printJoinPlan(plan engineconfig.Join, engines []engineconfig.Engin
 	return a.print(result, result.Diff+"* "+strings.Join(result.Effects, "\n* ")+"\nNothing has changed.\n")
 }
 
+var errAlone = errors.New("its node has met no other member yet: check the seeds, and that their port " +
+	strconv.Itoa(gossip.DefaultPort) + " is open. The node keeps trying")
+
 // checkJoined returns nil when the node has met another member.
 func (a *app) checkJoined(ctx context.Context) error {
 	list, err := a.client.Hosts(ctx, a.queryTimeout())
 	isJoining := func(m member.Member) bool { return m.ID == list.Self && m.State == member.Joining }
 	if err == nil && (len(list.Hosts) < 2 || slices.ContainsFunc(list.Hosts, isJoining)) {
-		return errors.New("the node is still joining")
+		return errAlone
 	}
 	return err
 }

@@ -41,33 +41,30 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 	if err != nil {
 		return setupPlan{}, err
 	}
-	mirror, err := a.mirrorSetup(ctx, e, engineconfig.Mirror{}, false)
+	m, plan, err := checkUpstreams(ctx, e, m, true)
 	if err != nil {
-		return setupPlan{}, err
+		return plan, err
 	}
 	proxy, err := e.PlanProxy(ctx, m)
-	var routes []engineconfig.Route
-	plan := setupPlan{
-		changes: slices.Concat(mirror.changes, proxy.Changes), effects: proxy.Effects,
-		done: "docker pulls through the proxy.", routes: func() []engineconfig.Route { return routes },
+	if err != nil {
+		return plan, err
 	}
+	mirror, err := e.After(proxy).Plan(ctx, m)
+	var routes []engineconfig.Route
+	plan.changes, plan.effects = slices.Concat(proxy.Changes, mirror), proxy.Effects
+	plan.done, plan.routes = "docker pulls through the proxy.", func() []engineconfig.Route { return routes }
 	plan.apply = func(ctx context.Context, _ []engineconfig.Change) error {
 		if err := mayRestart(ctx, proxy); err != nil {
-			return err
-		}
-		if len(mirror.changes) > 0 {
-			if err := mirror.apply(ctx, mirror.changes); err != nil {
-				return err
-			}
-		}
-		proxy, err := e.PlanProxy(ctx, m) // the mirror may have changed daemon.json
-		if err != nil {
 			return err
 		}
 		if err := e.ApplyProxy(ctx, m, proxy); err != nil {
 			return err
 		}
-		routes, err = e.Routes(ctx, m)
+		mirror, err := e.Plan(ctx, m) // the proxy may have changed daemon.json
+		if err != nil {
+			return err
+		}
+		routes, err = e.Apply(ctx, m, mirror)
 		return err
 	}
 	return plan, err

@@ -8,4 +8,5 @@ runcmd:
   - apt-get install -y -o DPkg::Lock::Timeout=300 /var/cache/pullonce.deb
   - |
     echo 'gossip: {forget_after: 15m}' >>/etc/p2pd/p2pd.yaml
-  - p2pctl join 10.0.0.11 10.0.0.12 10.0.0.13 --token-file /root/agent.token
+  # Exit code 3: the host is set up, but has not met the farm yet. Hosts may start in any order.
+  - p2pctl join 10.0.0.11 10.0.0.12 10.0.0.13 --token-file /root/agent.token || [ $? = 3 ]

@@ -188,7 +188,8 @@ func (f *proxyFarm) startCompanyProxy(t *testing.T) *companyProxy {
 
 // addUntrusted starts a registry on one port that the machines resolve, but do not trust. Without TLS, it has port 80.
 func (f *proxyFarm) addUntrusted(t *testing.T, name string, cfg hub.Config) {
-	at := f.addHost(t, name[:4])
+	f.seed++
+	at := f.addHost(t, fmt.Sprint(name[:4], f.seed))
 	address, scheme := netip.AddrPortFrom(at.Addr(), 443), "https://"
 	if cfg.TLS == nil {
 		address, scheme = netip.AddrPortFrom(at.Addr(), 80), "http://"
@@ -211,20 +212,24 @@ func (f *proxyFarm) addCompanyRegistries(t *testing.T) {
 	basic.Basic = true
 	f.addRegistry(t, ecr, basic, netfarm.OneName(ecr))
 	f.addUntrusted(t, "plain.corp", hub.Config{AuthOff: true})
-	for _, name := range []string{"harbor.corp", "mutual.corp"} {
-		config, ca, err := hub.SelfSigned(name)
-		check(t, err)
-		dir := "/etc/docker/certs.d/" + name
-		f.each(fmt.Sprintf("mkdir -p %s && echo '%s' | tee %[1]s/ca.crt >/etc/p2pd/%[3]s.crt", dir, ca, name))
-		if name == "mutual.corp" {
-			config.ClientAuth = tls.RequireAnyClientCert
-			f.each("openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=docker -keyout " +
-				dir + "/client.key -out " + dir + "/client.cert")
-		}
-		cfg := newAccounts()
-		cfg.TLS = config
-		f.addUntrusted(t, name, cfg)
+	f.addWithOwnCA(t, "harbor.corp")
+	f.addWithOwnCA(t, "mutual.corp")
+}
+
+// addWithOwnCA starts a registry, and writes its CA for Docker and for the node.
+func (f *proxyFarm) addWithOwnCA(t *testing.T, name string) {
+	config, ca, err := hub.SelfSigned(name)
+	check(t, err)
+	dir := "/etc/docker/certs.d/" + name
+	f.each(fmt.Sprintf("mkdir -p %s && echo '%s' | tee %[1]s/ca.crt >/etc/p2pd/%[3]s.crt", dir, ca, name))
+	if name == "mutual.corp" {
+		config.ClientAuth = tls.RequireAnyClientCert
+		f.each("openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=docker -keyout " +
+			dir + "/client.key -out " + dir + "/client.cert")
 	}
+	cfg := newAccounts()
+	cfg.TLS = config
+	f.addUntrusted(t, name, cfg)
 }
 
 func TestTheRegistryProxyKeepsTheSettingsOfACompany(t *testing.T) {

@@ -47,7 +47,9 @@ systemctl start docker || { journalctl -u docker --no-pager >&2; exit 1; }`
 type proxyFarm struct {
 	hosts      []*host
 	registries map[string]*hub.Hub // by name, such as docker.io
-	seed       uint64
+	// registryHosts has the hosts of the registries that the machines trust.
+	registryHosts map[string]*netfarm.Host
+	seed          uint64
 }
 
 func newAccounts() hub.Config {
@@ -62,6 +64,7 @@ func newProxyFarm(t *testing.T, dockers ...string) *proxyFarm {
 		names[i] = fmt.Sprint("host", i+1)
 	}
 	f := &proxyFarm{hosts: newHosts(t, names...), registries: map[string]*hub.Hub{}}
+	f.registryHosts = map[string]*netfarm.Host{}
 	f.addRegistry(t, "docker.io", newAccounts(), netfarm.DockerHub())
 	f.addRegistry(t, "ghcr.io", newAccounts(), netfarm.OneName("ghcr.io"))
 	for i, h := range f.hosts {
@@ -81,7 +84,8 @@ func (f *proxyFarm) addHost(t *testing.T, name string) *netfarm.Host {
 
 func (f *proxyFarm) addRegistry(t *testing.T, name string, cfg hub.Config, names netfarm.HubNames) {
 	t.Helper()
-	f.registries[name] = startRegistry(t, f.addHost(t, name[:4]), cfg, names, f.hosts)
+	f.registryHosts[name] = f.addHost(t, name[:4])
+	f.registries[name] = startRegistry(t, f.registryHosts[name], cfg, names, f.hosts)
 }
 
 // join starts the nodes, with further lines in their configuration.
@@ -100,7 +104,7 @@ func (f *proxyFarm) join(config string) {
 	}
 	for _, h := range f.hosts {
 		h.until("", "curl -f http://127.0.0.1:5080/readyz")
-		h.until(fmt.Sprintf(": %d members,", len(f.hosts)), "p2pctl status || true")
+		h.until(fmt.Sprintf(": %d member", len(f.hosts)), "p2pctl status || true")
 	}
 }
 
@@ -234,6 +238,7 @@ func TestTheRegistryProxy(t *testing.T) {
 			f.pushAndPullHosted(t)
 		}},
 		{"the package stays until the proxy is off", f.undoRestoresDocker},
+		{"setup leaves a registry alone that only Docker's proxy reaches", f.setupWantsTheEnginesProxy},
 	})
 }
 

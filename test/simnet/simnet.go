@@ -71,6 +71,7 @@ type Host struct {
 
 	networkLink                NetworkLink
 	disconnected               bool
+	dropsUDP                   bool
 	upBusyUntil, downBusyUntil time.Time
 	listeners                  map[endpoint]*listener
 	packetConns                map[endpoint]*packetConn

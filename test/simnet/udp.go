@@ -27,6 +27,13 @@ type packet struct {
 	arrival time.Time
 }
 
+// DropUDP says whether the host's firewall drops all incoming UDP packets.
+func (h *Host) DropUDP(drop bool) {
+	h.network.mu.Lock()
+	defer h.network.mu.Unlock()
+	h.dropsUDP = drop
+}
+
 // ListenPacket implements hostnet.Network.
 func (p *Process) ListenPacket(_ context.Context, network, address string) (net.PacketConn, error) {
 	p.host.network.mu.Lock()
@@ -53,7 +60,7 @@ func (c *packetConn) WriteTo(b []byte, address net.Addr) (int, error) {
 	}
 	to := targets[0]
 	remote := host.destination(to.Addr())
-	if !host.network.isOpen(host, remote) {
+	if !host.network.isOpen(host, remote) || remote.dropsUDP {
 		return len(b), nil
 	}
 	if receiver := lookup(remote.packetConns, to); receiver != nil {

@@ -38,6 +38,10 @@ type NodeStatus struct {
 	// restarts.
 	LastEngineRequest time.Time             `json:"last_engine_request,omitzero"`
 	Engine            imageapi.EngineStatus `json:"engine,omitzero"`
+	// ProxyProblem says why Docker does not use the registry proxy that is set up on this host.
+	ProxyProblem string `json:"proxy_problem,omitempty"`
+	// NoUDP says that the node knows other members, but receives no gossip over UDP.
+	NoUDP bool `json:"no_udp,omitempty"`
 	// PinCount is the number of pins that the node knows. NextPinEnd is the first of them to expire; zero if none
 	// expires.
 	PinCount   int               `json:"pin_count,omitempty"`
@@ -65,6 +69,8 @@ type Addresses struct {
 	Gossip     string       `json:"gossip"`
 	Admin      string       `json:"admin"`
 	Containers string       `json:"containers,omitempty"`
+	// Seeds is the key join with which the node has started.
+	Seeds []string `json:"seeds,omitempty"`
 }
 
 // Ring describes the hash ring that a node uses. Nodes that know the same members have the same Hash.

@@ -23,9 +23,10 @@ const (
 	WarnBlocked     = "blocked"     // engines still run or have a blocked image
 	WarnOutdated    = "outdated"    // containers run an earlier version of a pinned tag
 	WarnUnreachable = "unreachable" // a member did not respond
+	WarnQuorum      = "quorum"      // too few voters run
 	WarnServers     = "servers"     // no server responds
 	WarnAlarm       = "alarm"       // a member reports a problem
-	WarnRing        = "ring"        // members use different rings
+	WarnRing        = "ring"        // members use different rings, or gossip gets no UDP
 	WarnUpstream    = "upstream"    // requests to an upstream fail
 	WarnRestore     = "restore"     // hosts remember a catalog that no server has
 	WarnCatalog     = "catalog"     // members cannot use the catalog, or it has a problem

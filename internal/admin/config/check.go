@@ -76,6 +76,9 @@ func (l *loader) checkPaths() {
 // checkTrust rejects a malformed trust.token, and one that is set together with trust.token_file.
 func (l *loader) checkTrust() {
 	t := l.settings.Node.Trust
+	if token.Resembles(t.TokenFile) {
+		l.wrong("trust.token_file", "this is a token: want the name of a file that contains it")
+	}
 	if t.Token != "" && t.TokenFile != "" {
 		l.wrong("trust.token_file", "trust.token is also set: use only one of them")
 	}

@@ -308,6 +308,13 @@ func TestTheTokenMustBeValidAndGivenOnce(t *testing.T) {
 	}
 }
 
+func TestATokenInPlaceOfItsFileIsNotRepeated(t *testing.T) {
+	_, err := config.Load(config.Sources{File: file(t, "trust: {token_file: "+serverToken+"}")})
+	if err == nil || strings.Contains(err.Error(), serverToken) {
+		t.Errorf("Load = %v; want an error without the token", err)
+	}
+}
+
 func TestListenersOnTheSameAddressAreReported(t *testing.T) {
 	for text, clash := range map[string]bool{
 		"registry: {listen: '127.0.0.1:5080'}":                            true,

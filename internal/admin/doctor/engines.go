@@ -12,13 +12,18 @@ import (
 
 // checkEngines returns a result for each engine, followed by those for its registries. An engine without the mirror is
 // only a warning when another one has it, because the host may not use both.
-func checkEngines(ctx context.Context, engines []engineconfig.Engine, m engineconfig.Mirror) (results []Result) {
+func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engineconfig.Mirror) (results []Result) {
 	if len(engines) == 0 {
 		return []Result{{noEngine, Warning, "no container engine is installed", "install one, then run p2pctl setup"}}
 	}
 	anyUsesMirror := false
 	for _, e := range engines {
-		routes, err := e.Routes(ctx, m)
+		unreached, err := e.CheckUpstreams(ctx, all, false)
+		m := all.Without(unreached)
+		var routes []engineconfig.Route
+		if err == nil {
+			routes, err = e.Routes(ctx, m)
+		}
 		var inUse []string
 		if err == nil {
 			inUse, err = e.ImageRegistries(ctx)
@@ -38,17 +43,35 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, m engineco
 				"add " + m.HostedPrefix + " to Docker's NO_PROXY",
 			})
 		}
-		results = append(results, checkRegistries(e.Name, m, routes, inUse)...)
+		results = append(results, checkRegistries(e.Name, all, routes, inUse)...)
+		results = append(results, checkUnreached(e.Name, all, unreached)...)
 	}
 	for i, r := range results {
-		if anyUsesMirror && r.Level == Failed && r.Check != proxyCheck {
+		if anyUsesMirror && r.Level == Failed && r.Check != proxyCheck && r.Check != farmCheck {
 			results[i].Level = Warning
 		}
 	}
 	return results
 }
 
-const proxyCheck = "proxy"
+const proxyCheck, farmCheck = "proxy", "farm"
+
+// checkUnreached returns a result for each upstream that the farm does not reach. A built-in one is only a notice,
+// unless the engine tries the node for it.
+func checkUnreached(engine string, m engineconfig.Mirror, unreached []engineconfig.Unreached) (results []Result) {
+	for _, u := range unreached {
+		r := Result{farmCheck, Warning, u.Cause, "see p2pctl status, and run p2pctl doctor on a server"}
+		if u.Fix != "" {
+			r.Level, r.Text = Failed, engine+" reaches "+u.Registry+", but the farm does not"
+			r.Hint = "on all hosts, " + u.Fix + "; then restart p2pd, and run p2pctl setup " + engine
+		}
+		if !slices.Contains(m.Upstreams, u.Registry) && !u.IsMirrored {
+			r.Level = Notice
+		}
+		results = append(results, r)
+	}
+	return results
+}
 
 func checkProxy(ctx context.Context, docker engineconfig.Engine, m engineconfig.Mirror) Result {
 	if err := docker.CheckProxy(ctx, m); err != nil {

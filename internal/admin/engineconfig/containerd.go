@@ -199,12 +199,13 @@ func inspectContainerd(ctx context.Context, e Engine, m Mirror) (prober, error) 
 		return prober{}, err
 	}
 	tree := hostsTree{configPath: cmp.Or(path, filepath.Join(e.Dir, "certs.d"))}
+	p, proxy := tree.fileProber(m), unitProxy(ctx, "containerd.service")
+	p.settings = func(registry string) registrySettings { return tree.settings(m, registry, proxy) }
 	if !hasCRI {
-		return tree.fileProber(m), nil
+		return p, nil
 	}
-	p := prober{probe: e.probeCRI, expect: func(registry string) Route {
-		return tree.route(Route{Registry: registry, Reach: ThroughFarm}, m)
-	}}
+	p.probe = e.probeCRI
+	p.expect = func(registry string) Route { return tree.route(Route{Registry: registry, Reach: ThroughFarm}, m) }
 	if path == "" {
 		p.advice = "; config_path is empty"
 	} else if strings.Contains(path, ":") {

@@ -23,6 +23,21 @@ func LacksMirror(host fs.FS, port string) bool {
 	return !slices.ContainsFunc(Engines(), func(e Engine) bool { return mayName(host, e.Dir[1:], ":"+port) })
 }
 
+// ProxyProblem says why Docker's pulls do not get through the registry proxy that setup has turned on, or returns "".
+// host is the host's root directory.
+func ProxyProblem(host fs.FS) string {
+	if _, err := fs.Stat(host, proxyDropInPath[1:]); err != nil {
+		return ""
+	}
+	if count, _ := fs.ReadFile(host, overridesPath); len(count) > 0 && count[0] != '0' {
+		return "proxies in daemon.json overrides the registry proxy, so Docker's pulls bypass the farm"
+	}
+	if _, err := fs.Stat(host, stoppedPath); err == nil {
+		return "p2pd-proxy.socket is stopped, so Docker reaches no registry"
+	}
+	return ""
+}
+
 // HostsDirEnv names the variable with which the chart tells its containers the directory of containerd's hosts.toml
 // files.
 const HostsDirEnv = "P2PCTL_HOSTS_DIR"

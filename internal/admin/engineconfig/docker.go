@@ -11,11 +11,16 @@ import (
 	"slices"
 	"strings"
 
+	"golang.org/x/net/http/httpproxy"
+
 	"github.com/pullonce/pullonce/internal/cache/dockerproxy"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 )
 
-const daemonFile = "daemon.json"
+const (
+	daemonFile     = "daemon.json"
+	dockerCertsDir = "/etc/docker/certs.d" // Podman reads it too
+)
 
 // planDocker returns the changes that make m the first of registry-mirrors in daemon.json, and the first host in the
 // hosts.toml of other upstreams if this dockerd reads those files.
@@ -36,6 +41,9 @@ func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 		return nil, err
 	}
 	files, err := info.hosts(e).plan(e, m, info.withHostsFile(e, m, m.all()))
+	if m.skipsDockerHub {
+		return files, err
+	}
 	return append([]Change{c}, files...), err
 }
 
@@ -89,6 +97,8 @@ func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 		return "this Docker has mirrors only for Docker Hub; run p2pctl setup docker --proxy"
 	case !isFromSetup(own.Text, m):
 		return ""
+	case e.isProxied(i, registry): // with a mirror, Docker would try each request without its login first
+		return "the registry proxy applies"
 	case registry == oci.DockerHub && !own.Exists && !hasDefault:
 		return "registry-mirrors applies"
 	case mayBeInsecure(registry, config.Insecure):
@@ -115,11 +125,34 @@ func dockerRoute(e Engine, info dockerInfo, m Mirror, registry string) Route {
 
 func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 	info, err := e.queryDocker(ctx)
+	if err != nil {
+		return prober{}, err
+	}
 	expect := func(registry string) Route { return dockerRoute(e, info, m, registry) }
-	if err == nil && info.HTTPSProxy == proxyURL {
+	if info.HTTPSProxy == proxyURL {
 		expect = e.proxyRoutes(ctx, info, m)
 	}
-	return prober{expect: expect, probe: probeDocker}, err
+	proxy := e.companyProxy(ctx, info)
+	settings := func(registry string) registrySettings {
+		s := info.hosts(e).settings(m, registry, proxy)
+		if registry == oci.DockerHub {
+			s.mirrors = append(s.mirrors, slices.DeleteFunc(slices.Clone(info.RegistryConfig.Mirrors), m.isInURL)...)
+		}
+		return s
+	}
+	return prober{expect: expect, probe: probeDocker, settings: settings}, nil
+}
+
+// companyProxy returns the proxy that the operator has given dockerd.
+func (e Engine) companyProxy(ctx context.Context, info dockerInfo) httpproxy.Config {
+	if info.HTTPSProxy == "" {
+		return httpproxy.Config{}
+	}
+	settings, _, _ := e.takeProxySettings(ctx)
+	if settings.HTTPS == "" && info.HTTPSProxy != proxyURL { // dockerd has it from a flag, or runs without systemd
+		settings.HTTPS, settings.NoProxy = info.HTTPSProxy, info.NoProxy
+	}
+	return settings.config()
 }
 
 // probeDocker returns nil if dockerd's pull from a registry has reached the node, and ErrInactive if it has not.

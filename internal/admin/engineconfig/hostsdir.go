@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"sync"
 	"sync/atomic"
+
+	"golang.org/x/net/http/httpproxy"
 )
 
 // probeRegistry is a name that no DNS server resolves (RFC 6761).
@@ -49,7 +51,8 @@ func (h hostsTree) fileProber(m Mirror) prober {
 			r.NeedsSetup = r.Reach == NotAtAll // a pod does not see all files that setup has copied settings from
 			return r
 		},
-		probe: func(_ context.Context, m Mirror, registry string) error { return h.check(m, registry) },
+		probe:    func(_ context.Context, m Mirror, registry string) error { return h.check(m, registry) },
+		settings: func(registry string) registrySettings { return h.settings(m, registry, httpproxy.Config{}) },
 	}
 }
 

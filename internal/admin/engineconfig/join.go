@@ -89,10 +89,10 @@ var (
 )
 
 // Apply writes the token and the configuration, and starts p2pd with them, now and at each boot. It restarts the node
-// only if one of the two files has changed.
-func (j Join) Apply(ctx context.Context, token string) error {
+// only if one of the two files has changed, or if isOutdated says that the node does not use them.
+func (j Join) Apply(ctx context.Context, token string, isOutdated bool) error {
 	action := "start"
-	if old, _ := read(j.TokenFile); strings.TrimSpace(old.Text) != token {
+	if old, _ := read(j.TokenFile); isOutdated || strings.TrimSpace(old.Text) != token {
 		action = "restart"
 	}
 	if err := writeToken(j.TokenFile, token); err != nil {
@@ -132,6 +132,20 @@ func writeToken(path, token string) error {
 		return err
 	}
 	return f.CloseAtomicallyReplace()
+}
+
+// ServiceState returns the state of p2pd.service, such as "failed (exit-code)", or "" if there is no such service.
+func ServiceState(ctx context.Context) string {
+	out, _ := output(ctx, "systemctl", "show", "--property=LoadState,ActiveState,Result", "p2pd.service")
+	unit := environment{}
+	unit.addLines(string(out))
+	if unit["LoadState"] != "loaded" {
+		return ""
+	}
+	if unit["Result"] == "success" {
+		return unit["ActiveState"]
+	}
+	return unit["ActiveState"] + " (" + unit["Result"] + ")"
 }
 
 // EnableP2pengine starts the service p2pengine, now and at each boot.

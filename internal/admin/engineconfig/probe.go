@@ -37,14 +37,20 @@ type Route struct {
 	// NeedsSetup says that the engine's configuration is missing or out of date. Otherwise Reach is the best that setup
 	// can do.
 	NeedsSetup bool `json:"needs_setup,omitempty"`
+	// Unchecked says why the way from the farm to the registry is not proven, if it was tried.
+	Unchecked string `json:"unchecked,omitempty"`
 }
 
 // Summary returns the reach and its reason as one line.
 func (r Route) Summary() string {
-	if r.Reason == "" {
-		return string(r.Reach)
+	text := string(r.Reach)
+	if r.Reason != "" {
+		text += ": " + r.Reason
 	}
-	return string(r.Reach) + ": " + r.Reason
+	if r.Unchecked != "" {
+		text += "; not checked beyond the node: " + r.Unchecked
+	}
+	return text
 }
 
 // A prober tests the routes of a running engine.
@@ -53,6 +59,8 @@ type prober struct {
 	expect func(registry string) Route
 	// probe returns nil if the engine's pulls from registry reach the node, and ErrInactive if they do not.
 	probe func(ctx context.Context, m Mirror, registry string) error
+	// settings returns how the engine connects to a registry without the node.
+	settings func(registry string) registrySettings
 	// advice is added to the reason when they do not.
 	advice string
 }
@@ -77,7 +85,10 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 			if !errors.Is(err, ErrInactive) {
 				return err
 			}
-			routes[i] = Route{registry, NotAtAll, "its pulls do not reach the node" + p.advice, true}
+			routes[i] = Route{
+				Registry: registry, Reach: NotAtAll, Reason: "its pulls do not reach the node" + p.advice,
+				NeedsSetup: true,
+			}
 			return nil
 		})
 	}

@@ -35,7 +35,13 @@ Wants=p2pd-proxy.socket
 After=p2pd-proxy.socket
 
 [Service]
-EnvironmentFile=-` + dockerdEnvPath + "\n"
+EnvironmentFile=-` + dockerdEnvPath + `
+# The node may not read daemon.json, so this tells it whether settings there override the proxy.
+ExecStartPre=-/bin/sh -c 'grep -Ec "(https|no)-proxy" /etc/docker/daemon.json >/` + overridesPath + "'\n"
+
+	// These files are relative to the host's root directory. p2pd-proxy.socket writes the second one.
+	overridesPath = "run/pullonce-proxy-overrides"
+	stoppedPath   = "run/pullonce-proxy-stopped"
 
 	dockerdEnvPath  = dockerproxy.Dir + "/dockerd.env"
 	proxyEnvPath    = dockerproxy.Dir + "/proxy.env"
@@ -66,6 +72,13 @@ type ProxyPlan struct {
 	Effects []string
 
 	settings proxySettings
+	config   dockerproxy.Config
+}
+
+// After returns an Engine whose Plan assumes that plan has been applied.
+func (e Engine) After(plan ProxyPlan) Engine {
+	e.plannedProxy = &plan.config
+	return e
 }
 
 // PlanProxy returns the plan that makes the running dockerd pull from the upstreams of m through the registry proxy. e
@@ -89,7 +102,8 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 	}
 
 	config := dockerproxy.Config{
-		Node: m.Address, HostedPrefix: m.HostedPrefix, Registries: map[string]dockerproxy.Registry{},
+		Node: m.Address, HostedPrefix: m.HostedPrefix, CertsDir: dockerHostsDir(e),
+		Registries: map[string]dockerproxy.Registry{},
 	}
 	addresses := []string{dockerproxy.Address(m.HostedPrefix)}
 	for _, name := range m.all() {
@@ -120,7 +134,7 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 		changes = append(changes, c)
 	}
 
-	plan.settings = settings
+	plan.settings, plan.config = settings, config
 	plan.Changes = slices.DeleteFunc(changes, func(c Change) bool { return c.Before == c.After })
 	concernsDockerd := func(c Change) bool { return c.Path != proxyConfigPath && c.Path != proxyEnvPath }
 	plan.RestartsDocker = info.HTTPSProxy != proxyURL || slices.ContainsFunc(plan.Changes, concernsDockerd)
@@ -176,7 +190,7 @@ func (e Engine) takeProxySettings(ctx context.Context) (proxySettings, []Change,
 	if daemon.After.Text != daemon.Before.Text {
 		changes = []Change{moved, daemon}
 	}
-	env, err := dockerEnvironment(ctx, dockerdEnvPath)
+	env, err := unitEnvironment(ctx, "docker.service", dockerdEnvPath)
 	if err != nil {
 		return proxySettings{}, nil, err
 	}
@@ -364,11 +378,32 @@ func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
 		plan.Changes = append(plan.Changes, Change{Path: path, Before: file})
 	}
 	plan.Changes = slices.DeleteFunc(plan.Changes, func(c Change) bool { return c.Before == c.After })
-	info, _ := queryDocker(ctx) // it only improves the advice
+	info, _ := queryDocker(ctx) // without it, the advice is poorer, and no hosts.toml returns
 	if plan.RestartsDocker = UsesProxy() || info.HTTPSProxy == proxyURL; plan.RestartsDocker {
 		plan.Effects = info.restartEffects()
 	}
-	return plan, nil
+	mirrors, err := e.After(plan).planHostsFiles(info)
+	plan.Changes = append(mirrors, plan.Changes...)
+	return plan, err
+}
+
+// planHostsFiles returns the changes that give the registries of the proxy a hosts.toml again.
+func (e Engine) planHostsFiles(info dockerInfo) (changes []Change, _ error) {
+	config, _ := dockerproxy.ReadConfig(dockerproxy.Dir) // a damaged one has no registries
+	m := Mirror{Address: config.Node, Builtin: slices.Sorted(maps.Keys(config.Registries))}
+	if m.Validate() != nil {
+		return nil, nil //nolint:nilerr // bad files must not prevent the undo
+	}
+	for _, name := range info.withHostsFile(e, m, m.Builtin) {
+		if c, err := info.hosts(e).planHost(name, m); err == nil && c.Before != c.After {
+			changes = append(changes, c)
+		}
+	}
+	if len(changes) == 0 {
+		return nil, nil
+	}
+	record, err := e.planRecord(changes, m.Address)
+	return append([]Change{record}, changes...), err
 }
 
 // UndoProxy writes the changes of PlanProxyUndo, restarts dockerd if it runs, and stops the proxy.

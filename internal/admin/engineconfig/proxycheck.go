@@ -50,14 +50,26 @@ func (e Engine) CheckProxy(ctx context.Context, m Mirror) error {
 	return err
 }
 
+// isProxied reports whether the proxy hands dockerd's pulls from a registry to the node.
+func (e Engine) isProxied(info dockerInfo, registry string) bool {
+	if e.plannedProxy != nil {
+		_, isListed := e.plannedProxy.Registries[registry]
+		return isListed
+	}
+	if info.HTTPSProxy != proxyURL || isExempt(dockerproxy.Address(registry), info.NoProxy) {
+		return false
+	}
+	config, _ := dockerproxy.ReadConfig(dockerproxy.Dir) // without it, the proxy only tunnels
+	_, isListed := config.Registries[registry]
+	return isListed
+}
+
 // proxyRoutes returns dockerRoute for a dockerd that has the proxy. A registry that the proxy only tunnels keeps the
 // route of its mirror.
 func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func(registry string) Route {
-	config, _ := dockerproxy.ReadConfig(dockerproxy.Dir) // the probe fails too
 	works := e.probeProxy(ctx, m) == nil
 	return func(registry string) Route {
-		_, isProxied := config.Registries[registry]
-		if works && isProxied && !isExempt(dockerproxy.Address(registry), info.NoProxy) {
+		if works && e.isProxied(info, registry) {
 			return Route{Registry: registry, Reach: ThroughFarm}
 		}
 		route := dockerRoute(e, info, m, registry)
@@ -83,11 +95,11 @@ func checkEgress(ctx context.Context, m Mirror, earlier proxySettings) error {
 			continue
 		}
 		checks.Go(func() error {
-			before := httpproxy.Config{HTTPSProxy: earlier.HTTPS, NoProxy: earlier.NoProxy}
-			if pingRegistry(ctx, before, registry, probeTimeout) != nil {
+			base := "https://" + dockerproxy.Address(registry)
+			if pingRegistry(ctx, earlier.config(), base, probeTimeout) != nil {
 				return nil
 			}
-			if err := pingRegistry(ctx, httpproxy.Config{HTTPSProxy: proxyURL}, registry, callTimeout); err != nil {
+			if err := pingRegistry(ctx, httpproxy.Config{HTTPSProxy: proxyURL}, base, callTimeout); err != nil {
 				return fmt.Errorf("root can reach %s, but the user %s cannot: %w", registry, proxyUser, err)
 			}
 			return nil
@@ -96,16 +108,15 @@ func checkEgress(ctx context.Context, m Mirror, earlier proxySettings) error {
 	return checks.Wait()
 }
 
-// pingRegistry returns nil if a registry responds to GET /v2/ in time. It sends nothing secret, and so accepts any
-// certificate.
-func pingRegistry(ctx context.Context, proxy httpproxy.Config, registry string, timeout time.Duration) error {
+// pingRegistry returns nil if the registry at the URL base responds to GET /v2/ in time. It sends nothing secret, and
+// so accepts any certificate.
+func pingRegistry(ctx context.Context, proxy httpproxy.Config, base string, timeout time.Duration) error {
 	client := &http.Client{Timeout: timeout, Transport: &http.Transport{
 		Proxy:             func(r *http.Request) (*url.URL, error) { return proxy.ProxyFunc()(r.URL) },
 		TLSClientConfig:   &tls.Config{InsecureSkipVerify: true},
 		DisableKeepAlives: true,
 	}}
-	base := "https://" + dockerproxy.Address(registry) + "/v2/"
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, base, http.NoBody)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, base+"/v2/", http.NoBody)
 	if err != nil {
 		return err
 	}
@@ -114,7 +125,7 @@ func pingRegistry(ctx context.Context, proxy httpproxy.Config, registry string, 
 		return err
 	}
 	defer func() { _ = response.Body.Close() }()
-	if response.StatusCode != http.StatusBadGateway {
+	if response.StatusCode < http.StatusInternalServerError {
 		return nil
 	}
 	cause, _ := io.ReadAll(io.LimitReader(response.Body, 512))

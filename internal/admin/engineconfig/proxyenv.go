@@ -41,6 +41,10 @@ func newProxySettings(env environment, proxies string) (proxySettings, error) {
 	return s, nil
 }
 
+func (s proxySettings) config() httpproxy.Config {
+	return httpproxy.Config{HTTPProxy: s.HTTP, HTTPSProxy: s.HTTPS, NoProxy: s.NoProxy}
+}
+
 // forProxy returns the environment in which the registry proxy connects as dockerd did.
 func (s proxySettings) forProxy() environment {
 	env := environment{"SSL_CERT_FILE": s.certFile, "SSL_CERT_DIR": s.certDirs}
@@ -145,14 +149,14 @@ func (env environment) addUnit(properties, skip string) error {
 	return nil
 }
 
-// dockerEnvironment returns the environment that systemd would give dockerd without the file at skip. The running
+// unitEnvironment returns the environment that systemd would give a service without the file at skip. The running
 // dockerd cannot tell, because that file may already hide the operator's settings.
-func dockerEnvironment(ctx context.Context, skip string) (environment, error) {
+func unitEnvironment(ctx context.Context, name, skip string) (environment, error) {
 	defaults, err := output(ctx, "systemctl", "show-environment")
 	if err != nil {
 		return nil, err
 	}
-	unit, err := output(ctx, "systemctl", "show", "--property=Environment,EnvironmentFiles", "docker.service")
+	unit, err := output(ctx, "systemctl", "show", "--property=Environment,EnvironmentFiles", name)
 	if err != nil {
 		return nil, err
 	}

@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/BurntSushi/toml"
+	"golang.org/x/net/http/httpproxy"
 )
 
 const dropInHeader = `# Written by p2pctl setup. Each entry replaces the entry with the same prefix in other files, and has a copy of its keys.
@@ -212,9 +213,13 @@ func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) 
 		return prober{}, err
 	}
 	existing, err := readRegistries(otherRegistriesFiles(e))
-	p := prober{probe: probePodman}
+	p, proxy := prober{probe: probePodman}, *httpproxy.FromEnvironment()
 	if e.Socket != "" {
-		p.probe = e.probeCRI
+		p.probe, proxy = e.probeCRI, unitProxy(ctx, "crio.service")
+	}
+	p.settings = func(registry string) registrySettings {
+		caFile := func(host string) string { return findCA(host, filepath.Join(e.Dir, "certs.d"), dockerCertsDir) }
+		return registrySettings{proxy, mirrorURLs(entryFor(existing, registry), m), caFile}
 	}
 	p.expect = func(registry string) Route {
 		own := entryFor(existing, registry)
@@ -229,6 +234,23 @@ func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) 
 		return Route{Registry: registry, Reach: PublicOnly, Reason: e.Name + " gives a mirror no login"}
 	}
 	return p, err
+}
+
+// mirrorURLs returns the mirrors in an entry of registries.conf, except the node. A path follows /v2/, as in the key
+// url of an upstream.
+func mirrorURLs(entry table, m Mirror) (urls []string) {
+	for _, mirror := range mirrorsOf(entry) {
+		location := locationOf(mirror)
+		if m.isInURL(location) {
+			continue
+		}
+		location = strings.Replace(location, "/", "/v2/", 1)
+		urls = append(urls, "https://"+location)
+		if insecure, _ := mirror["insecure"].(bool); insecure {
+			urls = append(urls, "http://"+location)
+		}
+	}
+	return urls
 }
 
 func probePodman(ctx context.Context, m Mirror, registry string) error {

@@ -20,6 +20,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/cache/dockerproxy"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
@@ -35,6 +36,10 @@ type Mirror struct {
 	HostedPrefix string
 	// NotRunning says that the node has not started yet, so that no pull can test the mirror.
 	NotRunning bool
+	// NeedsPeers says that the node depends on hosts that may start later: it has no egress, or has not joined yet.
+	NeedsPeers bool
+
+	skipsDockerHub bool // see Without
 }
 
 // all returns Upstreams, and then Builtin without duplicates.
@@ -101,6 +106,8 @@ type Engine struct {
 	images   func(context.Context, Engine) (names []string, err error) // may be nil
 	// queryDocker is only set for Docker.
 	queryDocker func(context.Context) (dockerInfo, error)
+	// plannedProxy is the configuration that Docker's registry proxy is about to get, or nil. See After.
+	plannedProxy *dockerproxy.Config
 	// beforeUndo runs before Undo writes a file that needs a reload. It may be nil.
 	beforeUndo func(context.Context, Engine, Change) error
 	// restart is the shell command that makes it read its snapshotters. "": it cannot do fast start.

@@ -22,6 +22,7 @@ var warningKinds = [...]warningKind{
 		adminapi.WarnRestore,
 		"run `p2pctl catalog restore [FILE]` on a server, or start empty with `p2pctl catalog restore --empty`",
 	},
+	{adminapi.WarnQuorum, "start p2pd on these servers, or check the network between them and this host"},
 	{adminapi.WarnNetwork, "check this host's own network first, then the other hosts"},
 	{adminapi.WarnServers, "start a server"},
 	{
@@ -94,6 +95,7 @@ func (s *assessment) dropConsequences() {
 	}
 	consequences := []string{
 		adminapi.WarnNetwork, adminapi.WarnServers, adminapi.WarnUnreachable, adminapi.WarnCatalog, adminapi.WarnCopies,
+		adminapi.WarnQuorum,
 	}
 	s.Warnings = slices.DeleteFunc(s.Warnings, func(w adminapi.Warning) bool {
 		return slices.Contains(consequences, w.Kind)

@@ -34,6 +34,7 @@ func AssessFarm(
 	s := assessment{status, missing}
 	s.assess()
 	s.checkNetwork()
+	s.checkUDP()
 	if selfUnreachable {
 		s.warn(adminapi.WarnNetwork, self.ID,
 			"other members cannot reach it at "+self.Addresses.Peer+": open that TCP port, or correct peer.advertise")
@@ -214,5 +215,15 @@ func (s *assessment) checkNetwork() {
 	}
 	if missing {
 		s.warn(adminapi.WarnNetwork, "", "this host reaches no other member")
+	}
+}
+
+// checkUDP warns about the members that receive no gossip over UDP, unless nobody else is there to send any.
+func (s *assessment) checkUDP() {
+	responding := slices.Collect(s.statuses())
+	for _, n := range responding {
+		if n.NoUDP && len(responding) > 1 {
+			s.warn(adminapi.WarnRing, n.ID, "it receives no gossip over UDP at "+n.Addresses.Gossip)
+		}
 	}
 }

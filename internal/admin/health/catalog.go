@@ -79,10 +79,12 @@ func (s *assessment) checkCatalog() {
 			fmt.Sprintf("it has more than %d servers: give the server token to 3 or 5 hosts, "+
 				"and an agent token to the others", manyServers))
 	}
+	lacksQuorum := s.checkQuorum()
 	members := map[string][]string{} // member ids by problem
 	for n := range s.statuses() {
 		isDiskProblem := n.Store.IsFull() && n.Catalog != nil && n.Catalog.Usable()
-		if problem := catalogProblem(n); problem != "" && !isDiskProblem {
+		isExplained := lacksQuorum && n.Catalog != nil && n.Catalog.State == adminapi.CatalogNoQuorum
+		if problem := catalogProblem(n); problem != "" && !isDiskProblem && !isExplained {
 			members[problem] = append(members[problem], n.ID)
 		}
 	}
@@ -94,6 +96,34 @@ func (s *assessment) checkCatalog() {
 				fmt.Sprintf("%s, on %d of %d members", problem, len(ids), s.Totals.Members))
 		}
 	}
+}
+
+// checkQuorum warns and returns true if servers are missing, and the others have no quorum without them. With no server
+// at all, checkHostList warns.
+func (s *assessment) checkQuorum() bool {
+	var missing []string
+	stuck := 0
+	for _, m := range s.Members {
+		switch {
+		case !m.Server:
+		case m.Node == nil:
+			missing = append(missing, m.ID)
+		case m.Node.Catalog != nil && m.Node.Catalog.State == adminapi.CatalogNoQuorum:
+			stuck++
+		default:
+			return false
+		}
+	}
+	if stuck == 0 || len(missing) == 0 {
+		return false
+	}
+	s.warn(adminapi.WarnQuorum, "", "no quorum without "+firstOf(missing)+", so pushes and pins fail")
+	for i, w := range s.Warnings {
+		if w.Kind == adminapi.WarnUnreachable && slices.Contains(missing, w.Member) { // node rm needs a quorum
+			s.Warnings[i].Advice = "check the host's network and `systemctl status p2pd` there"
+		}
+	}
+	return true
 }
 
 // catalogProblem says why the node cannot use the catalog, or what is wrong with it. It returns "" if there is no

@@ -16,12 +16,14 @@ import (
 const pinEndNotice = 24 * time.Hour
 
 // checkEngine adds at most one warning about the node's engine: that it bypasses the node, does not respond, cannot use
-// fast start, or does not follow a pin. Only a bypass degrades the farm, and only while a tag is pinned. A missed pin
-// is normal until a deployment reaches the host.
+// fast start, or does not follow a pin. Only a broken proxy degrades the farm, and a bypass while a tag is pinned. A
+// missed pin is normal until a deployment reaches the host.
 func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 	e, since := n.Engine, silentSince(n)
 	isSilent := !since.IsZero() && s.AskedAt.Sub(since) > 24*time.Hour
 	switch {
+	case n.ProxyProblem != "":
+		s.warn(adminapi.WarnEngine, n.ID, n.ProxyProblem)
 	case e.NoMirror && n.PinCount > 0:
 		s.warn(adminapi.WarnEngine, n.ID, "its engine does not pull through Pullonce, so pins do not hold there")
 	case e.NoMirror:

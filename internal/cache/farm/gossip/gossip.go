@@ -42,11 +42,14 @@ type Gossip struct {
 	meta     atomic.Pointer[[]byte]
 	list     atomic.Pointer[memberlist.Memberlist] // nil unless Run is active
 
-	started     chan struct{}
-	joined      chan struct{}
-	joinedOnce  sync.Once
-	searchEnd   atomic.Pointer[time.Time] // see HasSearched
-	exchanges   atomic.Int32              // open outgoing connections
+	started    chan struct{}
+	joined     chan struct{}
+	joinedOnce sync.Once
+	searchEnd  atomic.Pointer[time.Time] // see HasSearched
+	exchanges  atomic.Int32              // open outgoing connections
+	// onlyTCPSince is the time of the first outgoing connection since the last UDP packet, or nil.
+	onlyTCPSince atomic.Pointer[time.Time]
+
 	version     atomic.Uint64
 	changes     chan struct{} // the table has changed; runTimers passes that on to changed
 	changed     chan struct{}
@@ -185,6 +188,13 @@ func (g *Gossip) Joined() <-chan struct{} { return g.joined }
 func (g *Gossip) HasSearched() bool {
 	end := g.searchEnd.Load()
 	return end != nil && !time.Now().Before(*end)
+}
+
+// ReceivesNoUDP reports whether no packet has arrived for several probes, although a member has accepted a connection.
+// Gossip then still works over TCP, but slowly.
+func (g *Gossip) ReceivesNoUDP() bool {
+	since := g.onlyTCPSince.Load()
+	return since != nil && time.Since(*since) > 3*g.cfg.Timings.ProbeInterval
 }
 
 // IsExchanging reports whether an exchange that this node started is in progress on an accepted connection.

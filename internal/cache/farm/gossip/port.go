@@ -67,6 +67,7 @@ func (p *port) DialTimeout(address string, timeout time.Duration) (net.Conn, err
 		return nil, err
 	}
 	p.gossip.exchanges.Add(1)
+	p.gossip.onlyTCPSince.CompareAndSwap(nil, new(time.Now()))
 	conn = outgoingConn{conn, sync.OnceFunc(func() { p.gossip.exchanges.Add(-1) })}
 	return &checkedConn{Conn: conn, rejections: p.gossip.rejections}, nil
 }
@@ -97,6 +98,7 @@ func (p *port) receivePackets() {
 				p.gossip.rejections.count(foreignPacket, packet.From.String())
 				continue
 			}
+			p.gossip.onlyTCPSince.Store(nil)
 			select {
 			case p.packets <- packet:
 			case <-p.closing:

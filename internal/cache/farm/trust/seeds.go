@@ -21,6 +21,7 @@ import (
 // A SeedCheck is the result of CheckSeeds.
 type SeedCheck struct {
 	Accepted bool  // a seed belongs to the token's farm, and no server of that farm has refused the token
+	HasSelf  bool  // a seed is this host
 	Refusal  error // why a seed does not take the token, or is no gossip port; nil if there is no such seed
 	Closed   error // names a seed that accepts the token, but whose peer port cannot be reached; or nil
 }
@@ -50,6 +51,7 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 	var probes sync.WaitGroup
 	for _, address := range t.resolve(ctx, seeds) {
 		if a, _ := netip.ParseAddrPort(address); slices.Contains(own, a.Addr()) {
+			check.HasSelf = true
 			continue
 		}
 		probes.Go(func() {

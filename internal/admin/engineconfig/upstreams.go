@@ -1,0 +1,206 @@
+package engineconfig
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/BurntSushi/toml"
+	"golang.org/x/net/http/httpproxy"
+
+	"github.com/pullonce/pullonce/internal/cache/dockerproxy"
+	"github.com/pullonce/pullonce/internal/cache/oci"
+)
+
+// An Unreached is an upstream to which the farm has no proven connection.
+type Unreached struct {
+	Registry string
+	Cause    string
+	// Fix names the setting that the node needs, if the engine reaches the registry with a setting of its own.
+	// Otherwise it is "", and the mirror does no harm.
+	Fix string
+	// IsMirrored says that the engine's pulls reach the node already. It is only set together with Fix.
+	IsMirrored bool
+}
+
+// CheckUpstreams makes the farm send a request to each registry for which the engine would use m, and returns those
+// that it does not reach. It tests a built-in upstream only if the engine has its own settings for it. withProxy says
+// that Docker is about to get the registry proxy.
+func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([]Unreached, error) {
+	if m.NotRunning {
+		return nil, nil
+	}
+	p, err := e.inspect(ctx, e, m)
+	if err != nil {
+		return nil, err
+	}
+	found := make([]Unreached, len(m.all()))
+	var checks sync.WaitGroup
+	for i, registry := range m.all() {
+		if withProxy || p.expect(registry).Reach != NotAtAll {
+			checks.Go(func() { found[i] = p.checkUpstream(ctx, m, registry) })
+		}
+	}
+	checks.Wait()
+	return slices.DeleteFunc(found, func(u Unreached) bool { return u.Cause == "" }), ctx.Err()
+}
+
+// checkUpstream returns the zero value if there is nothing to report.
+func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Unreached {
+	fix := ""
+	if !m.NeedsPeers {
+		fix = p.settings(registry).fix(ctx, registry)
+	}
+	if fix == "" && !m.requires(registry) {
+		return Unreached{}
+	}
+	err := m.askFarm(ctx, registry)
+	if err == nil {
+		return Unreached{}
+	}
+	return Unreached{registry, err.Error(), fix, fix != "" && p.probe(ctx, m, registry) == nil}
+}
+
+// askFarm returns nil if a registry responds to the farm. The request is for a random name, which no cache has.
+func (m Mirror) askFarm(ctx context.Context, registry string) error {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	path := "/v2/" + oci.CheckPrefix + strings.ToLower(rand.Text()) + "/manifests/latest?ns=" + registry
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.url()+path, http.NoBody)
+	if err != nil {
+		return err
+	}
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = response.Body.Close() }()
+	if response.StatusCode < http.StatusInternalServerError {
+		return nil
+	}
+	var body struct{ Errors []struct{ Message string } }
+	if json.NewDecoder(response.Body).Decode(&body) != nil || len(body.Errors) == 0 {
+		return errors.New(response.Status)
+	}
+	return errors.New(body.Errors[0].Message)
+}
+
+// Without returns m without the upstreams that setup must leave alone, because the node would make their pulls slower.
+func (m Mirror) Without(unreached []Unreached) Mirror {
+	isHarmed := func(registry string) bool {
+		return slices.ContainsFunc(unreached, func(u Unreached) bool {
+			return u.Registry == registry && u.Fix != "" && !u.IsMirrored
+		})
+	}
+	m.Upstreams = slices.DeleteFunc(slices.Clone(m.Upstreams), isHarmed)
+	m.Builtin = slices.DeleteFunc(slices.Clone(m.Builtin), isHarmed)
+	m.skipsDockerHub = isHarmed(oci.DockerHub)
+	return m
+}
+
+// registrySettings are the settings with which an engine connects to one registry.
+type registrySettings struct {
+	proxy   httpproxy.Config
+	mirrors []string // URLs, without that of the node
+	// caFile returns the path of the CA for a host:port, or "".
+	caFile func(host string) string
+}
+
+// fix returns the instruction that gives the node these settings. It returns "" if there are none, or if they do not
+// lead to the registry either.
+func (s registrySettings) fix(ctx context.Context, registry string) string {
+	own := "https://" + dockerproxy.Address(registry)
+	for _, address := range append(slices.Clone(s.mirrors), own) {
+		target, err := url.Parse(strings.TrimSuffix(address, "/"))
+		if err != nil {
+			continue
+		}
+		var keys, steps []string
+		host := registry
+		if address != own {
+			host, target.User = target.Host, nil
+			keys = append(keys, "url: "+target.String())
+		}
+		if path := s.caFile(host); path != "" {
+			keys = append(keys, "ca_file: "+path)
+		}
+		if len(keys) > 0 {
+			steps = append(steps,
+				fmt.Sprintf("add %q: {%s} to upstreams in p2pd.yaml", registry, strings.Join(keys, ", ")))
+		}
+		if proxy, _ := s.proxy.ProxyFunc()(target); proxy != nil {
+			steps = append(steps, "add "+proxyEnvironment(target.Scheme, *proxy, s.proxy.NoProxy)+
+				" to the section [Service] with systemctl edit p2pd")
+		}
+		if len(steps) > 0 && pingRegistry(ctx, s.proxy, target.Scheme+"://"+target.Host, probeTimeout) == nil {
+			return strings.Join(steps, ", and ")
+		}
+	}
+	return ""
+}
+
+// proxyEnvironment returns the line of a systemd unit that sets a proxy for a URL scheme, without its password.
+func proxyEnvironment(scheme string, proxy url.URL, noProxy string) string {
+	if _, hasPassword := proxy.User.Password(); hasPassword {
+		proxy.User = url.UserPassword(proxy.User.Username(), "PASSWORD")
+	}
+	line := "Environment=" + strings.ToUpper(scheme) + "_PROXY=" + proxy.String()
+	if noProxy != "" {
+		line += " NO_PROXY=" + strings.ReplaceAll(noProxy, " ", "")
+	}
+	return strings.ReplaceAll(line, "%", "%%")
+}
+
+// settings returns the mirrors and CAs that the hosts.toml files and certificates in h give a registry.
+func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) registrySettings {
+	dirs := h.dirs(registry)
+	dir := dirs[max(slices.IndexFunc(dirs, exists), 0)]
+	file, _ := read(filepath.Join(dir, hostsFile)) // Plan reports a file that is not valid
+	mirrors, _ := hosts(file.Text)
+	var top struct{ Server string }
+	_ = toml.Unmarshal([]byte(file.Text), &top)
+	if top.Server != "" && !strings.HasSuffix(strings.TrimSuffix(top.Server, "/")+":443", dockerproxy.Address(registry)) {
+		mirrors = append(mirrors, top.Server)
+	}
+
+	caFile := func(host string) string {
+		all, _ := readTLSSettings(filepath.Join(dir, hostsFile))
+		for _, one := range all {
+			if paths := one.authorities(dir); len(paths) > 0 {
+				return paths[0]
+			}
+		}
+		return findCA(host, h.roots()...)
+	}
+	return registrySettings{proxy, slices.DeleteFunc(mirrors, m.isInURL), caFile}
+}
+
+// findCA returns the first certificate file for a host in directories such as /etc/docker/certs.d, or "".
+func findCA(host string, roots ...string) string {
+	for _, root := range roots {
+		if paths, _ := filepath.Glob(filepath.Join(root, host, "*.crt")); len(paths) > 0 {
+			return paths[0]
+		}
+	}
+	return ""
+}
+
+// isInURL reports whether a mirror's URL or location leads to the node.
+func (m Mirror) isInURL(location string) bool {
+	return record{Mirrors: []string{m.Address}}.isNode(location)
+}
+
+// unitProxy returns the proxy settings in the environment of an engine's service. Without systemd there are none.
+func unitProxy(ctx context.Context, unit string) httpproxy.Config {
+	env, _ := unitEnvironment(ctx, unit, "")
+	s, _ := newProxySettings(env, "")
+	return s.config()
+}
