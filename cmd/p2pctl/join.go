@@ -117,7 +117,7 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 	if err := a.setUpEngines(ctx, engines, o); err != nil {
 		return fmt.Errorf("the node is running, but %w", err)
 	}
-	isFirstServer := tok.IsServer() && check.HasSelf && !check.Accepted
+	isFirstServer := tok.IsServer() && check.HasSelf && !check.Accepted && check.Refusal == nil
 	return a.reportJoin(ctx, isFirstServer)
 }
 

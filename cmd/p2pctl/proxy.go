@@ -45,6 +45,9 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 	if err != nil {
 		return plan, err
 	}
+	if plan.failure != nil && !engineconfig.UsesProxy() { // the restart of Docker is better done once
+		return plan, fmt.Errorf("nothing has changed: %w", plan.failure)
+	}
 	proxy, err := e.PlanProxy(ctx, m)
 	if err != nil {
 		return plan, err

@@ -42,7 +42,7 @@ func (f *proxyFarm) setupWantsTheEnginesProxy(t *testing.T) {
 	h.run("systemctl reset-failed docker; systemctl restart docker")
 	defer dropPackets(t, f.registryHosts["docker.io"], "to "+h.Addr().String())()
 
-	setting := "Environment=HTTPS_PROXY=" + strings.Replace(company.url, "pass-w0rd", "PASSWORD", 1)
+	setting := "Environment=HTTPS_PROXY=" + strings.Replace(company.url, "docker:pass-w0rd", "USER:PASSWORD", 1)
 	if out := h.mustExit(1, "p2pctl setup docker", setting); strings.Contains(out, "pass-w0rd") {
 		t.Errorf("setup prints the password:\n%s", out)
 	}
@@ -50,7 +50,7 @@ func (f *proxyFarm) setupWantsTheEnginesProxy(t *testing.T) {
 
 	h.run("mkdir /etc/systemd/system/p2pd.service.d")
 	h.write("/etc/systemd/system/p2pd.service.d/proxy.conf",
-		"[Service]\n"+strings.Replace(setting, "PASSWORD", "pass-w0rd", 1))
+		"[Service]\n"+strings.Replace(setting, "USER:PASSWORD", "docker:pass-w0rd", 1))
 	h.run("systemctl daemon-reload && systemctl restart p2pd && p2pctl setup docker")
 	u := f.addPublic(t, "docker.io")
 	h.mustSay("docker pull "+u.name+" >/dev/null && p2pctl pulls", u.repo)
@@ -162,6 +162,7 @@ func TestTheRegistryProxyStepsAside(t *testing.T) {
 			h.run(logIn + " || " + logIn)
 		}},
 		{"the undo brings hosts.toml back", func(*testing.T) {
+			h.run("! p2pctl setup docker --proxy --undo --dry-run | grep '^+++.*docker/pullonce-undo'")
 			h.run("systemctl reset-failed docker; " + proxyOn + " --undo && cmp /root/ours " + ours)
 			h.run("p2pctl setup docker --undo && test ! -e " + ours)
 		}},

@@ -97,7 +97,7 @@ func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 		return "this Docker has mirrors only for Docker Hub; run p2pctl setup docker --proxy"
 	case !isFromSetup(own.Text, m):
 		return ""
-	case e.isProxied(i, registry): // with a mirror, Docker would try each request without its login first
+	case e.isProxied(i, registry) && !hasDefault: // with a mirror, Docker tries each request without its login first
 		return "the registry proxy applies"
 	case registry == oci.DockerHub && !own.Exists && !hasDefault:
 		return "registry-mirrors applies"

@@ -37,7 +37,7 @@ After=p2pd-proxy.socket
 [Service]
 EnvironmentFile=-` + dockerdEnvPath + `
 # The node may not read daemon.json, so this tells it whether settings there override the proxy.
-ExecStartPre=-/bin/sh -c 'grep -Ec "(https|no)-proxy" /etc/docker/daemon.json >/` + overridesPath + "'\n"
+ExecStartPre=-/bin/sh -c 'grep -Ec "(https|no)-proxy. *:" /etc/docker/daemon.json >/` + overridesPath + "'\n"
 
 	// These files are relative to the host's root directory. p2pd-proxy.socket writes the second one.
 	overridesPath = "run/pullonce-proxy-overrides"
@@ -71,8 +71,9 @@ type ProxyPlan struct {
 	// Effects has what an operator must know beforehand, one sentence each.
 	Effects []string
 
-	settings proxySettings
-	config   dockerproxy.Config
+	settings   proxySettings
+	config     dockerproxy.Config
+	hostsFiles []Change // those of Changes that belong to the mirror
 }
 
 // After returns an Engine whose Plan assumes that plan has been applied.
@@ -382,33 +383,38 @@ func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
 	if plan.RestartsDocker = UsesProxy() || info.HTTPSProxy == proxyURL; plan.RestartsDocker {
 		plan.Effects = info.restartEffects()
 	}
-	mirrors, err := e.After(plan).planHostsFiles(info)
-	plan.Changes = append(mirrors, plan.Changes...)
-	return plan, err
+	plan.hostsFiles = e.After(plan).planHostsFiles(info)
+	plan.Changes = slices.Concat(plan.hostsFiles, plan.Changes)
+	return plan, nil
 }
 
 // planHostsFiles returns the changes that give the registries of the proxy a hosts.toml again.
-func (e Engine) planHostsFiles(info dockerInfo) (changes []Change, _ error) {
+func (e Engine) planHostsFiles(info dockerInfo) (changes []Change) {
 	config, _ := dockerproxy.ReadConfig(dockerproxy.Dir) // a damaged one has no registries
 	m := Mirror{Address: config.Node, Builtin: slices.Sorted(maps.Keys(config.Registries))}
 	if m.Validate() != nil {
-		return nil, nil //nolint:nilerr // bad files must not prevent the undo
+		return nil
 	}
 	for _, name := range info.withHostsFile(e, m, m.Builtin) {
 		if c, err := info.hosts(e).planHost(name, m); err == nil && c.Before != c.After {
 			changes = append(changes, c)
 		}
 	}
-	if len(changes) == 0 {
-		return nil, nil
-	}
-	record, err := e.planRecord(changes, m.Address)
-	return append([]Change{record}, changes...), err
+	return changes
 }
 
 // UndoProxy writes the changes of PlanProxyUndo, restarts dockerd if it runs, and stops the proxy.
 func (e Engine) UndoProxy(ctx context.Context, plan ProxyPlan) error {
 	defer removeEmptyProxyDir()
+	if len(plan.hostsFiles) > 0 {
+		mirrorRecord, err := e.planRecord(plan.hostsFiles)
+		if err != nil {
+			return err
+		}
+		if err := mirrorRecord.write(); err != nil {
+			return err
+		}
+	}
 	e = e.forProxy("systemctl daemon-reload && systemctl try-restart docker")
 	record := Change{Path: e.recordPath(), Before: Content{Exists: true}}
 	if _, err := writeAll(append(plan.Changes, record)); err != nil {

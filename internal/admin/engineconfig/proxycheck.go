@@ -95,7 +95,7 @@ func checkEgress(ctx context.Context, m Mirror, earlier proxySettings) error {
 			continue
 		}
 		checks.Go(func() error {
-			base := "https://" + dockerproxy.Address(registry)
+			base := "https://" + dockerproxy.Address(registry) + "/v2/"
 			if pingRegistry(ctx, earlier.config(), base, probeTimeout) != nil {
 				return nil
 			}
@@ -108,15 +108,15 @@ func checkEgress(ctx context.Context, m Mirror, earlier proxySettings) error {
 	return checks.Wait()
 }
 
-// pingRegistry returns nil if the registry at the URL base responds to GET /v2/ in time. It sends nothing secret, and
-// so accepts any certificate.
-func pingRegistry(ctx context.Context, proxy httpproxy.Config, base string, timeout time.Duration) error {
+// pingRegistry returns nil if a registry responds to a GET of target in time, except with 403 or 5xx. It sends nothing
+// secret, and so accepts any certificate.
+func pingRegistry(ctx context.Context, proxy httpproxy.Config, target string, timeout time.Duration) error {
 	client := &http.Client{Timeout: timeout, Transport: &http.Transport{
 		Proxy:             func(r *http.Request) (*url.URL, error) { return proxy.ProxyFunc()(r.URL) },
 		TLSClientConfig:   &tls.Config{InsecureSkipVerify: true},
 		DisableKeepAlives: true,
 	}}
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, base+"/v2/", http.NoBody)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, target, http.NoBody)
 	if err != nil {
 		return err
 	}
@@ -125,7 +125,7 @@ func pingRegistry(ctx context.Context, proxy httpproxy.Config, base string, time
 		return err
 	}
 	defer func() { _ = response.Body.Close() }()
-	if response.StatusCode < http.StatusInternalServerError {
+	if response.StatusCode < http.StatusInternalServerError && response.StatusCode != http.StatusForbidden {
 		return nil
 	}
 	cause, _ := io.ReadAll(io.LimitReader(response.Body, 512))

@@ -69,12 +69,16 @@ func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Un
 	return Unreached{registry, err.Error(), fix, fix != "" && p.probe(ctx, m, registry) == nil}
 }
 
-// askFarm returns nil if a registry responds to the farm. The request is for a random name, which no cache has.
+// checkPath returns the path of a manifest with a random name, which no cache has.
+func checkPath() string {
+	return "/v2/" + oci.CheckPrefix + strings.ToLower(rand.Text()) + "/manifests/latest"
+}
+
+// askFarm returns nil if a registry responds to the farm.
 func (m Mirror) askFarm(ctx context.Context, registry string) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	path := "/v2/" + oci.CheckPrefix + strings.ToLower(rand.Text()) + "/manifests/latest?ns=" + registry
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.url()+path, http.NoBody)
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.url()+checkPath()+"?ns="+registry, http.NoBody)
 	if err != nil {
 		return err
 	}
@@ -140,17 +144,17 @@ func (s registrySettings) fix(ctx context.Context, registry string) string {
 			steps = append(steps, "add "+proxyEnvironment(target.Scheme, *proxy, s.proxy.NoProxy)+
 				" to the section [Service] with systemctl edit p2pd")
 		}
-		if len(steps) > 0 && pingRegistry(ctx, s.proxy, target.Scheme+"://"+target.Host, probeTimeout) == nil {
+		if len(steps) > 0 && pingRegistry(ctx, s.proxy, target.Scheme+"://"+target.Host+checkPath(), probeTimeout) == nil {
 			return strings.Join(steps, ", and ")
 		}
 	}
 	return ""
 }
 
-// proxyEnvironment returns the line of a systemd unit that sets a proxy for a URL scheme, without its password.
+// proxyEnvironment returns the line of a systemd unit that sets a proxy for a URL scheme, without its login.
 func proxyEnvironment(scheme string, proxy url.URL, noProxy string) string {
-	if _, hasPassword := proxy.User.Password(); hasPassword {
-		proxy.User = url.UserPassword(proxy.User.Username(), "PASSWORD")
+	if proxy.User != nil {
+		proxy.User = url.UserPassword("USER", "PASSWORD")
 	}
 	line := "Environment=" + strings.ToUpper(scheme) + "_PROXY=" + proxy.String()
 	if noProxy != "" {
@@ -167,7 +171,9 @@ func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) r
 	mirrors, _ := hosts(file.Text)
 	var top struct{ Server string }
 	_ = toml.Unmarshal([]byte(file.Text), &top)
-	if top.Server != "" && !strings.HasSuffix(strings.TrimSuffix(top.Server, "/")+":443", dockerproxy.Address(registry)) {
+	server, isTLS := strings.CutPrefix(strings.TrimSuffix(top.Server, "/"), "https://")
+	isRegistry := isTLS && dockerproxy.Address(server) == dockerproxy.Address(registry)
+	if server != "" && !isRegistry {
 		mirrors = append(mirrors, top.Server)
 	}
 
