@@ -28,7 +28,8 @@ func (h *host) mustExit(code int, command string, texts ...string) string {
 // dropPackets makes a host drop the packets that it sends and that match a selector of ip rule, until undo is called.
 func dropPackets(t *testing.T, at *netfarm.Host, selector string) (undo func()) {
 	change := func(action string) {
-		_, err := at.Run(t.Context(), netfarm.Spec{Args: strings.Fields("ip rule " + action + " " + selector + " blackhole")})
+		rule := "ip rule " + action + " " + selector + " blackhole"
+		_, err := at.Run(t.Context(), netfarm.Spec{Args: strings.Fields(rule)})
 		check(t, err)
 	}
 	change("add")
@@ -130,7 +131,7 @@ func TestTheRegistryProxyStepsAside(t *testing.T) {
 			u.registry.Reset()
 			h.run("docker pull " + u.name)
 			s := u.registry.Stats()
-			systemtest.Notef(t, "the registry got %d requests for tokens, and refused %d others", s.TokenRequests, s.Challenges)
+			systemtest.Notef(t, "%d requests for tokens, and %d refused ones", s.TokenRequests, s.Challenges)
 			h.run("test ! -e " + ours + " && grep :5000 " + edited + " /etc/docker/daemon.json")
 			h.mustSay("p2pctl setup docker", "0 files changed")
 			h.mustSay(`p2pctl doctor --image "" || true`, "√ docker        uses the mirror", "√ proxy")

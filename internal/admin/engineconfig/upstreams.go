@@ -144,7 +144,8 @@ func (s registrySettings) fix(ctx context.Context, registry string) string {
 			steps = append(steps, "add "+proxyEnvironment(target.Scheme, *proxy, s.proxy.NoProxy)+
 				" to the section [Service] with systemctl edit p2pd")
 		}
-		if len(steps) > 0 && pingRegistry(ctx, s.proxy, target.Scheme+"://"+target.Host+checkPath(), probeTimeout) == nil {
+		manifest := target.Scheme + "://" + target.Host + checkPath()
+		if len(steps) > 0 && pingRegistry(ctx, s.proxy, manifest, probeTimeout) == nil {
 			return strings.Join(steps, ", and ")
 		}
 	}
