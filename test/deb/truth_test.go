@@ -113,6 +113,18 @@ func TestSetupProvesTheWayToTheRegistry(t *testing.T) {
 	})
 }
 
+func TestSetupIsNotSatisfiedWithTheWayOfAnotherHost(t *testing.T) {
+	systemtest.OnlyLong(t, coveredInCI)
+	t.Parallel()
+	f := newProxyFarm(t, docker26, docker26)
+	company, agent := f.startCompanyProxy(t), f.hosts[1]
+	f.join("")
+	agent.write("/etc/docker/daemon.json", fmt.Sprintf(`{"proxies": {"https-proxy": %q}}`, company.url))
+	agent.run("systemctl restart docker")
+	defer dropPackets(t, f.registryHosts["docker.io"], "to "+agent.Addr().String())()
+	agent.mustExit(1, "p2pctl setup docker", "HTTPS_PROXY")
+}
+
 func TestTheRegistryProxyStepsAside(t *testing.T) {
 	systemtest.OnlyLong(t, coveredInCI)
 	t.Parallel()

@@ -38,6 +38,8 @@ type Mirror struct {
 	NotRunning bool
 	// NeedsPeers says that the node depends on hosts that may start later: it has no egress, or has not joined yet.
 	NeedsPeers bool
+	// OwnProblem returns why this node itself does not reach an upstream, or "". It may be nil.
+	OwnProblem func(registry string) string
 
 	skipsDockerHub bool // see Without
 }

@@ -62,11 +62,18 @@ func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Un
 	if fix == "" && !m.requires(registry) {
 		return Unreached{}
 	}
-	err := m.askFarm(ctx, registry)
-	if err == nil {
-		return Unreached{}
+	cause := ""
+	if fix != "" && m.OwnProblem != nil { // other hosts would fetch for it, but each pull would wait for this one
+		cause = m.OwnProblem(registry)
 	}
-	return Unreached{registry, err.Error(), fix, fix != "" && p.probe(ctx, m, registry) == nil}
+	if cause == "" {
+		err := m.askFarm(ctx, registry)
+		if err == nil {
+			return Unreached{}
+		}
+		cause = err.Error()
+	}
+	return Unreached{registry, cause, fix, fix != "" && p.probe(ctx, m, registry) == nil}
 }
 
 // checkPath returns the path of a manifest with a random name, which no cache has.
