@@ -85,6 +85,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	if parts.Disk == nil {
 		parts.Disk = unwatchedDisk{}
 	}
+	parts.clocks = &clocks{own: cfg.now, readings: map[string]clockReading{}}
 	ms := &members{cfg: cfg, parts: parts, replies: map[string]cachedReply{}}
 	l := newLocalReplica(cfg, parts, log, id, ms.confirm)
 	c := &Catalog{

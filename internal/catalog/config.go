@@ -24,6 +24,9 @@ type Config struct {
 	// Expect is how many servers must see each other before one of them founds the catalog. With 0 or 1, a server
 	// founds it as soon as it knows that no live server has one. Default 0.
 	Expect int
+	// Clock returns the date by which content expires. Nil means time.Now. Only tests set it, because virtual time is
+	// the same on all hosts.
+	Clock func() time.Time
 
 	// Heartbeat is how long a voter waits for its leader before it starts an election. Default 2 s. The leader sends
 	// about seven heartbeats in that time, and half as many while all voters respond quickly.
@@ -71,6 +74,13 @@ func Default() Config {
 		VoterGone: 5500 * time.Millisecond, ServerGone: time.Hour, Settled: time.Minute,
 		SnapshotEvery: 30 * time.Second, SnapshotAfter: 8192, Trailing: 10240,
 	}
+}
+
+func (c Config) now() time.Time {
+	if c.Clock == nil {
+		return time.Now()
+	}
+	return c.Clock()
 }
 
 // Validate returns an error that names every field with a wrong value, or nil.
@@ -126,6 +136,8 @@ type Parts struct {
 	Dial func(ctx context.Context, address string) (net.Conn, error)
 	// Conn returns a connection for calls to the node with that peer address. The caller does not close it.
 	Conn func(address string) (grpc.ClientConnInterface, error)
+
+	clocks *clocks // set by Open
 }
 
 // A Disk notices when the disk hangs; see package blobstore.

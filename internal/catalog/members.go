@@ -163,6 +163,9 @@ func (ms *members) helloOne(ctx context.Context, node string) *catalogpb.HelloRe
 		return nil
 	}
 	ms.parts.Latency.Observe(time.Since(began))
+	if ms.cfg.Server && reply.GetTime() != 0 {
+		ms.parts.clocks.record(node, time.Unix(0, reply.GetTime()))
+	}
 	ms.replies[node] = cachedReply{reply, time.Now()}
 	return reply
 }

@@ -38,6 +38,7 @@ type replica struct {
 	store         *logStore
 	confirm       confirmer
 	latency       *latency.Meter
+	clocks        *clocks
 
 	ready   atomic.Uint64 // last term in which this replica, as leader, has committed an entry
 	applied atomic.Uint64 // a log index up to which the machine has applied all commands; it may have more
@@ -62,6 +63,7 @@ func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm
 	r := &replica{
 		catalog: id.Catalog, name: id.Raft, cfg: cfg, log: log, machine: state.NewMachine(),
 		layer: newLayer(id.Catalog, id.Raft, cfg, parts), confirm: confirm, latency: parts.Latency,
+		clocks: parts.clocks,
 	}
 	r.ctx, r.cancel = context.WithCancel(closing{r.layer.closed})
 	if err := r.start(); err != nil {
@@ -283,10 +285,10 @@ func (r *replica) apply(ctx context.Context, c Command) (Result, error) {
 // applyChecked is like apply, but first calls check with the current content and the command's action. If check fails,
 // its error becomes Result.Err and nothing is appended. No Transact runs between the check and the append.
 func (r *replica) applyChecked(ctx context.Context, c Command, check func(View, Action) error) (Result, error) {
-	if !r.leads() {
+	c.Time = r.cfg.now()
+	if !r.leads() || r.hasWrongClock() {
 		return Result{}, errNotLeader
 	}
-	c.Time = time.Now()
 	r.appending.RLock()
 	if refusal := check(r.machine.View(), c.Do); refusal != nil {
 		r.appending.RUnlock()

@@ -21,6 +21,7 @@ type server struct {
 func (s *server) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.HelloReply, error) {
 	reply := s.catalog.hello()
 	reply.Version = versionOf(reply)
+	reply.Time = s.catalog.cfg.now().UnixNano()
 	return reply, nil
 }
 

@@ -3,7 +3,6 @@ package catalog
 import (
 	"context"
 	"fmt"
-	"time"
 
 	"github.com/hashicorp/raft"
 
@@ -133,12 +132,16 @@ func (r *replica) appendAlone(ctx context.Context, decide func(View) ([]Action, 
 	if err != nil {
 		return nil, err
 	}
+	now := r.cfg.now()
+	if len(actions) > 0 && r.hasWrongClock() {
+		return nil, noQuorum(ctx, ErrWrongClock)
+	}
 	futures := make([]raft.ApplyFuture, 0, len(actions))
 	for _, do := range actions {
 		if r.raft.CurrentTerm() != term { // another leader may have written meanwhile
 			return nil, ErrUncertain
 		}
-		futures = append(futures, r.raft.Apply(Command{Time: time.Now(), Do: do}.Marshal(), 0))
+		futures = append(futures, r.raft.Apply(Command{Time: now, Do: do}.Marshal(), 0))
 	}
 	return futures, nil
 }

@@ -51,6 +51,7 @@ func (c *Catalog) announce(ctx context.Context) error {
 func versionOf(reply *catalogpb.HelloReply) uint64 {
 	stable := proto.CloneOf(reply)
 	stable.Applied, stable.Commit, stable.Last, stable.LastTerm = min(reply.GetApplied(), 1), 0, 0, 0
+	stable.Time = 0
 	raw, _ := proto.Marshal(stable) // the reply has only valid UTF-8
 	return xxhash.Sum64(raw)
 }

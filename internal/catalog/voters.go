@@ -76,6 +76,11 @@ func (vm *voterManager) run(ctx context.Context) error {
 			t = nil
 			continue
 		}
+		if r.hasWrongClock() {
+			vm.log.LogAttrs(ctx, slog.LevelWarn, "handing over the leadership", slog.Any("error", ErrWrongClock))
+			r.stepDown()
+			continue
+		}
 		if t == nil || t.replica != r {
 			t = &tenure{replica: r, lastReply: map[string]time.Time{}}
 		}
@@ -259,7 +264,7 @@ func (vm *voterManager) expirePins(ctx context.Context, t *tenure) error {
 		return nil
 	}
 	t.expired = now
-	if !machine.View().HasExpired(now) || machine.Health() != nil {
+	if !machine.View().HasExpired(vm.cfg.now()) || machine.Health() != nil {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, vm.cfg.Patience)

@@ -67,7 +67,11 @@ func (r *Registry) collect(ctx context.Context, dryRun bool, id string) (Collect
 // unusedRepoLinks returns the repository links to blobs that no manifest of the same repository needs and that are
 // older than Config.Grace.
 func (r *Registry) unusedRepoLinks(ctx context.Context) ([]catalog.UnusedRepoLink, error) {
-	before := time.Now().Add(-r.cfg.Grace)
+	now, err := r.catalog.Now()
+	if err != nil {
+		return nil, err
+	}
+	before := now.Add(-r.cfg.Grace)
 	var all []catalog.UnusedRepoLink
 	for after := (&catalog.RepoLinkCursor{}); after != nil; {
 		page, next, err := r.catalog.Unused(ctx, before, *after, catalogPage)

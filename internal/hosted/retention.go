@@ -58,6 +58,10 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 	if err != nil {
 		return out, err
 	}
+	now, err := r.catalog.Now()
+	if err != nil {
+		return out, err
+	}
 	var decisions []imageapi.Decision
 	for _, name := range v.Repositories("", math.MaxInt) {
 		if _, isImport := oci.ImportedAt(name); isImport {
@@ -69,10 +73,10 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 		if err := ctx.Err(); err != nil {
 			return out, err
 		}
-		s := r.selectKept(v, name)
+		s := r.selectKept(v, name, now)
 		if !dryRun && len(s.actions()) > 0 {
 			if err := r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
-				s = r.selectKept(v, name)
+				s = r.selectKept(v, name, now)
 				return s.actions(), nil
 			}); err != nil {
 				return out, err
@@ -117,6 +121,7 @@ func summarize(decisions []imageapi.Decision) (out imageapi.Retention) {
 type selection struct {
 	*graph
 	cfg            Config
+	now            time.Time
 	pushes         []pushRecord // the latest first
 	pushed, pulled map[oci.Digest]time.Time
 
@@ -126,9 +131,9 @@ type selection struct {
 }
 
 // selectKept decides which tags and manifests of a repository stay. It changes nothing.
-func (r *Registry) selectKept(v catalog.View, repository string) *selection {
+func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) *selection {
 	s := &selection{
-		graph: newGraph(v, r.repository(repository)), cfg: r.cfg,
+		graph: newGraph(v, r.repository(repository)), cfg: r.cfg, now: now,
 		pushes: readPushes(slices.Collect(v.Settings(pushesOf(repository), ""))),
 		pushed: map[oci.Digest]time.Time{}, pulled: map[oci.Digest]time.Time{}, keptTags: map[string]string{},
 	}
@@ -182,9 +187,9 @@ func (s *selection) inUse(rule *Rule, d oci.Digest) string {
 		return "is warm or running"
 	case pushed.IsZero() && pulled.IsZero():
 		return "its age is not known, and counts from the first prune"
-	case time.Since(cmp.Or(pushed, pulled)) < rule.KeepPushed:
+	case s.now.Sub(cmp.Or(pushed, pulled)) < rule.KeepPushed:
 		return "pushed recently"
-	case rule.KeepPulled > 0 && time.Since(pulled) < rule.KeepPulled+s.cfg.pullPrecision():
+	case rule.KeepPulled > 0 && s.now.Sub(pulled) < rule.KeepPulled+s.cfg.pullPrecision():
 		return "pulled recently"
 	}
 	return ""
@@ -282,7 +287,7 @@ func (s *selection) keepParts() {
 		}
 	}
 	for _, p := range s.pushes {
-		if len(p.Tags) == 0 && time.Since(p.Time) < s.cfg.Grace {
+		if len(p.Tags) == 0 && s.now.Sub(p.Time) < s.cfg.Grace {
 			s.keep(p.Digest, "pushed without a tag within hosted.gc_grace")
 		}
 	}

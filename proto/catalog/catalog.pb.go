@@ -363,6 +363,7 @@ type HelloReply struct {
 	Founder  string                 `protobuf:"bytes,4,opt,name=founder,proto3" json:"founder,omitempty"` // while the server has no catalog: the lowest id among the servers that it knows
 	Catalog  string                 `protobuf:"bytes,5,opt,name=catalog,proto3" json:"catalog,omitempty"` // the catalog that the server belongs to; empty: none
 	Lost     bool                   `protobuf:"varint,18,opt,name=lost,proto3" json:"lost,omitempty"`     // nodes remember a catalog that users had written to, and no server has it
+	Time     int64                  `protobuf:"varint,19,opt,name=time,proto3" json:"time,omitempty"`     // the server's clock, in nanoseconds since 1970; 0: unknown
 	// The other fields describe the server's replica.
 	Raft     string    `protobuf:"bytes,6,opt,name=raft,proto3" json:"raft,omitempty"`       // its name
 	Leader   string    `protobuf:"bytes,7,opt,name=leader,proto3" json:"leader,omitempty"`   // node id; empty: unknown
@@ -451,6 +452,13 @@ func (x *HelloReply) GetLost() bool {
 		return x.Lost
 	}
 	return false
+}
+
+func (x *HelloReply) GetTime() int64 {
+	if x != nil {
+		return x.Time
+	}
+	return 0
 }
 
 func (x *HelloReply) GetRaft() string {
@@ -1428,7 +1436,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x05voter\x18\x03 \x01(\bR\x05voter\x12\x18\n" +
 	"\aproblem\x18\x04 \x01(\tR\aproblem\x12\x16\n" +
 	"\x06silent\x18\x05 \x01(\bR\x06silent\"\x0e\n" +
-	"\fHelloRequest\"\xe1\x03\n" +
+	"\fHelloRequest\"\xf5\x03\n" +
 	"\n" +
 	"HelloReply\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1a\n" +
@@ -1437,6 +1445,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\afounder\x18\x04 \x01(\tR\afounder\x12\x18\n" +
 	"\acatalog\x18\x05 \x01(\tR\acatalog\x12\x12\n" +
 	"\x04lost\x18\x12 \x01(\bR\x04lost\x12\x12\n" +
+	"\x04time\x18\x13 \x01(\x03R\x04time\x12\x12\n" +
 	"\x04raft\x18\x06 \x01(\tR\x04raft\x12\x16\n" +
 	"\x06leader\x18\a \x01(\tR\x06leader\x122\n" +
 	"\aservers\x18\b \x03(\v2\x18.pullonce.catalog.ServerR\aservers\x12\x12\n" +
