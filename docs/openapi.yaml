@@ -314,6 +314,8 @@ components:
           type: integer
         lost:
           type: integer
+        no_space:
+          type: boolean
         open:
           type: boolean
         prefix:

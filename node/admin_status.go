@@ -106,10 +106,13 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 	n := o.n
 	s, content := n.replicas.Stats(), n.catalog.Local()
 	isOpen := n.takesAnonymousWrites() && len(content.Setting(access.RightsKey)) == 0
+	usage := n.store.Usage()
+	freeWithoutCache := usage.FreeBytes + usage.Bytes - usage.HostedBytes
 	return &adminapi.Hosted{
-		Prefix: n.cfg.Hosted.Prefix, Copies: n.cfg.Replicas.Copies, Blobs: s.Hosted, Bytes: s.HostedBytes,
+		NoSpace: n.server && usage.FreeBytes >= 0 && freeWithoutCache < n.cfg.Store.MinFreeHosted,
+		Prefix:  n.cfg.Hosted.Prefix, Copies: n.cfg.Replicas.Copies, Blobs: s.Hosted, Bytes: s.HostedBytes,
 		BelowCopies: s.BelowCopies, LastCopy: s.LastCopy, Lost: s.Lost, Repairing: s.Repairing,
-		Uploads: n.store.Usage().Uploads,
+		Uploads: usage.Uploads,
 		Open:    isOpen && hasPushedContent(content),
 	}
 }

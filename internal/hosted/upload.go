@@ -40,10 +40,13 @@ type Upload interface {
 }
 
 // StartUpload starts an upload into repo. algorithm, oci.SHA256 or oci.SHA512, is used to hash the bytes while they
-// arrive. The bytes are also forwarded to the other servers if there are only a few. StartUpload checks the quorum, so
-// that a client does not send a large blob in vain.
+// arrive. The bytes are also forwarded to the other servers if there are only a few. StartUpload checks the quorum and
+// the space, so that a client does not send a large blob in vain, and an agent can choose another server.
 func (r *Registry) StartUpload(ctx context.Context, repo oci.Repository, algorithm string) (Upload, error) {
 	if err := r.writable(ctx); err != nil {
+		return nil, err
+	}
+	if err := r.store.CheckHostedSpace(); err != nil {
 		return nil, err
 	}
 	u, err := r.store.StartUpload(repo, algorithm)

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
@@ -53,6 +54,20 @@ func TestStatusNamesAHostWhoseUDPPortIsClosed(t *testing.T) {
 		time.Sleep(20 * time.Second)
 		if s := statusAt(t, f.Nodes[0]); len(s.Warnings) > 0 {
 			t.Errorf("warnings = %v; want none", s.Warnings)
+		}
+	})
+}
+
+// P8.
+func TestStatusNamesAMemberWithAnotherProtocol(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Change: func(i int, c *node.Config) {
+			c.Gossip.ProtoMin, c.Gossip.ProtoMax = uint32(max(i, 1)), uint32(i+1)
+		}})
+		for i, want := range []string{"too new", "All is well", "too old"} {
+			if s := statusAt(t, f.Nodes[i]); !strings.Contains(s.Summary, want) {
+				t.Errorf("summary at %s = %q; want %q", f.Nodes[i].Name(), s.Summary, want)
+			}
 		}
 	})
 }

@@ -221,7 +221,10 @@ type Hosted struct {
 	Lost        int    `json:"lost"`         // the farm's blobs that no live server has
 	Repairing   int    `json:"repairing"`    // replicas that are still to be fetched
 	// Open reports that the farm hosts content which every client may change, because there are no users.
-	Open    bool `json:"open"`
+	Open bool `json:"open"`
+	// NoSpace says that this server takes no pushes, because less than hosted.min_free would be free even without a
+	// cache.
+	NoSpace bool `json:"no_space,omitempty"`
 	Uploads int  `json:"uploads"` // uploads that have started and not ended
 	Copies  int  `json:"copies"`  // the number of replicas that each blob should have
 }

@@ -24,6 +24,7 @@ const (
 	WarnOutdated    = "outdated"    // containers run an earlier version of a pinned tag
 	WarnUnreachable = "unreachable" // a member did not respond
 	WarnQuorum      = "quorum"      // too few voters run
+	WarnVersion     = "version"     // a member speaks another peer protocol
 	WarnServers     = "servers"     // no server responds
 	WarnAlarm       = "alarm"       // a member reports a problem
 	WarnRing        = "ring"        // members use different rings, or gossip gets no UDP

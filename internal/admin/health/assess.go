@@ -65,6 +65,7 @@ func (s *assessment) assess() {
 	for _, m := range s.Members {
 		s.checkMember(m)
 	}
+	s.checkProtocols()
 	s.checkCatalog()
 	s.checkHosted()
 	s.checkUpstreams()
@@ -105,9 +106,14 @@ func (s *assessment) checkMember(m adminapi.MemberStatus) {
 	}
 	s.checkHost(m.Node)
 	s.checkEngine(m.Node)
-	if m.Node.Store.IsFull() {
+	switch {
+	case m.Node.Hosted != nil && m.Node.Hosted.NoSpace:
+		s.warn(adminapi.WarnDisk, m.ID,
+			"the disk is full, with "+formatBytes(m.Node.Store.FreeBytes)+" free: this server stores no pushed images")
+		s.Warnings[len(s.Warnings)-1].Advice = "free disk space on that host, or lower hosted.min_free"
+	case m.Node.Store.IsFull():
 		s.warn(adminapi.WarnDisk, m.ID, fullDiskText(m.Node.Store))
-	} else {
+	default:
 		s.checkKept(m.Node)
 		if alarm := m.Node.Store.Alarm; alarm != "" {
 			s.warn(adminapi.WarnAlarm, m.ID, alarm)
@@ -224,6 +230,25 @@ func (s *assessment) checkUDP() {
 	for _, n := range responding {
 		if n.NoUDP && len(responding) > 1 {
 			s.warn(adminapi.WarnRing, n.ID, "it receives no gossip over UDP at "+n.Addresses.Gossip)
+		}
+	}
+}
+
+// checkProtocols warns about the live members that share no version of the peer protocol with this node. It needs only
+// gossip, because such a member may not respond.
+func (s *assessment) checkProtocols() {
+	at := slices.IndexFunc(s.Members, func(m adminapi.MemberStatus) bool { return m.ID == s.Self })
+	if at < 0 {
+		return
+	}
+	self := s.Members[at]
+	for _, m := range s.Members {
+		switch {
+		case !m.Alive():
+		case m.ProtoMax < self.ProtoMin:
+			s.warn(adminapi.WarnVersion, m.ID, "its release "+m.Version+" is too old for this host's")
+		case m.ProtoMin > self.ProtoMax:
+			s.warn(adminapi.WarnVersion, m.ID, "its release "+m.Version+" is too new for this host's")
 		}
 	}
 }

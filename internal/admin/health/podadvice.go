@@ -28,6 +28,9 @@ var podWording = strings.NewReplacer(
 	"stop p2pd on that host", "use kubectl to drain that node",
 	"start a server", "check the servers with `kubectl get pods`",
 	"start the others", "check the others with `kubectl get pods`",
+	"set the registry's ca_file", "set caBundleConfigMap in the chart's values",
+	"url, proxy and ca_file of the upstream",
+	"the upstream's url, and proxy and caBundleConfigMap in the chart's values",
 	"lower catalog.expect", "lower servers.replicas in the chart's values",
 	"the configuration of all hosts", "config in the chart's values",
 )

@@ -58,7 +58,7 @@ func TestEveryReplacedPhraseStillOccursInAMessage(t *testing.T) {
 	var sources strings.Builder
 	for _, pattern := range []string{
 		"../*/*.go", "../../cache/farm/*/*.go", "../../catalog/*.go",
-		"../../hosted/*.go",
+		"../../hosted/*.go", "../../cache/oci/*.go",
 	} {
 		files, _ := filepath.Glob(pattern)
 		for _, file := range files {
@@ -80,6 +80,16 @@ func TestEveryReplacedPhraseStillOccursInAMessage(t *testing.T) {
 		phrase := strings.TrimSuffix(row[1], "containerd") // doctor appends the engine's name
 		if !strings.Contains(sources.String(), phrase) {
 			t.Errorf("no message contains %q; update podWording", row[1])
+		}
+	}
+}
+
+func TestAPodGetsItsCAsFromTheChart(t *testing.T) {
+	for _, text := range []string{
+		"check DNS, and url, proxy and ca_file of the upstream", "set the registry's ca_file",
+	} {
+		if got := health.Advise(adminapi.NodeStatus{InPod: true}, text); !strings.Contains(got, "caBundleConfigMap") {
+			t.Errorf("Advise(%q) = %q; want the chart's value", text, got)
 		}
 	}
 }

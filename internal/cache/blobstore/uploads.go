@@ -30,6 +30,16 @@ func (s *Store) StartUpload(repo oci.Repository, algorithm string) (*Upload, err
 	return s.openUpload(func() (*upload.Upload, error) { return s.uploads.Start(repo, algorithm) })
 }
 
+// CheckHostedSpace returns ErrNotStored if no further hosted byte fits, even after evicting the cache.
+func (s *Store) CheckHostedSpace() error {
+	release, err := s.space.ReserveHosted(1)
+	release()
+	if err != nil {
+		return fmt.Errorf("%w: %w", ErrNotStored, err)
+	}
+	return nil
+}
+
 // StartPeerUpload starts the upload of a blob that a peer sends. Nobody can resume it, and a restart deletes it. The
 // caller must limit the number of such uploads. It reserves disk space for size bytes; -1 means that the size is not
 // known. The errors are those of StartUpload.

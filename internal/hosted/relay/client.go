@@ -7,6 +7,7 @@
 package relay
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -28,6 +29,9 @@ import (
 
 // partBytes is the largest part of a body in one message.
 const partBytes = 256 << 10
+
+// maxRepeatedBytes is the largest body that is kept for another server. Nearly all manifests are smaller.
+const maxRepeatedBytes = 64 << 10
 
 var (
 	// ErrNoServer means that no server responded. The request may still have taken effect.
@@ -59,6 +63,7 @@ type Client struct {
 	parts   Parts
 	buffers bulk.Pool
 	last    atomic.Value // a string: the ID of the server that responded last
+	full    atomic.Value // a string: the ID of the server that last had no space
 }
 
 // NewClient returns a Client. It starts nothing.
@@ -82,19 +87,36 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 		return nil, ErrServerGone
 	}
 	isHarmless := r.Method == http.MethodPost || r.Method == http.MethodHead
-	mayRepeat := isHarmless && r.ContentLength == 0 // a body cannot be read twice
+	hasBodyCopy := server == "" && r.ContentLength >= 0 && r.ContentLength <= maxRepeatedBytes
+	var body []byte
+	if hasBodyCopy && r.ContentLength > 0 {
+		var err error
+		if body, err = io.ReadAll(r.Body); err != nil {
+			return nil, err
+		}
+	}
+
 	var response *Response
 	err := ErrNoServer
 	for _, m := range servers {
 		if !c.parts.Network.Reachable(r.Context(), m) {
 			continue
 		}
+		if hasBodyCopy {
+			r = r.WithContext(r.Context())
+			r.Body = io.NopCloser(bytes.NewReader(body))
+		}
 		response, err = c.passTo(r, m)
-		if err == nil && response.Status != http.StatusServiceUnavailable {
+		isFull := err == nil && response.Status == http.StatusInsufficientStorage // it has changed nothing
+		if err == nil && !isFull && response.Status != http.StatusServiceUnavailable {
 			c.last.Store(m.ID)
 			break
 		}
 		c.last.CompareAndSwap(m.ID, "")
+		if isFull {
+			c.full.Store(m.ID)
+		}
+		mayRepeat := hasBodyCopy && (isHarmless || isFull)
 		if !mayRepeat {
 			break
 		}
@@ -113,12 +135,15 @@ func (c *Client) candidates(only string) []member.Member {
 		}
 	}
 	last, _ := c.last.Load().(string)
+	full, _ := c.full.Load().(string)
 	rank := func(m member.Member) int {
 		switch {
 		case m.State != member.Active || m.Impaired:
 			return 3
 		case m.ID == last:
 			return 0
+		case m.ID == full:
+			return 3
 		case m.Zone == c.parts.Zone:
 			return 1
 		}

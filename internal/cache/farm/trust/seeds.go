@@ -47,6 +47,8 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 		},
 	}
 	var check SeedCheck
+	var closedAtAgent error // an agent can lie, so it counts only if no seed is open
+	isAnyOpen := false
 	var mu sync.Mutex
 	var probes sync.WaitGroup
 	for _, address := range t.resolve(ctx, seeds) {
@@ -55,41 +57,50 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 			continue
 		}
 		probes.Go(func() {
-			one := t.checkSeed(ctx, address)
+			one, isServer := t.checkSeed(ctx, address)
 			mu.Lock()
 			defer mu.Unlock()
 			check.Accepted = check.Accepted || one.Accepted
-			check.Closed = cmp.Or(check.Closed, one.Closed)
+			isAnyOpen = isAnyOpen || (one.Accepted && one.Closed == nil)
+			if isServer {
+				check.Closed = cmp.Or(check.Closed, one.Closed)
+			} else {
+				closedAtAgent = cmp.Or(closedAtAgent, one.Closed)
+			}
 			if weight(one.Refusal) > weight(check.Refusal) {
 				check.Refusal = one.Refusal
 			}
 		})
 	}
 	probes.Wait()
+	if !isAnyOpen {
+		check.Closed = cmp.Or(check.Closed, closedAtAgent)
+	}
 	if errors.Is(check.Refusal, errRefused) { // agents never see the token
 		check.Accepted = false
 	}
 	return check, ctx.Err()
 }
 
-func (t *Trust) checkSeed(ctx context.Context, address string) SeedCheck {
+func (t *Trust) checkSeed(ctx context.Context, address string) (_ SeedCheck, isServer bool) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout+replyWait)
 	defer cancel()
-	reply, _, err := t.requestFrom(ctx, address, func() {})
+	reply, isServer, err := t.requestFrom(ctx, address, func() {})
 	switch {
 	case errors.Is(err, errRefused), errors.Is(err, errOtherFarm):
-		return SeedCheck{Refusal: fmt.Errorf("%s: %w", address, err)}
+		return SeedCheck{Refusal: fmt.Errorf("%s: %w", address, err)}, isServer
 	case speaksAnotherProtocol(err):
-		return SeedCheck{Refusal: fmt.Errorf("%s is not a node's gossip port: %w", address, err)}
+		return SeedCheck{Refusal: fmt.Errorf("%s is not a node's gossip port: %w", address, err)}, isServer
 	case err != nil:
-		return SeedCheck{}
+		return SeedCheck{}, isServer
 	}
 	conn, err := t.dial(ctx, reply.PeerAddress)
 	if err != nil {
-		return SeedCheck{Accepted: true, Closed: fmt.Errorf("the peer port of %s is closed: %w", address, err)}
+		closed := fmt.Errorf("the peer port of %s is closed: %w", address, err)
+		return SeedCheck{Accepted: true, Closed: closed}, isServer
 	}
 	_ = conn.Close()
-	return SeedCheck{Accepted: true}
+	return SeedCheck{Accepted: true}, isServer
 }
 
 // speaksAnotherProtocol reports whether a handshake has failed on the other side's reply. A node that is starting only

@@ -44,6 +44,21 @@ func TestSeedsAreCheckedBeforeAHostJoins(t *testing.T) {
 	})
 }
 
+func TestOneLyingAgentDoesNotDecideAboutTheSeeds(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		liar := f.AddAgent(func(c *node.Config) { c.PeerAdvertise = f.Outside.IP().String() + ":1" })
+		f.Eventually("an agent with a certificate", func() bool { return liar.MustStatus().Trust.Waiting == "" })
+		for seeds, isClosed := range map[int]bool{1: true, 2: false} {
+			got, err := trust.CheckSeeds(t.Context(), f.Outside, f.AgentToken,
+				[]string{liar.GossipAddress(), f.Nodes[0].GossipAddress()}[:seeds])
+			if err != nil || !got.Accepted || (got.Closed != nil) != isClosed {
+				t.Errorf("CheckSeeds with %d seeds = %+v, %v; want a closed port: %v", seeds, got, err, isClosed)
+			}
+		}
+	})
+}
+
 // withoutToken deletes the token file that the farm has written for a new node.
 func withoutToken(t *testing.T) func(*node.Config) {
 	return func(c *node.Config) {
