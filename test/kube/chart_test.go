@@ -3,6 +3,7 @@
 package kube_test
 
 import (
+	"os"
 	"os/exec"
 	"strings"
 	"testing"
@@ -48,14 +49,37 @@ func TestServersPreferTheirDataBesideTheOperatorsAffinity(t *testing.T) {
 	}
 }
 
+func TestTheChartNeedsOnlyASafeLabelForTheServers(t *testing.T) {
+	for _, label := range []string{"node-restriction.kubernetes.io/pullonce", "node-role.kubernetes.io/infra"} {
+		out, err := helm(t, "template", chart, "--set-json", `servers.nodeSelector={"`+label+`": "yes"}`)
+		if err != nil || !strings.Contains(out, "ghcr.io/pullonce/pullonce:") || strings.Contains(out, "ON_ANY_NODE") {
+			t.Errorf("helm template with the label %s: %v, %.200q; want the published image", label, err, out)
+		}
+	}
+}
+
+// P12: any node may have seen the tokens of the trial.
+func TestTheGuideReplacesTheTokensForProduction(t *testing.T) {
+	page, err := os.ReadFile("../../docs/kubernetes.md")
+	must(t, err)
+	_, production, _ := strings.Cut(string(page), "servers.anyNode=false")
+	production, _, _ = strings.Cut(production, "\n## ")
+	for _, step := range []string{"delete secret", "--reuse-values", "catalog restore"} {
+		if !strings.Contains(production, step) {
+			t.Errorf("the steps for production lack %q", step)
+		}
+	}
+}
+
 func TestTheChartRefusesValuesThatCannotWork(t *testing.T) {
 	for values, want := range map[string]string{
-		"image.tag=1": "repository",
-		"image.repository=a/b,servers.anyNode=false":        "servers.nodeSelector",
-		"image.repository=farm.internal/pullonce":           "must not be in the farm",
-		"image.repository=a/b,server.replicas=1":            "server",
-		"image.repository=a/b,servers.replicas=0":           "replicas",
-		"image.repository=a/b,registryService.enabled=true": "needs config.hosted.prefix",
+		"image.repository=": "repository",
+		"servers.anyNode=false,servers.nodeSelector.role=infra": "node-restriction",
+		"image.repository=a/b,servers.anyNode=false":            "servers.nodeSelector",
+		"image.repository=farm.internal/pullonce":               "must not be in the farm",
+		"image.repository=a/b,server.replicas=1":                "server",
+		"image.repository=a/b,servers.replicas=0":               "replicas",
+		"image.repository=a/b,registryService.enabled=true":     "needs config.hosted.prefix",
 
 		"image.repository=a/b,p2pengine.enabled=true,containerd.socket=": "p2pengine needs containerd.socket",
 

@@ -8,8 +8,8 @@ commonLabels: {}
 podLabels: {}
 
 image:
-  # Required. Nodes must be able to pull it while the farm is down.
-  repository: ""
+  # Nodes must be able to pull it while the farm is down.
+  repository: ghcr.io/pullonce/pullonce
   # Default: the appVersion of the chart.
   tag: ""
   # Such as sha256:…. Nodes then ignore the tag.
@@ -95,7 +95,7 @@ servers:
   # Required, because root on a server's node can read the server token. Use a label that no kubelet may set,
   # such as {node-restriction.kubernetes.io/pullonce: server}.
   nodeSelector: {}
-  # true: do without nodeSelector. Root on any node can then take over the farm.
+  # true: do without such a label. Root on any node can then take over the farm.
   anyNode: false
   tolerations: []
   affinity: {}

@@ -113,9 +113,16 @@ imagePullSecrets: {{ toJson . }}
 {{- end }}
 {{- end }}
 
-{{/* "true" if the operator has not chosen the nodes of the servers, else "". */}}
+{{/*
+"true" if a node could make itself a server's node, else "". A kubelet may give its node any label, except in these two domains
+(admission plugin NodeRestriction).
+*/}}
 {{- define "pullonce.onAnyNode" -}}
-{{- if not (omit (.Values.servers.nodeSelector | default dict) "kubernetes.io/os" "kubernetes.io/arch") }}true{{ end }}
+{{- $isSafe := false }}
+{{- range keys (.Values.servers.nodeSelector | default dict) }}
+{{- $isSafe = or $isSafe (regexMatch `^([^/]+\.)?node-(restriction|role)\.kubernetes\.io/` .) }}
+{{- end }}
+{{- if not $isSafe }}true{{ end }}
 {{- end }}
 
 {{/* The nodes on which the pods of a role run. */}}

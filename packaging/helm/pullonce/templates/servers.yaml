@@ -1,5 +1,5 @@
 {{- if and (include "pullonce.onAnyNode" $) (not .Values.servers.anyNode) }}
-{{- fail "set servers.nodeSelector, because root on a server's node can take over the farm; for a trial, set servers.anyNode=true" }}
+{{- fail "set servers.nodeSelector to a label under node-restriction.kubernetes.io/, because a kubelet can give its node other labels, and root on a server's node can take over the farm; to accept that, set servers.anyNode=true" }}
 {{- end }}
 {{- /* Somebody who repeats the guide's first command must not shrink a farm that has grown since. */}}
 {{- $present := lookup "apps/v1" "StatefulSet" .Release.Namespace (print (include "pullonce.fullname" $) "-server") }}
