@@ -108,9 +108,10 @@ lint: ## check format, linters and generated code; the first run builds the tool
 		if [ -n "$$out" ]; then echo "old forms (run make fmt):"; echo "$$out"; exit 1; fi
 	$(GOLANGCI) run ./...
 	$(BUF) lint
-	@# The wire format must stay compatible with the last release.
-	@if base=$$(git describe --tags --abbrev=0 2>/dev/null); then \
-		echo "buf breaking, against $$base"; git archive --format=tar $$base proto | $(BUF) breaking --against '-#format=tar'; fi
+	@# The wire format, and all that users rely on, must stay compatible with the last release.
+	@if base=$$(git describe --tags --abbrev=0 2>/dev/null); then echo "compatibility with $$base" && \
+		git archive --format=tar $$base proto | $(BUF) breaking --against '-#format=tar' && \
+		./scripts/check-compatibility.sh $$base; fi
 	@# Ignore the line with the compiler's version.
 	@out=$$(mktemp -d) && trap 'rm -rf $$out' EXIT && $(BUF) generate -o $$out && \
 		if ! diff -r -x '*.proto' -I '^//.*[^-]protoc ' proto $$out/proto; then echo "generated code is old (run make proto)"; exit 1; fi

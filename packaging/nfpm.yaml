@@ -21,7 +21,8 @@ contents:
   - {src: "${BIN}/p2pd", dst: /usr/bin/p2pd, expand: true}
   - {src: "${BIN}/p2pctl", dst: /usr/bin/p2pctl, expand: true}
   - {src: "${BIN}/p2pengine", dst: /usr/bin/p2pengine, expand: true}
-  - {src: packaging/p2pd.yaml, dst: /etc/p2pd/p2pd.yaml, type: config|noreplace, file_info: {mode: 0640}}
+  # The package owns no file in /etc, so an upgrade never asks about one. postinst copies this example.
+  - {src: packaging/p2pd.yaml, dst: /usr/share/pullonce/p2pd.yaml}
   - {src: packaging/systemd/p2pd.service, dst: /usr/lib/systemd/system/p2pd.service}
   - {src: packaging/systemd/p2pd-ports.service, dst: /usr/lib/systemd/system/p2pd-ports.service}
   - {src: packaging/systemd/p2pengine.service, dst: /usr/lib/systemd/system/p2pengine.service}

@@ -9,11 +9,13 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/engineconfig"
 )
 
 func newConfig(a *app) *cobra.Command {
@@ -30,10 +32,13 @@ type configProblem struct {
 	Source string `json:"source"` // file and line, variable or flag
 	Key    string `json:"key"`    // "" if the source names it
 	Text   string `json:"text"`
+	// IsWarning says that the node starts anyway.
+	IsWarning bool `json:"warning,omitempty"`
 }
 
 func newConfigCheck(a *app) *cobra.Command {
-	return &cobra.Command{
+	asService := false
+	cmd := &cobra.Command{
 		Use:   "check [FILE]",
 		Short: "Report all errors in a configuration without starting anything",
 		Long: `p2pctl config check reports all errors in a configuration file, with line numbers. It also
@@ -43,10 +48,18 @@ needs the p2pd binary but no running node, and it changes nothing.
 Without FILE, it checks the file that p2pd would read if started from this shell: P2PD_CONFIG,
 or /etc/p2pd/p2pd.yaml. Environment variables such as P2PD_ZONE always apply.
 
-The exit code is 1 if there are errors.`,
+The exit code is 1 if there are errors. A retired key is only a warning.`,
 		Args: cobra.MaximumNArgs(1),
-		RunE: a.command(a.checkConfig),
+		RunE: a.command(func(ctx context.Context, args []string) error {
+			if asService {
+				return a.printProblems(a.serviceProblems(ctx))
+			}
+			return a.checkConfig(ctx, args)
+		}),
 	}
+	cmd.Flags().BoolVar(&asService, "service", false, "check what would keep p2pd.service from starting")
+	_ = cmd.Flags().MarkHidden("service") // for the package's scripts
+	return cmd
 }
 
 // checkConfig runs "p2pd check" on the configuration file in args, or on the default one, and
@@ -56,7 +69,22 @@ func (a *app) checkConfig(ctx context.Context, args []string) error {
 	if len(args) > 0 {
 		flags = []string{"--config", args[0]}
 	}
-	problems, err := a.configProblems(ctx, nil, flags...)
+	return a.printProblems(a.configProblems(ctx, nil, nil, flags...))
+}
+
+// serviceProblems returns the problems of the configuration with the environment of p2pd.service. A node starts in
+// spite of a wrong token.
+func (a *app) serviceProblems(ctx context.Context) ([]configProblem, error) {
+	env, err := engineconfig.ServiceEnvironment(ctx)
+	if err != nil {
+		return nil, err
+	}
+	problems, err := a.configProblems(ctx, nil, env)
+	return slices.DeleteFunc(problems, func(p configProblem) bool { return p.Source == tokenSource }), err
+}
+
+// printProblems prints the result of a check, or returns err if it is not nil.
+func (a *app) printProblems(problems []configProblem, err error) error {
 	if err != nil {
 		return err
 	}
@@ -64,7 +92,7 @@ func (a *app) checkConfig(ctx context.Context, args []string) error {
 	if err := a.print(result, configText(result.Problems)); err != nil {
 		return err
 	}
-	if len(result.Problems) > 0 {
+	if slices.ContainsFunc(problems, func(p configProblem) bool { return !p.IsWarning }) {
 		return &exitError{code: exitFailed}
 	}
 	return nil
@@ -73,14 +101,16 @@ func (a *app) checkConfig(ctx context.Context, args []string) error {
 // tokenSource is the source of a problem with the token in trust.token_file.
 const tokenSource = "token file"
 
-// configProblems runs "p2pd check" with the flags, and returns the problems that it finds.
-func (a *app) configProblems(ctx context.Context, stdin io.Reader, flags ...string) (found []configProblem, _ error) {
+// configProblems runs "p2pd check" with the flags, and returns the problems that it finds. A nil env is this process's.
+func (a *app) configProblems(
+	ctx context.Context, stdin io.Reader, env []string, flags ...string,
+) (found []configProblem, _ error) {
 	p2pd, err := findP2pd()
 	if err != nil {
 		return nil, err
 	}
 	cmd := exec.CommandContext(ctx, p2pd, append([]string{"check"}, flags...)...)
-	cmd.Stdin, cmd.Stderr = stdin, a.stderr
+	cmd.Stdin, cmd.Stderr, cmd.Env = stdin, a.stderr, env
 	out, err := cmd.Output()
 	if err == nil {
 		err = json.Unmarshal(out, &found)
@@ -99,6 +129,9 @@ func configText(problems []configProblem) string {
 	var out strings.Builder
 	for _, p := range problems {
 		line := p.Source + ": "
+		if p.IsWarning {
+			line += "warning: "
+		}
 		if p.Key != "" {
 			line += p.Key + ": "
 		}

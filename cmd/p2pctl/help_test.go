@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 )
 
 // documentedCommands returns the shell commands in a section of docs/commands.md, or "".
@@ -67,5 +68,37 @@ func checkExample(t *testing.T, path, example string) {
 	if err := cmp.Or(err, cmd.ParseFlags(args), cmd.ValidateArgs(cmd.Flags().Args()),
 		cmd.ValidateRequiredFlags()); err != nil {
 		t.Errorf("example %q: %v", example, err)
+	}
+}
+
+// P8: make lint compares the list with that of the last release.
+func TestTheListOfStableCommandsIsUpToDate(t *testing.T) {
+	const path = "testdata/stable.golden"
+	experimental := []string{"proxy", "fast-start", "original-layers"}
+	var list strings.Builder
+	for queue := []*cobra.Command{newRoot(io.Discard, io.Discard)}; len(queue) > 0; queue = queue[1:] {
+		cmd := queue[0]
+		if cmd.Hidden {
+			continue
+		}
+		queue = append(queue, cmd.Commands()...)
+		list.WriteString(cmd.CommandPath() + "\n")
+		cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
+			if f.Hidden || slices.Contains(experimental, f.Name) {
+				return
+			}
+			list.WriteString(cmd.CommandPath() + " --" + f.Name + " " + f.Value.Type() + "\n")
+			if f.Shorthand != "" {
+				list.WriteString(cmd.CommandPath() + " -" + f.Shorthand + "\n")
+			}
+		})
+	}
+	if os.Getenv("UPDATE_SCRIPTS") != "" {
+		if err := os.WriteFile(path, []byte(list.String()), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if stored, _ := os.ReadFile(path); string(stored) != list.String() {
+		t.Errorf("%s is out of date: run UPDATE_SCRIPTS=1 go test ./cmd/p2pctl -run StableCommands", path)
 	}
 }

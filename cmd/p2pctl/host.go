@@ -11,6 +11,7 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -211,11 +212,15 @@ func checkUpstreams(
 ) (_ engineconfig.Mirror, plan setupPlan, err error) {
 	plan.unreached, err = e.CheckUpstreams(ctx, m, withProxy)
 	for _, u := range plan.unreached {
-		if u.Fix != "" && slices.Contains(m.Upstreams, u.Registry) {
-			plan.failure = cmp.Or(plan.failure, fmt.Errorf(
-				"%s reaches %s, but the farm does not: on all hosts, %s; then restart p2pd, and repeat this command",
-				e.Name, u.Registry, u.Fix))
+		if u.Fix == "" || !slices.Contains(m.Upstreams, u.Registry) {
+			continue
 		}
+		err := fmt.Errorf("%s reaches %s, but the node does not (%s). On all hosts, %s. Then restart p2pd, "+
+			"and repeat this command", e.Name, u.Registry, u.Cause, u.Fix)
+		if u.IsMirrored {
+			err = fmt.Errorf("%w. Until then, the mirror makes pulls slower: setup --undo removes it", err)
+		}
+		plan.failure = cmp.Or(plan.failure, err)
 	}
 	return m.Without(plan.unreached), plan, err
 }
@@ -233,7 +238,7 @@ func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 		if u.Fix == "" {
 			routes[at].Unchecked = u.Cause
 		} else {
-			routes[at].Reach, routes[at].Reason = engineconfig.NotAtAll, "the farm does not reach it: "+u.Fix
+			routes[at].Reach, routes[at].Reason = engineconfig.NotAtAll, "the node does not reach it: "+u.Fix
 		}
 	}
 	return routes
@@ -308,7 +313,13 @@ func (a *app) mirror(ctx context.Context, given engineconfig.Mirror) (engineconf
 	if err != nil {
 		return engineconfig.Mirror{}, err
 	}
-	return doctor.MirrorOf(n)
+	m, err := doctor.MirrorOf(n)
+	problems := sync.OnceValue(func() map[string]string {
+		probes, _ := a.client.Probe(ctx) // without them, the test through the farm remains
+		return probes.Upstreams
+	})
+	m.OwnProblem = func(registry string) string { return problems()[registry] }
+	return m, err
 }
 
 func newDoctor(a *app) *cobra.Command {
@@ -416,8 +427,8 @@ func (a *app) examineService(ctx context.Context) error {
 		Check: "service", Level: doctor.Failed, Text: "p2pd.service is " + state,
 		Hint: "see journalctl -u p2pd, and run sudo systemctl restart p2pd",
 	}}
-	problems, _ := a.configProblems(ctx, nil) // the state of the service is useful alone
-	for _, p := range problems {
+	problems, _ := a.serviceProblems(ctx) // the state of the service is useful alone
+	for _, p := range slices.DeleteFunc(problems, func(p configProblem) bool { return p.IsWarning }) {
 		results = append(results, doctor.Result{
 			Check: "config", Level: doctor.Failed, Text: strings.TrimSpace(configText([]configProblem{p})),
 		})

@@ -197,9 +197,9 @@ func (o joinOptions) readToken() (token.Token, error) {
 
 // checkConfigText returns an error if p2pd would not start with this configuration.
 func (a *app) checkConfigText(ctx context.Context, text string) error {
-	problems, err := a.configProblems(ctx, strings.NewReader(text), "--config", "/dev/stdin")
+	problems, err := a.configProblems(ctx, strings.NewReader(text), nil, "--config", "/dev/stdin")
 	for _, p := range problems {
-		if p.Source != tokenSource { // join replaces the token
+		if p.Source != tokenSource && !p.IsWarning { // join replaces the token
 			return fmt.Errorf("%s: %s: %s", nodeConfigFile(), p.Key, p.Text)
 		}
 	}
@@ -259,7 +259,7 @@ func (a *app) checkSeeds(ctx context.Context, tok token.Token, addresses []strin
 		return check, fmt.Errorf("nothing has changed: %w", problem)
 	case problem != nil:
 		a.inform("warning: %v", problem)
-	case !check.Accepted:
+	case !check.Accepted && (!check.HasSelf || len(addresses) > 1):
 		a.inform("no other seed responds yet, so the node will wait for one of %s", strings.Join(addresses, ", "))
 	}
 	return check, nil
@@ -310,7 +310,7 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 	for _, e := range engines {
 		for _, step := range o.stepsFor(e) {
 			if err := steps.setUpAfterAsking(ctx, e.Name, step); err != nil {
-				return fmt.Errorf("%s is not set up: %w", e.Name, err)
+				return fmt.Errorf("%s is not fully set up: %w", e.Name, err)
 			}
 		}
 	}

@@ -35,6 +35,7 @@ func newCheck(stdout io.Writer) *cobra.Command {
 			} else if err := checkTokenFile(loaded.Node.Trust.TokenFile); err != nil {
 				problems = append(problems, config.Problem{Source: "token file", Text: err.Error()})
 			}
+			problems = append(problems, loaded.Warnings...)
 			return json.NewEncoder(stdout).Encode(problems)
 		},
 	}

@@ -114,6 +114,9 @@ func runNode(
 	ctx context.Context, cfg config.Config, reread func() (config.Config, error), stdout, stderr io.Writer,
 ) error {
 	log := newLogger(cfg.Log, stderr)
+	for _, w := range cfg.Warnings {
+		log.LogAttrs(ctx, slog.LevelWarn, "configuration has a retired key", slog.String("problem", w.String()))
+	}
 	manager := newServiceManager(log)
 	defer context.AfterFunc(ctx, manager.stopping)()
 	if manager.socket != "" { // the host's engine is meant to use a node that is installed as a service

@@ -274,6 +274,7 @@ func TestTheRoleRunsAFarm(t *testing.T) {
 			a.until("", "docker tag app:1 "+hostedImage+" && docker push "+hostedImage)
 		}},
 		{"an upgrade takes one server after the other", func(t *testing.T) {
+			b.run("echo 'colour: red' >>/etc/p2pd/p2pd.yaml") // the new release rejects it, and the role replaces it
 			b.mustServe(func() { control.run(t, "cp "+packages+"/pullonce_2_*.deb bin; "+upgrade) })
 			for _, h := range hosts {
 				h.run("test $(dpkg-query -Wf '${Version}' pullonce) = 2")

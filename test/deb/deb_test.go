@@ -207,14 +207,15 @@ func (h *host) write(path, text string) {
 	h.run(fmt.Sprintf("rm -f %s; umask 077; cat >%[1]s <<'END'\n%s\nEND", path, text))
 }
 
-// packagesScript builds version 1 in the directory $2. Version 2 is a copy without compression, which takes most of a
-// build's time.
+// packagesScript builds version 1 in the directory $2. Version 2 is a copy with another word in p2pd.yaml, and without
+// compression, which takes most of a build's time.
 const packagesScript = `set -e
 rm -rf "$2"
 make -C "$1" package BIN="$2" PACKAGE_VERSION=1
 cd "$2"
 dpkg-deb --raw-extract pullonce_1_*.deb second
 sed -i 's/^Version: .*/Version: 2/' second/DEBIAN/control
+find second -name p2pd.yaml -exec sed -i 's/^# Configuration of/# Settings of/' {} +
 dpkg-deb -Znone --build second .`
 
 // packages is the directory with versions 1 and 2 of the package.
@@ -352,6 +353,23 @@ END`)
 			}
 			first.until(": 2 members,", "p2pctl status")
 			first.run("grep -q join /etc/p2pd/p2pd.yaml")
+		}},
+		{"a release that rejects the configuration leaves the node running", func(t *testing.T) {
+			const unit = "/etc/systemd/system/p2pd.service.d"
+			before := first.pid()
+			first.run("echo 'colour: red' >>/etc/p2pd/p2pd.yaml && mkdir " + unit)
+			first.write(unit+"/test.conf", "[Service]\nEnvironment=P2PD_SHAPE=round")
+			first.mustExit(100, "apt-get install -y --allow-downgrades /packages/pullonce_1_*.deb",
+				"colour", "P2PD_SHAPE")
+			if first.pid() != before {
+				t.Error("the node was stopped")
+			}
+			first.run("sed -i 's/^colour.*/ring: {partitions: 271}/' /etc/p2pd/p2pd.yaml && rm -r " + unit)
+			first.mustExit(0, "dpkg --configure -a", "warning: ring.partitions")
+			if after := first.pid(); after == before || after == "0" {
+				t.Errorf("process %s before, %s afterwards; want a new one", before, after)
+			}
+			first.until(": 2 members,", "p2pctl status")
 		}},
 		{"the package stays while an engine would keep the mirror", func(*testing.T) {
 			// The machine has no Podman. A script pulls through the node as Podman does after setup.

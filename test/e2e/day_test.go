@@ -7,6 +7,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -15,8 +16,11 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/crypto/bcrypt"
+
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
 	"github.com/pullonce/pullonce/test/systemtest"
@@ -29,7 +33,7 @@ const (
 	// baselineFile marks the previous release: that is the last commit that has changed the file.
 	baselineFile = "testdata/previous-release"
 
-	dayLimit   = 30 * time.Minute // a quiet machine needs a few minutes
+	dayLimit   = 45 * time.Minute // a quiet machine needs a few minutes
 	dayServers = 4                // the first hosts; the others are agents
 	// Only the nodes know the upstream's name. So an engine cannot hide a failure of its node by asking the upstream
 	// itself.
@@ -43,26 +47,25 @@ var (
 	dayContainerds = testsize.Pick(1, 2)
 )
 
-// TestADay upgrades, kills, removes and reinstalls hosts while all running hosts pull and push (P3, P5, P8). No pull
-// may fail. A push may fail only while a killed host is still a member. In the end, dockerd must be able to pull all
-// acknowledged pushes.
+// TestADay upgrades, downgrades, kills, removes and reinstalls hosts while all running hosts pull and push (P3, P5,
+// P8). No pull may fail. A push may fail only while a killed host is still a member. In the end, dockerd must be able
+// to pull all acknowledged pushes.
 func TestADay(t *testing.T) {
 	systemtest.OnlyLong(t, "test/randomday pulls and pushes while hosts fail")
 	t.Parallel()
-	d := newDay(t, buildPreviousRelease(t), dayDockerds+dayContainerds)
+	previous := buildPreviousRelease(t)
+	d := newDay(t, previous, dayDockerds+dayContainerds)
 	d.phase("all hosts run the previous release", noFailures, func() {
 		for _, h := range d.running {
 			d.load.start(h)
 		}
 	})
-	for i := range dayServers {
-		name, batch := "upgrade "+d.all[i].Name(), []*dayHost{d.all[i]}
-		if agent := dayServers + i; agent < len(d.all) {
-			name += " and " + d.all[agent].Name()
-			batch = append(batch, d.all[agent])
-		}
-		d.phase(name, noFailures, func() { d.upgrade(batch) })
-	}
+	d.install("upgrade", d.programs.p2pd)
+	d.phase("add a pin and a user", noFailures, d.addPinAndUser)
+	d.install("downgrade", previous)
+	d.mustHavePinAndUser()
+	d.install("upgrade again", d.programs.p2pd)
+	d.mustHavePinAndUser()
 	killed := d.leader()
 	d.phase("kill the leader "+killed.Name(), pushesMayFail, func() { d.kill(killed) })
 	removed := d.all[dayServers]
@@ -172,12 +175,58 @@ func (d *day) phase(name string, allowed tolerance, work func()) {
 	d.must(d.load.awaitRound())
 }
 
-// upgrade reboots hosts at the same time. They come back with the present release.
-func (d *day) upgrade(hosts []*dayHost) {
+// install gives all hosts another p2pd, one server and one agent at a time.
+func (d *day) install(verb, program string) {
+	for i := range dayServers {
+		name, batch := verb+" "+d.all[i].Name(), []*dayHost{d.all[i]}
+		if agent := dayServers + i; agent < len(d.all) {
+			name += " and " + d.all[agent].Name()
+			batch = append(batch, d.all[agent])
+		}
+		d.phase(name, noFailures, func() { d.reboot(batch, program) })
+	}
+}
+
+// addPinAndUser pins a tag. It also adds a user, and lets the load push without a login as before.
+func (d *day) addPinAndUser() {
+	hash, err := bcrypt.GenerateFromPassword([]byte("a-long-password"), bcrypt.DefaultCost)
+	d.must(err)
+	for file, text := range map[string]string{
+		"rights": "rules: [{match: farm.internal/*, who: anonymous, allow: [read, write]}]",
+		"users":  "alice:" + string(hash),
+	} {
+		d.must(os.WriteFile(filepath.Join(d.all[0].Dir(), file), []byte(text), 0o600))
+	}
+	d.operate("user", "rights", filepath.Join(d.all[0].Dir(), "rights"))
+	d.operate("user", "import", filepath.Join(d.all[0].Dir(), "users"))
+	image, err := images.Random(d.t.TempDir(), 6000, 5000)
+	d.must(err)
+	d.must(image.AddTo(d.hub, "library/pinned", "1"))
+	d.operate("pin", "library/pinned:1")
+}
+
+func (d *day) mustHavePinAndUser() {
+	for _, h := range d.running {
+		status, err := h.node.Status(d.ctx)
+		d.must(err)
+		if len(status.Pins)+status.HiddenPins != 1 {
+			d.t.Errorf("%s has the pins %v; want one", h.Name(), status.Pins)
+		}
+	}
+	admin, err := d.leader().Admin()
+	d.must(err)
+	list, err := admin.Users(d.ctx, 0)
+	if err != nil || !slices.Contains(list.Users, "alice") {
+		d.t.Errorf("users = %v, %v; want alice", list.Users, err)
+	}
+}
+
+// reboot reboots hosts at the same time. They come back with that program.
+func (d *day) reboot(hosts []*dayHost, program string) {
 	d.switchOff(hosts...)
 	d.must(d.load.awaitRound())
 	for _, h := range hosts {
-		h.spec.Program = d.programs.p2pd
+		h.spec.Program = program
 	}
 	d.switchOn(hosts...)
 	for _, h := range hosts {

@@ -30,6 +30,9 @@ type Config struct {
 	// when they change.
 	SecretFiles []string
 
+	// Warnings name the retired keys that the sources set.
+	Warnings []Problem
+
 	values values // for ChangedKeys
 }
 

@@ -315,6 +315,25 @@ func TestATokenInPlaceOfItsFileIsNotRepeated(t *testing.T) {
 	}
 }
 
+// P8.
+func TestARetiredKeyIsOnlyAWarning(t *testing.T) {
+	for _, s := range []config.Sources{
+		{File: file(t, "ring: {partitions: 271}")},
+		{File: file(t, "ring.partitions: 271")},
+		{File: file(t, ""), Environ: []string{"P2PD_RING_PARTITIONS=271"}},
+	} {
+		c, err := config.Load(s)
+		if err != nil || len(c.Warnings) != 1 || !strings.Contains(c.Warnings[0].String(), "no effect") {
+			t.Errorf("Load = warnings %v, %v; want one warning", c.Warnings, err)
+		}
+	}
+	for _, text := range []string{"ring: {colour: red}", "trust: {mode: pki}"} {
+		if _, err := config.Load(config.Sources{File: file(t, text)}); err == nil {
+			t.Errorf("Load(%s) succeeds; want an error", text)
+		}
+	}
+}
+
 func TestListenersOnTheSameAddressAreReported(t *testing.T) {
 	for text, clash := range map[string]bool{
 		"registry: {listen: '127.0.0.1:5080'}":                            true,

@@ -59,6 +59,11 @@ func tables() string {
 		fmt.Fprintf(out, "\n## %s\n\n| key | meaning | unit | default | flag | environment |\n"+
 			"| --- | --- | --- | --- | --- | --- |\n%s", title, rows[title])
 	}
+	out.WriteString("\n## Retired keys\n\nThey have no effect, and cause a warning.\n\n" +
+		"| key | environment |\n| --- | --- |\n")
+	for _, k := range config.IgnoredKeys() {
+		fmt.Fprintf(out, "| `%s` | `%s` |\n", k.Path, k.Env)
+	}
 	return out.String() + "\n"
 }
 

@@ -17,6 +17,8 @@ type Problem struct {
 	Source string `json:"source"` // "p2pd.yaml:7", "environment P2PD_ZONE", "flag --zone" or "default"
 	Key    string `json:"key"`    // path of the key; "" if Source names the key, or if the whole source is wrong
 	Text   string `json:"text"`
+	// IsWarning says that the node starts anyway.
+	IsWarning bool `json:"warning,omitempty"`
 
 	order int // position of the source when problems are sorted
 	line  int // in the file; 0 for other sources

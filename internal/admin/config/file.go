@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"slices"
 	"strings"
 
 	"go.yaml.in/yaml/v4"
@@ -140,16 +139,14 @@ func (l *loader) entry(at origin, prefix, name string, value *yaml.Node) {
 	}
 	k := l.find(func(k Key) bool { return k.Path == path })
 	hasKeysBelow := !strings.HasPrefix(prefix, "upstreams.") && l.example(path+".") != ""
-	isSection := path == "upstreams" || hasKeysBelow
+	isSection := path == "upstreams" || hasKeysBelow || isRetiredSection(path)
 	switch {
 	case k != nil:
 		l.setNode(at, k, value)
 	case isSection:
 		l.section(at, value, path+".")
-	case slices.Contains(removedKeys(), path):
-		l.problems.add(at, path, removedAdvice)
 	default:
-		l.problems.add(at, path, "no such key"+suggestion(path))
+		l.reportUnknown(at, path, "no such key"+suggestion(path), func(retired string) bool { return retired == path })
 	}
 }
 

@@ -9,8 +9,8 @@ import (
 // AddFlags adds --config, and a flag for each key that has one.
 func AddFlags(flags *pflag.FlagSet) {
 	flags.String("config", "", "configuration `file` (default "+defaultFile+" if it exists)")
-	flags.String(removedFlag, "", "")
-	flags.Lookup(removedFlag).Hidden = true
+	flags.String(retiredFlag, "", "")
+	flags.Lookup(retiredFlag).Hidden = true
 	for _, k := range Keys() {
 		if k.Flag == "" {
 			continue

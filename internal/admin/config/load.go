@@ -186,10 +186,8 @@ func (l *loader) readEnvironment(vars map[string]string) {
 		switch {
 		case k != nil:
 			l.setText(at, k, vars[name])
-		case isRemovedVariable(name):
-			l.problems.add(at, "", removedAdvice)
 		default:
-			l.problems.add(at, "", "no such key")
+			l.reportUnknown(at, "", "no such key", func(retired string) bool { return envName(retired) == name })
 		}
 	}
 }
@@ -221,8 +219,8 @@ func (l *loader) readFlags(flags map[string]string) {
 		switch {
 		case k != nil && name != "":
 			l.setText(at, k, flags[name])
-		case name == removedFlag:
-			l.problems.add(at, "", removedAdvice)
+		case name == retiredFlag:
+			l.problems.add(at, "", tokenAdvice)
 		default:
 			l.problems.add(at, "", "no such flag")
 		}

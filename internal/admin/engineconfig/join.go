@@ -148,6 +148,16 @@ func ServiceState(ctx context.Context) string {
 	return unit["ActiveState"] + " (" + unit["Result"] + ")"
 }
 
+// ServiceEnvironment returns the variables that systemd gives p2pd.service, in the form of os.Environ.
+func ServiceEnvironment(ctx context.Context) ([]string, error) {
+	env, err := unitEnvironment(ctx, "p2pd.service", "")
+	list := []string{}
+	for name, value := range env {
+		list = append(list, name+"="+value)
+	}
+	return list, err
+}
+
 // EnableP2pengine starts the service p2pengine, now and at each boot.
 func EnableP2pengine(ctx context.Context) error {
 	_, err := output(ctx, "systemctl", "enable", "--now", "p2pengine")

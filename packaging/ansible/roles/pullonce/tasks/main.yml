@@ -65,6 +65,13 @@
     msg: The earlier p2pd.yaml is now {{ pullonce_config_file.backup_file }}. Move the settings that you need to pullonce_config.
   when: pullonce_config_file.backup_file is defined
 
+- name: Finish an upgrade that has rejected the old configuration
+  ansible.builtin.shell: >-
+    [ "$(dpkg-query --show --showformat '${db:Status-Status}' pullonce)" = installed ] || dpkg --configure pullonce
+  when: pullonce_format == 'deb'
+  register: pullonce_configured
+  changed_when: pullonce_configured.stdout != ''
+
 # No handler: the node must have its configuration before the next task, and one task saves a new host a second start.
 - name: Run p2pd with this configuration
   ansible.builtin.systemd_service:

@@ -27,11 +27,13 @@
     dest: "{{ pullonce_package_copy }}"
     mode: "0644"
 
-# An upgrade restarts p2pd.
+# An upgrade restarts p2pd. If the new release rejects the old configuration, main.yml finishes it with the new one.
 - name: Install the .deb
   ansible.builtin.apt:
     deb: "{{ pullonce_package_copy }}"
   when: pullonce_format == 'deb'
+  register: pullonce_deb
+  failed_when: pullonce_deb is failed and 'rejects the configuration' not in pullonce_deb | string
 
 - name: Install the .rpm
   ansible.builtin.dnf:

@@ -1,0 +1,56 @@
+package config
+
+import (
+	"slices"
+	"strings"
+)
+
+// A retiredKey is a key of an earlier release. It only causes a warning, so that an upgrade stops no node, unless
+// ignoring it would weaken security. docs/configuration.md lists the harmless ones.
+type retiredKey struct {
+	path, advice string
+	isFatal      bool
+}
+
+const (
+	retiredFlag = "trust" // of trust.mode
+	tokenAdvice = "no longer exists, because nodes always authenticate each other with tokens: remove it, " +
+		"make the farm's tokens with `p2pctl init`, and set trust.token_file"
+)
+
+func retiredKeys() []retiredKey {
+	keys := []retiredKey{{path: "ring.partitions", advice: "has no effect any more: remove it"}}
+	for _, name := range []string{"mode", "ca_file", "cert_file", "key_file", "gossip_key_file", "servers"} {
+		keys = append(keys, retiredKey{"trust." + name, tokenAdvice, true})
+	}
+	return keys
+}
+
+// IgnoredKeys returns the retired keys that cause only a warning, with Path and Env.
+func IgnoredKeys() (keys []Key) {
+	for _, k := range retiredKeys() {
+		if !k.isFatal {
+			keys = append(keys, Key{Path: k.path, Env: envName(k.path)})
+		}
+	}
+	return keys
+}
+
+func isRetiredSection(path string) bool {
+	return slices.ContainsFunc(retiredKeys(), func(k retiredKey) bool { return strings.HasPrefix(k.path, path+".") })
+}
+
+// reportUnknown records the problem with a key that does not exist: a retired one for which matches reports true, or
+// else text.
+func (l *loader) reportUnknown(at origin, key, text string, matches func(path string) bool) {
+	keys := retiredKeys()
+	switch i := slices.IndexFunc(keys, func(k retiredKey) bool { return matches(k.path) }); {
+	case i < 0:
+		l.problems.add(at, key, text)
+	case keys[i].isFatal:
+		l.problems.add(at, key, keys[i].advice)
+	default:
+		warning := Problem{Source: at.String(), Key: key, Text: keys[i].advice, IsWarning: true}
+		l.settings.Warnings = append(l.settings.Warnings, warning)
+	}
+}

@@ -1,0 +1,46 @@
+#!/usr/bin/env bash
+# Fails if this checkout lacks a stable key, command, flag, metric or part of the admin API that a release has.
+#
+# Usage: scripts/check-compatibility.sh TAG
+#
+# It compares generated files, which the tests keep equal to the code.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+release=$1
+export LC_ALL=C
+
+# Each of these filters prints one line for each name that users can rely on.
+keys() {
+	awk -F ' [|] ' '/^## /{ retired = /Retired/ }
+		/^[|] `/ && /`P2PD_/ && $2 !~ /^Experimental/ {
+			print $1; print $NF
+			if (!retired && $(NF-1) != "") print $(NF-1)
+		}' | tr -d '|` '
+}
+commands() { cat; }
+metrics() {
+	awk -F ' [|] ' '/^[|] `p2pd_/ {
+		gsub(/[|` ]/, "", $1); print $1, $2
+		for (n = split($3, labels, /, */); n > 0; n--) print $1, labels[n]
+	}'
+}
+
+status=0
+compare() {
+	local filter=$1 file=$2 old lost
+	old=$(git show "$release:$file" | "$filter" | sort -u)
+	lost=$(comm -23 <(echo "$old") <("$filter" <"$file" | sort -u))
+	if [ -z "$old" ] || [ -n "$lost" ]; then
+		printf '%s lacks what %s has:\n%s\n' "$file" "$release" "${lost:-(cannot read the old file)}" >&2
+		status=1
+	fi
+}
+compare keys docs/configuration.md
+compare commands cmd/p2pctl/testdata/stable.golden
+compare metrics docs/metrics.md
+
+api=$(mktemp --suffix .yaml)
+trap 'rm -f "$api"' EXIT
+git show "$release:docs/openapi.yaml" >"$api"
+"${GO:-go}" tool -modfile=tools/oasdiff/go.mod oasdiff breaking --fail-on WARN "$api" docs/openapi.yaml || status=1
+exit "$status"
