@@ -109,7 +109,7 @@ lint: ## check format, linters and generated code; the first run builds the tool
 	$(GOLANGCI) run ./...
 	$(BUF) lint
 	@# The wire format, and all that users rely on, must stay compatible with the last release.
-	@if base=$$(git describe --tags --abbrev=0 2>/dev/null); then echo "compatibility with $$base" && \
+	@if base=$$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null); then echo "compatibility with $$base" && \
 		git archive --format=tar $$base proto | $(BUF) breaking --against '-#format=tar' && \
 		./scripts/check-compatibility.sh $$base; fi
 	@# Ignore the line with the compiler's version.

@@ -39,8 +39,10 @@ compare keys docs/configuration.md
 compare commands cmd/p2pctl/testdata/stable.golden
 compare metrics docs/metrics.md
 
-api=$(mktemp --suffix .yaml)
-trap 'rm -f "$api"' EXIT
-git show "$release:docs/openapi.yaml" >"$api"
-"${GO:-go}" tool -modfile=tools/oasdiff/go.mod oasdiff breaking --fail-on WARN "$api" docs/openapi.yaml || status=1
+dir=$(mktemp -d)
+trap 'rm -r "$dir"' EXIT
+git show "$release:docs/openapi.yaml" >"$dir/api.yaml"
+echo "response-optional-property-removed err" >"$dir/levels"
+"${GO:-go}" tool -modfile=tools/oasdiff/go.mod oasdiff breaking --fail-on WARN --severity-levels "$dir/levels" \
+	"$dir/api.yaml" docs/openapi.yaml || status=1
 exit "$status"

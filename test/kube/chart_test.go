@@ -50,7 +50,7 @@ func TestServersPreferTheirDataBesideTheOperatorsAffinity(t *testing.T) {
 }
 
 func TestTheChartNeedsOnlyASafeLabelForTheServers(t *testing.T) {
-	for _, label := range []string{"node-restriction.kubernetes.io/pullonce", "node-role.kubernetes.io/infra"} {
+	for _, label := range []string{"node-restriction.kubernetes.io/pullonce", "a.node-restriction.kubernetes.io/b"} {
 		out, err := helm(t, "template", chart, "--set-json", `servers.nodeSelector={"`+label+`": "yes"}`)
 		if err != nil || !strings.Contains(out, "ghcr.io/pullonce/pullonce:") || strings.Contains(out, "ON_ANY_NODE") {
 			t.Errorf("helm template with the label %s: %v, %.200q; want the published image", label, err, out)

@@ -114,13 +114,13 @@ imagePullSecrets: {{ toJson . }}
 {{- end }}
 
 {{/*
-"true" if a node could make itself a server's node, else "". A kubelet may give its node any label, except in these two domains
+"true" if a node could make itself a server's node, else "". No kubelet may give its node a label in this domain
 (admission plugin NodeRestriction).
 */}}
 {{- define "pullonce.onAnyNode" -}}
 {{- $isSafe := false }}
 {{- range keys (.Values.servers.nodeSelector | default dict) }}
-{{- $isSafe = or $isSafe (regexMatch `^([^/]+\.)?node-(restriction|role)\.kubernetes\.io/` .) }}
+{{- $isSafe = or $isSafe (regexMatch `^([^/]+\.)?node-restriction\.kubernetes\.io/` .) }}
 {{- end }}
 {{- if not $isSafe }}true{{ end }}
 {{- end }}
