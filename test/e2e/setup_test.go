@@ -137,8 +137,8 @@ func TestSetupOfDocker(t *testing.T) {
 	s.run("p2pctl setup docker --dry-run; cmp original"+file, `^\+.*"registry-mirrors"`)
 
 	s.run(documented(t, "docker.md", "sudo (p2pctl setup docker$|docker pull)"),
-		"^docker.io +public images only: .*--proxy$", "^ghcr.io +not at all: .*only for Docker Hub.*--proxy$",
-		"^1 file changed")
+		"^docker.io +public images only: .*--proxy$",
+		`^\S+ and 10 more not at all: .*only for Docker Hub.*--proxy$`, "^1 file changed")
 	s.awaitServed()
 	s.run("p2pctl setup docker --reload false; stat -c '%a %u %g'"+file, "^0 files changed", "^640 12 34$")
 	s.until(documented(t, "commands.md", "p2pctl doctor"), "^√ docker ", "^√ test pull",

@@ -30,7 +30,7 @@ func (d *day) playSickServer() {
 
 	d.note("%s", f.description)
 	f.begin()
-	healthy := d.Others(sick)
+	healthy, repo := d.Others(sick), e.image.registry.Name+"/"+upstreamRepo
 	server := healthy[slices.IndexFunc(healthy, (*testfarm.Node).IsServer)]
 	_ = d.pin(server, pick(d, d.versions)) // the server's next write shows the fault
 	time.Sleep(noticeTime)
@@ -39,7 +39,7 @@ func (d *day) playSickServer() {
 		e.clients.Go(func() {
 			must("a push", from, func() error { return d.push(from, image) })
 			must("a pull of it", to, func() error { return d.pull(to, hostedRepo, image) })
-			must("a pull", to, func() error { return d.pull(to, e.image.registry.Name+"/"+upstreamRepo, e.image.Image) })
+			must("a pull", to, func() error { return d.pull(to, repo, e.image.Image) })
 		})
 	}
 	must("a pin", server, func() error { return d.pin(server, pick(d, d.versions)) })

@@ -152,7 +152,7 @@ func TestALoginSeesPastTheRateLimitOfAnonymousClients(t *testing.T) {
 					m.WantLatest(m.Push("latest", "moved"), "alice", m.Agent)
 					return
 				}
-				m.Hub.DeleteTag(testfarm.SecretRepo, "latest")
+				testfarm.NoError(m.T, m.Hub.DeleteTag(testfarm.SecretRepo, "latest"))
 				m.Want(404, "alice", testfarm.MirrorTag, m.Agent)
 				m.WantClosed(testfarm.MirrorTag, m.Agent)
 			})

@@ -66,12 +66,12 @@ func Parse(text string) (Token, error) {
 	return t, nil
 }
 
-// parseServer parses the fields after a server token's prefix. It returns the zero Token if they are invalid.
 // Resembles reports whether text contains a token, or most of one. Such a text must not appear in a message.
 func Resembles(text string) bool { return tokenStart.MatchString(text) }
 
 var tokenStart = regexp.MustCompile(`(` + serverPrefix + `|` + agentPrefix + `)\.\S*[` + alphabet + `]{20}`)
 
+// parseServer parses the fields after a server token's prefix. It returns the zero Token if they are invalid.
 func parseServer(fields []string) Token {
 	if len(fields) != 2 {
 		return Token{}
