@@ -64,7 +64,9 @@ func (c *cluster) serveInside(t *testing.T) {
 	t.Helper()
 	listener, err := c.hubHost.Listen(t.Context(), "tcp", ":8080")
 	must(t, err)
-	server := &http.Server{Handler: http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})}
+	empty := http.NewServeMux()
+	empty.HandleFunc("/v2/{$}", func(http.ResponseWriter, *http.Request) {})
+	server := &http.Server{Handler: empty}
 	go func() { _ = server.Serve(listener) }()
 	t.Cleanup(func() { _ = server.Close() })
 }
