@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"sync"
@@ -58,11 +59,13 @@ func (c *clocks) isWrong(servers []string) bool {
 
 func (r *replica) hasWrongClock() bool { return r.clocks.isWrong(nodesOf(r.wireServers())) }
 
-// Now returns the date on this host, or ErrWrongClock.
-func (c *Catalog) Now() (time.Time, error) {
+// Now returns the date on this host, or ErrWrongClock. It queries the other servers first, because a follower polls
+// only the leader.
+func (c *Catalog) Now(ctx context.Context) (time.Time, error) {
+	c.members.helloAll(ctx, c.serversToPoll(true))
 	now := c.cfg.now()
 	if r := c.local.current(); r != nil && r.hasWrongClock() {
 		return now, ErrWrongClock
 	}
-	return now, nil
+	return now, ctx.Err()
 }

@@ -130,7 +130,7 @@ func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remote
 		if node == "" {
 			clear(failed)
 		} else {
-			call, cancel := c.untilReplaced(ctx, node)
+			call, cancel := c.UntilReplaced(ctx, node)
 			redirect, err := c.callServer(call, node, remote)
 			cancel()
 			if err == nil && c.route().leader != node {
@@ -152,9 +152,9 @@ func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remote
 	}
 }
 
-// untilReplaced returns a context that ends when the voters elect a leader other than node. Without it, a call to a
-// leader whose host has lost power would hang.
-func (c *Catalog) untilReplaced(ctx context.Context, node string) (context.Context, context.CancelFunc) {
+// UntilReplaced returns a context that ends when the voters elect a leader other than node. Without it, a call to a
+// leader whose host has lost power, or whose disk hangs, would wait for its timeout.
+func (c *Catalog) UntilReplaced(ctx context.Context, node string) (context.Context, context.CancelFunc) {
 	term := c.route().term
 	return c.parts.Latency.CancelWhen(ctx, func(time.Duration) bool {
 		rt := c.route()

@@ -144,7 +144,10 @@ func (s *logStore) StoreLogs(entries []*raft.Log) error {
 		return nil
 	}
 	if s.beforeWrite != nil {
-		if err := s.beforeWrite(); err != nil {
+		done := s.disk.WatchDisk()
+		err := s.beforeWrite()
+		done()
+		if err != nil {
 			return s.noteWrite(err)
 		}
 	}

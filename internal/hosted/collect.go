@@ -67,7 +67,7 @@ func (r *Registry) collect(ctx context.Context, dryRun bool, id string) (Collect
 // unusedRepoLinks returns the repository links to blobs that no manifest of the same repository needs and that are
 // older than Config.Grace.
 func (r *Registry) unusedRepoLinks(ctx context.Context) ([]catalog.UnusedRepoLink, error) {
-	now, err := r.catalog.Now()
+	now, err := r.catalog.Now(ctx)
 	if err != nil {
 		return nil, err
 	}

@@ -79,7 +79,7 @@ type leader interface {
 type collector interface {
 	Settings(ctx context.Context, prefix string, stale bool) ([]catalog.Setting, error)
 	Status() catalog.Status
-	Now() (time.Time, error)
+	Now(ctx context.Context) (time.Time, error)
 	Setting(ctx context.Context, key string, stale bool) ([]byte, error)
 	Unused(
 		ctx context.Context, before time.Time, after catalog.RepoLinkCursor, n int,

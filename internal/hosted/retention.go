@@ -58,7 +58,7 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 	if err != nil {
 		return out, err
 	}
-	now, err := r.catalog.Now()
+	now, err := r.catalog.Now(ctx)
 	if err != nil {
 		return out, err
 	}

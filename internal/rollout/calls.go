@@ -185,7 +185,9 @@ func invokeLeader[Q, R proto.Message](ctx context.Context, cl *client, c call[Q,
 		leaderID, members := cl.parts.Catalog.Status().Leader, cl.parts.Members.Members()
 		err = errGone
 		if i := slices.IndexFunc(members, func(m member.Member) bool { return m.ID == leaderID }); i >= 0 {
-			r, err = invoke(ctx, cl, members[i], c, q)
+			call, cancel := cl.parts.Catalog.UntilReplaced(ctx, leaderID)
+			r, err = invoke(call, cl, members[i], c, q)
+			cancel()
 		}
 		if errors.Is(err, errGone) || errors.Is(err, errNoResponse) {
 			err = fmt.Errorf("%w: its leader %w", catalog.ErrNoQuorum, err)

@@ -74,7 +74,7 @@ func (s *Service) Run(ctx context.Context) error {
 		if ctx.Err() != nil {
 			return nil
 		}
-		if err := s.follower.save(); err != nil {
+		if err := s.parts.Store.UnlessDiskHangs(s.follower.save); err != nil {
 			s.log.Warn("pins are only in memory", slog.Any("error", err))
 		}
 		for _, t := range s.Warmer.update() {

@@ -231,7 +231,7 @@ func (wr *Warmer) tasksOf(ctx context.Context, images []oci.Image, platforms []s
 // are pinned.
 func (wr *Warmer) sync(ctx context.Context, images []oci.Image) error {
 	tasks := wr.update()
-	errs := []error{wr.follower.save()}
+	errs := []error{wr.parts.Store.UnlessDiskHangs(wr.follower.save)}
 	for _, image := range images {
 		if t := tasks[wr.pinGoal(image)]; t != nil && !wr.attempt(ctx, t) {
 			errs = append(errs, t.state().err, ctx.Err())

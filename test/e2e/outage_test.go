@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"strings"
 	"testing"
 	"time"
 
@@ -15,7 +16,7 @@ import (
 	"github.com/pullonce/pullonce/test/systemtest"
 )
 
-// Only a third host has pulled the images before. One tag has moved since (P15).
+// Only a third host has pulled the images before. Only a tag that is known to have moved fails (P15).
 func TestDocker29AndContainerdPullCachedImagesInOutages(t *testing.T) {
 	t.Parallel()
 	docker29 := systemtest.Tool("docker-29")
@@ -26,13 +27,10 @@ func TestDocker29AndContainerdPullCachedImagesInOutages(t *testing.T) {
 	hosts[2].UsePrograms(docker29)
 	docker := w.dockerds(t, hosts[2:])[0]
 
-	for i, c := range []struct {
-		outage hub.Fault
-		moves  bool
-	}{
-		{outage: hub.Fault{Do: hub.Status, Status: http.StatusUnauthorized}},
-		{outage: hub.Fault{Do: hub.LoginPage}},
-		{outage: hub.Fault{Kind: hub.Manifest, Method: http.MethodGet, Do: hub.Status, Status: 429}, moves: true},
+	for i, outage := range []hub.Fault{
+		{Do: hub.Status, Status: http.StatusUnauthorized},
+		{Do: hub.LoginPage},
+		{Kind: hub.Manifest, Method: http.MethodGet, Do: hub.Status, Status: http.StatusTooManyRequests},
 	} {
 		repo := fmt.Sprint("team/app", i)
 		name := "docker.io/" + repo + ":1"
@@ -46,18 +44,22 @@ func TestDocker29AndContainerdPullCachedImagesInOutages(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		fault := w.hub.MustFault(c.outage)
-		if c.moves {
-			push(4610 + i)
-		}
+		fault := w.hub.MustFault(outage)
 		time.Sleep(2 * time.Second) // tag_ttl ends
-		what := fmt.Sprintf(" pulls during %+v", c.outage)
+		what := fmt.Sprintf(" pulls during %+v", outage)
 		w.within(t, pullTime, "Docker 29"+what, func(ctx context.Context) error {
 			return wants(cached.Digest.Hex())(dockerPull(ctx, docker, name))
 		})
 		w.within(t, pullTime, "containerd"+what, func(ctx context.Context) error {
 			return wants(cached.Digest.Hex())(ctr.pull(ctx, name))
 		})
+		if outage.Method == http.MethodGet { // HEAD still works, so the farm learns that the tag has moved
+			push(4610 + i)
+			time.Sleep(2 * time.Second)
+			if _, err := dockerPull(w.ctx, docker, name); err == nil || !strings.Contains(err.Error(), "rate limit") {
+				t.Errorf("pull of a moved tag = %v; want the rate limit, and not the old image", err)
+			}
+		}
 		if err := w.hub.ClearFault(fault); err != nil {
 			t.Fatal(err)
 		}

@@ -61,7 +61,7 @@ type day struct {
 	broken   []string // violations of the promises
 }
 
-// P1, P2, P3, P5, P7, P15, P16.
+// P1, P2, P3, P5, P7, P13, P15, P16.
 func TestARandomDayKeepsThePromises(t *testing.T) {
 	testsize.SkipIfShort(t)
 	for seed := cmp.Or(*onlySeed, *first); seed <= cmp.Or(*onlySeed, *seeds); seed++ {
@@ -72,6 +72,7 @@ func TestARandomDayKeepsThePromises(t *testing.T) {
 				for range *episodes {
 					d.playEpisode()
 				}
+				d.playSickServer()
 				d.checkHistories()
 				d.checkDurability()
 				d.checkNoAlarms()

@@ -3,8 +3,9 @@
 // consists of tests only.
 //
 // A day is a series of episodes. In each, hosts pull, push and pin while a few faults strike. Then the faults end and
-// the farm has to recover. A seed fixes the node IDs, the load and the faults, but not the Go scheduler or the nodes'
-// own random choices, so a failure may need several runs to reproduce:
+// the farm has to recover. In the last episode one server is dead or ill, and all other hosts must work. A seed fixes
+// the node IDs, the load and the faults, but not the Go scheduler or the nodes' own random choices, so a failure may
+// need several runs to reproduce:
 //
 //	go test ./test/randomday -seed 17 -episodes 6 -count 10
 package randomday

@@ -86,9 +86,7 @@ func (d *day) prepareWorkload() {
 	}
 	d.check(d.newImage(1024).AddTo(d.Hub, pinnedRepo, movingTag))
 	d.check(d.pin(d.Nodes[0], d.versions[0]))
-	if !d.push(d.Nodes[0], d.versions[0]) {
-		d.t.Fatal("a healthy farm has refused a push")
-	}
+	d.check(d.push(d.Nodes[0], d.versions[0]))
 	d.moveHostedTag(d.Nodes[0], d.versions[0])
 }
 
@@ -137,7 +135,7 @@ func (d *day) startLoad(e *episode, span time.Duration) {
 			delay = d.upTo(2 * time.Second)
 		}
 		after(delay, func() {
-			pushed := d.push(from, image)
+			pushed := d.push(from, image) == nil
 			if i == 0 {
 				close(e.firstPushEnded)
 			}
@@ -248,17 +246,17 @@ func (d *day) get(ctx context.Context, n *testfarm.Node, path, sum string) error
 	return nil
 }
 
-// push reports whether the farm has acknowledged the image.
-func (d *day) push(n *testfarm.Node, image *images.Image) bool {
+// push returns nil if the farm has acknowledged the image.
+func (d *day) push(n *testfarm.Node, image *images.Image) error {
 	ctx, cancel := context.WithTimeout(d.t.Context(), patience)
 	defer cancel()
 	if err := n.Push(ctx, image, hostedRepo, tagOf(image), images.Auth{}); err != nil {
-		return false
+		return err
 	}
 	d.pushesMu.Lock()
 	defer d.pushesMu.Unlock()
 	d.pushes = append(d.pushes, image)
-	return true
+	return nil
 }
 
 func (d *day) moveHostedTag(n *testfarm.Node, image *images.Image) {

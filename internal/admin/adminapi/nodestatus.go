@@ -101,6 +101,9 @@ func (s Store) IsLow() bool {
 	return s.DiskBytes > 0 && s.FreeBytes >= 0 && s.FreeBytes < s.MinFreeBytes
 }
 
+// LacksHostedSpace reports whether the node is a server whose disk is too full for pushes.
+func (n *NodeStatus) LacksHostedSpace() bool { return n.Hosted != nil && n.Hosted.NoSpace }
+
 // IsFull reports whether the node stores nothing new for lack of disk space.
 func (s Store) IsFull() bool { return s.IsLow() && (s.Alarm != "" || s.BudgetBytes == 0) }
 

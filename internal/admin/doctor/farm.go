@@ -24,7 +24,7 @@ const (
 // quorum, disk, upstreams, certificate and internet access. It does no I/O.
 func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []Result {
 	if n.Trust.Waiting != "" { // the checks of the farm would only show the consequences
-		return slices.Concat([]Result{checkCertificate(n.Trust), checkDisk(n.Store, p.MinFreeBytes)},
+		return slices.Concat([]Result{checkCertificate(n.Trust), checkDisk(n, p.MinFreeBytes)},
 			checkUpstreams(n, p))
 	}
 	members := checkMembers(n, p.Members)
@@ -32,7 +32,7 @@ func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []
 		text := fmt.Sprintf("the servers and a sample of the agents were tested, %d agents were not", p.Unprobed)
 		members = slices.Insert(members, 0, Result{"members", OK, text, ""})
 	}
-	return slices.Concat(members, []Result{checkQuorum(c), checkDisk(n.Store, p.MinFreeBytes)},
+	return slices.Concat(members, []Result{checkQuorum(c), checkDisk(n, p.MinFreeBytes)},
 		checkUpstreams(n, p), []Result{checkCertificate(n.Trust), checkInternet(n, p)})
 }
 
@@ -103,15 +103,21 @@ func checkQuorum(c adminapi.CatalogStatus) Result {
 	}
 }
 
-// checkDisk returns Warning when less than minFree bytes are free. It returns Failed when the free
-// space is unknown, or the store has an alarm despite enough space.
-func checkDisk(s adminapi.Store, minFree int64) Result {
+// checkDisk returns Warning when too little is free for the cache or for pushes. It returns Failed when the free space
+// is unknown, or the store has an alarm despite enough space.
+func checkDisk(n adminapi.NodeStatus, minFree int64) Result {
+	s := n.Store
 	const broken = "check the disk of data_dir, and see journalctl -u p2pd"
 	text := fmt.Sprintf("%s free, cache.min_free is %s",
 		humanize.IBytes(uint64(s.FreeBytes)), humanize.IBytes(uint64(minFree)))
 	switch {
 	case s.FreeBytes < 0:
 		return Result{"disk", Failed, cmp.Or(s.Alarm, "the free space is unknown"), broken}
+	case n.LacksHostedSpace():
+		return Result{
+			"disk", Warning, humanize.IBytes(uint64(s.FreeBytes)) + " free, less than hosted.min_free",
+			"this server stores no pushed images: free some space, or lower hosted.min_free",
+		}
 	case s.FreeBytes < minFree:
 		return Result{
 			"disk", Warning, text, "the node caches little or nothing: free some space, or lower cache.min_free",

@@ -83,3 +83,13 @@ func TestTheHintNamesTheCause(t *testing.T) {
 		}
 	}
 }
+
+func TestAServerWithoutSpaceForPushesIsToldTheKey(t *testing.T) {
+	n := adminapi.NodeStatus{Hosted: &adminapi.Hosted{NoSpace: true}}
+	for _, r := range doctor.Farm(n, adminapi.Probes{}, adminapi.CatalogStatus{}) {
+		if r.Check == "disk" && r.Level == doctor.Warning && strings.Contains(r.Hint, "hosted.min_free") {
+			return
+		}
+	}
+	t.Error("no warning about the disk names hosted.min_free")
+}

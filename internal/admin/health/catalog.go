@@ -117,7 +117,8 @@ func (s *assessment) checkQuorum() bool {
 	if stuck == 0 || len(missing) == 0 {
 		return false
 	}
-	s.warn(adminapi.WarnQuorum, "", "no quorum without "+firstOf(missing)+", so pushes and pins fail")
+	s.warn(adminapi.WarnQuorum, "", "no quorum without "+firstOf(missing)+
+		", so pushes and pins fail, and hosted tags may be stale or fail (hosted.stale_tags)")
 	for i, w := range s.Warnings {
 		if w.Kind == adminapi.WarnUnreachable && slices.Contains(missing, w.Member) { // node rm needs a quorum
 			s.Warnings[i].Advice = "check the host's network and `systemctl status p2pd` there"

@@ -23,7 +23,10 @@ func (s *assessment) checkHosted() {
 			fmt.Sprintf("hosted blobs that the loss of one more server would destroy: %d", h.LastCopy))
 	}
 	hasFullServer := slices.ContainsFunc(s.Members, func(m adminapi.MemberStatus) bool {
-		return m.Server && m.Node != nil && m.Node.Store.IsFull() // that has its own warning
+		if !m.Server || m.Node == nil {
+			return false
+		}
+		return m.Node.Store.IsFull() || m.Node.LacksHostedSpace() // each has its own warning
 	})
 	if h.BelowCopies > h.Lost+h.LastCopy && !hasFullServer {
 		s.warn(adminapi.WarnCopies, "",

@@ -217,7 +217,8 @@ func (s upstreamSource) allowFarm(ctx context.Context) error {
 		return err
 	}
 	_, err = s.m.names.lookUp(ctx, s.cacheKey, withoutCredentials)
-	if !credentialMayHelp(err) || !client.HasCredentials(s.repo.Path) {
+	mayBePrivate := credentialMayHelp(err) || isOutage(err)
+	if !mayBePrivate || !client.HasCredentials(s.repo.Path) {
 		return explainRefusal(s.repo, err)
 	}
 	// If the upstream is unreachable, the image may still be in the farm.

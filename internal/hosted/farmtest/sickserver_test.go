@@ -5,10 +5,11 @@ import (
 	"math"
 	"net/http"
 	"strings"
-	"sync/atomic"
+	"sync"
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/cache/auth"
 	"github.com/pullonce/pullonce/internal/hosted"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
@@ -40,26 +41,36 @@ func TestAPushAvoidsAServerWithoutSpace(t *testing.T) {
 		if !strings.Contains(s.Summary, f.Nodes[0].Name()) || !strings.Contains(s.Summary, "lower hosted.min_free") {
 			t.Errorf("summary = %q; want the full server and hosted.min_free", s.Summary)
 		}
+		for _, w := range s.Warnings {
+			if w.Kind == adminapi.WarnCopies {
+				t.Errorf("status also warns of the effect: %+v", w)
+			}
+		}
 	})
+}
+
+const day = 24 * time.Hour
+
+// startWithClocks starts three servers that keep tags for two weeks. The function moves a server's clock ahead.
+func startWithClocks(t *testing.T) (*testfarm.Farm, func(*testfarm.Node, time.Duration)) {
+	all, err := auth.ParsePattern("*")
+	testfarm.NoError(t, err)
+	var offsets sync.Map // by the server's name
+	f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
+		c.Hosted.Retention = []hosted.Rule{{Match: all, Tags: "*", KeepPushed: 14 * day}}
+		c.Hosted.CollectEvery = 10 * time.Second
+		c.Catalog.Clock = func() time.Time {
+			offset, _ := offsets.LoadOrStore(c.Name, time.Duration(0))
+			return time.Now().Add(offset.(time.Duration))
+		}
+	}})
+	return f, func(n *testfarm.Node, offset time.Duration) { offsets.Store(n.Name(), offset) }
 }
 
 // P5, P7.
 func TestAClockThatMostServersContradictDeletesNothing(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		const day = 24 * time.Hour
-		all, err := auth.ParsePattern("*")
-		testfarm.NoError(t, err)
-		var wrong atomic.Value // the name of the server
-		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
-			c.Hosted.Retention = []hosted.Rule{{Match: all, Tags: "*", KeepPushed: 14 * day}}
-			c.Hosted.CollectEvery = 10 * time.Second
-			c.Catalog.Clock = func() time.Time {
-				if wrong.Load() == c.Name {
-					return time.Now().Add(365 * day)
-				}
-				return time.Now()
-			}
-		}})
+		f, setClock := startWithClocks(t)
 		leader := f.Nodes[0].Leader()
 		h := testfarm.HostedAt(t, leader, "team/app")
 		h.PushImage("kept", 6001, 5000)
@@ -67,17 +78,40 @@ func TestAClockThatMostServersContradictDeletesNothing(t *testing.T) {
 		unfinished := h.Blob([]byte("a layer whose manifest is yet to come"))
 		testfarm.Operate(t, f, imageapi.SetPin, h.Name+":pinned", imageapi.Request{Seconds: (30 * day).Seconds()})
 
-		wrong.Store(leader.Name())
+		setClock(leader, 365*day)
 		_, _ = leader.Admin().CollectGarbage(t.Context(), false)
 		time.Sleep(65 * time.Second)
 		_, _ = leader.Admin().CollectGarbage(t.Context(), false)
 		h.PushImage("meanwhile", 6003, 5000)
-		wrong.Store("")
+		setClock(leader, 0)
 
 		testfarm.NoError(t, h.Pull("kept"))
 		h.Want(http.StatusOK, http.MethodHead, "/blobs/"+unfinished.Digest.String(), nil)
 		if pins := leader.MustStatus().PinCount; pins != 1 {
 			t.Errorf("%d pins are left; want 1", pins)
 		}
+	})
+}
+
+// A follower polls only the leader, so it may never have seen the third server's clock (P5).
+func TestAFollowerWithAWrongClockCollectsNothing(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f, setClock := startWithClocks(t)
+		leader := f.Nodes[0].Leader()
+		wrong, late := f.Others(leader)[0], f.Others(leader)[1]
+		h := testfarm.HostedAt(t, leader, "team/app")
+		unfinished := h.Blob([]byte("a layer whose manifest is yet to come"))
+		f.Kill(late)
+		setClock(wrong, 365*day)
+		wrong.Restart()
+		time.Sleep(30 * time.Second)
+		late.Start()
+		f.Settle()
+		time.Sleep(5 * time.Minute)
+
+		if _, err := wrong.Admin().CollectGarbage(t.Context(), false); err == nil {
+			t.Error("the server with the wrong clock has collected garbage")
+		}
+		h.Want(http.StatusOK, http.MethodHead, "/blobs/"+unfinished.Digest.String(), nil)
 	})
 }

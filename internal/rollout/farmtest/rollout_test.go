@@ -278,6 +278,50 @@ func TestPrivateImagesAreWarmedWithTheFarmsCredentialAndStayPrivate(t *testing.T
 	})
 }
 
+// P15.
+func TestAWarmedPrivateImageCanBePinnedInAnOutage(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.PrivateFarm(t, 3, true, nil)
+		f.SettleCatalog(f.Nodes...)
+		i := testfarm.PutImage(t, f, 1462, testfarm.SecretRepo, "stable", 2048)
+		testfarm.WarmAll(t, f, testfarm.SecretRepo+":stable", testfarm.Hour)
+		f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
+		time.Sleep(10 * time.Minute) // the upstream's refusal of anonymous clients expires
+
+		name := testfarm.SecretRepo + ":stable@" + i.Digest.String()
+		if failed := testfarm.Operate(t, f, imageapi.SetPin, name, imageapi.Request{}).Failed; len(failed) > 0 {
+			t.Errorf("the pin has failed on %+v", failed)
+		}
+		if r := f.Nodes[1].Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/stable"); r.Status < 400 {
+			t.Errorf("GET without a login = %d; want an error", r.Status)
+		}
+	})
+}
+
+// P13.
+func TestAPinDoesNotWaitForAServerWhoseDiskHangs(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.RolloutFarm(t, 3)
+		sick := f.Nodes[0].Leader()
+		healthy := f.Others(sick)[0]
+		sick.Disk.Freeze()
+		defer sick.Disk.Repair()
+		// The farm needs 30 s to notice the disk.
+		for i, limit := range []time.Duration{55 * time.Second, 15 * time.Second} {
+			image := testfarm.PutImage(t, f, uint64(1463+i), testfarm.Web, "stable", 2048)
+			start := time.Now()
+			result, err := healthy.Admin().RunImageCommand(t.Context(), imageapi.SetPin,
+				imageapi.Request{Images: []string{testfarm.WebStable + "@" + image.Digest.String()}})
+			if err != nil || time.Since(start) > limit {
+				t.Errorf("pin %d = %v after %v; want success within %v", i+1, err, time.Since(start), limit)
+			}
+			if len(result.Failed) != 1 || result.Failed[0].ID != sick.ID() {
+				t.Errorf("pin %d has failed on %+v; want the sick server", i+1, result.Failed)
+			}
+		}
+	})
+}
+
 func TestARemovedImageComesFromTheUpstreamAgainWithoutItsSharedLayers(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 3, testfarm.TagTTL(time.Hour))
