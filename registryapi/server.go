@@ -30,7 +30,7 @@ func NewServer(cfg Config, handler http.Handler, log *slog.Logger) *http.Server 
 		IdleTimeout:                  cfg.IdleTimeout,
 		MaxHeaderBytes:               cfg.MaxHeaderBytes,
 		ErrorLog:                     errorLog(log),
-		ConnState:                    connlimit.New(cfg.groupsOf),
+		ConnState:                    connlimit.ForHTTP(cfg.groupsOf),
 		DisableGeneralOptionsHandler: true,
 	}
 }

@@ -353,7 +353,7 @@ func NewServer(handler http.Handler, log *slog.Logger) *http.Server {
 		MaxHeaderBytes:               64 << 10,
 		ErrorLog:                     slog.NewLogLogger(log.Handler(), slog.LevelWarn),
 		ConnContext:                  withCaller,
-		ConnState:                    connlimit.New(oneGroup),
+		ConnState:                    connlimit.ForHTTP(oneGroup),
 		DisableGeneralOptionsHandler: true,
 	}
 }

@@ -1,19 +1,17 @@
-// Package connlimit bounds the open connections of an HTTP server.
+// Package connlimit bounds the open connections of a port.
 //
-// At a limit, the oldest idle connection is closed, so that nobody can block a port just by holding connections open. A
-// connection is idle until the whole header of a request has arrived, which includes its TLS handshake. When none is
-// idle, the new connection is closed at once, because a waiting client would not fall back to the upstream.
+// At a limit, a new connection evicts the oldest idle one, so that nobody can block a port just by holding connections
+// open. When none is idle, it evicts the oldest one that is no longer protected. Otherwise it is refused at once,
+// because a waiting client would not try another source. The user of a Limiter decides what idle means.
 //
-// The package uses http.Server.ConnState, because a listener that wraps connections would lose sendfile.
+// All types are safe for concurrent use.
 package connlimit
 
 import (
 	"container/list"
-	"crypto/tls"
-	"net"
-	"net/http"
 	"slices"
 	"sync"
+	"time"
 )
 
 // A Group is a set of connections that share a limit.
@@ -22,99 +20,128 @@ type Group struct {
 	Limit int
 }
 
-// New returns a function for http.Server.ConnState. groupsOf returns the groups of a new connection, the narrowest
-// first.
-func New(groupsOf func(net.Conn) []Group) func(net.Conn, http.ConnState) {
-	l := &limiter{open: map[net.Conn]*connection{}, counts: map[Group]int{}}
-	return func(conn net.Conn, state http.ConnState) {
-		if state != http.StateNew {
-			l.setState(conn, state)
-			return
-		}
-		for _, excess := range l.admit(conn, groupsOf(conn)) {
-			if secure, ok := excess.(*tls.Conn); ok {
-				excess = secure.NetConn() // the closing alert of TLS could block the server's accept loop
-			}
-			_ = excess.Close()
-		}
-	}
-}
+// A Limiter counts connections by group. Its fields must not change after the first use.
+type Limiter struct {
+	// Grace is how long a new connection may be idle before it is the first choice for eviction.
+	Grace time.Duration
+	// Protection is the age below which a busy connection is never evicted.
+	Protection time.Duration
 
-type limiter struct {
 	mu     sync.Mutex
-	open   map[net.Conn]*connection
+	slots  list.List // of *Slot, the oldest first
 	counts map[Group]int
-	idle   list.List // of *connection, the oldest first
 }
 
-type connection struct {
-	conn   net.Conn
-	groups []Group
-	idle   *list.Element // nil during a request
+// A Slot belongs to one connection until it is released or evicted.
+type Slot struct {
+	limiter *Limiter
+	groups  []Group
+	evict   func()
+
+	// These are guarded by limiter.mu.
+	element *list.Element // nil once the slot is free
+	since   time.Time
+	isBusy  bool
 }
 
-// admit counts a new connection. It returns the connections to close, which may include the new one.
-func (l *limiter) admit(conn net.Conn, groups []Group) (excess []net.Conn) {
+// Admit returns an idle slot for a new connection, or nil if it is refused. groups lists the narrowest group first. If
+// a later connection takes the slot, that call of Admit calls evict, which must close the connection without blocking.
+func (l *Limiter) Admit(groups []Group, evict func()) *Slot {
+	s := &Slot{limiter: l, groups: groups, evict: evict, since: time.Now()}
+	evicted, ok := l.insert(s)
+	for _, victim := range evicted {
+		victim.evict()
+	}
+	if !ok {
+		return nil
+	}
+	return s
+}
+
+func (l *Limiter) insert(s *Slot) (evicted []*Slot, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	c := &connection{conn: conn, groups: groups}
-	l.open[conn], c.idle = c, l.idle.PushBack(c)
-	for _, g := range groups {
+	for _, g := range s.groups {
+		if l.counts[g] < g.Limit {
+			continue
+		}
+		victim := l.victimIn(g)
+		if victim == nil {
+			return evicted, false
+		}
+		l.remove(victim)
+		evicted = append(evicted, victim)
+	}
+	if l.counts == nil {
+		l.counts = map[Group]int{}
+	}
+	for _, g := range s.groups {
 		l.counts[g]++
 	}
-	for _, g := range groups {
-		if l.counts[g] > g.Limit {
-			oldest := l.oldestIdle(g)
-			l.remove(oldest)
-			excess = append(excess, oldest.conn)
+	s.element = l.slots.PushBack(s)
+	return evicted, true
+}
+
+// victimIn returns the slot of g that a new connection may take, or nil.
+func (l *Limiter) victimIn(g Group) *Slot {
+	var unprotected *Slot
+	now := time.Now()
+	for e := l.slots.Front(); e != nil; e = e.Next() {
+		s := e.Value.(*Slot)
+		age := now.Sub(s.since)
+		switch {
+		case !slices.Contains(s.groups, g):
+		case !s.isBusy && age >= l.Grace:
+			return s
+		case unprotected == nil && age >= l.Protection:
+			unprotected = s
 		}
 	}
-	return excess
+	return unprotected
 }
 
-// oldestIdle returns the oldest idle connection in g. It always finds at least the new connection, because a group
-// exceeds its limit only while that is counted.
-func (l *limiter) oldestIdle(g Group) *connection {
-	for e := l.idle.Front(); ; e = e.Next() {
-		if c := e.Value.(*connection); slices.Contains(c.groups, g) {
-			return c
-		}
-	}
-}
-
-// setState records that a connection has become active or idle, or removes it if it was closed or hijacked.
-func (l *limiter) setState(conn net.Conn, state http.ConnState) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	c := l.open[conn]
-	if c == nil {
-		return // admit has removed it
-	}
-	switch state {
-	case http.StateActive:
-		l.setBusy(c)
-	case http.StateIdle:
-		l.setBusy(c)
-		c.idle = l.idle.PushBack(c)
-	default:
-		l.remove(c)
-	}
-}
-
-func (l *limiter) setBusy(c *connection) {
-	if c.idle != nil {
-		l.idle.Remove(c.idle)
-		c.idle = nil
-	}
-}
-
-func (l *limiter) remove(c *connection) {
-	l.setBusy(c)
-	delete(l.open, c.conn)
-	for _, g := range c.groups {
+func (l *Limiter) remove(s *Slot) {
+	l.slots.Remove(s.element)
+	s.element = nil
+	for _, g := range s.groups {
 		l.counts[g]--
 		if l.counts[g] == 0 {
 			delete(l.counts, g)
 		}
+	}
+}
+
+// Len returns the number of slots in use.
+func (l *Limiter) Len() int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.slots.Len()
+}
+
+// SetBusy records that the connection is in use.
+func (s *Slot) SetBusy() {
+	s.limiter.mu.Lock()
+	defer s.limiter.mu.Unlock()
+	s.isBusy = true
+}
+
+// SetIdle records that the connection waits for its next request. It then counts as the newest one.
+func (s *Slot) SetIdle() {
+	l := s.limiter
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if s.element != nil {
+		s.isBusy, s.since = false, time.Now()
+		l.slots.MoveToBack(s.element)
+	}
+}
+
+// Release frees the slot. It may be called more than once, and after an eviction.
+func (s *Slot) Release() {
+	l := s.limiter
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if s.element != nil {
+		l.remove(s)
 	}
 }

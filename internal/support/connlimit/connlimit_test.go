@@ -15,7 +15,7 @@ import (
 
 // P4.
 func TestAtTheLimitTheOldestIdleConnectionIsClosed(t *testing.T) {
-	setState := connlimit.New(func(net.Conn) []connlimit.Group { return []connlimit.Group{{Limit: 2}} })
+	setState := connlimit.ForHTTP(func(net.Conn) []connlimit.Group { return []connlimit.Group{{Limit: 2}} })
 	var clients, conns []net.Conn
 	connect := func(wantClosed ...int) {
 		t.Helper()

@@ -1,13 +1,12 @@
 package gossip
 
 import (
-	"cmp"
 	"net"
-	"net/netip"
 	"slices"
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/support/connlimit"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
@@ -22,102 +21,92 @@ const (
 	minConnTime = 100 * time.Millisecond
 )
 
-// connLimiter limits incoming connections. At a limit it evicts an open connection instead of rejecting the new one.
+// incomingConns bounds the number of incoming connections and their bytes. No connection is protected from eviction.
 // Otherwise an outsider could occupy all slots and lock out the members, whose connections are short-lived.
-type connLimiter struct {
+type incomingConns struct {
 	rejections *rejections
+	limiter    connlimit.Limiter
 
 	mu       sync.Mutex
-	conns    []*limitedConn // oldest first
-	received int64          // by all of conns
-	closed   bool
+	received map[*limitedConn]int64 // bytes by open connection; nil after close
+	total    int64
+}
+
+func newIncomingConns(r *rejections) *incomingConns {
+	return &incomingConns{
+		rejections: r, limiter: connlimit.Limiter{Grace: minConnTime}, received: map[*limitedConn]int64{},
+	}
 }
 
 // A limitedConn is a connection that counts against the limits until it is closed or released.
 type limitedConn struct {
 	net.Conn
-	limiter  *connLimiter
-	network  netip.Addr
-	opened   time.Time
-	received int64 // guarded by limiter.mu
+	all  *incomingConns
+	slot *connlimit.Slot
 }
 
-// admit registers conn, evicting another connection if a limit is reached, and returns it with the limits applied.
-// After close it closes conn and returns nil.
-func (l *connLimiter) admit(conn net.Conn) *limitedConn {
-	c := &limitedConn{Conn: conn, limiter: l, network: hostnet.ClientNetwork(conn), opened: time.Now()}
-	l.mu.Lock()
-	if l.closed {
-		l.mu.Unlock()
+// admit returns conn with the limits applied, and may evict another connection. After close it closes conn and returns
+// nil. Only one goroutine calls it.
+func (in *incomingConns) admit(conn net.Conn) *limitedConn {
+	groups := []connlimit.Group{{Limit: maxConns}}
+	if network := hostnet.ClientNetwork(conn); network.IsValid() {
+		groups = slices.Insert(groups, 0, connlimit.Group{Name: network.String(), Limit: maxConnsPerNetwork})
+	}
+	c := &limitedConn{Conn: conn, all: in}
+	c.slot = in.limiter.Admit(groups, c.evict)
+
+	in.mu.Lock()
+	isClosed := in.received == nil
+	if !isClosed {
+		in.received[c] = 0
+	}
+	in.mu.Unlock()
+	if isClosed {
+		c.slot.Release()
 		abort(conn)
 		return nil
 	}
-	sameNetwork := slices.DeleteFunc(slices.Clone(l.conns), func(other *limitedConn) bool {
-		return other.network != c.network
-	})
-	var victim *limitedConn
-	switch {
-	case c.network.IsValid() && len(sameNetwork) >= maxConnsPerNetwork:
-		victim = quietest(sameNetwork)
-	case len(l.conns) >= maxConns:
-		victim = quietest(l.conns)
-	}
-	l.conns = append(l.conns, c)
-	l.mu.Unlock()
-	l.evict(victim)
 	return c
-}
-
-// quietest returns the connection that has sent the fewest bytes among those older than minConnTime, or else the
-// oldest.
-func quietest(conns []*limitedConn) *limitedConn {
-	found := conns[0]
-	for _, c := range conns {
-		if time.Since(c.opened) >= minConnTime && c.received < found.received {
-			found = c
-		}
-	}
-	return found
 }
 
 // account adds n to the bytes received on c. If the total exceeds maxReceivedBytes, it returns the connection to evict:
 // the one that has sent the most.
-func (l *connLimiter) account(c *limitedConn, n int) (victim *limitedConn) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if !slices.Contains(l.conns, c) {
+func (in *incomingConns) account(c *limitedConn, n int) (victim *limitedConn) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if _, isOpen := in.received[c]; !isOpen {
 		return nil
 	}
-	c.received += int64(n)
-	l.received += int64(n)
-	if l.received <= maxReceivedBytes {
+	in.received[c] += int64(n)
+	in.total += int64(n)
+	if in.total <= maxReceivedBytes {
 		return nil
 	}
-	return slices.MaxFunc(l.conns, func(a, b *limitedConn) int { return cmp.Compare(a.received, b.received) })
-}
-
-// evict closes c, which may be nil.
-func (l *connLimiter) evict(c *limitedConn) {
-	if c != nil && c.release() {
-		l.rejections.count(limitReached, c.RemoteAddr().String())
-		abort(c.Conn)
+	for other, bytes := range in.received {
+		if bytes > in.received[victim] {
+			victim = other
+		}
 	}
+	return victim
 }
 
 // close closes all connections, and makes admit reject new ones.
-func (l *connLimiter) close() {
-	l.mu.Lock()
-	l.closed = true
-	open := slices.Clone(l.conns)
-	l.mu.Unlock()
-	for _, c := range open {
+func (in *incomingConns) close() {
+	in.mu.Lock()
+	open := in.received
+	in.received = nil
+	in.mu.Unlock()
+	for c := range open {
 		_ = c.Close()
 	}
 }
 
 func (c *limitedConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	c.limiter.evict(c.limiter.account(c, n))
+	c.slot.SetBusy()
+	if victim := c.all.account(c, n); victim != nil {
+		victim.evict()
+	}
 	return n, err
 }
 
@@ -126,18 +115,23 @@ func (c *limitedConn) Close() error {
 	return c.Conn.Close()
 }
 
+func (c *limitedConn) evict() {
+	if c.release() {
+		c.all.rejections.count(limitReached, c.RemoteAddr().String())
+		abort(c.Conn)
+	}
+}
+
 // release frees the connection's slot. It returns false when the slot was already free.
 func (c *limitedConn) release() bool {
-	l := c.limiter
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	i := slices.Index(l.conns, c)
-	if i < 0 {
-		return false
-	}
-	l.conns = slices.Delete(l.conns, i, i+1)
-	l.received -= c.received
-	return true
+	c.slot.Release()
+	in := c.all
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	bytes, wasOpen := in.received[c]
+	delete(in.received, c)
+	in.total -= bytes
+	return wasOpen
 }
 
 // abort closes a connection at once, so that the kernel keeps no state for it.

@@ -207,7 +207,7 @@ func TestAClosedLimiterHasNoSlots(t *testing.T) {
 		if err := c.gate.Shutdown(); err != nil || open(t, conn) {
 			t.Errorf("Shutdown = %v, and a connection that waits is open: %v; want it closed", err, open(t, conn))
 		}
-		if taken := len(c.gate.limiter.conns); taken != 0 {
+		if taken := c.gate.incoming.limiter.Len(); taken != 0 {
 			t.Errorf("%d slots are taken; want none", taken)
 		}
 	})

@@ -23,10 +23,10 @@ const connectTimeout = 5 * time.Second
 // passes those with TLS to Config.TLSHandler.
 type port struct {
 	memberlist.Transport
-	gossip  *Gossip
-	limiter connLimiter
-	packets chan *memberlist.Packet
-	streams chan net.Conn
+	gossip   *Gossip
+	incoming *incomingConns
+	packets  chan *memberlist.Packet
+	streams  chan net.Conn
 
 	closing chan struct{} // closed when memberlist gets no more input
 	closed  chan struct{} // closed when the inner transport has stopped
@@ -37,7 +37,7 @@ type port struct {
 // newPort wraps inner. It starts goroutines, which Shutdown ends.
 func newPort(g *Gossip, inner memberlist.Transport) *port {
 	p := &port{
-		Transport: inner, gossip: g, limiter: connLimiter{rejections: g.rejections},
+		Transport: inner, gossip: g, incoming: newIncomingConns(g.rejections),
 		packets: make(chan *memberlist.Packet), streams: make(chan net.Conn),
 		closing: make(chan struct{}), closed: make(chan struct{}),
 	}
@@ -78,7 +78,7 @@ func (p *port) Shutdown() error {
 	var err error
 	p.once.Do(func() {
 		close(p.closing)
-		p.limiter.close()
+		p.incoming.close()
 		err = p.Transport.Shutdown()
 		close(p.closed)
 		p.workers.Wait()
@@ -114,7 +114,7 @@ func (p *port) acceptStreams() {
 		case <-p.closed:
 			return
 		case conn := <-p.Transport.StreamCh():
-			if c := p.limiter.admit(conn); c != nil {
+			if c := p.incoming.admit(conn); c != nil {
 				p.workers.Go(func() { p.dispatch(c) })
 			}
 		}
