@@ -78,7 +78,6 @@ func (State) EnumDescriptor() ([]byte, []int) {
 // Meta is what a node announces of itself, in at most 512 bytes.
 type Meta struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
-	Farm         string                 `protobuf:"bytes,1,opt,name=farm,proto3" json:"farm,omitempty"`
 	Name         string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	Server       bool                   `protobuf:"varint,3,opt,name=server,proto3" json:"server,omitempty"`
 	BootId       string                 `protobuf:"bytes,4,opt,name=boot_id,json=bootId,proto3" json:"boot_id,omitempty"`
@@ -132,13 +131,6 @@ func (x *Meta) ProtoReflect() protoreflect.Message {
 // Deprecated: Use Meta.ProtoReflect.Descriptor instead.
 func (*Meta) Descriptor() ([]byte, []int) {
 	return file_proto_gossip_gossip_proto_rawDescGZIP(), []int{0}
-}
-
-func (x *Meta) GetFarm() string {
-	if x != nil {
-		return x.Farm
-	}
-	return ""
 }
 
 func (x *Meta) GetName() string {
@@ -278,7 +270,6 @@ func (x *Meta) GetWrittenCatalog() string {
 type LocalState struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Farm          string                 `protobuf:"bytes,2,opt,name=farm,proto3" json:"farm,omitempty"`
 	RingHash      uint64                 `protobuf:"fixed64,3,opt,name=ring_hash,json=ringHash,proto3" json:"ring_hash,omitempty"`
 	Absent        []*AbsentMember        `protobuf:"bytes,4,rep,name=absent,proto3" json:"absent,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -318,13 +309,6 @@ func (*LocalState) Descriptor() ([]byte, []int) {
 func (x *LocalState) GetId() string {
 	if x != nil {
 		return x.Id
-	}
-	return ""
-}
-
-func (x *LocalState) GetFarm() string {
-	if x != nil {
-		return x.Farm
 	}
 	return ""
 }
@@ -424,7 +408,6 @@ func (x *AbsentMember) GetLeft() bool {
 // Snapshot lists the live members for a peer whose ring differs.
 type Snapshot struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
-	Farm            string                 `protobuf:"bytes,1,opt,name=farm,proto3" json:"farm,omitempty"`
 	GossipAddresses map[string]string      `protobuf:"bytes,2,rep,name=gossip_addresses,json=gossipAddresses,proto3" json:"gossip_addresses,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by id
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
@@ -460,13 +443,6 @@ func (*Snapshot) Descriptor() ([]byte, []int) {
 	return file_proto_gossip_gossip_proto_rawDescGZIP(), []int{3}
 }
 
-func (x *Snapshot) GetFarm() string {
-	if x != nil {
-		return x.Farm
-	}
-	return ""
-}
-
 func (x *Snapshot) GetGossipAddresses() map[string]string {
 	if x != nil {
 		return x.GossipAddresses
@@ -478,9 +454,8 @@ var File_proto_gossip_gossip_proto protoreflect.FileDescriptor
 
 const file_proto_gossip_gossip_proto_rawDesc = "" +
 	"\n" +
-	"\x19proto/gossip/gossip.proto\x12\x12pullonce.gossip.v1\"\xe6\x04\n" +
+	"\x19proto/gossip/gossip.proto\x12\x12pullonce.gossip.v1\"\xd8\x04\n" +
 	"\x04Meta\x12\x12\n" +
-	"\x04farm\x18\x01 \x01(\tR\x04farm\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
 	"\x06server\x18\x03 \x01(\bR\x06server\x12\x17\n" +
 	"\aboot_id\x18\x04 \x01(\tR\x06bootId\x12\x12\n" +
@@ -501,25 +476,23 @@ const file_proto_gossip_gossip_proto_rawDesc = "" +
 	"\fplan_version\x18\x15 \x01(\x06R\vplanVersion\x12\x1d\n" +
 	"\n" +
 	"fast_start\x18\x16 \x01(\bR\tfastStart\x12'\n" +
-	"\x0fwritten_catalog\x18\x17 \x01(\tR\x0ewrittenCatalog\"\x87\x01\n" +
+	"\x0fwritten_catalog\x18\x17 \x01(\tR\x0ewrittenCatalogJ\x04\b\x01\x10\x02\"y\n" +
 	"\n" +
 	"LocalState\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
-	"\x04farm\x18\x02 \x01(\tR\x04farm\x12\x1b\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1b\n" +
 	"\tring_hash\x18\x03 \x01(\x06R\bringHash\x128\n" +
-	"\x06absent\x18\x04 \x03(\v2 .pullonce.gossip.v1.AbsentMemberR\x06absent\"\xa4\x01\n" +
+	"\x06absent\x18\x04 \x03(\v2 .pullonce.gossip.v1.AbsentMemberR\x06absentJ\x04\b\x02\x10\x03\"\xa4\x01\n" +
 	"\fAbsentMember\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12%\n" +
 	"\x0egossip_address\x18\x02 \x01(\tR\rgossipAddress\x12,\n" +
 	"\x04meta\x18\x03 \x01(\v2\x18.pullonce.gossip.v1.MetaR\x04meta\x12\x1b\n" +
 	"\tabsent_ms\x18\x04 \x01(\x03R\babsentMs\x12\x12\n" +
-	"\x04left\x18\x05 \x01(\bR\x04left\"\xc0\x01\n" +
-	"\bSnapshot\x12\x12\n" +
-	"\x04farm\x18\x01 \x01(\tR\x04farm\x12\\\n" +
+	"\x04left\x18\x05 \x01(\bR\x04left\"\xb2\x01\n" +
+	"\bSnapshot\x12\\\n" +
 	"\x10gossip_addresses\x18\x02 \x03(\v21.pullonce.gossip.v1.Snapshot.GossipAddressesEntryR\x0fgossipAddresses\x1aB\n" +
 	"\x14GossipAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01*W\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01J\x04\b\x01\x10\x02*W\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rSTATE_JOINING\x10\x01\x12\x10\n" +

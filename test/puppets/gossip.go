@@ -67,7 +67,7 @@ func (g *gossiper) add(p *puppet) error {
 	const meanPadding = 16
 	cfg := gossip.Default()
 	meta, err := proto.Marshal(&gossippb.Meta{
-		Farm: cfg.Farm, Name: p.Name, BootId: p.BootID, Version: "dev", State: gossippb.State_STATE_ACTIVE,
+		Name: p.Name, BootId: p.BootID, Version: "dev", State: gossippb.State_STATE_ACTIVE,
 		Egress:      true,
 		ProtocolMin: cfg.ProtoMin, ProtocolMax: cfg.ProtoMax, PeerAddress: p.PeerAddr, Token: p.Token,
 		Padding: make([]byte, rand.IntN(2*meanPadding)),
@@ -294,7 +294,7 @@ func (g *gossiper) exchange(ctx context.Context, address string, join bool) erro
 func (g *gossiper) state(join bool) []byte {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	local := &gossippb.LocalState{Farm: gossip.Default().Farm, RingHash: g.ringHash}
+	local := &gossippb.LocalState{RingHash: g.ringHash}
 	values := []any{nil}
 	for _, e := range g.real {
 		values = append(values, e)

@@ -21,7 +21,7 @@ func TestGossipThatArrivesWhileAMemberIsBlockedDoesNotBringItBack(t *testing.T) 
 		t.Fatal(err)
 	}
 	m := member.Member{ID: "stolen", State: member.Active, PeerAddr: "192.0.2.1:5947", GossipAddr: "192.0.2.1:5946"}
-	meta, err := encodeMeta(m, cfg.Farm, 0)
+	meta, err := encodeMeta(m, 0)
 	if err != nil {
 		t.Fatal(err)
 	}

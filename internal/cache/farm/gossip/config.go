@@ -26,8 +26,6 @@ type Config struct {
 	Server bool
 	// BootID is different for every start of the node. At most 64 bytes.
 	BootID string
-	// Farm is the name of the farm, of at most 64 bytes. Nodes of a farm with another name are rejected.
-	Farm string
 	// Zone, Version, PeerAddr, PeerAddr6, Egress, ProtoMin and ProtoMax are the initial metadata; see member.Member.
 	Zone, Version       string
 	PeerAddr, PeerAddr6 string
@@ -113,7 +111,6 @@ func LAN() Timings {
 // Default returns a configuration that needs only ID, BootID and PeerAddr.
 func Default() Config {
 	return Config{
-		Farm:     "pullonce",
 		Egress:   true,
 		ProtoMin: 1,
 		ProtoMax: 1,
@@ -126,7 +123,7 @@ func Default() Config {
 
 // Validate returns all problems of the configuration, joined.
 func (c Config) Validate() error {
-	_, err := encodeMeta(c.self(), c.Farm, maxPadding)
+	_, err := encodeMeta(c.self(), maxPadding)
 	errs := []error{err, c.Timings.validate()}
 	if c.Transport == nil {
 		_, _, err := c.addresses()

@@ -2,7 +2,6 @@ package gossip
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"time"
@@ -20,13 +19,13 @@ import (
 type delegate struct{ *Gossip }
 
 func (d delegate) decode(n *memberlist.Node) (member.Member, error) {
-	return decodeMeta(n.Name, n.Address(), n.Meta, d.cfg.Farm)
+	return decodeMeta(n.Name, n.Address(), n.Meta)
 }
 
 // NodeMeta implements memberlist.Delegate.
 func (d delegate) NodeMeta(int) []byte { return *d.meta.Load() }
 
-// NotifyAlive makes memberlist ignore a node that is blocked or belongs to another farm.
+// NotifyAlive makes memberlist ignore a node that is blocked, or whose metadata is invalid.
 func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	m, err := d.decode(n)
 	if err != nil {
@@ -40,16 +39,6 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	isLastRun := m.ID == d.cfg.ID && m.BootID != d.cfg.BootID
 	if isLastRun && m.State == member.Active && d.table.mergeAbsent(absentMember{member: m}, time.Now()) {
 		d.noteChange()
-	}
-	return nil
-}
-
-// NotifyMerge makes memberlist refuse to join nodes of another farm.
-func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
-	for _, n := range nodes {
-		if _, err := d.decode(n); errors.Is(err, errOtherFarm) {
-			return err
-		}
 	}
 	return nil
 }
@@ -112,7 +101,7 @@ func (d delegate) NotifyConflict(known, other *memberlist.Node) {
 // LocalState returns what this node adds to a full exchange: its ring hash and the absent members. memberlist forgets a
 // dead node within a minute, but the ring keeps it for the hold-down.
 func (d delegate) LocalState(bool) []byte {
-	state := &gossippb.LocalState{Id: d.cfg.ID, Farm: d.cfg.Farm, RingHash: d.ringHashes.get()}
+	state := &gossippb.LocalState{Id: d.cfg.ID, RingHash: d.ringHashes.get()}
 	for _, a := range d.table.absent(time.Now()) {
 		state.Absent = append(state.Absent, d.encodeAbsent(a))
 	}
@@ -123,7 +112,7 @@ func (d delegate) LocalState(bool) []byte {
 // this node knows the whole ring afterwards.
 func (d delegate) MergeRemoteState(raw []byte, _ bool) {
 	var state gossippb.LocalState
-	if err := proto.Unmarshal(raw, &state); err != nil || state.Farm != d.cfg.Farm {
+	if err := proto.Unmarshal(raw, &state); err != nil {
 		return
 	}
 	if state.Id == d.cfg.ID || !d.table.has(state.Id) {
@@ -157,7 +146,7 @@ func (d delegate) NotifyMsg(raw []byte) {
 // mergeAbsent writes another node's report about an absent member to the table. If this node did not know that the
 // member has left, it rebroadcasts the departure.
 func (g *Gossip) mergeAbsent(a *gossippb.AbsentMember) {
-	m, err := fromWire(a.Id, a.GossipAddress, a.Meta, g.cfg.Farm)
+	m, err := fromWire(a.Id, a.GossipAddress, a.Meta)
 	if err != nil || g.IsBlocked(m) {
 		return
 	}
@@ -173,7 +162,7 @@ func (g *Gossip) mergeAbsent(a *gossippb.AbsentMember) {
 
 func (g *Gossip) encodeAbsent(a absentMember) *gossippb.AbsentMember {
 	return &gossippb.AbsentMember{
-		Id: a.member.ID, GossipAddress: a.member.GossipAddr, Meta: toWire(a.member, g.cfg.Farm),
+		Id: a.member.ID, GossipAddress: a.member.GossipAddr, Meta: toWire(a.member),
 		AbsentMs: a.absentFor.Milliseconds(), Left: a.left,
 	}
 }

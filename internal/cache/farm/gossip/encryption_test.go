@@ -188,7 +188,7 @@ func TestNodesWithTheLongestTextsFormAFarm(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		sealedFarm(t, newNetwork(t), 4, func(cfg *gossip.Config) {
 			long := func(text string) string { return fmt.Sprintf("%64s", text) }
-			cfg.ID, cfg.Farm, cfg.BootID, cfg.Zone, cfg.Version = long(cfg.ID), long("farm"), long("boot"),
+			cfg.ID, cfg.BootID, cfg.Zone, cfg.Version = long(cfg.ID), long("boot"),
 				long("zone"), long("v1")
 			cfg.Name = long("name")
 		})

@@ -156,7 +156,7 @@ func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, erro
 	// A node that comes back may have another address.
 	conf.DeadNodeReclaimTime = time.Millisecond
 	conf.Keyring = g.keyring
-	conf.Delegate, conf.Events, conf.Conflict, conf.Merge, conf.Alive = d, d, d, d, d
+	conf.Delegate, conf.Events, conf.Conflict, conf.Alive = d, d, d, d
 	conf.EnableCompression = false // it allocates 80 KiB for each packet, and most packets are short
 	conf.Logger = newLibraryLogger(g.log, g.rejections)
 	conf.AdvertiseAddr, conf.AdvertisePort = "", 0
@@ -354,7 +354,7 @@ func ping(list *memberlist.Memberlist, m member.Member) error {
 
 // setSelf stores this node's own entry. news is true when the encoded entry differs from the one before.
 func (g *Gossip) setSelf(m member.Member) (news bool, err error) {
-	meta, err := encodeMeta(m, g.cfg.Farm, g.padding)
+	meta, err := encodeMeta(m, g.padding)
 	if err != nil {
 		return false, fmt.Errorf("describe this node: %w", err)
 	}

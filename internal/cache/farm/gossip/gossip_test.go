@@ -261,23 +261,6 @@ func TestMergeJoinsTheMembersOfAPeer(t *testing.T) {
 	})
 }
 
-func TestNodesOfAnotherFarmAreRefused(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		net := newNetwork(t)
-		one := net.start(t, 0, net.config(0))
-		cfg := net.config(1, net.address(0))
-		cfg.Farm = "another"
-		two := net.start(t, 1, cfg)
-		time.Sleep(5 * time.Minute)
-		if len(one.Members()) != 1 || len(two.Members()) != 1 {
-			t.Errorf("Members() = %v and %v; want each farm for itself", ids(one.Members()), ids(two.Members()))
-		}
-		if err := one.Merge(two.Snapshot()); err == nil {
-			t.Error("Merge of another farm's snapshot = nil; want an error")
-		}
-	})
-}
-
 func TestSimultaneousChangesAreReportedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		net := newNetwork(t)

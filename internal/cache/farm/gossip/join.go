@@ -258,7 +258,7 @@ const snapshotSize = 256
 // Snapshot returns the IDs and gossip addresses of the live members, encoded. In a large farm it has a random sample. A
 // peer passes the result to Merge.
 func (g *Gossip) Snapshot() []byte {
-	s := &gossippb.Snapshot{Farm: g.cfg.Farm, GossipAddresses: make(map[string]string)}
+	s := &gossippb.Snapshot{GossipAddresses: make(map[string]string)}
 	size := g.table.size()
 	inSample := func(m *member.Member) bool { return m.Alive() && rand.IntN(size) < snapshotSize }
 	for _, m := range g.Find(inSample) {
@@ -273,9 +273,6 @@ func (g *Gossip) Merge(snapshot []byte) error {
 	var s gossippb.Snapshot
 	if err := proto.Unmarshal(snapshot, &s); err != nil {
 		return fmt.Errorf("merge a peer's members: %w", err)
-	}
-	if s.Farm != g.cfg.Farm {
-		return fmt.Errorf("merge a peer's members: they belong to farm %.64q", s.Farm)
 	}
 	var unknown []string
 	for id, address := range s.GossipAddresses {

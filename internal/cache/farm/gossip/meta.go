@@ -25,14 +25,14 @@ var stateToWire = map[member.State]gossippb.State{
 }
 
 // encodeMeta encodes what a live member announces about itself, with the given number of padding bytes.
-func encodeMeta(m member.Member, farm string, padding int) ([]byte, error) {
+func encodeMeta(m member.Member, padding int) ([]byte, error) {
 	if !m.Alive() {
 		return nil, fmt.Errorf("a member cannot say that it is %q", m.State)
 	}
-	if err := validateMember(m, farm); err != nil {
+	if err := validateMember(m); err != nil {
 		return nil, err
 	}
-	meta := toWire(m, farm)
+	meta := toWire(m)
 	meta.Padding = make([]byte, padding)
 	raw := marshal(meta)
 	if len(raw) > memberlist.MetaMaxSize {
@@ -41,18 +41,18 @@ func encodeMeta(m member.Member, farm string, padding int) ([]byte, error) {
 	return raw, nil
 }
 
-// decodeMeta decodes what a member of farm has announced about itself.
-func decodeMeta(id, gossipAddr string, raw []byte, farm string) (member.Member, error) {
+// decodeMeta decodes what a member has announced about itself.
+func decodeMeta(id, gossipAddr string, raw []byte) (member.Member, error) {
 	var meta gossippb.Meta
 	if err := proto.Unmarshal(raw, &meta); err != nil {
 		return member.Member{}, errors.New("metadata that is not Pullonce's")
 	}
-	return fromWire(id, gossipAddr, &meta, farm)
+	return fromWire(id, gossipAddr, &meta)
 }
 
-func toWire(m member.Member, farm string) *gossippb.Meta {
+func toWire(m member.Member) *gossippb.Meta {
 	return &gossippb.Meta{
-		Farm: farm, Name: m.Name, Server: m.Server, BootId: m.BootID, Zone: m.Zone, Version: m.Version,
+		Name: m.Name, Server: m.Server, BootId: m.BootID, Zone: m.Zone, Version: m.Version,
 		State: stateToWire[m.State], Egress: m.Egress, ProtocolMin: m.ProtoMin, ProtocolMax: m.ProtoMax,
 		PeerAddress: m.PeerAddr, PeerAddress6: m.PeerAddr6, Token: m.Token, Revocations: m.Revocations,
 		Impaired:       m.Impaired,
@@ -61,15 +61,8 @@ func toWire(m member.Member, farm string) *gossippb.Meta {
 	}
 }
 
-// errOtherFarm means that a member belongs to a farm with another name.
-var errOtherFarm = errors.New("node of another farm")
-
-// fromWire converts and validates a member's metadata. It returns errOtherFarm if the member does not belong to farm.
-func fromWire(id, gossipAddr string, meta *gossippb.Meta, farm string) (member.Member, error) {
-	if meta.GetFarm() != farm {
-		return member.Member{}, fmt.Errorf("%w: %s belongs to %.64q; this is %q",
-			errOtherFarm, gossipAddr, meta.GetFarm(), farm)
-	}
+// fromWire converts and validates a member's metadata.
+func fromWire(id, gossipAddr string, meta *gossippb.Meta) (member.Member, error) {
 	m := member.Member{
 		ID: id, GossipAddr: gossipAddr, Name: meta.GetName(), Server: meta.GetServer(), BootID: meta.GetBootId(),
 		Zone: meta.GetZone(), Version: meta.GetVersion(), Egress: meta.GetEgress(),
@@ -85,15 +78,15 @@ func fromWire(id, gossipAddr string, meta *gossippb.Meta, farm string) (member.M
 			m.State = state
 		}
 	}
-	return m, validateMember(m, farm)
+	return m, validateMember(m)
 }
 
 // validateMember checks that m has an ID, that its texts are short and valid UTF-8, and that its addresses are ip:port.
-func validateMember(m member.Member, farm string) error {
+func validateMember(m member.Member) error {
 	if m.ID == "" {
 		return errors.New("node id is empty")
 	}
-	for _, text := range []string{m.ID, m.Name, farm, m.BootID, m.Zone, m.Version, m.Token, m.WrittenCatalog} {
+	for _, text := range []string{m.ID, m.Name, m.BootID, m.Zone, m.Version, m.Token, m.WrittenCatalog} {
 		if len(text) > maxTextBytes || !utf8.ValidString(text) {
 			return fmt.Errorf("%.80q: want at most %d bytes of text", text, maxTextBytes)
 		}

@@ -19,13 +19,13 @@ func TestMetadataAlwaysFits(t *testing.T) {
 		PeerAddr: "255.255.255.255:65535", PeerAddr6: "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535",
 		ProtoMin: 1<<32 - 1, ProtoMax: 1<<32 - 1, Revocations: 1<<64 - 1,
 	}
-	raw, err := encodeMeta(m, long, maxPadding)
+	raw, err := encodeMeta(m, maxPadding)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Logf("the longest metadata has %d bytes", len(raw))
 	m.GossipAddr = "10.0.0.1:5946"
-	got, err := decodeMeta(long, m.GossipAddr, raw, long)
+	got, err := decodeMeta(long, m.GossipAddr, raw)
 	if err != nil || got != m {
 		t.Errorf("decodeMeta = %+v, %v; want %+v", got, err, m)
 	}
@@ -46,7 +46,7 @@ func TestInvalidMetadataIsRefused(t *testing.T) {
 	} {
 		m := fits
 		change(&m)
-		if _, err := encodeMeta(m, "farm", 0); err == nil {
+		if _, err := encodeMeta(m, 0); err == nil {
 			t.Errorf("encodeMeta with %s = nil; want an error", what)
 		}
 	}
@@ -55,22 +55,22 @@ func TestInvalidMetadataIsRefused(t *testing.T) {
 func FuzzMeta(f *testing.F) {
 	raw, err := encodeMeta(member.Member{
 		ID: "a", State: member.Active, Zone: "z", PeerAddr: "10.0.0.1:1", PeerAddr6: "[::1]:2", Revocations: 7,
-	}, "farm", 3)
+	}, 3)
 	if err != nil {
 		f.Fatal(err)
 	}
 	f.Add("node", raw)
 	f.Add("node", []byte{})
 	f.Fuzz(func(t *testing.T, id string, raw []byte) {
-		m, err := decodeMeta(id, "10.0.0.1:5946", raw, "farm")
+		m, err := decodeMeta(id, "10.0.0.1:5946", raw)
 		if err != nil || len(raw) > memberlist.MetaMaxSize-2 { // the state may be missing in raw
 			return
 		}
-		again, err := encodeMeta(m, "farm", 0)
+		again, err := encodeMeta(m, 0)
 		if err != nil {
 			t.Fatalf("encodeMeta(%+v) = %v after it was decoded", m, err)
 		}
-		if got, err := decodeMeta(id, "10.0.0.1:5946", again, "farm"); err != nil || got != m {
+		if got, err := decodeMeta(id, "10.0.0.1:5946", again); err != nil || got != m {
 			t.Fatalf("a round trip made %+v of %+v (%v)", got, m, err)
 		}
 	})
@@ -79,14 +79,14 @@ func FuzzMeta(f *testing.F) {
 func FuzzExchange(f *testing.F) {
 	cfg := testConfig()
 	cfg.Blocked = func(m member.Member) bool { return strings.HasPrefix(m.ID, "refused") }
-	meta := toWire(member.Member{State: member.Active}, cfg.Farm)
+	meta := toWire(member.Member{State: member.Active})
 	absent := []*gossippb.AbsentMember{
 		{Id: "b", Meta: meta, AbsentMs: 1, GossipAddress: "10.0.0.3:5946"},
 		{Id: "refused", Meta: meta, AbsentMs: 1, GossipAddress: "10.0.0.4:5946"},
 	}
-	f.Add(marshal(&gossippb.LocalState{Id: "a", Farm: cfg.Farm, RingHash: 7, Absent: absent}))
+	f.Add(marshal(&gossippb.LocalState{Id: "a", RingHash: 7, Absent: absent}))
 	f.Add(marshal(absent[1]))
-	f.Add(marshal(&gossippb.Snapshot{Farm: cfg.Farm, GossipAddresses: map[string]string{"c": "10.0.0.5:5946"}}))
+	f.Add(marshal(&gossippb.Snapshot{GossipAddresses: map[string]string{"c": "10.0.0.5:5946"}}))
 	f.Fuzz(func(t *testing.T, raw []byte) {
 		g, err := New(cfg, discard())
 		if err != nil {
