@@ -166,8 +166,8 @@ func activeConfigPath(ctx context.Context, e Engine) (path string, hasCRI bool, 
 	if err != nil {
 		return "", false, err
 	}
-	if found := criConfigPath.FindSubmatch(status); found != nil {
-		return string(found[1]), true, nil
+	if found := criConfigPath.FindStringSubmatch(status.GetInfo()["config"]); found != nil {
+		return found[1], true, nil
 	}
 	var c containerdConfig
 	file, err := read(filepath.Join(e.Dir, "config.toml"))
@@ -175,10 +175,10 @@ func activeConfigPath(ctx context.Context, e Engine) (path string, hasCRI bool, 
 		return "", false, err
 	}
 	isDisabled := slices.ContainsFunc(c.Disabled, func(name string) bool { return strings.Contains(name, "cri") })
-	if len(status) == 0 && !isDisabled {
+	if status == nil && !isDisabled {
 		return "", false, errors.New("containerd's CRI plugin is not running: see journalctl -u containerd")
 	}
-	return c.hostsDir(), len(status) > 0, nil
+	return c.hostsDir(), status != nil, nil
 }
 
 // checkContainerd returns nil if containerd runs and m is the first host of each upstream in its config_path.

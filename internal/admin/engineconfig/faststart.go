@@ -16,6 +16,9 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/health/grpc_health_v1"
 )
 
 const (
@@ -130,8 +133,10 @@ func checkVersion(program, text string, major, minor int) error {
 
 // ping returns nil if a gRPC server responds on socket, even with an error.
 func ping(ctx context.Context, socket string) error {
-	_, err := grpcCall(ctx, socket, "grpc.health.v1.Health/Check", "")
-	return err
+	return callSocket(ctx, socket, func(ctx context.Context, conn *grpc.ClientConn) error {
+		_, err := grpc_health_v1.NewHealthClient(conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
+		return err
+	})
 }
 
 // Plan returns the changes that turn fast start on; none if the files are already up to date. It writes nothing.

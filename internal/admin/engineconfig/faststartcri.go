@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 )
 
@@ -31,12 +32,12 @@ func CanMapIDs(root string) bool {
 
 // checkCRI returns nil if the running CRI plugin keeps its images in the snapshotter.
 func (f FastStart) checkCRI(ctx context.Context) error {
-	response, err := grpcCall(ctx, f.Engine.Socket, "runtime.v1.ImageService/ImageFsInfo", "")
+	dirs, err := criImageDirs(ctx, f.Engine.Socket)
 	if err != nil {
 		return err
 	}
 	for _, dir := range []string{SnapshotterDir, snapshotterDirPrefix + Snapshotter} { // early 1.7 ignores the export
-		if strings.Contains(string(response), dir) {
+		if slices.ContainsFunc(dirs, func(active string) bool { return strings.Contains(active, dir) }) {
 			return nil
 		}
 	}
