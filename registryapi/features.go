@@ -18,8 +18,8 @@ type Hosting interface {
 	// Login returns nil when the caller's credential is valid, or when the farm has no users. Its errors are those of
 	// Allow.
 	Login(ctx context.Context, c auth.Caller) error
-	// Push parses, authorizes and handles a request that changes something. names are the client's names.
-	Push(w http.ResponseWriter, r *http.Request, names oci.Names) error
+	// Push authorizes and handles a request that changes something.
+	Push(w http.ResponseWriter, r *http.Request, q wire.Push) error
 	// Read gets every authorized GET and HEAD first, and reports whether it has handled it.
 	Read(w http.ResponseWriter, r *http.Request, q wire.Request) (handled bool, err error)
 }

@@ -113,10 +113,9 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 		return err
 	}
 	if !pull && takesPushes {
-		names := h.namesFor(r)
-		q, _ := wire.ParsePush(r.URL, names) // Push reports the error
+		q := wire.ParsePush(r.URL, h.namesFor(r))
 		w.kind, w.bytesCounter = q.Kind, h.metrics.bytesByKind[q.Kind]
-		return h.cfg.Hosting.Push(w, r, names)
+		return h.cfg.Hosting.Push(w, r, q)
 	}
 	if !pull {
 		w.Header().Set("Allow", "GET, HEAD")

@@ -248,19 +248,28 @@ func ParseRequest(u *url.URL, names oci.Names) (Request, error) {
 // UploadsSuffix follows the repository's name in the path that starts an upload.
 const UploadsSuffix = "/blobs/uploads"
 
-// ParsePush is ParseRequest for POST, PUT, PATCH and DELETE. It also accepts the path that starts an upload, which
-// alone may end in a slash.
-func ParsePush(u *url.URL, names oci.Names) (Request, error) {
+// A Push is the parsed URL of a POST, PUT, PATCH or DELETE.
+type Push struct {
+	Request
+	// Err is the error of ParseRequest. The handler of pushes reports it, because the status depends on the method.
+	Err error
+	// Names are the client's names, with which the repository of a mount is parsed.
+	Names oci.Names
+}
+
+// ParsePush is like ParseRequest. It also accepts the path that starts an upload, which alone may end in a slash.
+func ParsePush(u *url.URL, names oci.Names) Push {
 	name, startsUpload := strings.CutSuffix(strings.TrimSuffix(u.Path, "/"), UploadsSuffix)
 	if !startsUpload || strings.HasSuffix(name, "/") {
-		return ParseRequest(u, names)
+		q, err := ParseRequest(u, names)
+		return Push{q, err, names}
 	}
 	at := *u
 	at.Path = name + UploadsSuffix + "/new" // no id is so short
 	at.RawPath = strings.TrimSuffix(u.RawPath, "/")
 	q, err := ParseRequest(&at, names)
 	q.UploadID = ""
-	return q, err
+	return Push{q, err, names}
 }
 
 // IsPartOfPush reports whether a GET or HEAD asks for the state of an upload, or may be a client's check whether it has

@@ -14,12 +14,12 @@ import (
 )
 
 // Push implements registryapi.Hosting.
-func (h *Handler) Push(w http.ResponseWriter, r *http.Request, names oci.Names) error {
+func (h *Handler) Push(w http.ResponseWriter, r *http.Request, q wire.Push) error {
 	b := h.body(w, r)
 	if !b.ended { // for a body that nobody reads; a Read sets its own
 		_ = b.control.SetReadDeadline(time.Now().Add(h.cfg.ReadHeaderTimeout))
 	}
-	err := h.dispatchPush(w, r, names, b)
+	err := h.dispatchPush(w, r, q, b)
 	if err == nil {
 		return nil
 	}
@@ -30,12 +30,12 @@ func (h *Handler) Push(w http.ResponseWriter, r *http.Request, names oci.Names) 
 	return pushFailure(err)
 }
 
-// dispatchPush parses a push request, checks that the repository is hosted and that the client may change it, and calls
+// dispatchPush checks that the repository is hosted and that the client may change it, and calls
 // the handler of the endpoint. When it returns an error, nothing of the response has been sent.
-func (h *Handler) dispatchPush(w http.ResponseWriter, r *http.Request, names oci.Names, b *requestBody) error {
-	q, err := wire.ParsePush(r.URL, names)
+func (h *Handler) dispatchPush(w http.ResponseWriter, r *http.Request, parsed wire.Push, b *requestBody) error {
+	q := parsed.Request
 	p, queryErr := parsePushQuery(r.URL.RawQuery)
-	err = cmp.Or(err, queryErr)
+	err := cmp.Or(parsed.Err, queryErr)
 	if f, ok := errors.AsType[*wire.Error](err); ok && f.UnknownUpstream != "" {
 		return h.notHosted()
 	}
@@ -65,7 +65,7 @@ func (h *Handler) dispatchPush(w http.ResponseWriter, r *http.Request, names oci
 	if h.servers != nil {
 		handle = h.relay
 	}
-	return handle(w, r, push{Request: q, pushQuery: p, names: names, body: b})
+	return handle(w, r, push{Request: q, pushQuery: p, names: parsed.Names, body: b})
 }
 
 // A push is a parsed request that changes something.
