@@ -7,9 +7,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+
 	"github.com/pullonce/pullonce/internal/cache/farm/gossip"
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/cache/mirror"
 	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/ring"
 )
@@ -17,7 +18,7 @@ import (
 // A new node waits for its farm before it serves pulls alone, because without the ring it would fetch content from the
 // upstream that other nodes already have.
 const (
-	// joinTimeout is the wait while the seeds are absent or refuse this node. Slow seeds get up to mirror.MaxJoinWait.
+	// joinTimeout is the wait while the seeds are absent or refuse this node. Slow seeds get up to timing.JoinWait.
 	joinTimeout = 3 * time.Second
 	joinCheck   = 250 * time.Millisecond
 )
@@ -94,7 +95,7 @@ func (d *directory) activate(ctx context.Context) error {
 // node's request does not count towards joinTimeout.
 func (d *directory) limitJoinWait(ctx context.Context) error {
 	defer d.setJoined()
-	deadline := time.Now().Add(mirror.MaxJoinWait)
+	deadline := time.Now().Add(timing.JoinWait)
 	for idle := time.Duration(0); idle < joinTimeout && time.Now().Before(deadline); {
 		select {
 		case <-ctx.Done():

@@ -11,6 +11,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
@@ -24,9 +26,6 @@ const (
 	planFresh = time.Second
 	// quickRead is how long a request for a tag without a pin waits for the plan, after a read has failed.
 	quickRead = 250 * time.Millisecond
-	// firstPlanWait is how long requests for tags wait on a node that has never had a plan. Clients wait 10 s for the
-	// first byte.
-	firstPlanWait = 6 * time.Second
 	// retryRead is the minimum time between a failed read of the plan and the next one.
 	retryRead = 100 * time.Millisecond
 )
@@ -146,11 +145,11 @@ func (f *follower) lacksPlan() bool {
 	return !f.hasPlan
 }
 
-// awaitFirstPlan blocks until this node has a plan. All calls share one deadline, which is firstPlanWait after the
-// first request arrived.
+// awaitFirstPlan blocks until this node has a plan. All calls share one deadline, which is timing.FirstPlanWait after
+// the first request arrived.
 func (f *follower) awaitFirstPlan(ctx context.Context, arrived time.Time) {
 	f.mu.Lock()
-	f.firstPlanBy = cmp.Or(f.firstPlanBy, arrived.Add(firstPlanWait))
+	f.firstPlanBy = cmp.Or(f.firstPlanBy, arrived.Add(timing.FirstPlanWait))
 	ctx, cancel := context.WithDeadline(ctx, f.firstPlanBy)
 	f.mu.Unlock()
 	defer cancel()

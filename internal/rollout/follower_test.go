@@ -10,6 +10,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/support/sleep"
@@ -174,7 +176,7 @@ func TestANewNodeWaitsLongerForItsFirstPlanButOnlyOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		late, never := &fakeLeader{digest: v1, failsIn: time.Millisecond}, &fakeLeader{failsIn: time.Millisecond}
 		f := follow(t, late, t.TempDir())
-		time.AfterFunc(firstPlanWait-time.Second, func() { late.set(v1, 0) })
+		time.AfterFunc(timing.FirstPlanWait-time.Second, func() { late.set(v1, 0) })
 		f.awaitFirstPlan(t.Context(), time.Now())
 		if got := f.latest().plan.Pins[stable].Name.Digest; got != v1 || f.lacksPlan() {
 			t.Errorf("after the wait the pin is %q; want %s", got, v1)
@@ -183,8 +185,8 @@ func TestANewNodeWaitsLongerForItsFirstPlanButOnlyOnce(t *testing.T) {
 		for range 3 {
 			f.awaitFirstPlan(t.Context(), time.Now())
 		}
-		if time.Since(start) != firstPlanWait {
-			t.Errorf("three requests without a leader took %v; want %v", time.Since(start), firstPlanWait)
+		if time.Since(start) != timing.FirstPlanWait {
+			t.Errorf("three requests without a leader took %v; want %v", time.Since(start), timing.FirstPlanWait)
 		}
 	})
 }

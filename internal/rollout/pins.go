@@ -56,7 +56,7 @@ func NewPins(cfg Config, parts PinsParts, log *slog.Logger) *Pins {
 }
 
 // Pinned returns the digest at which a tag is pinned, and false if it is not pinned. It may wait for the leader for up
-// to Config.Patience, or firstPlanWait on a new node. It implements mirror.Pins.
+// to Config.Patience, or timing.FirstPlanWait on a new node. It implements mirror.Pins.
 func (p *Pins) Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool) {
 	name, arrived := oci.Image{Repository: repo, Tag: tag}, cmp.Or(auth.CallerOf(ctx).Arrived, time.Now())
 	if p.follower.lacksPlan() && p.deps.Joined(ctx) == nil && p.isPlanAnnounced() {

@@ -23,8 +23,6 @@ const (
 	// maxThrottled is how long a download is retried after status 429 while no other download from its upstream makes
 	// progress on this node.
 	maxThrottled = 45 * time.Second
-	// maxQueued is how long it is retried at most. All prefetches that it has waited for have ended by then.
-	maxQueued = 3 * time.Minute
 	// After status 429, a blob pauses for retryWanted when a client waits for it. Otherwise it pauses for retryAhead,
 	// which leaves the upstream's next free connection to a client.
 	retryWanted, retryAhead = 500 * time.Millisecond, 10 * time.Second
@@ -123,7 +121,7 @@ func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, off, n int64) (
 	defer u.queue.setResting(blob.slot, false)
 	for ok {
 		isStuck := time.Since(start) > maxThrottled && time.Since(meter.Report().Moved) > maxThrottled
-		if isStuck || time.Since(start) > maxQueued {
+		if isStuck || time.Since(start) > timing.Prefetch {
 			break
 		}
 		if err := pauseThrottled(ctx, blob.slot, retryAfter); err != nil {

@@ -11,15 +11,8 @@ import (
 	"strings"
 	"sync"
 	"time"
-)
 
-const (
-	// nodeTimeout is how long a pull waits for the node's response before it goes to the registry. Docker's containerd
-	// store gives up after 30 s.
-	nodeTimeout = 20 * time.Second
-	// pingTimeout is how long GET /v2/ waits for the registry. Docker's classic store gives up a pull if it gets no
-	// response within 15 s. After an error status it goes on, and then gets from the node what the farm has.
-	pingTimeout = 12 * time.Second
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 )
 
 // ProbeHeader marks a test pull of p2pctl. dockerd passes on the headers of its clients that begin with X-Meta-.
@@ -50,7 +43,7 @@ func (p *Proxy) forward(scheme, address string, transport http.RoundTripper) htt
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/v2/" {
-			ctx, cancel := context.WithTimeout(r.Context(), pingTimeout)
+			ctx, cancel := context.WithTimeout(r.Context(), timing.ProxyPingWait)
 			defer cancel()
 			r = r.WithContext(ctx)
 		}

@@ -15,6 +15,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+
 	"golang.org/x/time/rate"
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
@@ -36,7 +38,7 @@ type router struct {
 
 func (p *Proxy) newRouter(cfg Config, name string) *router {
 	toNode, toRegistry := newTransport(), newTransport()
-	toNode.ResponseHeaderTimeout = nodeTimeout
+	toNode.ResponseHeaderTimeout = timing.ProxyNodeWait
 	toRegistry.DialContext = p.dialer.dial
 	if ca := cfg.Registries[name].CA; ca != "" {
 		roots, err := x509.SystemCertPool()

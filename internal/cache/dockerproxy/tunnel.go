@@ -16,15 +16,13 @@ import (
 	"strings"
 	"sync"
 	"syscall"
-	"time"
+
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 
 	"golang.org/x/net/proxy"
 )
 
-// dialTimeout is dockerd's own limit for a new connection.
-const dialTimeout = 30 * time.Second
-
-func newDirectDialer() *net.Dialer { return &net.Dialer{Timeout: dialTimeout} }
+func newDirectDialer() *net.Dialer { return &net.Dialer{Timeout: timing.DockerDial} }
 
 // tunnel connects client to target, and copies bytes until one of them closes its connection.
 func (p *Proxy) tunnel(ctx context.Context, client net.Conn, target string) {
@@ -64,7 +62,7 @@ func (d dialer) dial(ctx context.Context, network, address string) (net.Conn, er
 	if parent == nil {
 		return newDirectDialer().DialContext(ctx, network, address)
 	}
-	ctx, cancel := context.WithTimeout(ctx, 2*dialTimeout) // the parent has to connect too
+	ctx, cancel := context.WithTimeout(ctx, 2*timing.DockerDial) // the parent has to connect too
 	defer cancel()
 	conn, err := dialThrough(ctx, parent, address)
 	if err != nil {

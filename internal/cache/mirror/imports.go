@@ -7,6 +7,8 @@ import (
 	"net/url"
 	"strconv"
 
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+
 	"github.com/pullonce/pullonce/internal/cache/auth"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -55,7 +57,7 @@ const maxImportedTags = 10_000
 // tagsWithImports returns the upstream's page of tags. If the upstream is unreachable or lacks the repository, it lists
 // the imported tags instead.
 func (m *Mirror) tagsWithImports(ctx context.Context, k cacheKey) (Page, error) {
-	waiting, cancel := context.WithTimeout(ctx, staleWait)
+	waiting, cancel := context.WithTimeout(ctx, timing.StaleWait)
 	defer cancel()
 	page, err := m.list(waiting, k)
 	if !isOutage(err) && !isMissing(err) {

@@ -9,6 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
@@ -23,9 +25,6 @@ const (
 	// renewalWait is how long a client waits for the refresh of a repository link before it gets the old one. The
 	// refresh continues in the background.
 	renewalWait = 2 * time.Second
-	// staleWait is how long a client waits for any other entry before it gets the last known one. If there is none, it
-	// keeps waiting. It allows for two name lookups, which take 5 s each when a name server is silent.
-	staleWait = 12 * time.Second
 )
 
 var (
@@ -78,7 +77,7 @@ func (n *resolver) lookUp(ctx context.Context, k cacheKey, r rights) (entry, err
 	if err != nil {
 		return entry{}, err
 	}
-	wait := staleWait
+	wait := timing.StaleWait
 	if hasOld && k.isRepoLink() {
 		wait = renewalWait
 	} else {
@@ -274,7 +273,7 @@ func cachedOnServers(ctx context.Context, owners Owners, k cacheKey) []entry {
 func (n *resolver) awaitUpstream(ctx context.Context, repo oci.Repository) (done func()) {
 	timeout := n.upstreams.config(repo).Client.Timeout
 	if !n.ring.isOpen() {
-		timeout += MaxJoinWait
+		timeout += timing.JoinWait
 	}
 	return keepWaiting(ctx, timeout)
 }

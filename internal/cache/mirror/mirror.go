@@ -6,6 +6,8 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
@@ -20,8 +22,6 @@ import (
 const (
 	// queryTimeout plus the longest timeout of an upstream limits a query to a server or an upstream.
 	queryTimeout = 30 * time.Second
-	// MaxJoinWait is the longest time that Parts.Joined may stay open. containerd waits 30 s for a response.
-	MaxJoinWait = 20 * time.Second
 	// maxRepositories bounds each table in memory that has one entry for a repository.
 	maxRepositories = 20_000
 )
@@ -158,6 +158,6 @@ func (g ringGate) await(ctx context.Context) error {
 	if g.isOpen() {
 		return nil
 	}
-	defer keepWaiting(ctx, MaxJoinWait)()
+	defer keepWaiting(ctx, timing.JoinWait)()
 	return chans.Wait(ctx, g)
 }

@@ -6,6 +6,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+
 	"github.com/pullonce/pullonce/internal/cache/auth"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/cache/upstream"
@@ -42,7 +44,7 @@ func (a *accessControl) checkPermission(
 		waiting := ctx
 		if permission == auth.Granted {
 			var cancel context.CancelFunc
-			waiting, cancel = context.WithTimeoutCause(ctx, staleWait, errSlow)
+			waiting, cancel = context.WithTimeoutCause(ctx, timing.StaleWait, errSlow)
 			defer cancel()
 		}
 		now, err := share(waiting, a.names.requests, "permission "+string(key[:])+k.String(),

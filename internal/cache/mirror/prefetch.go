@@ -6,6 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
@@ -19,8 +21,6 @@ const (
 	layersAhead = 7
 	// slowPause is how long nothing is prefetched from an upstream after a slow layer.
 	slowPause = time.Minute
-	// prefetchTimeout ends the prefetch of a layer that no client has requested.
-	prefetchTimeout = 3 * time.Minute
 	// maxServed bounds the digests that are remembered as served to this host's container engine.
 	maxServed = 65_536
 	// maxPrefetches bounds the layers that are prefetched at the same time. Others are fetched when a client requests
@@ -57,7 +57,7 @@ func newPrefetcher(
 		engineHas: lru.New[oci.Digest, struct{}](maxServed, 0),
 		slow:      recent.NewSet[string](slowPause),
 		slots:     make(chan struct{}, maxPrefetches),
-		fetches:   sharedRequests{timeout: prefetchTimeout},
+		fetches:   sharedRequests{timeout: timing.Prefetch},
 	}
 }
 
@@ -100,7 +100,7 @@ func (p *prefetcher) nextLayers(repo oci.Repository, d oci.Digest) []namedBlob {
 }
 
 // fetch starts to fetch a layer in the background. It does nothing until this node knows the ring, because it would
-// read blobs from the upstream that other nodes have. The fetch is cancelled after prefetchTimeout if no client has
+// read blobs from the upstream that other nodes have. The fetch is cancelled after timing.Prefetch if no client has
 // joined it.
 func (p *prefetcher) fetch(ctx context.Context, layer transfer.Want) {
 	if !p.ring.isOpen() {

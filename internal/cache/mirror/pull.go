@@ -7,6 +7,8 @@ import (
 	"log/slog"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+
 	"github.com/pullonce/pullonce/internal/cache/auth"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/cache/upstream"
@@ -38,7 +40,7 @@ func (m *Mirror) Allow(ctx context.Context, r auth.Request) error {
 		return err
 	}
 	if !m.ring.isOpen() { // pins and imports wait for the farm
-		defer keepWaiting(ctx, MaxJoinWait)()
+		defer keepWaiting(ctx, timing.JoinWait)()
 	}
 	switch {
 	case target.Manifest != (oci.Reference{}):
@@ -168,9 +170,6 @@ func (m *Mirror) download(ctx context.Context, want transfer.Want) error {
 	return h.Stored(ctx)
 }
 
-// firstPieceWait is how long openArriving waits for the first piece of a blob whose size it knows.
-const firstPieceWait = 10 * time.Second
-
 // openArriving starts or joins the fetch of a blob, and blocks until its first piece has arrived. Until then, a false
 // piece list can be replaced without the client noticing. On a slow network it returns earlier, so that the client can
 // get the headers in time.
@@ -188,9 +187,9 @@ func (m *Mirror) openArriving(ctx context.Context, want transfer.Want) (Blob, er
 	return b, nil
 }
 
-// awaitSize returns the size of the blob of h, after its first piece has arrived or firstPieceWait has passed.
+// awaitSize returns the size of the blob of h, after its first piece has arrived or timing.FirstPieceWait has passed.
 func awaitSize(ctx context.Context, h *transfer.Handle) (int64, error) {
-	waiting, cancel := context.WithTimeout(ctx, firstPieceWait)
+	waiting, cancel := context.WithTimeout(ctx, timing.FirstPieceWait)
 	defer cancel()
 	if err := h.Ready(waiting, 0); err != nil && waiting.Err() == nil {
 		return 0, err

@@ -4,7 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
+
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 
 	"github.com/pullonce/pullonce/internal/cache/auth"
 	"github.com/pullonce/pullonce/internal/cache/oci"
@@ -171,12 +172,8 @@ func (s upstreamSource) checkSize(ctx context.Context, announced int64) (int64, 
 	return h.Size(ctx)
 }
 
-// referrersWait is how long a client waits for a list of referrers. It exceeds staleWait, so that a list that the farm
-// knows takes precedence over noReferrers.
-const referrersWait = staleWait + 2*time.Second
-
 func (s upstreamSource) referrers(ctx context.Context) (Page, error) {
-	waiting, cancel := context.WithTimeoutCause(ctx, referrersWait, errSlow)
+	waiting, cancel := context.WithTimeoutCause(ctx, timing.ReferrersWait, errSlow)
 	defer cancel()
 	page, err := s.m.list(waiting, s.cacheKey)
 	if !isOutage(err) && !errors.Is(err, oci.ErrInconclusive) {

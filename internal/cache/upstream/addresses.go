@@ -11,7 +11,8 @@ import (
 	"strings"
 	"sync"
 	"syscall"
-	"time"
+
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 
 	"golang.org/x/net/http/httpproxy"
 
@@ -105,12 +106,9 @@ func hostPort(u *url.URL) string {
 	return net.JoinHostPort(u.Hostname(), port)
 }
 
-// dialTimeout includes the name lookup, which takes 5 s for each silent name server. dockerd allows as much.
-const dialTimeout = 15 * time.Second
-
 // dial checks the resolved IP address before it connects.
 func (g *addressGuard) dial(ctx context.Context, network, address string) (net.Conn, error) {
-	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
+	ctx, cancel := context.WithTimeout(ctx, timing.UpstreamDial)
 	defer cancel()
 	return g.host.Dial(ctx, network, address, func(_, resolved string, _ syscall.RawConn) error {
 		to, err := netip.ParseAddrPort(resolved)
