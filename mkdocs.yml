@@ -39,7 +39,7 @@ nav:
   - Guides:
       - Container engines: docs/engines.md
       - Private images with Docker: docs/docker-proxy.md
-      - Swarm: docs/swarm.md
+      - Docker Swarm: docs/docker-swarm.md
       - Private registry: docs/hosted.md
       - docs/rollouts.md
       - docs/blocking.md

@@ -302,7 +302,7 @@ func TestTheRegistryProxyKeepsTheSettingsOfACompany(t *testing.T) {
 	})
 }
 
-// The test follows docs/swarm.md.
+// The test follows docs/docker-swarm.md.
 func TestSwarmComposeAndFastStartPullThroughTheProxy(t *testing.T) {
 	systemtest.OnlyLong(t, coveredInCI)
 	t.Parallel()
@@ -316,7 +316,7 @@ func TestSwarmComposeAndFastStartPullThroughTheProxy(t *testing.T) {
 		h.run(useRunc)
 		h.run(`echo '{"features": {"time-namespaces": false}}' >/etc/docker/daemon.json && systemctl restart docker`)
 	}
-	page := docpage.Read(t, filepath.Join(root, "docs/swarm.md"))
+	page := docpage.Read(t, filepath.Join(root, "docs/docker-swarm.md"))
 	runSteps(t, f.hosts, []step{
 		{"the nodes of a running Swarm get the proxy one by one", func(*testing.T) {
 			manager.run("docker swarm init --advertise-addr " + manager.Addr().String())
