@@ -21,7 +21,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// Upstreams in these tests do what real ones have done. docs/compatibility.md lists them.
+// Upstreams in these tests do what real ones have done.
 
 func TestAnUpstreamThatRefusesHeadRefusesNoPull(t *testing.T) {
 	t.Parallel()
