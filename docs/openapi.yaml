@@ -2604,7 +2604,7 @@ paths:
           content:
             application/json:
               schema:
-                $ref: '#/components/schemas/MemberList'
+                $ref: '#/components/schemas/HostList'
           description: Success
         default:
           $ref: '#/components/responses/Error'

@@ -86,9 +86,9 @@ func TestTheStartPageForDockerHosts(t *testing.T) {
 	hosts := newHosts(t, "server", "agent")
 	server, agent := hosts[0], hosts[1]
 	dockerHub := startDockerHub(t, server, agent)
-	addImage(t, dockerHub, "library/alpine", "3", 1)
+	addLargeImage(t, dockerHub, "library/alpine", "3", 1, 4096) // too small to show in the savings
 	addImage(t, dockerHub, "library/hello-world", "latest", 2)
-	app := addImage(t, dockerHub, "library/app", "latest", 3)
+	app := addLargeImage(t, dockerHub, "library/nginx", "alpine", 3, 20<<20)
 
 	install := page.Next("apt install")
 	for _, h := range hosts {
@@ -111,9 +111,12 @@ func TestTheStartPageForDockerHosts(t *testing.T) {
 		h.until(": 2 members,", follow(look))
 	}
 
+	pull := page.Next("docker pull")
 	for _, h := range hosts {
-		h.run("docker pull app")
+		h.run(follow(pull))
 	}
+	_, savings, _ := strings.Cut(strings.TrimSpace(page.Next("saved 20 MiB")), " (")
+	agent.mustSay("p2pctl status", "saved 20 MiB since", savings)
 	layer := app.Layers[0]
 	if got := dockerHub.Stats().Blobs[layer.Digest.String()].Bytes; got != layer.Size {
 		t.Errorf("Docker Hub sent %d bytes of the layer; want %d, once", got, layer.Size)

@@ -63,7 +63,7 @@ var operations = []struct {
 		"POST /v1/nodes/drain?id=ID&cancel=false", "Take a node out of service, or put it back", nil,
 		adminapi.NodeDrain{},
 	},
-	{"POST /v1/nodes/remove?id!=ID", "Remove a node whose host is gone", nil, adminapi.MemberList{}},
+	{"POST /v1/nodes/remove?id!=ID", "Remove a node whose host is gone", nil, adminapi.HostList{}},
 	{"GET /v1/users?node=ID", "The users of hosted content", nil, adminapi.UserList{}},
 	{"POST /v1/users", "Add users from lines of user:hash", "text/plain", adminapi.UserList{}},
 	{"POST /v1/users/remove?id!=NAME", "Remove a user", nil, adminapi.UserList{}},
