@@ -39,6 +39,15 @@ compare keys docs/configuration.md
 compare commands cmd/p2pctl/testdata/stable.golden
 compare metrics docs/metrics.md
 
+# The guide to p2pengine lists its stable flags.
+help=$("${GO:-go}" run ./cmd/p2pengine --help 2>&1)
+for flag in $(git show "$release:docs/p2pengine.md" | awk -F '`' '/^[|] `--/ { print $2 }'); do
+	if ! grep -qE -- "-${flag#--}( |\$)" <<<"$help"; then
+		echo "p2pengine lacks $flag, which $release has" >&2
+		status=1
+	fi
+done
+
 dir=$(mktemp -d)
 trap 'rm -r "$dir"' EXIT
 git show "$release:docs/openapi.yaml" >"$dir/api.yaml"

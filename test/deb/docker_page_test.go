@@ -88,7 +88,8 @@ func TestTheStartPageForDockerHosts(t *testing.T) {
 	dockerHub := startDockerHub(t, server, agent)
 	addLargeImage(t, dockerHub, "library/alpine", "3", 1, 4096) // too small to show in the savings
 	addImage(t, dockerHub, "library/hello-world", "latest", 2)
-	app := addLargeImage(t, dockerHub, "library/nginx", "alpine", 3, 20<<20)
+	addImage(t, dockerHub, "library/app", "latest", 4)
+	nginx := addLargeImage(t, dockerHub, "library/nginx", "alpine", 3, 20<<20)
 
 	install := page.Next("apt install")
 	for _, h := range hosts {
@@ -117,7 +118,7 @@ func TestTheStartPageForDockerHosts(t *testing.T) {
 	}
 	_, savings, _ := strings.Cut(strings.TrimSpace(page.Next("saved 20 MiB")), " (")
 	agent.mustSay("p2pctl status", "saved 20 MiB since", savings)
-	layer := app.Layers[0]
+	layer := nginx.Layers[0]
 	if got := dockerHub.Stats().Blobs[layer.Digest.String()].Bytes; got != layer.Size {
 		t.Errorf("Docker Hub sent %d bytes of the layer; want %d, once", got, layer.Size)
 	}
@@ -137,6 +138,7 @@ func TestTheStartPageForDockerHosts(t *testing.T) {
 	agent.run("! docker info | grep :5000 && test ! -e /var/lib/p2pd && test ! -e /etc/p2pd/token")
 	page.Done()
 
+	server.run("docker pull app")
 	runSteps(t, hosts, []step{
 		{"fast start with Docker", func(*testing.T) { server.fastStartWithDocker(dockerHub) }},
 		{"fast start again, on a small disk", func(*testing.T) { server.fastStartOnASmallDisk() }},
