@@ -83,6 +83,9 @@ func TestTheListOfStableCommandsIsUpToDate(t *testing.T) {
 		}
 		queue = append(queue, cmd.Commands()...)
 		list.WriteString(cmd.CommandPath() + "\n")
+		for _, alias := range cmd.Aliases {
+			list.WriteString(cmd.Parent().CommandPath() + " " + alias + "\n")
+		}
 		cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
 			if f.Hidden || slices.Contains(experimental, f.Name) {
 				return
