@@ -135,21 +135,15 @@ race: ## test the packages with shared state, and one random day, under the race
 	$(RACE_TEST) ./ring -run Concurrent
 	$(RACE_TEST) ./test/randomday -seeds 1
 
-RESULTS = $(or $(JSON),.cache/bench/$(shell date -u +%Y%m%d-%H%M%S)-$@.json)
-
 .PHONY: bench
-bench: ## measure the figures of docs/performance.md that need no root, and as root also fast-start and starved; RUNS=3 ONLY=names JSON=file
+bench: ## measure the figures of docs/performance.md, in about half an hour; most need root; RUNS=3 ONLY=names JSON=file
 	@mkdir -p .cache/bench
-	$(GO) run ./scripts/bench -runs $(or $(RUNS),3) -only '$(ONLY)' -json $(RESULTS)
-
-.PHONY: bench-shaped
-bench-shaped: ## measure the figures with limited links; needs root and iproute2
-	@mkdir -p .cache/bench
-	$(GO) run ./scripts/bench -shaped -runs $(or $(RUNS),3) -only '$(ONLY)' -json $(RESULTS)
+	$(GO) run ./scripts/bench -runs $(or $(RUNS),3) -only '$(ONLY)' \
+		-json $(or $(JSON),.cache/bench/$(shell date -u +%Y%m%d-%H%M%S).jsonl)
 
 .PHONY: performance
 performance: ## put the newest results of each figure from .cache/bench, or from JSON=files, into docs/performance.md
-	$(GO) run ./scripts/bench -publish $(or $(JSON),$(wildcard .cache/bench/*.json))
+	$(GO) run ./scripts/bench -publish $(or $(JSON),$(wildcard .cache/bench/*.jsonl))
 
 WEB := internal/admin/dashboard/web
 $(WEB)/node_modules: $(WEB)/package-lock.json

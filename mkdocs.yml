@@ -61,7 +61,6 @@ nav:
       - Failures: docs/failures.md
       - docs/compatibility.md
       - docs/performance.md
-      - docs/performance/results.md
       - CHANGELOG.md
   - Internals:
       - docs/architecture.md

@@ -1,11 +1,10 @@
 //go:build linux
 
-// Command bench takes the measurements of docs/performance.md: how often a farm downloads a byte, how close pulls are
-// to the speed of the network, and what a node costs in CPU time, memory and latency.
+// Command bench measures the figures of docs/performance.md: how long pulls take with Pullonce and without it, and what
+// a node costs.
 //
-// Each measurement starts and stops the programs that it needs. Many results are ratios to a reference that is measured
-// in the same run, such as a pull without a node. The results are printed as a table and written as JSON. With
-// -publish, the command puts the results of such files on the page.
+// Each figure starts and stops the programs that it needs, and measures both sides of its comparison in the same run.
+// With -publish, the command puts the results of earlier runs on the page.
 package main
 
 import (
@@ -19,7 +18,6 @@ import (
 	"syscall"
 )
 
-// The exit codes. A figure that misses its target is a result, not a failure.
 const (
 	exitDone   = 0
 	exitFailed = 1
@@ -62,11 +60,7 @@ func exit(stderr io.Writer, err error) int {
 
 func list(w io.Writer) error {
 	for _, f := range figures() {
-		kind := ""
-		if f.shaped {
-			kind = " (-shaped)"
-		}
-		if _, err := fmt.Fprintf(w, "%-16s %s%s\n", f.name, f.about, kind); err != nil {
+		if _, err := fmt.Fprintf(w, "%-12s %s\n", f.name, f.about); err != nil {
 			return err
 		}
 	}

@@ -9,7 +9,6 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"time"
 )
 
 // quickDivisor is the factor by which -quick reduces sizes.
@@ -18,17 +17,13 @@ const quickDivisor = 8
 // options holds the parsed command-line flags.
 type options struct {
 	only    []string
-	shaped  bool
 	runs    int
 	quick   bool
-	nodes   int    // of the start figures; 0: the figure's own number
-	wave    int    // nodes that start together; 0: all
 	against string // commit
 	dir     string // for data; the bench makes a folder of its own in it
 	json    string // file for the results
 	profile string // folder for CPU profiles of the nodes; empty: none
 	keep    bool
-	limit   time.Duration
 	list    bool
 	publish bool
 	files   []string // with results to publish
@@ -40,20 +35,14 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	var o options
 	var only string
 	set.StringVar(&only, "only", "", "measure only these `figures`, by name, separated by commas; see -list")
-	set.BoolVar(&o.shaped, "shaped", false,
-		"measure the figures that need network namespaces and shaped links: root and iproute2")
-	set.IntVar(&o.runs, "runs", 3,
-		"`runs` of each figure; pairs that are compared are taken at least 5 times if it is above 1")
+	set.IntVar(&o.runs, "runs", 3, "`runs` of each figure")
 	set.BoolVar(&o.quick, "quick", false, "one run, with an eighth of the bytes: to try, not to quote")
-	set.IntVar(&o.nodes, "nodes", 0, "`number` of nodes in start-32 and crowd, from 3 to 250")
-	set.IntVar(&o.wave, "wave", 0, "start the nodes of those figures in waves of this `size`")
 	set.StringVar(&o.against, "against", "", "measure each figure again with p2pd of this `commit`")
-	set.StringVar(&o.dir, "dir", os.TempDir(), "`folder` for data, about 30 GiB")
-	set.StringVar(&o.json, "json", "", "write the results to this `file` as JSON")
+	set.StringVar(&o.dir, "dir", os.TempDir(), "`folder` for data, about 10 GiB")
+	set.StringVar(&o.json, "json", "", "write the results to this `file` as JSON lines")
 	set.StringVar(&o.profile, "profile", "",
 		"write CPU profiles of the nodes to this `folder`; they cost a few percent")
 	set.BoolVar(&o.keep, "keep", false, "leave data and logs behind")
-	set.DurationVar(&o.limit, "limit", time.Hour, "give up after this `time`")
 	set.BoolVar(&o.list, "list", false, "list the figures")
 	set.BoolVar(&o.publish, "publish", false, "put the results of the files that are named into docs/performance.md")
 	if err := set.Parse(args); err != nil {
@@ -89,24 +78,12 @@ func (o *options) choose(only string) error {
 	return nil
 }
 
-// chosen returns the measurements to take.
+// chosen returns the figures to measure.
 func (o options) chosen() []figure {
-	var chosen []figure
-	for _, f := range figures() {
-		if len(o.only) > 0 && slices.Contains(o.only, f.name) || len(o.only) == 0 && f.shaped == o.shaped {
-			chosen = append(chosen, f)
-		}
+	if len(o.only) == 0 {
+		return figures()
 	}
-	return chosen
-}
-
-// pairs returns how often a comparison is repeated.
-func (o options) pairs() int {
-	const least = 5
-	if o.runs == 1 {
-		return 1
-	}
-	return max(o.runs, least)
+	return slices.DeleteFunc(figures(), func(f figure) bool { return !slices.Contains(o.only, f.name) })
 }
 
 // size returns bytes unchanged, or divided by quickDivisor when -quick is set.

@@ -5,38 +5,17 @@ package main
 import (
 	"bytes"
 	"io"
-	"slices"
 	"strings"
 	"testing"
-
-	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-func TestFiguresAreChosenByNameOrByKind(t *testing.T) {
-	for _, c := range []struct {
-		args []string
-		want string
-	}{
-		{[]string{"-only", "idle, once"}, "once idle"},
-		{[]string{"-only", "peer-lie,idle"}, "idle peer-lie"},
-	} {
-		o, err := parseOptions(c.args, io.Discard)
-		if err != nil {
-			t.Fatalf("%v: %v", c.args, err)
-		}
-		var names []string
-		for _, f := range o.chosen() {
-			names = append(names, f.name)
-		}
-		if got := strings.Join(names, " "); got != c.want {
-			t.Errorf("%v measures %q; want %q", c.args, got, c.want)
-		}
+func TestFiguresAreChosenByName(t *testing.T) {
+	o, err := parseOptions([]string{"-only", "idle, rollout"}, io.Discard)
+	if got := o.chosen(); err != nil || len(got) != 2 || got[0].name != "rollout" || got[1].name != "idle" {
+		t.Errorf("-only chooses %v, %v; want rollout and idle", got, err)
 	}
-	for _, shaped := range []bool{false, true} {
-		chosen := options{shaped: shaped}.chosen()
-		if len(chosen) == 0 || slices.ContainsFunc(chosen, func(f figure) bool { return f.shaped != shaped }) {
-			t.Errorf("-shaped=%t measures %d figures; want some, and none of the other kind", shaped, len(chosen))
-		}
+	if got, want := len(options{}.chosen()), len(figures()); got != want {
+		t.Errorf("without -only, %d figures are chosen; want all %d", got, want)
 	}
 }
 
@@ -56,37 +35,7 @@ func TestAllFiguresAreListedOnce(t *testing.T) {
 	}
 	for _, f := range figures() {
 		if n := strings.Count("\n"+out.String(), "\n"+f.name+" "); n != 1 {
-			t.Errorf("%s is listed %d times", f.name, n)
+			t.Errorf("%s is listed %d times; want once", f.name, n)
 		}
-		if f.seconds(3, 5) <= 0 || f.about == "" || f.measure == nil {
-			t.Errorf("%s is not whole", f.name)
-		}
-	}
-}
-
-func TestPairsAreTakenFiveTimesUnlessItIsATry(t *testing.T) {
-	for runs, want := range map[int]int{1: 1, 2: 5, 3: 5, 7: 7} {
-		if got := (options{runs: runs}).pairs(); got != want {
-			t.Errorf("pairs at %d runs = %d; want %d", runs, got, want)
-		}
-	}
-}
-
-func TestTheVictimIsHalfWay(t *testing.T) {
-	node := func(upstream, received, sent int64) *adminapi.NodeStatus {
-		return &adminapi.NodeStatus{
-			Upstream: adminapi.Upstream{BytesReceived: upstream},
-			Peers:    adminapi.Peers{BytesReceived: received, BytesSent: sent},
-		}
-	}
-	nodes := []*adminapi.NodeStatus{nil, node(60, 0, 300), node(0, 55, 20), node(0, 70, 40), node(0, 40, 90)}
-	if got := pickVictim(nodes, true, 100); got != 1 {
-		t.Errorf("owner to harm = %d; want 1", got)
-	}
-	if got := pickVictim(nodes, false, 100); got != 3 {
-		t.Errorf("peer to harm = %d; want 3, which serves the most of those that have half", got)
-	}
-	if got := pickVictim(nodes, true, 1000); got != -1 {
-		t.Errorf("owner to harm before half-way = %d; want none", got)
 	}
 }

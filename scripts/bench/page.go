@@ -3,165 +3,80 @@
 package main
 
 import (
-	"bytes"
-	"encoding/json"
-	"errors"
 	"fmt"
-	"io"
-	"math"
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
-	"time"
 )
 
 // The files of the page, below the folder of the documents.
 const (
-	pageFile = "performance.md"
-	plotDir  = "performance"
-	dataFile = "performance/results.jsonl"
-	listFile = "performance/results.md"
+	pageFile  = "performance.md"
+	chartFile = "performance/times.svg"
+	dataFile  = "performance/results.jsonl"
 
 	blockStart = "<!-- make performance writes everything from here -->\n"
 	blockEnd   = "<!-- to here -->\n"
 )
 
-const listStart = `# All results
-
-` + "`make performance`" + ` writes this list of the results that have a target.
-[Performance](../performance.md) explains the terms, and why targets are missed.
-
-`
-
-// An entry is the published measurement of one figure, and one line of dataFile.
-type entry struct {
-	Figure  string    `json:"figure"`
-	Version string    `json:"version"`
-	Date    time.Time `json:"date"`
-	Machine string    `json:"machine"`
-	About   string    `json:"about"`
-	Failed  bool      `json:"failed,omitempty"` // a run failed, or the machine was too busy for it
-	Lines   []*line   `json:"lines"`
-}
-
-// publish merges result files into the data below docs, and writes the page and its plots again. The newest measurement
-// of a figure replaces all its rows.
+// publish merges result files into the data below docs, and writes the table and the chart again. The newest result of
+// a figure replaces all its rows.
 func publish(docs string, resultFiles []string) error {
-	entries, err := readEntries(docs)
-	if err != nil {
-		return err
-	}
-	for _, path := range resultFiles {
-		r, err := readResults(path)
+	var all []*result
+	for _, path := range append([]string{filepath.Join(docs, dataFile)}, resultFiles...) {
+		results, err := readResults(path)
 		if err != nil {
 			return err
 		}
-		if r.Quick {
-			return fmt.Errorf("%s is from a quick try", path)
+		if slices.ContainsFunc(results, func(r *result) bool { return r.Quick }) {
+			return fmt.Errorf("%s was measured with -quick", path)
 		}
-		entries = append(entries, r.entries()...)
+		all = append(all, results...)
 	}
-	files, err := render(docs, newest(entries))
+	files, err := render(docs, newest(all))
 	if err != nil {
 		return err
 	}
 	for name, content := range files {
-		path := filepath.Join(docs, name)
-		if content == "" {
-			err = os.RemoveAll(path)
-		} else {
-			err = os.WriteFile(path, []byte(content), 0o644)
-		}
-		if err != nil {
+		if err := os.WriteFile(filepath.Join(docs, name), []byte(content), 0o644); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func readEntries(docs string) ([]entry, error) {
-	raw, err := os.ReadFile(filepath.Join(docs, dataFile))
-	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		return nil, err
+// newest returns the newest result of each figure, in the order of figures. That leaves out those of -against.
+func newest(results []*result) []*result {
+	slices.SortStableFunc(results, func(a, b *result) int { return a.Date.Compare(b.Date) })
+	byFigure := map[string]*result{}
+	for _, r := range results {
+		byFigure[r.Figure] = r
 	}
-	var entries []entry
-	for decoder := json.NewDecoder(bytes.NewReader(raw)); ; {
-		var e entry
-		err := decoder.Decode(&e)
-		if err == io.EOF {
-			return entries, nil
-		}
-		if err != nil {
-			return nil, fmt.Errorf("read %s: %w", dataFile, err)
-		}
-		entries = append(entries, e)
-	}
-}
-
-// entries returns the figures that were not skipped, with only the samples and targets of their lines.
-func (r *results) entries() []entry {
-	var entries []entry
-	for _, s := range r.Figures {
-		if s.Skipped != "" {
-			continue
-		}
-		e := entry{
-			Figure: s.Name, Version: r.Version, Date: r.Date, Machine: r.Machine.hardware(), About: s.About,
-			Failed: s.Error != "",
-		}
-		for _, l := range s.Lines {
-			kept := &line{What: l.What, Unit: l.Unit, Goal: l.Goal}
-			for _, v := range l.Values {
-				kept.Values = append(kept.Values, math.Round(v*1e5)/1e5)
-			}
-			e.Lines = append(e.Lines, kept)
-		}
-		entries = append(entries, e)
-	}
-	return entries
-}
-
-// newest returns the newest entry of each figure that still exists, in the order of figures.
-func newest(entries []entry) []entry {
-	slices.SortStableFunc(entries, func(a, b entry) int { return a.Date.Compare(b.Date) })
-	byFigure := map[string]entry{}
-	for _, e := range entries {
-		byFigure[e.Figure] = e
-	}
-	var kept []entry
+	var kept []*result
 	for _, f := range figures() {
-		if e, ok := byFigure[f.name]; ok {
-			kept = append(kept, e)
+		if r, ok := byFigure[f.name]; ok {
+			kept = append(kept, r)
 		}
 	}
 	return kept
 }
 
-// render returns the content of the data file, the list, the plots and the page by their paths below docs. A plot
-// without data is empty.
-func render(docs string, entries []entry) (map[string]string, error) {
-	var data, block strings.Builder
-	encoder := json.NewEncoder(&data)
-	encoder.SetEscapeHTML(false)
-	for _, e := range entries {
-		if err := encoder.Encode(e); err != nil {
-			return nil, err
-		}
-		for _, l := range e.Lines {
-			l.finish()
-		}
+// render returns the content of the page, the data file and the chart, by their paths below docs.
+func render(docs string, results []*result) (map[string]string, error) {
+	data, err := encodeResults(results)
+	if err != nil {
+		return nil, err
 	}
-	files := map[string]string{dataFile: data.String(), listFile: listStart + table(entries)}
-
-	for _, p := range plots() {
-		name := plotDir + "/" + p.file
-		if files[name] = p.svg(entries); files[name] != "" {
-			fmt.Fprintf(&block, "![%s](%s)\n\n", p.title, name)
-		}
+	files := map[string]string{dataFile: data}
+	block := "Nothing has been measured yet.\n"
+	if len(results) > 0 {
+		block = table(results) + "\n" + provenance(results)
 	}
-	block.WriteString(summary(entries))
+	if svg := chart(results); svg != "" {
+		files[chartFile] = svg
+		block += "\n![The times of the table as bars](" + chartFile + ")\n"
+	}
 
 	page, err := os.ReadFile(filepath.Join(docs, pageFile))
 	if err != nil {
@@ -172,72 +87,50 @@ func render(docs string, entries []entry) (map[string]string, error) {
 	if !found {
 		return nil, fmt.Errorf("%s has no block between %q and %q", pageFile, blockStart, blockEnd)
 	}
-	files[pageFile] = before + blockStart + "\n" + block.String() + "\n" + blockEnd + after
+	files[pageFile] = before + blockStart + "\n" + block + "\n" + blockEnd + after
 	return files, nil
 }
 
-// summary returns the number of reached targets, and a Markdown table of the missed ones.
-func summary(entries []entry) string {
-	var rows strings.Builder
-	var machines, versions []string
-	verdicts := map[string]int{}
-	for _, e := range entries {
-		machines, versions = append(machines, e.Machine), append(versions, e.Version)
-		for _, l := range e.Lines {
-			verdicts[l.Verdict]++
-			if l.Verdict == "miss" {
-				fmt.Fprintf(&rows, "| `%s`: %s | %s | %s |\n", e.Figure, l.What, l.target(), l.result())
-			}
+func table(results []*result) string {
+	var text strings.Builder
+	text.WriteString("| | with Pullonce | compared with | `make bench` |\n| --- | --- | --- | --- |\n")
+	for _, r := range results {
+		for _, w := range r.Rows {
+			fmt.Fprintf(&text, "| %s | **%s** | %s | `ONLY=%s` |\n",
+				w.What, w.format(w.Pullonce), w.comparisons(), r.Figure)
 		}
 	}
-	return fmt.Sprintf("Measured at %s, on %s.\n[Targets reached: %d](%s). Missed: %d.\n\n"+
-		"| missed | target | result |\n| --- | --- | --- |\n%s",
-		joinUnique(versions), joinUnique(machines), verdicts["hit"], listFile, verdicts["miss"], rows.String())
+	return text.String()
 }
 
-func joinUnique(names []string) string {
-	slices.Sort(names)
-	return strings.Join(slices.Compact(names), " and ")
-}
-
-// table returns a Markdown table of the lines that have a target and a result.
-func table(entries []entry) string {
-	var rows strings.Builder
-	rows.WriteString("| what | target | result | runs | |\n| --- | --- | --- | --- | --- |\n")
-	for _, e := range entries {
-		fmt.Fprintf(&rows, "| **`%s`: %s** (%s, %s) | | | | |\n",
-			e.Figure, e.About, e.Version, e.Date.Format(time.DateOnly))
-		for _, l := range e.Lines {
-			if l.Verdict == "" {
-				continue
-			}
-			mark := map[string]string{"miss": "**miss**"}[l.Verdict]
-			fmt.Fprintf(&rows, "| %s | %s | %s | %d | %s |\n", l.What, l.target(), l.result(), len(l.Values), mark)
+// provenance says where the results come from, and repeats their warnings. It names the figures only if their commits,
+// machines or numbers of runs differ.
+func provenance(results []*result) string {
+	var sources []string
+	names := map[string][]string{}
+	for _, r := range results {
+		runs := "One run"
+		if n := len(r.Rows[0].Pullonce); n > 1 {
+			runs = fmt.Sprintf("Medians of %d runs", n)
 		}
-		if e.Failed {
-			rows.WriteString("| A run failed, or the machine was too busy for it to count. | | | | **incomplete** |\n")
+		source := fmt.Sprintf("%s at commit %s, on %s", runs, r.Version, r.Machine)
+		if names[source] == nil {
+			sources = append(sources, source)
 		}
+		names[source] = append(names[source], "`"+r.Figure+"`")
 	}
-	return rows.String()
-}
-
-func (l *line) target() string {
-	op := strings.NewReplacer("<=", "≤", ">=", "≥").Replace(l.Goal.Op)
-	return op + " " + strconv.FormatFloat(l.Goal.Value, 'f', -1, 64)
-}
-
-// result returns the median with its unit. It has three digits, or more where rounding would put it on the other side
-// of the target.
-func (l *line) result() string {
-	decimals := 0
-	if l.Median != math.Trunc(l.Median) {
-		decimals = min(max(2-int(math.Floor(math.Log10(math.Abs(l.Median)))), 0), 3)
+	var text strings.Builder
+	for _, source := range sources {
+		text.WriteString(source)
+		if len(sources) > 1 {
+			text.WriteString(": " + strings.Join(names[source], ", "))
+		}
+		text.WriteString(".\n")
 	}
-	for ; ; decimals++ {
-		text := strconv.FormatFloat(l.Median, 'f', decimals, 64)
-		rounded, _ := strconv.ParseFloat(text, 64)
-		if l.Goal.reached(rounded) == l.Goal.reached(l.Median) {
-			return strings.TrimSpace(text + " " + l.Unit)
+	for _, r := range results {
+		for _, warning := range r.Warnings {
+			fmt.Fprintf(&text, "In `%s`, %s.\n", r.Figure, warning)
 		}
 	}
+	return text.String() + "[results.jsonl](" + dataFile + ") has every sample.\n"
 }

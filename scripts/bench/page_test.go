@@ -12,11 +12,11 @@ import (
 
 func TestThePageMatchesItsData(t *testing.T) {
 	const docs = "../../docs"
-	entries, err := readEntries(docs)
+	results, err := readResults(filepath.Join(docs, dataFile))
 	if err != nil {
 		t.Fatal(err)
 	}
-	files, err := render(docs, entries)
+	files, err := render(docs, results)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -31,74 +31,70 @@ func TestThePageMatchesItsData(t *testing.T) {
 func newDocs(t *testing.T) string {
 	t.Helper()
 	docs := t.TempDir()
-	if err := os.Mkdir(filepath.Join(docs, plotDir), 0o755); err != nil {
+	if err := os.Mkdir(filepath.Join(docs, filepath.Dir(dataFile)), 0o755); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(filepath.Join(docs, pageFile), []byte("before\n"+blockStart+blockEnd+"after\n"),
-		0o644); err != nil {
-		t.Fatal(err)
+	files := map[string]string{pageFile: "before\n" + blockStart + blockEnd + "after\n", dataFile: ""}
+	for name, content := range files {
+		if err := os.WriteFile(filepath.Join(docs, name), []byte(content), 0o644); err != nil {
+			t.Fatal(err)
+		}
 	}
 	return docs
 }
 
-// publishOn publishes sheets as measured on a day of May, and returns the page and the list.
-func publishOn(t *testing.T, docs string, day int, sheets ...*sheet) (page, list string) {
+// resultOf returns a result from a day of May, in which a pull without a farm takes eight times as long.
+func resultOf(figure, version string, day int, seconds ...float64) *result {
+	date := time.Date(2026, 5, day, 0, 0, 0, 0, time.UTC)
+	r := &result{Figure: figure, Version: version, Machine: "a Xeon", Date: date}
+	for _, s := range seconds {
+		r.add("a pull", "s", s).compare("without a farm", 8*s)
+	}
+	return r
+}
+
+func publishResults(t *testing.T, docs string, results ...*result) error {
 	t.Helper()
-	r := &results{
-		SchemaVersion: schemaVersion, Date: time.Date(2026, 5, day, 0, 0, 0, 0, time.UTC), Version: "v1",
-		Figures: sheets,
-	}
-	path := filepath.Join(t.TempDir(), "results.json")
-	if err := r.write(path); err != nil {
+	path := filepath.Join(t.TempDir(), "results.jsonl")
+	if err := writeResults(path, results); err != nil {
 		t.Fatal(err)
 	}
-	if err := publish(docs, []string{path}); err != nil {
-		t.Fatal(err)
-	}
-	read := func(name string) string {
-		text, err := os.ReadFile(filepath.Join(docs, name))
-		if err != nil {
+	return publish(docs, []string{path})
+}
+
+func TestTheNewestResultOfAFigureReplacesOnlyItsRows(t *testing.T) {
+	docs := newDocs(t)
+	for _, results := range [][]*result{
+		{resultOf("rollout", "v2", 2, 3), resultOf("cpu", "v2", 2, 90, 20, 10)},
+		{resultOf("rollout", "v3", 3, 0.4, 0.6), resultOf("rollout@v1", "v1", 4, 7)},
+		{resultOf("rollout", "v1", 1, 4)},
+	} {
+		if err := publishResults(t, docs, results...); err != nil {
 			t.Fatal(err)
 		}
-		return string(text)
 	}
-	return read(pageFile), read(listFile)
-}
-
-func sheetOf(figure string, values ...float64) *sheet {
-	return &sheet{Name: figure, Lines: []*line{{What: "copies from " + figure, Goal: atMost(1.1), Values: values}}}
-}
-
-func TestTheNewestMeasurementOfAFigureReplacesOnlyItsRows(t *testing.T) {
-	docs := newDocs(t)
-	publishOn(t, docs, 2, sheetOf("once", 3), sheetOf("ranges", 1.01, 1.02, 9))
-	publishOn(t, docs, 3, sheetOf("once", 1.1004), &sheet{Name: "ranges", Skipped: "not root"})
-	page, list := publishOn(t, docs, 1, sheetOf("once", 4))
-	for _, want := range []string{
-		"before\n", "after\n", "copies.svg", "reached: 1]", "Missed: 1.",
-		"| `once`: copies from once | ≤ 1.1 | 1.1004 |\n",
+	for name, parts := range map[string][]string{
+		pageFile: {
+			"before\n", "after\n", chartFile,
+			"| a pull | **0.50 s** | 4.0 s without a farm | `ONLY=rollout` |\n" +
+				"| a pull | **20.0 s** | 160 s without a farm | `ONLY=cpu` |\n\n",
+			"Medians of 2 runs at commit v3, on a Xeon: `rollout`.\n",
+		},
+		chartFile: {">0.50 s with Pullonce<", ">160 s without a farm<"},
 	} {
-		if !strings.Contains(page, want) {
-			t.Errorf("the page has no %q:\n%s", want, page)
-		}
-	}
-	for _, want := range []string{
-		"| copies from once | ≤ 1.1 | 1.1004 | 1 | **miss** |\n", "| copies from ranges | ≤ 1.1 | 1.02 | 3 |  |\n",
-	} {
-		if !strings.Contains(list, want) {
-			t.Errorf("the list has no %q:\n%s", want, list)
+		text, _ := os.ReadFile(filepath.Join(docs, name))
+		for _, want := range parts {
+			if !strings.Contains(string(text), want) {
+				t.Errorf("%s has no %q:\n%s", name, want, text)
+			}
 		}
 	}
 }
 
-func TestAFigureWithoutResultsSaysSoAndHasNoPlot(t *testing.T) {
-	failed := sheetOf("once")
-	failed.Error = "no farm"
-	page, list := publishOn(t, newDocs(t), 1, failed)
-	if !strings.Contains(list, "**incomplete**") || strings.Contains(list, "copies from once") {
-		t.Errorf("the list is\n%s\nwant the failure, and no row without a result", list)
-	}
-	if strings.Contains(page, ".svg") {
-		t.Errorf("the page is\n%s\nwant no plot", page)
+func TestQuickResultsAreNotPublished(t *testing.T) {
+	r := resultOf("rollout", "v1", 1, 3)
+	r.Quick = true
+	if err := publishResults(t, newDocs(t), r); err == nil {
+		t.Error("a result of -quick was published; want an error")
 	}
 }

@@ -5,41 +5,65 @@ package main
 import (
 	"context"
 	"fmt"
+	"io"
+	"net"
+	"net/http"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// profileSeconds is the duration of a profile.
-const profileSeconds = 5
+const profileURL = "http://localhost/debug/pprof/profile?seconds=5"
 
-// profiled starts CPU profiles of the nodes when the command line requests them. The returned function waits for their
-// end.
-func (b *bench) profiled(ctx context.Context, name string, nodes ...*procfarm.Node) func() {
+// startProfiles starts a CPU profile of the node at each admin socket, if -profile is set. label tells the pulls of one
+// figure apart. A later run overwrites the files.
+func (b *bench) startProfiles(ctx context.Context, label string, sockets ...string) (wait func()) {
 	if b.profile == "" {
 		return func() {}
 	}
 	var group sync.WaitGroup
-	for i, n := range nodes {
-		path := filepath.Join(b.profile, fmt.Sprintf("%s-%d.prof", name, i))
+	for i, socket := range sockets {
+		path := filepath.Join(b.profile, fmt.Sprintf("%s-%s-%d.prof", b.name, label, i))
 		group.Go(func() {
-			if err := profileNode(ctx, n, "profile", path); err != nil {
-				_, _ = fmt.Fprintf(b.log, "  no profile %s: %v\n", path, err)
+			if err := writeProfile(ctx, socket, path); err != nil {
+				b.logf("  no profile %s: %v", path, err)
 			}
 		})
 	}
 	return group.Wait
 }
 
-// profileNode writes a recording of net/http/pprof, such as "profile" or "trace", to path.
-func profileNode(ctx context.Context, n *procfarm.Node, kind, path string) error {
-	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+func adminSockets(nodes ...*procfarm.Node) (sockets []string) {
+	for _, n := range nodes {
+		sockets = append(sockets, strings.TrimPrefix(n.Admin().Address(), "unix://"))
+	}
+	return sockets
+}
+
+func writeProfile(ctx context.Context, socket, path string) error {
+	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", socket)
+	}
+	q, err := http.NewRequestWithContext(ctx, http.MethodGet, profileURL, nil)
+	if err != nil {
 		return err
 	}
-	raw, err := n.Get(ctx, fmt.Sprintf("/debug/pprof/%s?seconds=%d", kind, profileSeconds))
+	r, err := (&http.Transport{DialContext: dial, DisableKeepAlives: true}).RoundTrip(q)
 	if err != nil {
+		return err
+	}
+	defer func() { _ = r.Body.Close() }()
+	if r.StatusCode != http.StatusOK {
+		return fmt.Errorf("GET %s: %s", profileURL, r.Status)
+	}
+	raw, err := io.ReadAll(r.Body)
+	if err != nil {
+		return err
+	}
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return err
 	}
 	return os.WriteFile(path, raw, 0o644)

@@ -9,17 +9,18 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"hash"
 	"io"
 	"net/http"
 	"net/url"
 	"strings"
+	"sync"
 	"time"
 
 	v1 "github.com/opencontainers/image-spec/specs-go/v1"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/test/procfarm"
 )
 
 const (
@@ -27,8 +28,8 @@ const (
 	concurrentBlobs = 3
 	// readSize is the size of a client's buffer.
 	readSize = 1 << 20
-	// blobTime bounds one request.
-	blobTime = 10 * time.Minute
+	// pullTimeout is reached only by a broken farm.
+	pullTimeout = 10 * time.Minute
 )
 
 // A client sends the requests of a container engine and discards the content. It may be used by many goroutines.
@@ -39,76 +40,37 @@ type client struct {
 	token string // for a registry that requires one
 }
 
-func newClient(base string) *client {
-	return &client{base: base, http: &http.Client{Transport: &http.Transport{
-		DisableCompression: true, MaxIdleConnsPerHost: 16, ReadBufferSize: 64 << 10,
-	}}}
-}
-
-func (c *client) close() { c.http.CloseIdleConnections() }
-
-// transferred is the result of one GET request.
-type transferred struct {
-	first time.Duration // from the request to the first byte of the body
-	bytes int64
-}
-
 // blob downloads a blob. It fails when the status is not 200 or, if c.check is set, when the digest is wrong.
-func (c *client) blob(ctx context.Context, repo, digest string) (transferred, error) {
-	ctx, cancel := context.WithTimeout(ctx, blobTime)
-	defer cancel()
-	start := time.Now()
-	r, err := c.request(ctx, http.MethodGet, repo+"/blobs/"+digest, "")
+func (c *client) blob(ctx context.Context, digest string) error {
+	r, err := c.get(ctx, "blobs/"+digest)
 	if err != nil {
-		return transferred{}, err
+		return err
 	}
 	defer func() { _ = r.Body.Close() }()
-	var sum hash.Hash
-	if c.check {
-		sum = sha256.New()
-	}
-	t, err := drain(r.Body, start, sum)
-	if err != nil {
-		return t, fmt.Errorf("read %s after %d bytes: %w", digest, t.bytes, err)
-	}
-	if r.ContentLength >= 0 && t.bytes != r.ContentLength {
-		return t, fmt.Errorf("read %s: %d bytes of %d", digest, t.bytes, r.ContentLength)
-	}
-	if sum != nil && "sha256:"+hex.EncodeToString(sum.Sum(nil)) != digest {
-		return t, fmt.Errorf("wrong bytes of %s", digest)
-	}
-	return t, nil
-}
-
-func drain(body io.Reader, start time.Time, sum hash.Hash) (transferred, error) {
-	var t transferred
-	buffer := make([]byte, readSize)
-	for {
-		n, err := body.Read(buffer)
-		if n > 0 && t.bytes == 0 {
-			t.first = time.Since(start)
-		}
-		t.bytes += int64(n)
-		if sum != nil {
+	sum, buffer := sha256.New(), make([]byte, readSize)
+	for err == nil {
+		var n int
+		n, err = r.Body.Read(buffer)
+		if c.check {
 			_, _ = sum.Write(buffer[:n])
 		}
-		if err != nil {
-			if errors.Is(err, io.EOF) {
-				err = nil
-			}
-			return t, err
-		}
 	}
+	if !errors.Is(err, io.EOF) {
+		return fmt.Errorf("read %s: %w", digest, err)
+	}
+	if c.check && "sha256:"+hex.EncodeToString(sum.Sum(nil)) != digest {
+		return fmt.Errorf("wrong bytes of %s", digest)
+	}
+	return nil
 }
 
-func (c *client) request(ctx context.Context, method, path, accept string) (*http.Response, error) {
-	q, err := http.NewRequestWithContext(ctx, method, c.base+"/v2/"+path, nil)
+// get requests a path below the repository. It fails when the status is not 200.
+func (c *client) get(ctx context.Context, path string) (*http.Response, error) {
+	q, err := http.NewRequestWithContext(ctx, http.MethodGet, c.base+"/v2/"+repo+"/"+path, nil)
 	if err != nil {
 		return nil, err
 	}
-	if accept != "" {
-		q.Header.Set("Accept", accept)
-	}
+	q.Header.Set("Accept", strings.Join(oci.ManifestTypes(), ", "))
 	if c.token != "" {
 		q.Header.Set("Authorization", "Bearer "+c.token)
 	}
@@ -119,13 +81,13 @@ func (c *client) request(ctx context.Context, method, path, accept string) (*htt
 	if r.StatusCode != http.StatusOK {
 		text, _ := io.ReadAll(io.LimitReader(r.Body, 512))
 		_ = r.Body.Close()
-		return nil, fmt.Errorf("%s %s: %s: %s", method, q.URL, r.Status, strings.TrimSpace(string(text)))
+		return nil, fmt.Errorf("GET %s: %s: %s", q.URL, r.Status, strings.TrimSpace(string(text)))
 	}
 	return r, nil
 }
 
-// authorize gets an anonymous token for a repository.
-func (c *client) authorize(ctx context.Context, tokenURL, repo string) error {
+// authorize gets an anonymous token for the repository.
+func (c *client) authorize(ctx context.Context, tokenURL string) error {
 	query := url.Values{"service": {"registry.docker.io"}, "scope": {"repository:" + repo + ":pull"}}
 	q, err := http.NewRequestWithContext(ctx, http.MethodGet, tokenURL+"?"+query.Encode(), nil)
 	if err != nil {
@@ -144,56 +106,46 @@ func (c *client) authorize(ctx context.Context, tokenURL, repo string) error {
 	return nil
 }
 
-// image pulls an image: first the manifest, then the blobs, three at a time. From an index it takes the first manifest.
-// With headFirst it first requests the tag's digest, as docker and containerd do. It fails when any request does.
-func (c *client) image(ctx context.Context, repo, tag string, headFirst bool) error {
-	reference := tag
-	if headFirst {
-		r, err := c.request(ctx, http.MethodHead, repo+"/manifests/"+tag, manifestTypes())
-		if err != nil {
-			return err
-		}
-		_ = r.Body.Close()
-		reference = r.Header.Get("Docker-Content-Digest")
-	}
-	m, err := c.manifest(ctx, repo, reference)
+// pull downloads the image's manifest, and then its blobs, three at a time as Docker does.
+func (c *client) pull(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, pullTimeout)
+	defer cancel()
+	defer c.http.CloseIdleConnections()
+	r, err := c.get(ctx, "manifests/"+tag)
 	if err != nil {
 		return err
 	}
-	if len(m.Manifests) > 0 {
-		if m, err = c.manifest(ctx, repo, m.Manifests[0].Digest.String()); err != nil {
-			return err
-		}
+	defer func() { _ = r.Body.Close() }()
+	var m v1.Manifest
+	if err := json.NewDecoder(r.Body).Decode(&m); err != nil {
+		return fmt.Errorf("read the manifest: %w", err)
 	}
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(concurrentBlobs)
 	for _, blob := range append([]v1.Descriptor{m.Config}, m.Layers...) {
-		group.Go(func() error {
-			_, err := c.blob(ctx, repo, blob.Digest.String())
-			return err
-		})
+		group.Go(func() error { return c.blob(ctx, blob.Digest.String()) })
 	}
 	return group.Wait()
 }
 
-// anyManifest is an index or an image manifest.
-type anyManifest struct {
-	Config    v1.Descriptor
-	Layers    []v1.Descriptor
-	Manifests []v1.Descriptor
+// pullTogether starts a pull on all clients at once. It returns the error of each, and the time until the last ended.
+func pullTogether(ctx context.Context, clients []*client) (seconds float64, errs []error) {
+	began, errs := time.Now(), make([]error, len(clients))
+	var pulls sync.WaitGroup
+	for i, c := range clients {
+		pulls.Go(func() { errs[i] = c.pull(ctx) })
+	}
+	pulls.Wait()
+	return time.Since(began).Seconds(), errs
 }
 
-func (c *client) manifest(ctx context.Context, repo, reference string) (anyManifest, error) {
-	var m anyManifest
-	r, err := c.request(ctx, http.MethodGet, repo+"/manifests/"+reference, manifestTypes())
-	if err != nil {
-		return m, err
+// pullThrough pulls the image through all nodes at once, and returns the time until the last has it.
+func pullThrough(ctx context.Context, nodes []*procfarm.Node) (seconds float64, err error) {
+	var clients []*client
+	for _, n := range nodes {
+		transport := &http.Transport{DisableCompression: true, ReadBufferSize: 64 << 10}
+		clients = append(clients, &client{base: n.Registry, http: &http.Client{Transport: transport}})
 	}
-	defer func() { _ = r.Body.Close() }()
-	if err := json.NewDecoder(io.LimitReader(r.Body, oci.MaxManifestBytes)).Decode(&m); err != nil {
-		return m, fmt.Errorf("manifest %s of %s: %w", reference, repo, err)
-	}
-	return m, nil
+	seconds, errs := pullTogether(ctx, clients)
+	return seconds, errors.Join(errs...)
 }
-
-func manifestTypes() string { return strings.Join(oci.ManifestTypes(), ", ") }

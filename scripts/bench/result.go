@@ -3,192 +3,160 @@
 package main
 
 import (
+	"bytes"
 	"encoding/json"
 	"fmt"
+	"io"
 	"math"
 	"os"
 	"slices"
 	"strconv"
+	"strings"
+	"text/tabwriter"
 	"time"
 )
 
-// A goal is the target for a line.
-type goal struct {
-	Op    string  `json:"op"` // "<", "<=", ">", ">=" or "="
-	Value float64 `json:"value"`
+// A result holds all samples of one figure. It is one line of a result file.
+type result struct {
+	Figure  string    `json:"figure"`
+	Version string    `json:"version"`
+	Machine string    `json:"machine"`
+	Date    time.Time `json:"date"`
+	Quick   bool      `json:"quick,omitempty"`
+	Rows    []*row    `json:"rows"`
+	// Warnings say why the samples may mislead. The page shows them.
+	Warnings []string `json:"warnings,omitempty"`
 }
 
-func atMost(v float64) *goal           { return &goal{Op: "<=", Value: v} }
-func below(v float64) *goal            { return &goal{Op: "<", Value: v} }
-func atLeast(v float64) *goal          { return &goal{Op: ">=", Value: v} }
-func above(v float64) *goal            { return &goal{Op: ">", Value: v} }
-func exactly(v float64) *goal          { return &goal{Op: "=", Value: v} }
-func (g *goal) reached(v float64) bool { return compare(v, g.Op, g.Value) }
-
-func compare(v float64, op string, with float64) bool {
-	switch op {
-	case "<":
-		return v < with
-	case "<=":
-		return v <= with
-	case ">":
-		return v > with
-	case ">=":
-		return v >= with
-	}
-	return v == with
+// A row is a row of the table.
+type row struct {
+	What     string    `json:"what"`
+	Unit     string    `json:"unit"`
+	Pullonce samples   `json:"pullonce"`
+	Compared []*series `json:"compared,omitempty"`
 }
 
-func (g *goal) String() string {
-	if g == nil {
-		return ""
-	}
-	return g.Op + " " + number(g.Value)
+// A series is something that a row compares Pullonce with, in the row's unit.
+type series struct {
+	Name    string  `json:"name"` // follows the value, as in "80 s without a farm"
+	Samples samples `json:"samples"`
 }
 
-// A line is one metric of a figure and one row of the result table. It holds all samples and their median, minimum and
-// maximum.
-type line struct {
-	What   string    `json:"what"`
-	Unit   string    `json:"unit"`
-	Goal   *goal     `json:"goal,omitempty"`
-	Values []float64 `json:"values"`
-	Median float64   `json:"median,omitempty"`
-	Min    float64   `json:"min,omitempty"`
-	Max    float64   `json:"max,omitempty"`
-	// Verdict is "hit" or "miss" by the median, "" without a goal.
-	Verdict string `json:"verdict,omitempty"`
-}
+// samples has one value for each run.
+type samples []float64
 
-// finish sets the median, the spread and the verdict.
-func (l *line) finish() {
-	if len(l.Values) == 0 {
-		return
-	}
-	l.Median, l.Min, l.Max = median(l.Values), slices.Min(l.Values), slices.Max(l.Values)
-	if l.Goal == nil {
-		return
-	}
-	l.Verdict = "miss"
-	if l.Goal.reached(l.Median) {
-		l.Verdict = "hit"
-	}
-}
-
-// A sheet holds the results of one figure. It is not safe for concurrent use.
-type sheet struct {
-	Name    string   `json:"name"`
-	About   string   `json:"about"`
-	Lines   []*line  `json:"lines"`
-	Notes   []string `json:"notes,omitempty"`
-	Skipped string   `json:"skipped,omitempty"` // why nothing was measured
-	Error   string   `json:"error,omitempty"`   // what ended the measurement
-	Seconds float64  `json:"seconds"`
-}
-
-// line adds a metric to the sheet and returns a function that records one sample. That function ignores NaN and
-// infinite values. g is the target, or nil.
-func (s *sheet) line(what, unit string, g *goal) func(float64) {
-	l := &line{What: what, Unit: unit, Goal: g, Values: []float64{}}
-	s.Lines = append(s.Lines, l)
-	return func(v float64) {
-		if !math.IsNaN(v) && !math.IsInf(v, 0) {
-			l.Values = append(l.Values, v)
-		}
-	}
-}
-
-// record adds a sample to the metric with that name. The first sample adds the metric to the sheet.
-func (s *sheet) record(what, unit string, g *goal, value float64) {
-	i := slices.IndexFunc(s.Lines, func(l *line) bool { return l.What == what })
+// add adds a sample to the row with that text. The first sample creates the row.
+func (r *result) add(what, unit string, value float64) *row {
+	i := slices.IndexFunc(r.Rows, func(w *row) bool { return w.What == what })
 	if i < 0 {
-		s.line(what, unit, g)(value)
-		return
+		i = len(r.Rows)
+		r.Rows = append(r.Rows, &row{What: what, Unit: unit})
 	}
-	s.Lines[i].Values = append(s.Lines[i].Values, value)
+	r.Rows[i].Pullonce.add(value)
+	return r.Rows[i]
 }
 
-// countFailures adds errs to a metric whose only sample is the total of all runs, because a median would hide rare
-// failures. It notes the first few errors.
-func (s *sheet) countFailures(what string, errs ...error) {
-	const maxNoted = 3
-	what += ", in all runs"
-	i := slices.IndexFunc(s.Lines, func(l *line) bool { return l.What == what })
+// compare adds a sample to the series with that name, and returns w.
+func (w *row) compare(name string, value float64) *row {
+	i := slices.IndexFunc(w.Compared, func(s *series) bool { return s.Name == name })
 	if i < 0 {
-		i = len(s.Lines)
-		s.record(what, "", exactly(0), 0)
+		i = len(w.Compared)
+		w.Compared = append(w.Compared, &series{Name: name})
 	}
-	total := &s.Lines[i].Values[0]
-	for _, err := range errs {
-		if err == nil {
-			continue
+	w.Compared[i].Samples.add(value)
+	return w
+}
+
+func (r *result) warn(text string) {
+	if !slices.Contains(r.Warnings, text) {
+		r.Warnings = append(r.Warnings, text)
+	}
+}
+
+func (s *samples) add(value float64) { *s = append(*s, math.Round(value*1e4)/1e4) }
+
+func median(values []float64) float64 {
+	sorted := slices.Sorted(slices.Values(values))
+	return (sorted[(len(sorted)-1)/2] + sorted[len(sorted)/2]) / 2
+}
+
+// format returns the median of the values with the row's unit.
+func (w *row) format(values samples) string {
+	if strings.HasPrefix(w.Unit, "%") {
+		return number(median(values)) + w.Unit
+	}
+	return number(median(values)) + " " + w.Unit
+}
+
+// comparisons returns the text of the column "compared with".
+func (w *row) comparisons() string {
+	var parts []string
+	for _, s := range w.Compared {
+		parts = append(parts, w.format(s.Samples)+" "+s.Name)
+	}
+	return strings.Join(parts, "; ")
+}
+
+// number formats a value with two or three digits.
+func number(v float64) string {
+	decimals := 0
+	if v < 1 {
+		decimals = 2
+	} else if v < 100 {
+		decimals = 1
+	}
+	return strconv.FormatFloat(v, 'f', decimals, 64)
+}
+
+// printResults prints the table for a terminal.
+func printResults(w io.Writer, results []*result) error {
+	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
+	_, _ = fmt.Fprintln(t, "FIGURE\tWHAT\tWITH PULLONCE\tMIN..MAX\tCOMPARED WITH")
+	for _, r := range results {
+		for _, row := range r.Rows {
+			_, _ = fmt.Fprintf(t, "%s\t%s\t%s\t%s..%s\t%s\n", r.Figure, row.What, row.format(row.Pullonce),
+				number(slices.Min(row.Pullonce)), number(slices.Max(row.Pullonce)), row.comparisons())
 		}
-		*total++
-		if *total <= maxNoted {
-			s.note("failure: %v", err)
+	}
+	for _, r := range results {
+		for _, warning := range r.Warnings {
+			_, _ = fmt.Fprintf(t, "%s: %s\n", r.Figure, warning)
 		}
 	}
+	return t.Flush()
 }
 
-// note adds a remark about the values.
-func (s *sheet) note(format string, args ...any) {
-	text := fmt.Sprintf(format, args...)
-	if !slices.Contains(s.Notes, text) {
-		s.Notes = append(s.Notes, text)
+func encodeResults(results []*result) (string, error) {
+	var text strings.Builder
+	encoder := json.NewEncoder(&text)
+	for _, r := range results {
+		if err := encoder.Encode(r); err != nil {
+			return "", err
+		}
 	}
+	return text.String(), nil
 }
 
-// results is the content of a result file.
-type results struct {
-	SchemaVersion int       `json:"schema_version"`
-	Date          time.Time `json:"date"`
-	Version       string    `json:"version"`
-	Machine       machine   `json:"machine"`
-	Runs          int       `json:"runs"`
-	Quick         bool      `json:"quick"` // smaller than it should be: not to be quoted
-	Figures       []*sheet  `json:"figures"`
-}
-
-func (r *results) write(path string) error {
-	raw, err := json.MarshalIndent(r, "", "  ")
-	if err == nil {
-		err = os.WriteFile(path, append(raw, '\n'), 0o644)
-	}
+func writeResults(path string, results []*result) error {
+	text, err := encodeResults(results)
 	if err != nil {
-		return fmt.Errorf("write the results: %w", err)
+		return err
 	}
-	return nil
+	return os.WriteFile(path, []byte(text), 0o644)
 }
 
-func readResults(path string) (*results, error) {
+func readResults(path string) ([]*result, error) {
 	raw, err := os.ReadFile(path)
 	if err != nil {
 		return nil, err
 	}
-	r := &results{}
-	if err := json.Unmarshal(raw, r); err != nil {
-		return nil, fmt.Errorf("read results of %s: %w", path, err)
+	var results []*result
+	for line := range bytes.Lines(raw) {
+		r := &result{}
+		if err := json.Unmarshal(line, r); err != nil {
+			return nil, fmt.Errorf("read %s: %w", path, err)
+		}
+		results = append(results, r)
 	}
-	if r.SchemaVersion != schemaVersion {
-		return nil, fmt.Errorf("results of %s have version %d, not %d", path, r.SchemaVersion, schemaVersion)
-	}
-	return r, nil
-}
-
-// schemaVersion is the version of the JSON format.
-const schemaVersion = 1
-
-// number formats a value with a useful number of digits.
-func number(v float64) string {
-	switch {
-	case v == math.Trunc(v) && math.Abs(v) < 1e9:
-		return strconv.FormatFloat(v, 'f', -1, 64)
-	case math.Abs(v) >= 1000:
-		return strconv.FormatFloat(v, 'f', 0, 64)
-	case math.Abs(v) >= 100:
-		return strconv.FormatFloat(v, 'f', 1, 64)
-	case math.Abs(v) >= 10:
-		return strconv.FormatFloat(v, 'f', 2, 64)
-	}
-	return strconv.FormatFloat(v, 'f', 4, 64)
+	return results, nil
 }

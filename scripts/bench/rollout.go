@@ -4,123 +4,204 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
+	"net"
 	"net/http"
-	"sync/atomic"
+	"os"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
-	"github.com/pullonce/pullonce/internal/admin/adminclient"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/support/sleep"
+	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
-	"github.com/pullonce/pullonce/test/procfarm"
+	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// warmHosts warms all hosts with an image, and waits for them as p2pctl warm --wait 100% does.
-func warmHosts(ctx context.Context, admin *adminclient.Client, image string) error {
-	q := imageapi.Request{Images: []string{image}, Seconds: time.Hour.Seconds(), Percent: 100}
-	r, err := admin.RunImageCommand(ctx, imageapi.Warm, q)
-	for err == nil && r.Ready() < len(r.Hosts) {
-		wait(ctx, 200*time.Millisecond)
-		q.Images[0] = r.Images[0].Name.String()
-		r, err = admin.RunImageCommand(ctx, imageapi.Progress, q)
-	}
-	return err
-}
+// The rates are so low that two cores without SHA instructions can fill the links of all hosts.
+const (
+	siteHosts    = 8
+	hostRate     = 100e6 // bits a second, in each direction
+	upstreamRate = 50e6
+	siteBytes    = 60e6 // of the image
+	// minIdle is the idle share of the machine below which a pull measures the CPU rather than the links.
+	minIdle = 0.25
+)
 
-// measureShapedWarm compares the time of p2pctl warm with the bound, for an image of four layers.
-func measureShapedWarm(ctx context.Context, b *bench, s *sheet) (err error) {
-	layer := b.size(gib) / 4
-	image, err := b.image(1400, layer, layer, layer, layer)
+// measureRollout compares a cold pull on all hosts with the same pull straight from the upstream, and with the bound.
+func measureRollout(ctx context.Context, b *bench, r *result) error {
+	image, err := b.randomImage(siteBytes, 5)
 	if err != nil {
 		return err
 	}
-	f, err := b.shapedFarm(ctx, image)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, f.Close()) }()
-	for _, upstream := range []int64{hostRate, 5 * hostRate} {
-		ratio := s.line(fmt.Sprintf("warm ÷ bound, upstream %d Mbit/s", upstream/1e6), "", atMost(1.10))
-		for range b.runs {
-			r, err := f.counted(ctx, s, shapedPull{image: image, tag: "1", upstream: upstream, warm: true})
-			if err != nil {
-				return err
-			}
-			ratio(r.last())
-		}
-	}
-	return nil
-}
-
-// warm warms all hosts, and adds the time to r.
-func (f *shapedFarm) warm(ctx context.Context, p shapedPull, r *shapedRun) error {
-	began, sent := time.Now(), make(chan float64, 1)
-	watching, stop := context.WithCancel(ctx)
-	go func() { sent <- f.untilSent(watching, int64(r.bound.bytes)) }()
-	err := warmHosts(ctx, f.admins[0], repo+":"+p.tag)
-	stop()
-	r.took, r.sent = []float64{time.Since(began).Seconds()}, <-sent
-	return err
-}
-
-// measurePin pins a tag in a farm of 50 nodes, and counts the nodes that still resolve it to another digest after the
-// command returns. The first command creates the pin; later ones switch it between two images.
-func measurePin(ctx context.Context, b *bench, s *sheet) (err error) {
-	versions := make([]*images.Image, 2)
-	for i := range versions {
-		if versions[i], err = b.image(uint64(1410+i), mib); err != nil {
-			return err
-		}
-	}
-	return b.withFarm(ctx, 50, 0, versions, func(f *farm) error { return b.switchPins(ctx, s, f, versions) })
-}
-
-// switchPins pins the tag 1 alternately to the two versions, and records the results in s.
-func (b *bench) switchPins(ctx context.Context, s *sheet, f *farm, versions []*images.Image) error {
-	if _, err := countOtherDigests(ctx, f.Nodes, versions[0]); err != nil { // fills the caches of tags
-		return err
-	}
-	others, took := s.line("hosts that resolve another digest", "", atMost(0)), s.line("time of p2pctl pin", "s",
-		nil)
-	for i := range 4 * b.runs {
-		image, began := versions[(i+1)%2], time.Now()
-		if _, err := f.Nodes[0].Admin().RunImageCommand(ctx, imageapi.SetPin,
-			imageapi.Request{Images: []string{repo + ":1@" + image.Digest.String()}}); err != nil {
-			return err
-		}
-		took(time.Since(began).Seconds())
-		n, err := countOtherDigests(ctx, f.Nodes, image)
+	return b.withSite(ctx, image, func(s *site) error {
+		bound, err := s.measureBound(ctx)
 		if err != nil {
 			return err
 		}
-		others(float64(n))
-	}
-	return nil
+		direct, err := s.pullDirectly(ctx)
+		if err != nil {
+			return fmt.Errorf("without a farm: %w", err)
+		}
+		if err := s.startNodes(ctx); err != nil {
+			return err
+		}
+		farm, err := s.pullThroughNodes(ctx, r, nil)
+		if err != nil {
+			return err
+		}
+		what := fmt.Sprintf("%d hosts pull a cold image of %s", siteHosts, megabytes(image.UniqueBytes()))
+		r.add(what, "s", farm.seconds).compare("without a farm", direct.seconds).compare("at best (the bound)", bound)
+		r.add(fromUpstream, "MB", farm.upstreamMB).compare("without a farm", direct.upstreamMB)
+		return nil
+	})
 }
 
-// countOtherDigests resolves the tag 1 on all nodes at once, and returns how many do not return the digest of want.
-func countOtherDigests(ctx context.Context, nodes []*procfarm.Node, want *images.Image) (int64, error) {
-	var others atomic.Int64
-	var g errgroup.Group
-	for _, n := range nodes {
-		g.Go(func() error {
-			q, err := http.NewRequestWithContext(ctx, http.MethodHead, n.Registry+"/v2/"+repo+"/manifests/1", nil)
-			if err != nil {
-				return err
-			}
-			r, err := http.DefaultClient.Do(q)
-			if err != nil {
-				return err
-			}
-			if r.Header.Get("Docker-Content-Digest") != want.Digest.String() {
-				others.Add(1)
-			}
-			return r.Body.Close()
-		})
-	}
-	err := g.Wait()
-	return others.Load(), err
+// fromUpstream is the text of a row that continues the row above it.
+const fromUpstream = "… bytes from the upstream"
+
+// A rollout is the result of one pull on all hosts.
+type rollout struct {
+	seconds    float64 // until the last host has the image
+	upstreamMB float64
 }
+
+// A site is a group of hosts with limited links, and one more host that runs the stand-in for Docker Hub.
+type site struct {
+	bench   *bench
+	image   *images.Image
+	net     *netfarm.Farm
+	hubHost *netfarm.Host
+	hub     *hub.Hub
+	hosts   []*netfarm.Host
+	nodes   []*netfarm.Node
+	killed  *netfarm.Node // by a fault; its own pull does not count
+}
+
+// withSite calls use with a new site whose upstream has the image. The hosts have no nodes yet.
+func (b *bench) withSite(ctx context.Context, image *images.Image, use func(*site) error) (err error) {
+	s := &site{bench: b, image: image}
+	if s.net, err = netfarm.New(ctx, b.netConfig()); err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, s.net.Close()) }()
+	if s.hubHost, err = s.net.AddHost(ctx, "hub", netfarm.NetworkLink{Rate: upstreamRate}); err != nil {
+		return err
+	}
+	names := netfarm.DockerHub()
+	if s.hub, err = s.hubHost.StartHub(ctx, hub.Config{TokenTTL: time.Hour}, names); err != nil {
+		return err
+	}
+	if err := image.AddTo(s.hub, repo, tag); err != nil {
+		return err
+	}
+	for i := range siteHosts {
+		h, err := s.net.AddHost(ctx, fmt.Sprint("h", i+1), netfarm.NetworkLink{Rate: hostRate})
+		if err != nil {
+			return err
+		}
+		if err := h.Resolve(names.At(s.hubHost)); err != nil {
+			return err
+		}
+		s.hosts = append(s.hosts, h)
+	}
+	return use(s)
+}
+
+// netConfig puts the hosts' files beside workDir, whose path is too long for a unix socket.
+func (b *bench) netConfig() netfarm.Config { return netfarm.Config{Dir: b.dir, Keep: b.keep} }
+
+// startNodes starts a node on each host, and waits until they are one farm.
+func (s *site) startNodes(ctx context.Context) error {
+	for _, h := range s.hosts {
+		n, err := h.StartNode(ctx, netfarm.NodeSpec{Program: s.bench.p2pd, Seeds: s.hosts[:3], Config: cacheConfig})
+		if err != nil {
+			return err
+		}
+		s.nodes = append(s.nodes, n)
+	}
+	if err := netfarm.WaitFarm(ctx, s.nodes...); err != nil {
+		return err
+	}
+	return sleep.For(ctx, announceTime)
+}
+
+// measureBound measures the links with plain TCP, and returns the bound in seconds.
+func (s *site) measureBound(ctx context.Context) (float64, error) {
+	const duration = 2 * time.Second
+	upstream, err := netfarm.Goodput(ctx, s.hubHost, s.hosts[0], duration)
+	if err != nil {
+		return 0, err
+	}
+	link, err := netfarm.Goodput(ctx, s.hosts[1], s.hosts[2], duration)
+	return pullBound(float64(s.image.UniqueBytes()), upstream, link, siteHosts), err
+}
+
+// pullBound returns the least time in which an image can reach all hosts (Kumar and Ross, 2006). The rates of the
+// upstream and of each host's link are in bytes a second.
+func pullBound(bytes, upstream, link, hosts float64) float64 {
+	return max(bytes/upstream, bytes/link, hosts*bytes/(upstream+hosts*link))
+}
+
+// pullDirectly lets all hosts pull from the upstream.
+func (s *site) pullDirectly(ctx context.Context) (rollout, error) {
+	authorities, err := os.ReadFile(s.net.CAFile())
+	if err != nil {
+		return rollout{}, err
+	}
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(authorities)
+	var clients []*client
+	for _, h := range s.hosts {
+		c := &client{base: s.hub.URL(), check: true, http: &http.Client{Transport: &http.Transport{
+			TLSClientConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS13},
+			DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
+				_, port, _ := net.SplitHostPort(address) // all of the stand-in's names are on its host
+				return h.Dial(ctx, network, net.JoinHostPort(s.hubHost.Addr().String(), port))
+			},
+		}}}
+		if err := c.authorize(ctx, s.hub.TokenURL()); err != nil {
+			return rollout{}, err
+		}
+		clients = append(clients, c)
+	}
+	s.hub.Reset()
+	seconds, errs := pullTogether(ctx, clients)
+	return rollout{seconds, sentMB(s.hub)}, errors.Join(errs...)
+}
+
+// pullThroughNodes lets all hosts pull through their nodes. A fault, unless it is nil, begins when the upstream has
+// sent half of the image.
+func (s *site) pullThroughNodes(ctx context.Context, r *result, f fault) (rollout, error) {
+	var clients []*client
+	var sockets []string
+	for _, h := range s.hosts {
+		clients = append(clients, &client{base: "http://127.0.0.1:5000", http: h.Client(), check: true})
+		sockets = append(sockets, h.AdminSocket())
+	}
+	label := "healthy"
+	if f != nil {
+		label = "fault"
+	}
+	touchMemory(2 * siteHosts * s.image.UniqueBytes())
+	defer s.bench.startProfiles(ctx, label, sockets...)()
+	s.hub.Reset()
+	idleBefore, totalBefore := machineTimes()
+
+	endFault := s.injectHalfway(ctx, f)
+	seconds, errs := pullTogether(ctx, clients)
+	faultErr := endFault()
+
+	if idle, total := machineTimes(); idle-idleBefore < minIdle*(total-totalBefore) {
+		r.warn("the machine was less than 25% idle, so its CPU may have limited the pull")
+	}
+	for i, n := range s.nodes {
+		if n == s.killed {
+			errs[i] = nil
+		}
+	}
+	return rollout{seconds, sentMB(s.hub)}, errors.Join(faultErr, errors.Join(errs...))
+}
+
+func sentMB(upstream *hub.Hub) float64 { return float64(upstream.Stats().SocketBytes) / 1e6 }

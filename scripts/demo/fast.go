@@ -12,7 +12,7 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// The image of -fast is half as large as the benchmark's, to keep the demo short.
+// The size of the image of -fast.
 const (
 	fastFiles = 25_000
 	fastBytes = 500e6

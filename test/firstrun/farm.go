@@ -26,6 +26,7 @@ import (
 const (
 	repository = "library/app"
 	tag        = "1"
+	imageName  = repository + ":" + tag
 	nodeConfig = "cache: {max_size: 16GiB}\n"
 	// waitLimit bounds each wait. Only a broken program reaches it.
 	waitLimit = 10 * time.Minute
@@ -38,7 +39,7 @@ const (
 // Missing returns an error that names all that this machine lacks for a Farm.
 func Missing(ctx context.Context) error {
 	_, noDocker := findDocker(ctx)
-	return errors.Join(netfarm.Missing("nsenter", "unshare", "runc", "du", python), findEROFS(ctx), noDocker)
+	return errors.Join(netfarm.Missing("nsenter", "unshare", "runc", python), findEROFS(ctx), noDocker)
 }
 
 func findEROFS(ctx context.Context) error {
@@ -76,12 +77,12 @@ type Config struct {
 
 // A Farm is a server that has the image, and the hosts that were added.
 type Farm struct {
-	cfg      Config
-	docker   string // directory of the programs
-	net      *netfarm.Farm
-	server   *netfarm.Host
-	upstream *hub.Hub
-	nodes    []*netfarm.Node // the server's is the first
+	cfg        Config
+	docker     string // directory of the programs
+	net        *netfarm.Farm
+	server     *netfarm.Host
+	nodes      []*netfarm.Node // the server's is the first
+	fileServer *http.Server    // nil: none
 }
 
 // Start starts a server and fills its cache with the image. The server unpacks nothing yet, because no host has fast
@@ -101,16 +102,22 @@ func Start(ctx context.Context, cfg Config) (f *Farm, err error) {
 }
 
 // Close ends all programs and removes the hosts.
-func (f *Farm) Close() error { return f.net.Close() }
+func (f *Farm) Close() error {
+	if f.fileServer != nil {
+		_ = f.fileServer.Close()
+	}
+	return f.net.Close()
+}
 
 func (f *Farm) startServer(ctx context.Context) (err error) {
 	if f.server, err = f.net.AddHost(ctx, "server", netfarm.NetworkLink{}); err != nil {
 		return err
 	}
-	if f.upstream, err = f.server.StartHub(ctx, hub.Config{TokenTTL: time.Hour}, netfarm.DockerHub()); err != nil {
+	upstream, err := f.server.StartHub(ctx, hub.Config{TokenTTL: time.Hour}, netfarm.DockerHub())
+	if err != nil {
 		return err
 	}
-	if err := f.cfg.Image.Image.AddTo(f.upstream, repository, tag); err != nil {
+	if err := f.cfg.Image.Image.AddTo(upstream, repository, tag); err != nil {
 		return err
 	}
 	if _, err := f.startNode(ctx, f.server, ""); err != nil {

@@ -4,13 +4,12 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"os"
-	"path/filepath"
 	"strings"
 	"syscall"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
@@ -21,7 +20,7 @@ const container = "app"
 type Host struct {
 	farm   *Farm
 	host   *netfarm.Host
-	node   *netfarm.Node
+	node   *netfarm.Node // nil on a host with a file server
 	engine *netfarm.Engine
 }
 
@@ -57,9 +56,7 @@ type Run struct {
 	Program float64 // from then until the program is ready
 
 	CPU           CPU
-	WrittenBytes  int64 // to the disk, by all processes of the host
 	MountedLayers int
-	UpstreamBytes int64 // of blobs; the server has them all, so more than 0 is a surprise
 }
 
 // Seconds returns the time from docker run until the program is ready.
@@ -67,8 +64,7 @@ func (r Run) Seconds() float64 { return r.Pull + r.Start + r.Program }
 
 // Run calls docker run, waits until the program is ready, and removes the container.
 func (h *Host) Run(ctx context.Context) (Run, error) {
-	upstreamBefore := h.farm.upstream.Stats().BlobBytes
-	before, err := h.readUsage(0)
+	before, err := h.readCPU()
 	if err != nil {
 		return Run{}, err
 	}
@@ -76,7 +72,7 @@ func (h *Host) Run(ctx context.Context) (Run, error) {
 	client, err := h.host.Start(ctx, netfarm.Spec{Args: []string{
 		"docker", "--host", "unix://" + h.engine.Docker.Socket(),
 		"run", "--quiet", "--name", container, "--network", "none", "--cgroup-parent", h.host.Cgroup(),
-		repository + ":" + tag,
+		imageName,
 	}})
 	if err != nil {
 		return Run{}, err
@@ -88,7 +84,7 @@ func (h *Host) Run(ctx context.Context) (Run, error) {
 	}); err != nil {
 		return Run{}, fmt.Errorf("wait for the container's program: %w", err)
 	}
-	after, err := h.readUsage(client.PID())
+	after, err := h.readCPU(client.PID())
 	if err != nil {
 		return Run{}, err
 	}
@@ -105,8 +101,7 @@ func (h *Host) Run(ctx context.Context) (Run, error) {
 	return Run{
 		Pull: created.Sub(began).Seconds(), Start: program.Began - float64(created.UnixMicro())/1e6,
 		Program: program.Ready - program.Began,
-		CPU:     after.cpu.since(before.cpu), WrittenBytes: after.written - before.written,
-		MountedLayers: len(mounted), UpstreamBytes: h.farm.upstream.Stats().BlobBytes - upstreamBefore,
+		CPU:     after.since(before), MountedLayers: len(mounted),
 	}, err
 }
 
@@ -118,25 +113,49 @@ func (h *Host) created(ctx context.Context) (time.Time, error) {
 	return time.Parse(time.RFC3339Nano, text)
 }
 
-// DiskBytes returns the space that the node's cache, Docker and p2pengine take together.
-func (h *Host) DiskBytes(ctx context.Context) (bytes int64, err error) {
-	out, err := h.host.Run(ctx,
-		netfarm.Spec{Args: []string{"du", "--summarize", "--one-file-system", "--block-size=1", h.host.Dir()}})
-	if err == nil {
-		_, err = fmt.Sscan(out, &bytes)
+// Pull calls docker pull, and returns its duration and the host's CPU time.
+func (h *Host) Pull(ctx context.Context) (seconds float64, cpu CPU, err error) {
+	before, err := h.readCPU()
+	if err != nil {
+		return 0, CPU{}, err
 	}
-	return bytes, err
+	began := time.Now()
+	if err := h.engine.Docker.Pull(ctx, imageName); err != nil {
+		return 0, CPU{}, err
+	}
+	seconds = time.Since(began).Seconds()
+	after, err := h.readCPU()
+	return seconds, after.since(before), err
 }
 
-// UnpackedBytes returns the size of the unpacked layers that the host has mounted.
-func (h *Host) UnpackedBytes() (bytes int64, err error) {
-	mounted, err := h.engine.MountedLayers()
-	for _, dir := range mounted {
-		info, err := os.Stat(filepath.Join(filepath.Dir(dir), "layer.erofs"))
-		if err != nil {
-			return 0, err
-		}
-		bytes += info.Size()
+// WarmEngine does what p2pctl warm --engine does, for this host only. The host must not have fast start.
+func (h *Host) WarmEngine(ctx context.Context) (err error) {
+	h.engine.P2pengine, err = h.host.StartP2pengine(ctx,
+		h.farm.cfg.P2pengine, "--engine-socket", h.engine.Docker.Socket(), "--storage-dir", h.host.Dir())
+	if err != nil {
+		return err
 	}
-	return bytes, err
+	admin, err := h.farm.server.Admin()
+	if err != nil {
+		return err
+	}
+	q := imageapi.Request{
+		Images: []string{imageName}, Hosts: h.host.Name(), Engine: true, Seconds: time.Hour.Seconds(), Percent: 100,
+	}
+	started, err := admin.RunImageCommand(ctx, imageapi.Warm, q)
+	if err != nil {
+		return err
+	}
+	q.Images[0] = started.Images[0].Name.String()
+	defer syscall.Sync() // the first run does not pay for the writes of the warm
+	return wait(ctx, h.engine.P2pengine, func(ctx context.Context) error {
+		progress, err := admin.RunImageCommand(ctx, imageapi.Progress, q)
+		if err == nil && progress.Ready() == 0 {
+			err = fmt.Errorf("the engine does not have the image: %+v", progress.Hosts)
+		}
+		return err
+	})
 }
+
+// AdminSocket returns the path of the unix socket of the host's node.
+func (h *Host) AdminSocket() string { return h.host.AdminSocket() }

@@ -46,7 +46,6 @@ type Size struct {
 type Image struct {
 	Image     *images.Image
 	Size      Size
-	TarBytes  int64
 	Modules   int      // that the program imports
 	Libraries []string // that the program imports, besides those of Python itself
 }
@@ -126,11 +125,7 @@ func buildImage(ctx context.Context, dir string, least Size) (*Image, error) {
 	if err != nil {
 		return nil, err
 	}
-	image := &Image{Image: built, Size: files.size, Modules: r.Modules, Libraries: r.Libraries}
-	for _, layer := range built.Layers {
-		image.TarBytes += layer.TarBytes
-	}
-	return image, nil
+	return &Image{Image: built, Size: files.size, Modules: r.Modules, Libraries: r.Libraries}, nil
 }
 
 // fillSources returns the directories whose files bring the image to its size.

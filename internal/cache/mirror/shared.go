@@ -116,7 +116,7 @@ func (r *sharedRequest) end() {
 }
 
 // growStack grows the stack of a new goroutine in one step, to the 32 KiB that a request needs. Otherwise the runtime
-// copies a deep stack several times, which took 9% of the CPU time in the benchmark "tag". The index i only keeps the
+// copies a deep stack several times, which took 9% of the CPU time of tag requests. The index i only keeps the
 // array in the compiled code.
 //
 //go:noinline
