@@ -45,7 +45,6 @@ type Farm struct {
 
 	mu     sync.Mutex
 	hosts  []*Host
-	wan    *WAN // nil: none
 	closed bool
 }
 
@@ -130,12 +129,9 @@ func (f *Farm) newHost(name string) (*Host, error) {
 func (f *Farm) Close() error {
 	f.mu.Lock()
 	f.closed = true
-	hosts, wan := f.hosts, f.wan
-	f.hosts, f.wan = nil, nil
+	hosts := f.hosts
+	f.hosts = nil
 	f.mu.Unlock()
-	if wan != nil {
-		wan.close()
-	}
 	ctx, cancel := context.WithTimeout(context.Background(), closeLimit)
 	defer cancel()
 	errs := make([]error, len(hosts))

@@ -112,32 +112,6 @@ func awaitGoodput(t *testing.T, from, to *netfarm.Host, least float64) (got floa
 	return got
 }
 
-func TestAWANDelaysAndCountsOnlyWhatCrossesIt(t *testing.T) {
-	const size, roundTrip = 1_000_000, 40 * time.Millisecond
-	farm := systemtest.NewFarm(t)
-	a, b, far := addHost(t, farm, "a", netfarm.NetworkLink{}), addHost(t, farm, "b", netfarm.NetworkLink{}), addHost(t,
-		farm, "far",
-		netfarm.NetworkLink{})
-	wan, err := farm.AddWAN(t.Context(), roundTrip, netfarm.NetworkLink{Rate: 80e6}, far)
-	if err != nil {
-		t.Fatal(err)
-	}
-	address := serve(t, a, size)
-	if _, err := fetch(t.Context(), b, address); err != nil {
-		t.Fatal(err)
-	}
-	start := time.Now()
-	if n, err := fetch(t.Context(), far, address); n != size || err != nil {
-		t.Fatalf("the far host fetched %d bytes: %v; want %d", n, err, size)
-	}
-	if took := time.Since(start); took < 5*roundTrip {
-		t.Errorf("the far host needed %v; want at least 5 round trips of %v", took, roundTrip)
-	}
-	if toFar, toNear := wan.Bytes(); toFar < size || toFar >= 2*size || toNear > size/10 {
-		t.Errorf("Bytes() = %d, %d; want one copy of %d, and its acknowledgements", toFar, toNear, size)
-	}
-}
-
 func TestAHostThatIsCutOffFallsSilent(t *testing.T) {
 	farm := systemtest.NewFarm(t)
 	a, b := addHost(t, farm, "a", netfarm.NetworkLink{}), addHost(t, farm, "b", netfarm.NetworkLink{})

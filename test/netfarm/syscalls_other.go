@@ -11,5 +11,3 @@ import (
 func enterNetwork(*os.File) error { return errors.New("network namespaces need Linux") }
 
 func isolate(*syscall.SysProcAttr, bool) {}
-
-func openTap(string) (*os.File, error) { return nil, errors.New("tap devices need Linux") }

@@ -42,8 +42,6 @@ type Config struct {
 	OneAddress bool
 	// Network is the third byte of the nodes' addresses: 127.0.Network.1, 127.0.Network.2 and so on.
 	Network int
-	// IsOldRelease says that Program knows only the keys of the first benchmarks.
-	IsOldRelease bool
 	// FreePorts gives the nodes any free ports. By default they have the ports of p2pd, where these are free.
 	FreePorts bool
 }

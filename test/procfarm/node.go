@@ -118,9 +118,7 @@ func (n *Node) environment() []string {
 		"P2PD_ADMIN_LISTEN=" + n.listen.admin, "P2PD_ADMIN_SOCKET=" + n.socket,
 		"P2PD_ADMIN_TOKEN_FILE=" + n.secretFile(),
 		"P2PD_CACHE_MIN_FREE=1MiB", "P2PD_HOSTED_MIN_FREE=1MiB", // the disk may be nearly full
-	}
-	if !n.cfg.IsOldRelease {
-		env = append(env, "P2PD_HOSTED_ANONYMOUS_WRITES=true")
+		"P2PD_HOSTED_ANONYMOUS_WRITES=true",
 	}
 	if !strings.Contains(n.cfg.Settings, "shutdown_grace") {
 		env = append(env, "P2PD_REGISTRY_SHUTDOWN_GRACE=1s")

@@ -20,8 +20,6 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
 	"github.com/pullonce/pullonce/internal/cache/farm/peerid"
 	"github.com/pullonce/pullonce/internal/cache/farm/peers"
-	"github.com/pullonce/pullonce/internal/support/sleep"
-	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 	peerspb "github.com/pullonce/pullonce/proto/peers"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
@@ -156,33 +154,6 @@ func (c *Crowd) statusOf(p *puppet) (*peerspb.StatusReply, error) {
 	own.ID, own.Name, own.BootID, own.Addresses.Peer = p.ID, p.Name, p.BootID, p.PeerAddr
 	raw, err := json.Marshal(own)
 	return &peerspb.StatusReply{Json: raw, TimeNs: time.Now().UnixNano()}, err
-}
-
-// visitInterval is how often an idle agent reads the plan from the leader, and compares its clock with the leader's.
-const visitInterval = time.Hour
-
-// VisitLeader makes the calls of idle agents to the leader, until ctx ends. Each call needs a new connection, because
-// the last one has been closed as idle. It returns the first error.
-func (c *Crowd) VisitLeader(ctx context.Context, leader adminapi.NodeStatus) error {
-	puppets := c.all()
-	plan := &catalogpb.QueryRequest{
-		Catalog: leader.Catalog.ID, Query: &catalogpb.Query{Kind: catalogpb.Query_KIND_PLAN},
-	}
-	for i := 0; sleep.For(ctx, visitInterval/time.Duration(2*len(puppets))) == nil; i++ {
-		conn, err := puppets[i%len(puppets)].conn(leader.Addresses.Peer)
-		if err != nil {
-			return err
-		}
-		if i%2 == 0 {
-			_, err = catalogpb.NewCatalogClient(conn).Query(ctx, plan)
-		} else {
-			_, err = peerspb.NewPeersClient(conn).Ping(ctx, &peerspb.PingRequest{})
-		}
-		if err != nil && ctx.Err() == nil {
-			return fmt.Errorf("call the leader: %w", err)
-		}
-	}
-	return nil
 }
 
 // A trackerService answers as a node with an empty cache and the caller's ring.
