@@ -69,7 +69,11 @@ func chart(results []*result) string {
 }
 
 func barsOf(w *row) []bar {
-	bars := []bar{{label: "with Pullonce", colour: "#4c8fd0", values: w.Pullonce}}
+	label := "with Pullonce"
+	if w.Compared[0].Name == withoutFault {
+		label = "with the fault" // both pulls use Pullonce
+	}
+	bars := []bar{{label: label, colour: "#4c8fd0", values: w.Pullonce}}
 	for _, s := range w.Compared {
 		bars = append(bars, bar{label: s.Name, colour: "#c4c4c4", values: s.Samples})
 	}

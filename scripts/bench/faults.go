@@ -30,6 +30,8 @@ const (
 	busyPercent = 2
 )
 
+const withoutFault = "without the fault"
+
 // compareFault records a pull with a fault beside the same pull without it.
 func (b *bench) compareFault(r *result, what string, pull func(withFault bool) (rollout, error)) error {
 	var healthy, faulty rollout
@@ -40,8 +42,8 @@ func (b *bench) compareFault(r *result, what string, pull func(withFault bool) (
 	if err != nil {
 		return err
 	}
-	r.add(what, "s", faulty.seconds).compare("without the fault", healthy.seconds)
-	r.add(fromUpstream, "MB", faulty.upstreamMB).compare("without the fault", healthy.upstreamMB)
+	r.add(what, "s", faulty.seconds).compare(withoutFault, healthy.seconds)
+	r.add(fromUpstream, "MB", faulty.upstreamMB).compare(withoutFault, healthy.upstreamMB)
 	return nil
 }
 
