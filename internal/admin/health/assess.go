@@ -108,8 +108,8 @@ func (s *assessment) checkMember(m adminapi.MemberStatus) {
 	s.checkEngine(m.Node)
 	switch {
 	case m.Node.LacksHostedSpace():
-		s.warn(adminapi.WarnDisk, m.ID, "only "+formatBytes(m.Node.Store.FreeBytes)+
-			" of the disk are free, less than hosted.min_free: this server stores no pushed images")
+		s.warn(adminapi.WarnDisk, m.ID, "the disk is full, with "+formatBytes(m.Node.Store.FreeBytes)+
+			" free, less than hosted.min_free: this server stores no pushed images")
 		s.Warnings[len(s.Warnings)-1].Advice = "free disk space on that host, or lower hosted.min_free"
 	case m.Node.Store.IsFull():
 		s.warn(adminapi.WarnDisk, m.ID, fullDiskText(m.Node.Store))
