@@ -136,7 +136,7 @@ func TestSetupOfDocker(t *testing.T) {
 	s.run(`p2pctl doctor --image "" || echo exit $?`, `^× docker .*\n +→ run sudo p2pctl setup docker$`, "^exit 1$")
 	s.run("p2pctl setup docker --dry-run; cmp original"+file, `^\+.*"registry-mirrors"`)
 
-	s.run(documented(t, "docker.md", "sudo (p2pctl setup docker$|docker pull)"),
+	s.run(documented(t, "docker.md", "sudo (p2pctl setup docker$|docker pull alpine)"),
 		"^docker.io +public images only: .*--proxy$",
 		`^\S+ and 10 more not at all: .*only for Docker Hub.*--proxy$`, "^1 file changed")
 	s.awaitServed()
