@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// AddFileServerHost adds a host with an empty Docker, whose mirror is a plain file server on the same host. No registry
-// can be faster. A farm can have one such host.
+// AddFileServerHost adds a host with an empty Docker, whose mirror is a plain file server on the same host. That is
+// the baseline for a pull. A farm can have one such host.
 func (f *Farm) AddFileServerHost(ctx context.Context) (h *Host, err error) {
 	h = &Host{farm: f}
 	if h.host, err = f.net.AddHost(ctx, "files", netfarm.NetworkLink{}); err != nil {

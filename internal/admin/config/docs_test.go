@@ -78,5 +78,5 @@ func sectionTitle(path string) string {
 	if !isSection {
 		return "Pulls"
 	}
-	return strings.ToUpper(section[:1]) + section[1:]
+	return strings.ToUpper(section[:1]) + strings.ReplaceAll(section[1:], "_", " ")
 }
