@@ -2,10 +2,15 @@ package engineconfig
 
 import (
 	"context"
+	"fmt"
+	"net"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 	cri "k8s.io/cri-api/pkg/apis/runtime/v1"
 )
 
@@ -13,12 +18,12 @@ import (
 const maxCRIResponse = 16 << 20
 
 // criStatus returns the status of the runtime with its active configuration, or nil if the engine rejects the call.
-func criStatus(ctx context.Context, socket string) (status *cri.StatusResponse, _ error) {
+func criStatus(ctx context.Context, socket string) (response *cri.StatusResponse, _ error) {
 	err := callSocket(ctx, socket, func(ctx context.Context, conn *grpc.ClientConn) (err error) {
-		status, err = cri.NewRuntimeServiceClient(conn).Status(ctx, &cri.StatusRequest{Verbose: true})
+		response, err = cri.NewRuntimeServiceClient(conn).Status(ctx, &cri.StatusRequest{Verbose: true})
 		return err
 	})
-	return status, err
+	return response, err
 }
 
 // criPull pulls an image as the kubelet does. A pull that the engine rejects is not an error.
@@ -62,26 +67,39 @@ func criImageDirs(ctx context.Context, socket string) (dirs []string, _ error) {
 	return dirs, err
 }
 
-// callSocket runs one gRPC call on a unix socket. It fails only if no server responds in time: a server that rejects
-// the call is running, which is all that some callers want to know.
+// callSocket runs one gRPC call on a unix socket. It fails only if no complete response arrives in time: a server that
+// rejects the call is running, which is all that some callers want to know.
 func callSocket(ctx context.Context, socket string, call func(context.Context, *grpc.ClientConn) error) error {
-	var server peer.Peer
-	conn, err := grpc.NewClient("unix:"+socket, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxCRIResponse), grpc.Peer(&server)))
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	// gRPC would reduce the error of its own dial to text.
+	raw, err := new(net.Dialer).DialContext(ctx, "unix", socket)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = raw.Close() }()
+
+	var trailer metadata.MD
+	conn, err := grpc.NewClient("passthrough:///localhost",
+		grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) { return raw, nil }),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: callTimeout}),
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxCRIResponse), grpc.Trailer(&trailer)))
 	if err != nil {
 		return err
 	}
 	defer func() { _ = conn.Close() }()
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
-	defer cancel()
+
 	err = call(ctx, conn)
 	switch {
 	case err == nil:
 		return nil
 	case ctx.Err() != nil:
 		return ctx.Err()
-	case server.Addr == nil:
-		return err
+	case status.Code(err) == codes.DeadlineExceeded: // the server has noticed it first
+		return context.DeadlineExceeded
+	case len(trailer) > 0: // the error is the server's own
+		return nil
 	}
-	return nil
+	return fmt.Errorf("call %s: %s", socket, status.Convert(err).Message())
 }
