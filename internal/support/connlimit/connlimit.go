@@ -1,8 +1,9 @@
 // Package connlimit bounds the open connections of a port.
 //
 // At a limit, a new connection evicts the oldest idle one, so that nobody can block a port just by holding connections
-// open. When none is idle, it evicts the oldest one that is no longer protected. Otherwise it is refused at once,
-// because a waiting client would not try another source. The user of a Limiter decides what idle means.
+// open. When none is idle, it evicts one that is no longer protected: the one with the fewest bytes, or else the
+// oldest. Otherwise it is refused at once, because a waiting client would not try another source. The user of a Limiter
+// decides what idle means, and whether it counts bytes.
 //
 // All types are safe for concurrent use.
 package connlimit
@@ -22,7 +23,7 @@ type Group struct {
 
 // A Limiter counts connections by group. Its fields must not change after the first use.
 type Limiter struct {
-	// Grace is how long a new connection may be idle before it is the first choice for eviction.
+	// Grace is how long a new connection may be idle, or send little, before that makes it a choice for eviction.
 	Grace time.Duration
 	// Protection is the age below which a busy connection is never evicted.
 	Protection time.Duration
@@ -42,6 +43,7 @@ type Slot struct {
 	element *list.Element // nil once the slot is free
 	since   time.Time
 	isBusy  bool
+	bytes   int64
 }
 
 // Admit returns an idle slot for a new connection, or nil if it is refused. groups lists the narrowest group first. If
@@ -93,7 +95,10 @@ func (l *Limiter) victimIn(g Group) *Slot {
 		case !slices.Contains(s.groups, g):
 		case !s.isBusy && age >= l.Grace:
 			return s
-		case unprotected == nil && age >= l.Protection:
+		case age < l.Protection:
+		case unprotected == nil:
+			unprotected = s
+		case age >= l.Grace && s.bytes < unprotected.bytes:
 			unprotected = s
 		}
 	}
@@ -123,6 +128,14 @@ func (s *Slot) SetBusy() {
 	s.limiter.mu.Lock()
 	defer s.limiter.mu.Unlock()
 	s.isBusy = true
+}
+
+// AddBytes records that the connection has sent n more bytes, which also makes it busy.
+func (s *Slot) AddBytes(n int) {
+	s.limiter.mu.Lock()
+	defer s.limiter.mu.Unlock()
+	s.isBusy = true
+	s.bytes += int64(n)
 }
 
 // SetIdle records that the connection waits for its next request. It then counts as the newest one.

@@ -103,7 +103,7 @@ func (in *incomingConns) close() {
 
 func (c *limitedConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	c.slot.SetBusy()
+	c.slot.AddBytes(n)
 	if victim := c.all.account(c, n); victim != nil {
 		victim.evict()
 	}

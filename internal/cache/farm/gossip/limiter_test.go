@@ -183,6 +183,20 @@ func TestSilentConnectionsAreEvictedFirst(t *testing.T) {
 	})
 }
 
+func TestALongExchangeSurvivesConnectionsThatSendOneByte(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newCrowd(t)
+		member := c.dial("10.0.0.1", message(50_000))
+		for i := range 2 * maxConns {
+			c.dial(fmt.Sprintf("192.0.2.%d", i%100), []byte{encryptedMessage})
+			time.Sleep(time.Millisecond)
+		}
+		if !open(t, member) {
+			t.Error("the member's connection is closed")
+		}
+	})
+}
+
 func TestAnIPv6NetworkCountsAsOneAddress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCrowd(t)
