@@ -60,7 +60,11 @@ func (a *app) createToken(ctx context.Context, server bool, expires time.Duratio
 	if node, err := a.client.Node(ctx, a.queryTimeout()); err == nil && node.Addresses.Gossip != "" {
 		address = node.Addresses.Gossip
 	}
-	a.inform("on each new host, write it to a file and run: p2pctl join %s --token-file FILE", address)
+	command := "p2pctl join " + address + " --token-file FILE"
+	if server {
+		command += " --server"
+	}
+	a.inform("on each new host, write it to a file and run: %s", command)
 	return nil
 }
 

@@ -59,6 +59,7 @@ func (r *release) build(ctx context.Context, system, arch string) (dir string, e
 	if _, err := os.Stat(dir); err == nil {
 		return dir, nil
 	}
+	fmt.Fprintf(r.stdout, "building the programs for %s/%s; the first time takes minutes\n", system, arch)
 	ldflags := "-s -w -X github.com/pullonce/pullonce/internal/support/version.release=" + r.version
 	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags", ldflags, "-o", dir + "/", "./cmd/p2pctl"}
 	if system == "linux" {

@@ -20,6 +20,7 @@ import (
 const (
 	daemonFile     = "daemon.json"
 	dockerCertsDir = "/etc/docker/certs.d" // Podman reads it too
+	proxyAdvice    = "the experimental proxy changes that: p2pctl setup docker --proxy"
 )
 
 // planDocker returns the changes that make m the first of registry-mirrors in daemon.json, and the first host in the
@@ -94,7 +95,7 @@ func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 	hasContainerdStore := slices.Contains(i.DriverStatus, [2]string{"driver-type", "io.containerd.snapshotter.v1"})
 	switch {
 	case !hasContainerdStore || !i.isAtLeast(28, 0):
-		return "this Docker has mirrors only for Docker Hub; run p2pctl setup docker --proxy"
+		return "this Docker has mirrors only for Docker Hub; " + proxyAdvice
 	case !isFromSetup(own.Text, m):
 		return ""
 	case e.isProxied(i, registry) && !hasDefault: // with a mirror, Docker tries each request without its login first
@@ -111,7 +112,7 @@ func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 func dockerRoute(e Engine, info dockerInfo, m Mirror, registry string) Route {
 	public := Route{
 		Registry: registry, Reach: PublicOnly,
-		Reason: "Docker gives a mirror no login; run p2pctl setup docker --proxy",
+		Reason: "Docker gives a mirror no login; " + proxyAdvice,
 	}
 	reason := info.whyNoHostsFile(e, m, registry)
 	switch {
