@@ -86,8 +86,11 @@ func (m *Machine) Run(ctx context.Context, script string) (string, error) {
 	if err != nil {
 		return "", err
 	}
+	// A shell forks in place of nsenter, which would stop for good when its child is stopped. systemd stops all
+	// processes during a reboot, and the reboot hangs until each has been reaped.
 	return m.host.Run(ctx, Spec{Name: "run", Args: []string{
-		"nsenter", "--target", strconv.Itoa(pid), "--mount", "--uts", "--ipc", "--pid", "--root", "--wd",
+		"nsenter", "--target", strconv.Itoa(pid), "--mount", "--uts", "--ipc", "--pid", "--root", "--wd", "--no-fork",
+		"sh", "-c", `"$@"; exit`, "parent",
 		"env", "-i", "PATH=/usr/sbin:/usr/bin:/sbin:/bin", "HOME=/root", "DEBIAN_FRONTEND=noninteractive", "sh", "-c",
 		script,
 	}})
