@@ -119,7 +119,7 @@ func (a *app) removeToken(ctx context.Context, id string, yes bool) error {
 	return nil
 }
 
-// confirmLockout asks the operator if hosts still use the token with this ID.
+// confirmLockout asks the operator before a token is removed that hosts still use. For an unused one it asks nothing.
 func (a *app) confirmLockout(ctx context.Context, id string) error {
 	list, err := a.client.Hosts(ctx, a.queryTimeout())
 	var names []string

@@ -149,7 +149,7 @@ func (c *Catalog) mayFound() error {
 	return nil
 }
 
-// founder returns the lowest ID among this server and the live servers that it knows.
+// founder returns the server that may create the catalog: the lowest ID among this one and the live ones it knows.
 func (c *Catalog) founder() string { return slices.Min(append(c.members.liveServers(), c.cfg.Node)) }
 
 // found starts a new catalog with the given content, and with this server as its only voter. The caller is inside

@@ -35,7 +35,7 @@ func criPull(ctx context.Context, socket, image string) error {
 	})
 }
 
-// probeCRI is probe for the engine at e.Socket.
+// probeCRI tests through CRI that the engine's pulls from registry reach the node. If not, it returns ErrInactive.
 func (e Engine) probeCRI(ctx context.Context, m Mirror, registry string) error {
 	return probe(ctx, m, registry, func(ctx context.Context, image string, begin func()) error {
 		begin()

@@ -48,7 +48,7 @@ func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 	return append([]Change{c}, files...), err
 }
 
-// undoDocker returns the changes that remove the node from daemon.json and of all hosts.toml files.
+// undoDocker returns the changes that remove the node from daemon.json and from all hosts.toml files.
 func undoDocker(e Engine, r record) ([]Change, error) {
 	changes, err := r.removeMirrors(func(text string) (string, error) {
 		mirrors, err := dockerMirrors(text)
