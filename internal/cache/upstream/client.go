@@ -16,6 +16,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/support/iolock"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/support/recent"
 )
@@ -42,6 +43,7 @@ type registry struct {
 	lastChallenge   challengeMemory
 	challengeProbes *rate.Limiter // pings that look for a challenge, at a registry that has never sent one
 	banProbes       *rate.Limiter // pings that tell a refused address from a refused credential
+	checkingBan     iolock.Mutex
 	canary          singleflight.Group
 
 	blobSlots, otherSlots requestSlots

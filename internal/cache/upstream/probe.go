@@ -99,6 +99,19 @@ func (c *Client) startProbe(ctx context.Context, wait time.Duration) *probe {
 	return p
 }
 
+// checkBan updates IsBanned after status 403. It blocks, because the caller would otherwise take a ban of this host for
+// the refusal of its content.
+func (c *Client) checkBan(ctx context.Context) {
+	c.checkingBan.Lock()
+	defer c.checkingBan.Unlock()
+	if !c.banProbes.Allow() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, c.Patience())
+	defer cancel()
+	_ = c.sendProbe(ctx) // silence is no ban
+}
+
 // IsBanned reports whether the upstream refuses every request from this host's address.
 func (c *Client) IsBanned() bool {
 	c.health.mu.Lock()

@@ -110,12 +110,12 @@ func (c *Client) noteHealth(ctx context.Context, kind requestKind, began time.Ti
 		c.health.record(kind, began, err)
 		_, hasNoPath := errors.AsType[*pathError](err)
 		isCutOff := hasNoPath && !c.health.respondedWithin(time.Since(began))
-		mayBeBanned := errors.Is(err, oci.ErrDenied) && c.banProbes.Allow()
 		if kind != kindPing && isCutOff {
 			c.health.noteNeed()
-		}
-		if kind != kindPing && (isCutOff || mayBeBanned) {
 			c.startProbe(ctx, c.Patience())
+		}
+		if kind != kindPing && errors.Is(err, oci.ErrDenied) {
+			c.checkBan(ctx)
 		}
 		return
 	}
