@@ -534,7 +534,9 @@ type DocumentRequest struct {
 	Token      string                 `protobuf:"bytes,9,opt,name=token,proto3" json:"token,omitempty"`                              // allows pulls from the repository at the upstream
 	Anonymous  bool                   `protobuf:"varint,10,opt,name=anonymous,proto3" json:"anonymous,omitempty"`                    // accept only a response that any client may see
 	// The server only tries the token; private in the reply says that it allows pulls from the repository.
-	CheckToken    bool `protobuf:"varint,11,opt,name=check_token,json=checkToken,proto3" json:"check_token,omitempty"`
+	CheckToken bool `protobuf:"varint,11,opt,name=check_token,json=checkToken,proto3" json:"check_token,omitempty"`
+	// With KIND_STAT_BLOB: no client waits for the blob. The reply has no digest if only a download could confirm it.
+	Background    bool `protobuf:"varint,12,opt,name=background,proto3" json:"background,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -642,6 +644,13 @@ func (x *DocumentRequest) GetAnonymous() bool {
 func (x *DocumentRequest) GetCheckToken() bool {
 	if x != nil {
 		return x.CheckToken
+	}
+	return false
+}
+
+func (x *DocumentRequest) GetBackground() bool {
+	if x != nil {
+		return x.Background
 	}
 	return false
 }
@@ -898,7 +907,7 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x18\n" +
 	"\adigests\x18\x02 \x03(\tR\adigests\"(\n" +
 	"\fMayDropReply\x12\x18\n" +
-	"\adigests\x18\x01 \x03(\tR\adigests\"\xe4\x03\n" +
+	"\adigests\x18\x01 \x03(\tR\adigests\"\x84\x04\n" +
 	"\x0fDocumentRequest\x12:\n" +
 	"\x04kind\x18\x01 \x01(\x0e2&.pullonce.tracker.DocumentRequest.KindR\x04kind\x12\x1a\n" +
 	"\bupstream\x18\x02 \x01(\tR\bupstream\x12\x1e\n" +
@@ -915,7 +924,10 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\tanonymous\x18\n" +
 	" \x01(\bR\tanonymous\x12\x1f\n" +
 	"\vcheck_token\x18\v \x01(\bR\n" +
-	"checkToken\"\x8a\x01\n" +
+	"checkToken\x12\x1e\n" +
+	"\n" +
+	"background\x18\f \x01(\bR\n" +
+	"background\"\x8a\x01\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10KIND_RESOLVE_TAG\x10\x01\x12\x15\n" +

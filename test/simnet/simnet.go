@@ -73,6 +73,7 @@ type Host struct {
 	disconnected               bool
 	dropsUDP                   bool
 	upBusyUntil, downBusyUntil time.Time
+	received                   int64 // bytes
 	listeners                  map[endpoint]*listener
 	packetConns                map[endpoint]*packetConn
 	lastPort                   uint16
@@ -248,6 +249,7 @@ func (h *Host) transmit(to *Host, bytes int) time.Time {
 	queue := func(busyUntil time.Time, rate int64) time.Time {
 		return later(now, busyUntil).Add(time.Duration(bytes) * time.Second / time.Duration(rate))
 	}
+	to.received += int64(bytes)
 	h.upBusyUntil = queue(h.upBusyUntil, h.networkLink.Up)
 	to.downBusyUntil = queue(to.downBusyUntil, to.networkLink.Down)
 	n, pair := h.network, [2]*Host{h, to}
@@ -255,6 +257,13 @@ func (h *Host) transmit(to *Host, bytes int) time.Time {
 		n.pathBusyUntil[pair] = queue(n.pathBusyUntil[pair], rate)
 	}
 	return later(n.pathBusyUntil[pair], later(h.upBusyUntil, to.downBusyUntil))
+}
+
+// Received returns the number of bytes that have crossed the host's link towards it, whether or not it has read them.
+func (h *Host) Received() int64 {
+	h.network.mu.Lock()
+	defer h.network.mu.Unlock()
+	return h.received
 }
 
 func later(a, b time.Time) time.Time {

@@ -52,6 +52,7 @@ func encodeQuery(q Query) *trackerpb.DocumentRequest {
 		Kind: trackerpb.DocumentRequest_Kind(q.Kind), Upstream: q.Repository.Upstream, Repository: q.Repository.Path,
 		Reference: q.Reference.String(), N: int32(q.N), Last: q.Last, Accept: q.Accept,
 		Anonymous: q.Anonymous, Token: q.Token, CheckToken: q.CheckToken, CachedOnly: q.CachedOnly,
+		Background: q.Background,
 	}
 }
 
@@ -76,7 +77,7 @@ func parseQuery(q *trackerpb.DocumentRequest) (Query, error) {
 	return Query{
 		Kind: Kind(q.GetKind()), Repository: repo, Reference: ref, N: int(max(0, q.GetN())), Last: q.GetLast(),
 		Accept: q.GetAccept(), Anonymous: q.GetAnonymous(), Token: q.GetToken(), CheckToken: q.GetCheckToken(),
-		CachedOnly: q.GetCachedOnly(),
+		CachedOnly: q.GetCachedOnly(), Background: q.GetBackground(),
 	}, nil
 }
 

@@ -196,6 +196,13 @@ func (b *blobs) openLocked(d oci.Digest) (*entry, *os.File, error) {
 	return e, f, err
 }
 
+// Touch counts as a use of the blob d, if it is stored, so that it is evicted later. It does not wait for the disk.
+func (b *blobs) Touch(d oci.Digest) {
+	if e, err := b.find(d); err == nil {
+		b.touch(e)
+	}
+}
+
 // touch sets the last use of e to the current time, in memory only. It ignores further uses within lastUseSeconds.
 // savePending writes the times to the index later.
 func (b *blobs) touch(e *entry) {

@@ -47,9 +47,7 @@ func (s *Store) FlushManifest(d oci.Digest) error {
 // if the blob is too large for a manifest.
 func (s *Store) Manifest(d oci.Digest) (mediaType string, raw []byte, err error) {
 	if m := s.blobs.manifests.get(d); m != nil {
-		if e, err := s.blobs.find(d); err == nil {
-			s.blobs.touch(e)
-		}
+		s.Touch(d)
 		return m.mediaType, m.raw, nil
 	}
 	b, err := s.Open(d)

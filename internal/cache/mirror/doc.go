@@ -21,8 +21,8 @@
 //	refusals.go    what is still served after the upstream has refused it
 //	identities.go  chooses the credential for a request
 //
-// body.go and ranges.go send the bytes of a blob, and prefetch.go fetches layers before the client requests them. No
-// read returns a blocked digest (plan.go).
+// body.go and ranges.go send the bytes of a blob, and prefetch.go fetches layers before the client requests them.
+// skipped.go looks after the layers that an engine already has. No read returns a blocked digest (plan.go).
 //
 // Package transfer moves blobs between nodes, and package registryapi speaks HTTP with clients. All types are safe for
 // concurrent use unless they say otherwise.

@@ -20,6 +20,8 @@ type rights struct {
 	credentials bool   // others may be used too, and the result may be private
 	remote      bool   // the lookup is for another node, so only token may be used
 	token       string // allows pulls from the repository; a secret. It serves one query, and is not kept
+
+	leavesNoRefusal bool // a refusal does not make the repository count as private
 }
 
 // The rights of this node's own lookups: for every client, and for one whose permission is checked.
@@ -83,10 +85,13 @@ func (u *Upstreams) tryIdentities(
 		e, err = request(who, client.As(who.Identity))
 		if who.anonymous {
 			anonymousErr = err
+		}
+		if who.anonymous && !r.leavesNoRefusal {
 			u.noteAnonymous(k, err)
 		}
 		if err == nil {
-			if isMissing(anonymousErr) && !k.isList() { // the upstream hides the repository
+			isHidden := isMissing(anonymousErr) && !k.isList()
+			if isHidden && !r.leavesNoRefusal {
 				u.refusals.Set(k.repo, refusal{anonymousErr, sent})
 			}
 			e.At, e.Private, e.Shared = sent, !who.anonymous && !isPublic(), who.shared

@@ -81,6 +81,7 @@ type Mirror struct {
 	served    *servedManifests
 	repoLinks RepoLinks
 	prefetch  *prefetcher
+	skipped   *skippedLayers
 	coverage  *coverage
 	requests  *sharedRequests
 }
@@ -106,6 +107,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 		failures: lru.New[cacheKey, error](maxRepositories, failureTTL),
 	}
 	m.access = newAccessControl(m.names)
+	m.skipped = newSkippedLayers(m.names)
 	m.prefetch = newPrefetcher(cfg, m.store, m.swarms, m.served, m.ring, log)
 	parts.Upstreams.needsProof = m.names.needsProof
 	return m
@@ -138,6 +140,7 @@ func keepWaiting(ctx context.Context, timeout time.Duration) (done func()) {
 // with transfer.ErrStopped. It may be called twice.
 func (m *Mirror) Stop() {
 	m.prefetch.stop()
+	m.skipped.work.stop()
 	m.names.proofs.stop()
 	m.requests.stop()
 }

@@ -107,7 +107,11 @@ func (p *prefetcher) fetch(ctx context.Context, layer transfer.Want) {
 		return
 	}
 	key := layer.Repository.String() + "@" + layer.Digest.String()
-	_, _ = p.fetches.join(ctx, key, func(ctx context.Context) (any, error) { return nil, p.fetchLayer(ctx, layer) })
+	p.fetches.start(ctx, key, func(ctx context.Context) {
+		if err := p.fetchLayer(ctx, layer); err != nil {
+			p.log.Debug("cannot prefetch a layer", slog.String("digest", layer.Digest.String()), slog.Any("error", err))
+		}
+	})
 }
 
 // fetchLayer blocks until a layer is on this node. It skips the layer when maxPrefetches others are being fetched.
@@ -123,10 +127,7 @@ func (p *prefetcher) fetchLayer(ctx context.Context, layer transfer.Want) error 
 		return err
 	}
 	defer func() { _ = h.Close() }()
-	if err = h.Stored(ctx); err != nil {
-		p.log.Debug("cannot prefetch a layer", slog.String("digest", layer.Digest.String()), slog.Any("error", err))
-	}
-	return err
+	return h.Stored(ctx)
 }
 
 // noteReceived records that this host's container engine is receiving the blob d. Because the engine will not request

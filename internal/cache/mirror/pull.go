@@ -75,6 +75,9 @@ func (m *Mirror) Manifest(
 	if blocked := m.CheckBlocked(repo, cmp.Or(ref.Digest, out.Digest)); blocked != nil {
 		return Manifest{}, blocked
 	}
+	if err == nil {
+		m.skipped.noteManifest(ctx, out.Digest)
+	}
 	return out, err
 }
 
@@ -93,6 +96,7 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 		m.reportFailure(ctx, src.repository(), d, err)
 		return nil, err
 	}
+	m.skipped.noteBlob(ctx, src.repository(), d)
 	if !ranged {
 		layer := transfer.Want{Repository: src.repository(), Digest: d, Anonymous: m.access.isAnonymous(ctx, repo)}
 		m.prefetch.start(ctx, layer, time.Since(start))

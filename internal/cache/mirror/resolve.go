@@ -36,6 +36,9 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 		return probeCredential(ctx, client.As(upstream.ClientIdentity(bearer(q.Token))), k)
 	}
 
+	if q.Background && k.kind == tracker.StatBlob {
+		return m.skipped.resolve(ctx, k)
+	}
 	r := withoutCredentials
 	if !q.Anonymous {
 		r = rights{credentials: true, remote: true, token: q.Token}
@@ -132,7 +135,16 @@ func (n *resolver) fetch(ctx context.Context, k cacheKey, r rights) (entry, erro
 	if k.kind == tracker.GetManifest {
 		return n.fetchManifest(ctx, k, r)
 	}
-	e, err := n.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (e entry, err error) {
+	e, err := n.queryUpstream(ctx, k, r)
+	if err != nil {
+		return entry{}, err
+	}
+	return e, n.prove(ctx, k, r, e)
+}
+
+// queryUpstream returns the upstream's response for a tag, a blob or a list, which may still need a proof.
+func (n *resolver) queryUpstream(ctx context.Context, k cacheKey, r rights) (entry, error) {
+	return n.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (e entry, err error) {
 		switch k.kind {
 		case tracker.ResolveTag:
 			return headManifest(ctx, c, k)
@@ -146,8 +158,4 @@ func (n *resolver) fetch(ctx context.Context, k cacheKey, r rights) (entry, erro
 		}
 		return e, err
 	})
-	if err != nil {
-		return entry{}, err
-	}
-	return e, n.prove(ctx, k, r, e)
 }

@@ -98,6 +98,14 @@ func (s *sharedRequests) join(
 	return r, nil
 }
 
+// start runs work in the background, unless work with that key is running or s has stopped.
+func (s *sharedRequests) start(ctx context.Context, key string, work func(context.Context)) {
+	_, _ = s.join(ctx, key, func(ctx context.Context) (any, error) {
+		work(ctx)
+		return struct{}{}, nil
+	})
+}
+
 func (r *sharedRequest) leave() {
 	r.all.mu.Lock()
 	defer r.all.mu.Unlock()

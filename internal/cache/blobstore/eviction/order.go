@@ -3,6 +3,8 @@ package eviction
 import (
 	"cmp"
 	"slices"
+	"sort"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
 )
@@ -57,4 +59,22 @@ func sizeOf(all []Candidate) (bytes int64) {
 		bytes += c.Size
 	}
 	return bytes
+}
+
+// olderHalf returns the sorted candidates that lie mostly within the first half of their bytes.
+func olderHalf(all []Candidate) []Candidate {
+	rest := sizeOf(all) / 2
+	for i, c := range all {
+		if c.Size/2 >= rest {
+			return all[:i]
+		}
+		rest -= c.Size
+	}
+	return all
+}
+
+// splitAt splits sorted candidates into those that were last used before t, and the others.
+func splitAt(all []Candidate, t time.Time) (before, since []Candidate) {
+	i := sort.Search(len(all), func(i int) bool { return all[i].LastUse >= t.Unix() })
+	return all[:i], all[i:]
 }

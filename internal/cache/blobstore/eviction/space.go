@@ -28,6 +28,9 @@ import (
 const (
 	maxBatch    = 64       // blobs in one call of MayEvict
 	reliefBytes = 64 << 20 // bytes that are freed when the disk is full although the budget is not
+
+	// recentUse is how long after its last use a blob may still be wanted by the next host of a deployment.
+	recentUse = 10 * time.Minute
 )
 
 // A Config holds the limits in bytes, and the callbacks. A limit of 0 means none.
@@ -73,14 +76,15 @@ type Space struct {
 
 	kept atomic.Pointer[map[oci.Digest]int64] // see Keep
 
-	lastOversize atomic.Pointer[arrival] // see LastOversize
+	lastOversize atomic.Pointer[sample] // see LastOversize
+	stuck        atomic.Pointer[sample] // the cache, when Evict has last left it above the high mark; or nil
 
 	cached, oversize, hosted atomic.Int64 // bytes that are reserved and that no source counts yet
 	evicted                  atomic.Int64 // blobs
 }
 
-// An arrival is the size of a blob in bytes, and the time when it began to arrive.
-type arrival struct {
+// A sample is a size in bytes at some time.
+type sample struct {
 	size int64
 	at   time.Time
 }
@@ -187,7 +191,7 @@ func (s *Space) Reserve(need int64, keep oci.Digest) (release func(), err error)
 	counter := &s.cached
 	if s.isOversize(need) {
 		counter = &s.oversize
-		s.lastOversize.Store(&arrival{need, time.Now()})
+		s.lastOversize.Store(&sample{need, time.Now()})
 	}
 	release, err = s.reserve(counter, need, keep, func() int64 { return s.overDisk(1) })
 	if err != nil {
@@ -276,37 +280,58 @@ func (s *Space) Relieve(cause error, keep oci.Digest) (retry bool) {
 }
 
 // Evict deletes cached blobs down to the low mark once they exceed the high mark or the disk has too little free space.
-// It consults Config.MayEvict first, so that the farm keeps its last copy of a blob: a blob that MayEvict does not
-// approve is deleted only if the cache would otherwise exceed its limit. Evict stops early when ctx ends. It logs and
-// skips blobs that cannot be deleted.
+// Age comes first: only within the older half do blobs that other nodes have go before the farm's last copies. Evict
+// stops early when ctx ends. It logs and skips blobs that cannot be deleted.
 func (s *Space) Evict(ctx context.Context) {
 	s.evictOversize()
-	if s.excess(s.cfg.HighMark) == 0 {
+	if s.excess(s.cfg.HighMark) == 0 || s.isStuck() {
 		return
 	}
 	over := s.excess(s.cfg.LowMark)
-	var refused []Candidate
-	for rest := s.candidates(oci.Digest{}); over > 0 && len(rest) > 0; {
-		if ctx.Err() != nil {
-			return
+	over -= s.freeRedundant(ctx, olderHalf(s.candidates(oci.Digest{})), over)
+	if ctx.Err() != nil {
+		return
+	}
+	if over > 0 {
+		// Any of these may be a last copy, so recent ones go only above the limit.
+		old, recent := splitAt(s.candidates(oci.Digest{}), time.Now().Add(-recentUse))
+		if s.free(old, over) < over {
+			s.free(recent, s.excess(1))
 		}
-		batch := nextBatch(rest, over)
-		rest = rest[len(batch):]
+	}
+	s.stuck.Store(nil)
+	if s.excess(s.cfg.HighMark) > 0 {
+		s.stuck.Store(&sample{s.usage().Cached, time.Now()})
+	}
+}
+
+// isStuck reports whether Evict would only repeat its last questions to Config.MayEvict, because the cache has neither
+// changed nor aged (P10).
+func (s *Space) isStuck() bool {
+	last := s.stuck.Load()
+	if last == nil || s.Full() {
+		return false
+	}
+	return last.size == s.usage().Cached && time.Since(last.at) < recentUse
+}
+
+// freeRedundant is like free, but skips the whole blobs that Config.MayEvict does not approve.
+func (s *Space) freeRedundant(ctx context.Context, all []Candidate, bytes int64) (freed int64) {
+	for freed < bytes && len(all) > 0 && ctx.Err() == nil {
+		batch := nextBatch(all, bytes-freed)
+		all = all[len(batch):]
 		allowed := s.mayEvict(ctx, batch)
 		for _, c := range batch {
 			switch {
 			case !c.Partial && !allowed[c.Digest]:
-				refused = append(refused, c)
 			case s.evict(c):
-				over -= c.Size
+				freed += c.Size
 			case !c.Partial && s.cfg.OnSpare != nil:
 				s.cfg.OnSpare(c.Digest)
 			}
 		}
 	}
-	if over > 0 {
-		s.free(refused, s.excess(1))
-	}
+	return freed
 }
 
 // nextBatch returns the shortest prefix of all that frees the given number of bytes, up to maxBatch candidates. The

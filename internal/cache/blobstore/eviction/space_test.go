@@ -7,6 +7,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/cache/blobstore/eviction"
 	"github.com/pullonce/pullonce/internal/cache/oci"
@@ -119,17 +121,45 @@ func TestAReservationCountsUntilItIsReleased(t *testing.T) {
 	}
 }
 
-func TestEvictStopsAtTheLowMarkAndAsksBefore(t *testing.T) {
-	b := blobs{"a": {Size: 30, LastUse: 1}, "b": {Size: 30, LastUse: 2}, "c": {Size: 35, LastUse: 3}}
+func TestEvictAsksAboutTheOlderHalfAndThenTakesTheOldest(t *testing.T) {
+	b := blobs{}
+	for i, name := range []string{"a", "b", "c", "d", "e", "f"} {
+		b[name] = eviction.Candidate{Size: 16, LastUse: int64(i)}
+	}
 	s := newSpace(b, func(c *eviction.Config) {
+		c.LowMark = 0.7
 		c.MayEvict = func(_ context.Context, all []oci.Digest) []oci.Digest {
-			return slices.DeleteFunc(all, func(d oci.Digest) bool { return d == digest("a") })
+			return slices.DeleteFunc(all, func(d oci.Digest) bool { return d == digest("a") || d == digest("b") })
 		}
 	})
 	s.Evict(t.Context())
-	if got := b.names(); !slices.Equal(got, []string{"a"}) {
-		t.Errorf("left %v; want the blob that MayEvict refused", got)
+	if got, want := b.names(), []string{"b", "d", "e", "f"}; !slices.Equal(got, want) {
+		t.Errorf("left %v; want %v", got, want)
 	}
+}
+
+func TestARecentLastCopyGoesOnlyAboveTheLimit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		now, questions := time.Now().Unix(), 0
+		b := blobs{"a": {Size: 20, LastUse: now - 3}, "b": {Size: 50, LastUse: now - 2}, "c": {Size: 45, LastUse: now}}
+		s := newSpace(b, func(c *eviction.Config) {
+			c.MayEvict = func(context.Context, []oci.Digest) []oci.Digest {
+				questions++
+				return nil
+			}
+		})
+		for range 10 {
+			s.Evict(t.Context())
+			time.Sleep(time.Minute)
+		}
+		if got := b.names(); !slices.Equal(got, []string{"b", "c"}) || questions != 1 {
+			t.Errorf("left %v after %d questions; want b and c after one", got, questions)
+		}
+		s.Evict(t.Context())
+		if got := b.names(); !slices.Equal(got, []string{"c"}) {
+			t.Errorf("left %v after ten minutes; want c", got)
+		}
+	})
 }
 
 func TestABlobThatIsPinnedAfterTheQuestionIsReportedAsSpared(t *testing.T) {

@@ -1,0 +1,103 @@
+package farmtest
+
+import (
+	"net/http"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/cache/mirror"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// pullSkipping pulls r at all nodes, with engines that already have the given layers. It returns when the lookups in
+// the background have ended.
+func pullSkipping(t *testing.T, f *testfarm.Farm, r release, layers ...[]byte) {
+	t.Helper()
+	for _, n := range f.Nodes {
+		engine := layerStore{}
+		for _, layer := range layers {
+			engine[testfarm.Sum256(layer)] = true
+		}
+		testfarm.NoError(t, engine.pull(t.Context(), n, r))
+		time.Sleep(5 * time.Second)
+	}
+}
+
+// P15.
+func TestALayerThatTheEngineSkippedIsServedInAnOutage(t *testing.T) {
+	t.Parallel()
+	base, top := testfarm.RandomBytes(1, 1<<20), testfarm.RandomBytes(2, kB)
+	for name, c := range map[string]struct {
+		repo   string
+		layers [][]byte
+	}{
+		"public":                  {"team/b", [][]byte{base, top}},
+		"shared":                  {testfarm.SecretRepo, [][]byte{base, top}},
+		"only the config differs": {"team/b", [][]byte{base}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1},
+					testfarm.MirrorLogin, func(c *node.Config) { share(t, c, testfarm.SecretRepo) }).Farm
+				pullAll(t, putRelease(t, f, "team/a", base), f.Nodes...)
+				f.Hub.Reset()
+				b := putRelease(t, f, c.repo, c.layers...)
+				pullSkipping(t, f, b, base)
+				if got := f.Hub.Stats().Blobs[testfarm.Sum256(base).String()]; got != (hub.BlobStats{Heads: 1}) {
+					t.Errorf("requests for the skipped layer = %+v; want one HEAD for the farm", got)
+				}
+				f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
+				pullAll(t, b, f.Nodes...)
+			})
+		})
+	}
+}
+
+// P17.
+func TestAFailedLookupOfASkippedLayerHasNoConsequences(t *testing.T) {
+	t.Parallel()
+	for _, status := range []int{401, 403, 404, 429, 503} {
+		t.Run(strconv.Itoa(status), func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				longMemory := testfarm.ChangeUpstream(func(u *mirror.Upstream) { u.TagTTL = time.Minute })
+				f := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 3}, longMemory).Farm
+				first, second := []byte("first"), []byte("second")
+				r := putRelease(t, f, "team/app", first, second, []byte("top"))
+				f.Hub.MustFault(hub.Fault{Ref: testfarm.Sum256(first).String(), Do: hub.Status, Status: status})
+				pullSkipping(t, f, r, first, second)
+
+				stats := f.Hub.Stats()
+				if stats.Faulted == 0 || stats.Faulted > 5 { // one HEAD, the three retries of every request, and GET
+					t.Errorf("%d requests have failed; want those of one lookup", stats.Faulted)
+				}
+				if got := stats.Blobs[testfarm.Sum256(second).String()]; got != (hub.BlobStats{}) {
+					t.Errorf("requests for the next layer = %+v; want none", got)
+				}
+				testfarm.NoError(t, f.Hub.ClearFault(""))
+				pullAll(t, r, f.Nodes...)
+			})
+		})
+	}
+}
+
+// P6.
+func TestASkippedLayerThatNeedsAProofIsNeitherDownloadedNorLinked(t *testing.T) {
+	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+		secret, next := []byte("secret"), []byte("next")
+		m.Want(http.StatusOK, "alice", m.PushBlob(string(secret)), m.Agent)
+		pullAll(m.T, putRelease(m.T, m.Farm, "team/a", next), m.Agent)
+		m.Hub.Reset()
+		pullSkipping(m.T, m.Farm, putRelease(m.T, m.Farm, "team/b", secret, next, []byte("top")), secret, next)
+		if got := testfarm.UpstreamBytes(m.Farm, testfarm.Sum256(secret)); got != 0 {
+			m.T.Errorf("the upstream sent %d bytes of a layer that nobody has requested; want none", got)
+		}
+		m.Fail(http.StatusServiceUnavailable)
+		if m.Agent.Pull(m.T.Context(), "team/b", testfarm.Sum256(secret)) == nil {
+			m.T.Error("a private layer is readable through a repository that has not proven it")
+		}
+		testfarm.PullAt(m.T, "team/b", testfarm.Sum256(next), m.Agent)
+	})
+}
