@@ -60,6 +60,10 @@ func figures() []figure {
 			runTime: 50 * time.Second, measure: measureIdle,
 		},
 		{
+			name: "many-blobs", about: "CPU and memory of a node that starts with 50,000 tiny blobs",
+			runTime: 60 * time.Second, measure: measureManyBlobs,
+		},
+		{
 			name: "puppets", about: "CPU and memory of a layer's owner while 1,000 emulated members pull it",
 			runTime: 40 * time.Second, measure: measurePuppets,
 		},

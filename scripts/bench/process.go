@@ -63,12 +63,16 @@ func awaitIdle(ctx context.Context, nodes []*procfarm.Node) error {
 
 // memoryOf returns a node's RssAnon in MiB, which leaves out the page cache.
 func memoryOf(n *procfarm.Node) (float64, error) {
+	status, err := processStatus(n)
+	return float64(status.RssAnon) / mib, err
+}
+
+func processStatus(n *procfarm.Node) (procfs.ProcStatus, error) {
 	p, err := procfs.NewProc(n.PID())
 	if err != nil {
-		return 0, err
+		return procfs.ProcStatus{}, err
 	}
-	status, err := p.NewStatus()
-	return float64(status.RssAnon) / mib, err
+	return p.NewStatus()
 }
 
 // watchMemory samples a node's memory until stop is called, which returns the highest value in MiB.
