@@ -44,6 +44,8 @@ type blobSwarm struct {
 	local    *localBlob
 	children children
 	reader   atomic.Pointer[upstreamRead] // not nil in the state reading
+	// fromUpstream is set while this node reads the upstream, and stays set if that completes the blob.
+	fromUpstream atomic.Bool
 
 	// Events for run.
 	ticks      chan struct{}      // the swarm is due for a check

@@ -132,7 +132,11 @@ func (s *blobSwarm) readUpstream(ctx context.Context, claim *tracker.Claim, read
 	ctx, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
 	s.readers <- &upstreamRead{reader, stop}
+	s.fromUpstream.Store(true)
 	err := reader.Run(ctx)
+	if err != nil && !s.local.isWhole() {
+		s.fromUpstream.Store(false)
+	}
 	if errors.Is(err, oci.ErrUnavailable) && !s.demand.IsHosted() { // other nodes learn only the kind of the error
 		s.log.Warn("cannot read a blob from the upstream", slog.Any("error", err))
 	}

@@ -30,6 +30,8 @@ type Handle struct {
 	size    int64        // as reported to the client; 0 until then
 	sent    bool         // the client may have received bytes
 	list    *piece.List  // of the last bytes from a swarm; nil before the first
+
+	wasWhole bool // this node had the whole blob when the client asked
 }
 
 // A blobReader reads the blob's file for one client. One of whole and partial is set.
@@ -49,14 +51,15 @@ const (
 	FromUpstream
 )
 
-// Source returns where the blob comes from now.
+// Source returns where the blob comes from. The end of the fetch does not change that, because a small blob is whole
+// before its client gets the first byte.
 func (h *Handle) Source() Source {
 	switch {
 	case h.through != nil:
 		return h.through.source()
-	case h.swarm.local.isWhole():
+	case h.wasWhole:
 		return FromDisk
-	case h.swarm.reader.Load() != nil:
+	case h.swarm.fromUpstream.Load():
 		return FromUpstream
 	}
 	return FromPeer

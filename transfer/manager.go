@@ -125,7 +125,7 @@ func (mgr *Manager) Get(w Want) (*Handle, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Handle{manager: mgr, want: w, swarm: s}, nil
+	return &Handle{manager: mgr, want: w, swarm: s, wasWhole: s.local.isWhole()}, nil
 }
 
 // swarm returns the swarm of a blob, and starts one if the last cannot take another user. The caller counts as a user

@@ -4,6 +4,7 @@ import (
 	"net/http"
 	"os"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/test/testfarm"
@@ -69,5 +70,25 @@ func TestAHealedAnswerIsCountedWithWhatCameFromDisk(t *testing.T) {
 		if got := n.Metric("p2pd_mirror_repaired_answers_total"); got != 1 {
 			t.Errorf("%v answers were counted as healed; want 1", got)
 		}
+	})
+}
+
+func TestALayerOfOnePieceIsCountedByItsSource(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2})
+		owner, other := f.Nodes[0], f.Nodes[1]
+		d := testfarm.PutOwnedBy(t, f, owner, 832, 1000)
+		pull := func(n *testfarm.Node, want [3]int64) {
+			t.Helper()
+			testfarm.PullAt(t, testfarm.AppRepo, d, n)
+			time.Sleep(time.Second)
+			s := n.MustStatus().Served
+			if got := [3]int64{s.Disk.Bytes, s.Peer.Bytes, s.Upstream.Bytes}; got != want {
+				t.Errorf("bytes from disk, peers and upstream at %s = %v; want %v", n.Name(), got, want)
+			}
+		}
+		pull(owner, [3]int64{0, 0, 1000})
+		pull(other, [3]int64{0, 1000, 0})
+		pull(other, [3]int64{1000, 1000, 0})
 	})
 }
