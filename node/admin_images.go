@@ -53,13 +53,13 @@ func (o adminBackend) EngineOrders(ctx context.Context, r p2pengineapi.Report) p
 	return o.n.rollout.EngineOrders(ctx, r)
 }
 
-// isPublicImage reports whether an anonymous client on this host could pull the image. Like such a pull, it may query a
-// server or the upstream.
+// isPublicImage reports whether an anonymous client on this host could pull the image, as far as the farm knows. It
+// may query the servers, but no upstream.
 func (n *Node) isPublicImage(ctx context.Context, image oci.Image) bool {
 	if n.hosted.Hosts(image.Repository) {
 		return adminBackend{n}.knownPublic(ctx, image.Repository)
 	}
-	return n.mirror.Images().IsPublic(ctx, image.Repository, image.Digest)
+	return n.mirror.Images().WasOpen(ctx, image.Repository, image.Digest)
 }
 
 // Pins implements adminserver.Farm.

@@ -52,6 +52,23 @@ func (c Images) IsPublic(ctx context.Context, repo oci.Repository, d oci.Digest)
 	return c.m.route(ctx, digestKey(repo, d)).isPublic(ctx)
 }
 
+// WasOpen reports whether every client may read a manifest of an upstream, according to the last entry that this node
+// or a server knows. It contacts no upstream, and reports false for an unknown manifest.
+func (c Images) WasOpen(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
+	k := digestKey(repo, d)
+	if _, isImported := c.m.route(ctx, k).(importSource); isImported {
+		return true
+	}
+	if _, err := c.m.upstreams.client(repo); err != nil { // this node does not mirror the upstream
+		return false
+	}
+	if e, ok := c.m.cache.get(k); ok && c.m.names.isFresh(k, e) {
+		return c.m.names.permits(withoutCredentials, repo, e)
+	}
+	_, isOpen := c.m.names.latest(ctx, k, withoutCredentials)
+	return isOpen
+}
+
 // Current queries the upstream or the catalog for the current digest of a tag. It ignores pins, and leaves the cache of
 // tags unchanged. It returns oci.ErrDenied when the farm's own credential cannot read the tag.
 func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, error) {
