@@ -60,7 +60,7 @@ func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageap
 		return out, err
 	}
 	if len(out.Images) == 0 && len(blocks) == 0 {
-		return out, fmt.Errorf("%s: %w", q.Images[0], oci.ErrNotFound)
+		return out, fmt.Errorf("%s: %w", q.Images[0], o.notFound(out.Failed))
 	}
 	out.Blocks = blocks
 	return out, nil

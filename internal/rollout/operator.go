@@ -155,7 +155,8 @@ func (o *Operator) served(ctx context.Context, p *plan, image oci.Image, forAll 
 	}
 	q := &rolloutpb.LastKnownRequest{Image: image.String(), ForAll: forAll}
 	var age int64
-	for _, r := range invokeAll(ctx, o.client, o.members(isServer), callLastKnown, q) {
+	outcomes := invokeAll(ctx, o.client, o.members(isServer), callLastKnown, q)
+	for _, r := range outcomes {
 		d, err := oci.ParseDigest(r.reply.GetDigest())
 		isNewest := image.Digest.IsZero() || r.reply.GetAgeNs() < age
 		if err == nil && isNewest {
@@ -163,9 +164,22 @@ func (o *Operator) served(ctx context.Context, p *plan, image oci.Image, forAll 
 		}
 	}
 	if image.Digest.IsZero() {
-		return image, fmt.Errorf("%s in the cache: %w", image, oci.ErrNotFound)
+		return image, fmt.Errorf("%s in the cache: %w", image, o.notFound(failures(outcomes)))
 	}
 	return image, nil
+}
+
+// notFound returns oci.ErrNotFound for a search of the farm. If hosts have failed, the error names the first and also
+// matches imageapi.ErrNoAnswer.
+func (o *Operator) notFound(failed []imageapi.Host) error {
+	if len(failed) == 0 {
+		return oci.ErrNotFound
+	}
+	hosts := member.NameReplacer(o.members(nil)).Replace(failed[0].ID)
+	if len(failed) > 1 {
+		hosts += fmt.Sprintf(" and %d more", len(failed)-1)
+	}
+	return fmt.Errorf("%w: %s; the image was %w on the others", imageapi.ErrNoAnswer, hosts, oci.ErrNotFound)
 }
 
 // describe returns a result that lists the images and the pins of their tags and digests. It fills in the fields that

@@ -60,6 +60,7 @@ var backendErrors = []struct {
 	{errNoRight, http.StatusForbidden, codeForbidden},
 	{adminapi.ErrRefused, http.StatusConflict, codeRefused},
 	{adminapi.ErrInvalid, http.StatusBadRequest, codeBadRequest},
+	{adminapi.ErrNoAnswer, http.StatusGatewayTimeout, codeTimeout}, // such an error also matches the next row
 	{oci.ErrNotFound, http.StatusNotFound, codeUnknown},
 }
 

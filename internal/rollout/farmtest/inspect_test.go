@@ -1,0 +1,43 @@
+package farmtest
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+func TestInspectSaysThatTheOnlyHolderDidNotAnswer(t *testing.T) {
+	for _, by := range []string{"tag", "digest"} {
+		t.Run(by, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 3})
+				image := testfarm.PutImage(t, f, 3910, testfarm.Web, "stable", 2048)
+				holder := f.Nodes[0]
+				q := imageapi.Request{Images: []string{testfarm.WebStable}}
+				if by == "digest" {
+					q.Images[0] = testfarm.Web + "@" + image.Digest.String()
+				}
+				others := f.Others(holder)
+				_, err := others[0].Admin().RunImageCommand(t.Context(), imageapi.Inspect, q)
+				wantAdminStatus(t, "inspect before the pull", err, http.StatusNotFound)
+
+				f.Kill(others...) // or they could get a copy of the manifest
+				testfarm.NoError(t, testfarm.PullImage(t.Context(), holder, testfarm.Web, "stable"))
+				for _, n := range others {
+					n.Start()
+				}
+				f.Settle()
+				f.Network.Cut(others[0].Host, holder.Host)
+
+				_, err = others[0].Admin().RunImageCommand(t.Context(), imageapi.Inspect, q)
+				wantAdminStatus(t, "inspect", err, http.StatusGatewayTimeout)
+				if want := "did not answer: " + holder.Name(); err == nil || !strings.Contains(err.Error(), want) {
+					t.Errorf("inspect = %v; want %q in the error", err, want)
+				}
+			})
+		})
+	}
+}
