@@ -61,7 +61,7 @@ func figures() []figure {
 		},
 		{
 			name: "many-blobs", about: "CPU and memory of a node that starts with 50,000 tiny blobs",
-			runTime: 60 * time.Second, measure: measureManyBlobs,
+			runTime: 120 * time.Second, measure: measureManyBlobs,
 		},
 		{
 			name: "puppets", about: "CPU and memory of a layer's owner while 1,000 emulated members pull it",
