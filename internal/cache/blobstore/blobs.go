@@ -453,7 +453,9 @@ func (b *blobs) Candidates() []eviction.Candidate {
 	for d, e := range b.entries {
 		_, hardLinked := b.hardLinked[d]
 		if m := e.snapshot(); !m.Hosted && !hardLinked {
-			all = append(all, eviction.Candidate{Digest: d, Size: m.Size, LastUse: e.lastUse.Load(), Version: e})
+			all = append(all, eviction.Candidate{
+				Digest: d, Size: m.Size, LastUse: e.lastUse.Load(), Manifest: m.MediaType != "", Version: e,
+			})
 		}
 	}
 	return all

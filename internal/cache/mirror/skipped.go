@@ -80,15 +80,19 @@ func (s *skippedLayers) touchImage(d oci.Digest) {
 	}
 }
 
-// noteBlob looks up the missing repository links of the public or shared images whose blob d a client is getting.
+// noteBlob looks up the missing repository links of the public or shared image whose blob d a client is getting. Only
+// the latest manifest with d counts, because a scanner may have read many others with the same base layer.
 func (s *skippedLayers) noteBlob(ctx context.Context, repo oci.Repository, d oci.Digest) {
 	images, _ := s.names.served.recent.Get(repo)
-	for _, image := range images {
-		k := digestKey(repo, image.digest)
-		if image.open && !s.linked.Has(k) && s.isPullOf(image, d) {
+	for _, image := range slices.Backward(images) {
+		if !s.isPullOf(image, d) {
+			continue
+		}
+		if k := digestKey(repo, image.digest); image.open && !s.linked.Has(k) {
 			s.linked.Add(k)
 			s.work.start(ctx, "link "+k.String(), func(ctx context.Context) { s.linkImage(ctx, repo, image) })
 		}
+		return
 	}
 }
 

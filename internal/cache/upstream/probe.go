@@ -107,7 +107,7 @@ func (c *Client) checkBan(ctx context.Context) {
 	if !c.banProbes.Allow() {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, c.Patience())
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.Patience())
 	defer cancel()
 	_ = c.sendProbe(ctx) // silence is no ban
 }

@@ -11,11 +11,12 @@ import (
 
 // A Candidate is a blob that may be deleted to free disk space.
 type Candidate struct {
-	Digest  oci.Digest
-	Size    int64 // bytes that its deletion frees
-	LastUse int64 // Unix seconds
-	Partial bool  // a partial blob that nobody has open
-	Version any   // identifies the blob's version at the call of Candidates; a changed blob is not deleted
+	Digest   oci.Digest
+	Size     int64 // bytes that its deletion frees
+	LastUse  int64 // Unix seconds
+	Partial  bool  // a partial blob that nobody has open
+	Manifest bool  // a manifest or an index
+	Version  any   // identifies the blob's version at the call of Candidates; a changed blob is not deleted
 
 	source Source
 }

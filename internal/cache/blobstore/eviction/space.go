@@ -315,8 +315,10 @@ func (s *Space) isStuck() bool {
 	return last.size == s.usage().Cached && time.Since(last.at) < recentUse
 }
 
-// freeRedundant is like free, but skips the whole blobs that Config.MayEvict does not approve.
+// freeRedundant is like free, but skips the whole blobs that Config.MayEvict does not approve. It also skips manifests,
+// because a node needs them to count a request for an image as a use of its layers.
 func (s *Space) freeRedundant(ctx context.Context, all []Candidate, bytes int64) (freed int64) {
+	all = slices.DeleteFunc(all, func(c Candidate) bool { return c.Manifest })
 	for freed < bytes && len(all) > 0 && ctx.Err() == nil {
 		batch := nextBatch(all, bytes-freed)
 		all = all[len(batch):]

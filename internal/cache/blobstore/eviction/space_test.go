@@ -138,6 +138,16 @@ func TestEvictAsksAboutTheOlderHalfAndThenTakesTheOldest(t *testing.T) {
 	}
 }
 
+func TestAManifestGoesOnlyByAge(t *testing.T) {
+	b := blobs{
+		"manifest": {Size: 1, LastUse: 1, Manifest: true}, "a": {Size: 50, LastUse: 2}, "b": {Size: 45, LastUse: 3},
+	}
+	newSpace(b, nil).Evict(t.Context())
+	if got, want := b.names(), []string{"b", "manifest"}; !slices.Equal(got, want) {
+		t.Errorf("left %v; want %v", got, want)
+	}
+}
+
 func TestARecentLastCopyGoesOnlyAboveTheLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		now, questions := time.Now().Unix(), 0

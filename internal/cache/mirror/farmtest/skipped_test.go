@@ -101,3 +101,14 @@ func TestASkippedLayerThatNeedsAProofIsNeitherDownloadedNorLinked(t *testing.T) 
 		testfarm.PullAt(m.T, "team/b", testfarm.Sum256(next), m.Agent)
 	})
 }
+
+func TestThePullOfABaseLayerLooksUpNoLayerOfAnInspectedImage(t *testing.T) {
+	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+		base, top := []byte("base"), []byte("top")
+		pullSkipping(m.T, m.Farm, putRelease(m.T, m.Farm, "team/app", base, top), base, top) // reads only the config
+		pullSkipping(m.T, m.Farm, putRelease(m.T, m.Farm, "team/app", base))
+		if got := m.Hub.Stats().Blobs[testfarm.Sum256(top).String()]; got != (hub.BlobStats{}) {
+			m.T.Errorf("requests for a layer of the inspected image = %+v; want none", got)
+		}
+	})
+}
