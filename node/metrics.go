@@ -55,7 +55,8 @@ func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 		counter(out, "p2pd_transfer_received_pieces_total", s.PiecesReceived, "Pieces received from peers.")
 		counter(out, "p2pd_transfer_pushed_pieces_total", s.Scatters, "Pieces scattered to peers without a request.")
 		counter(out, "p2pd_transfer_busy_answers_total", s.Busy, "Requests from peers that were rejected as busy.")
-		counter(out, "p2pd_transfer_duplicate_pieces_total", s.Duplicates, "Pieces that arrived twice.")
+		counter(out, "p2pd_transfer_duplicate_pieces_total", s.Duplicates,
+			"Pieces that arrived twice, or whose second transfer was cancelled.")
 		counter(out, "p2pd_transfer_mismatched_pieces_total", s.Mismatches,
 			"Pieces of peers that did not match their list.")
 		counter(out, "p2pd_transfer_false_lists_total", s.FalseLists, "Piece lists that did not lead to the digest.")

@@ -191,6 +191,12 @@ func (r *resources) isInOtherZone(node string) bool {
 	return ok && m.Zone != r.cfg.Self.Zone
 }
 
+// isNearSource reports whether a node is another live member of this node's zone.
+func (r *resources) isNearSource(node string) bool {
+	m, ok := r.members.Lookup(node)
+	return ok && m.Alive() && m.Zone == r.cfg.Self.Zone && node != r.cfg.Self.ID
+}
+
 // redirect returns the reply that sends the sender of q to another node.
 func (mgr *Manager) redirect(to string, d oci.Digest, q *transferpb.RegisterRequest) *transferpb.RegisterReply {
 	reply := &transferpb.RegisterReply{Redirect: to, Neighbours: mgr.otherHolders(d, to, q)}
@@ -326,14 +332,16 @@ func (r *registration) sendInline(ctx context.Context) error {
 // join adds the node to the swarm and queues the first reply: the piece list, midstates and neighbours.
 func (r *registration) join(q *transferpb.RegisterRequest) error {
 	x := r.swarm.local.current()
-	child, neighbours, err := x.AddChild(q)
+	holders := r.manager.otherHolders(r.swarm.digest, "", q)
+	hasOtherSource := q.GetKnowsHolders() || slices.ContainsFunc(holders, r.manager.isNearSource)
+	child, neighbours, err := x.AddChild(q, hasOtherSource)
 	if err != nil {
 		return err
 	}
 	r.x, r.child, r.midstates = x, child, 1
 	first := r.newMidstates()
 	first.List = codec.EncodeHeader(x.List.Header())
-	first.Neighbours = slices.Concat(neighbours, r.manager.otherHolders(r.swarm.digest, "", q))
+	first.Neighbours = slices.Concat(neighbours, holders)
 	r.child.Replies.Put(first)
 	x.Notify()
 	return nil

@@ -233,10 +233,10 @@ func (r *route) addNeighbours(ids []string) {
 	}
 }
 
-func (r *route) neighbourCount() int {
+func (r *route) offeredNeighbours() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return len(r.neighbours)
+	return slices.Clone(r.neighbours)
 }
 
 // takeNeighbours returns the nodes that addNeighbours has kept, once.

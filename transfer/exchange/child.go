@@ -24,7 +24,10 @@ type Child struct {
 
 // AddChild adds the sender of q to the swarm, and returns the neighbours that it should connect to. The caller calls
 // Child.Remove. An error has a gRPC status.
-func (x *Exchange) AddChild(q *transferpb.RegisterRequest) (_ *Child, neighbours []string, _ error) {
+//
+// hasOtherSource says that the sender knows another holder. It then gets no scatters, because it learns of a scatter
+// only when that has arrived, and would request the same piece there.
+func (x *Exchange) AddChild(q *transferpb.RegisterRequest, hasOtherSource bool) (_ *Child, neighbours []string, _ error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if x.closed {
@@ -41,7 +44,7 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest) (_ *Child, neighbours
 	c := &Child{Replies: outbox.New[*transferpb.RegisterReply](), x: x, node: n}
 	n.registrations = append(n.registrations, c.Replies)
 	// A node with a download limit gets no scatters, because only requests let it choose when bytes arrive.
-	takesScatters := x.neighbours.isNear(n) && q.GetDownloadLimit() == 0
+	takesScatters := x.neighbours.isNear(n) && q.GetDownloadLimit() == 0 && !hasOtherSource
 	have := piecesOf(q, x.List)
 	if x.isImpaired(n.node.ID) {
 		takesScatters, have = false, nil // others need its pieces from here

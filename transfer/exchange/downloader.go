@@ -50,6 +50,9 @@ var (
 // needs.
 const firstRequests = 2
 
+// maxGap is the longest pause in the data of a peer that is still sending. It outlasts one retransmission of TCP.
+const maxGap = 2 * timing.Tick
+
 // requestPieces starts the requests that package swarm has chosen, and cancels those that it no longer needs. It
 // returns how long the download limit delays the next request. The caller holds mu.
 func (d *downloader) requestPieces(now time.Duration) time.Duration {
@@ -96,6 +99,10 @@ func (d *downloader) noteProgress(now time.Duration) {
 		if n.isActive() && !isUnusual {
 			d.fetcher.Progress(r.Peer, r.Piece, now)
 		}
+		// All swarms share this node's link, so a piece is often late only because it queues behind others. A second
+		// request helps only if the peer has stopped sending, or is much slower than the others.
+		lastData := max(open.sent, now-time.Since(n.conn.Load().LastData()))
+		d.fetcher.Postpone(r.Peer, r.Piece, min(lastData+maxGap, open.sent+max(4*usual, timing.MinPatience)))
 	}
 }
 
@@ -140,6 +147,9 @@ func (d *downloader) request(r swarm.Request) {
 			d.pipeline.note(size, took, len(d.requests))
 			d.fetcher.SetOutstanding(d.pipeline.depth)
 			d.noteStored(r.Piece, r.Peer, true)
+		}
+		if err != nil && ctx.Err() != nil && d.fetcher.Has(r.Piece) {
+			d.traffic.Duplicates.Add(1) // most of its bytes were already on their way
 		}
 		if ctx.Err() != nil {
 			return // d.requests may have a later request for the same piece
@@ -205,6 +215,9 @@ func (d *downloader) receiveScatter(
 	q := b.Head.(*transferpb.ScatterRequest)
 	i, size := int(q.GetPiece()), int64(b.Data.Len())
 	from, had := d.expectScatter(q, isParent)
+	if had {
+		d.traffic.Duplicates.Add(1)
+	}
 	if from == nil {
 		return &transferpb.ScatterReply{Had: had}, nil
 	}

@@ -109,6 +109,9 @@ func (u *uploader) admit(ctx context.Context, q *transferpb.PieceRequest, head *
 	_, size := u.List.Bounds(i)
 	isUrgent := q.GetUrgent() || q.GetOnlySource()
 	up := u.slots.begin(ctx, to, size, func(shares *swarm.Uploads) bool {
+		if _, isOnItsWay := u.scatters[swarm.Scatter{Peer: to.handle, Piece: i}]; isOnItsWay {
+			return false
+		}
 		if !shares.Admit(to.handle, isUrgent, u.now()) {
 			return false
 		}

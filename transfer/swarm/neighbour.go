@@ -189,6 +189,17 @@ func (f *Fetcher) Progress(p Peer, piece int, now time.Duration) {
 	}
 }
 
+// Postpone keeps the request to p for a piece from becoming overdue before the time until, because it is on its way.
+func (f *Fetcher) Postpone(p Peer, piece int, until time.Duration) {
+	s, ok := f.slotOf[p]
+	if !ok {
+		return
+	}
+	if i := f.pending.find(piece, s); i >= 0 {
+		f.pending.all[i].postponed = until
+	}
+}
+
 // Failed ends a request that neighbour p did not fulfil; the piece can be requested from others at once. why determines
 // what happens to p. After Mismatch, p is removed and never added again. After Gone, only this piece is no longer
 // requested from p. For all other reasons, p gets no requests for a time that grows with each failure in a row. It

@@ -16,6 +16,7 @@ type pendingPiece struct {
 	overdue       bool // takes longer than usual; it no longer counts against Config.Outstanding
 	wanted        bool // requested because the local client waits for it
 	sent, touched time.Duration
+	postponed     time.Duration // it is not overdue before this time
 }
 
 // pending holds the pieces in flight.
@@ -109,9 +110,9 @@ func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 // Config.StallAfter after the last byte.
 func (f *Fetcher) overdueAt(pd *pendingPiece) time.Duration {
 	if f.usual.n < 4 {
-		return pd.touched + f.cfg.StallAfter/4 + f.slack
+		return max(pd.postponed, pd.touched+f.cfg.StallAfter/4) + f.slack
 	}
-	return pd.sent + max(f.usual.limit(), f.cfg.HaveEvery) + f.slack
+	return max(pd.postponed, pd.sent+max(f.usual.limit(), f.cfg.HaveEvery)) + f.slack
 }
 
 // expiresAt returns the time at which this node stops waiting for a piece that it has not requested.

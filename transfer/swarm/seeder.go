@@ -303,9 +303,11 @@ func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
 // saves upload bandwidth for pieces that no other node has: while there are targets and scatters are in flight or
 // queued, it rejects requests, unless lastResort says that p has no other source.
 //
-// A target may always have a piece that was never sent, which Admit then records as scattered to it.
+// A target may always have a piece that waits for a scatter, which Admit then records as scattered to it.
 func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
-	if s.Target(p) && !s.out.Has(piece) {
+	isWaiting := !s.out.Has(piece) || s.again.Has(piece)
+	if s.Target(p) && isWaiting {
+		s.again.Clear(piece)
 		s.out.Set(piece)
 		s.to[piece] = p
 		return true

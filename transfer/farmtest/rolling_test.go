@@ -1,0 +1,57 @@
+package farmtest
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/test/simnet"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+func TestAHostOfARollingDeploymentReceivesEachPieceOnce(t *testing.T) {
+	t.Parallel()
+	for name, ownersForget := range map[string]bool{"owners are holders": false, "owners have evicted": true} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				const layers, size, rate = 4, 10 * mib, 100 * testfarm.Mbit
+				f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 5})
+				for _, n := range f.Nodes {
+					n.Host.SetNetworkLink(simnet.NetworkLink{Up: rate, Down: rate, Delay: simnet.LAN().Delay})
+				}
+				owners, hosts := f.Nodes[:2], f.Nodes[2:]
+				var blobs []oci.Digest
+				for seed := range uint64(layers) {
+					blobs = append(blobs, testfarm.PutOwnedBy(t, f, owners[seed%2], seed, size))
+				}
+				for i, n := range hosts {
+					before := n.Host.Received()
+					took := testfarm.StartPulls(t, allAtOnce(t, blobs), n)()
+					time.Sleep(5 * time.Second) // the swarms end
+					copies := float64(n.Host.Received()-before) / (layers * size)
+					t.Logf("host %d received %.3f copies in %v", i, copies, took)
+					if copies > 1.05 {
+						t.Error("want at most 1.05 copies")
+					}
+					testfarm.WantWithin(t, "the pull", took, testfarm.TimeFor(layers*size, rate)*5/4)
+					if i == 0 && ownersForget {
+						emptyCaches(t, f, owners...)
+					}
+				}
+			})
+		})
+	}
+}
+
+func emptyCaches(t *testing.T, f *testfarm.Farm, nodes ...*testfarm.Node) {
+	t.Helper()
+	for _, n := range nodes {
+		n.Stop()
+		testfarm.NoError(t, os.RemoveAll(filepath.Join(n.Config.DataDir, "blobs")))
+		n.Start()
+	}
+	f.Settle()
+	time.Sleep(time.Minute) // the holders announce their blobs again
+}
