@@ -84,13 +84,14 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 		RingHash: c.members.View().Hash(), Refuted: c.blocklist.refuted.Has(c.local.digest),
 		Token: token, DownloadLimit: c.peers.Download.Rate(), Delegated: c.route.isDelegate(c.parent.ID),
 	}
-	q.KnowsHolders = !q.GetDelegated() && slices.ContainsFunc(c.route.offeredNeighbours(), c.isNearSource)
 	if x := c.local.current(); x != nil {
 		q.Neighbours = int32(x.NeighbourCount())
 		q.List, q.Have = codec.EncodeHeader(x.List.Header()), x.Pieces().Bytes()
 	}
 	if q.Delegated {
 		q.Neighbours += int32(len(c.route.offeredNeighbours()))
+	} else {
+		q.OtherHolders = int32(c.countNear(c.route.offeredNeighbours(), c.parent.ID))
 	}
 	return c.stream.Send(q)
 }

@@ -151,7 +151,10 @@ func cannotFetch(q *transferpb.RegisterRequest) bool {
 // node that the sender is redirected to, or "".
 func (mgr *Manager) otherHolders(d oci.Digest, moved string, q *transferpb.RegisterRequest) []string {
 	without := slices.Concat(q.GetLost(), q.GetTried(), []string{q.GetNode().GetId(), moved})
-	holders := mgr.tracker.Holders(d, without, exchange.MaxNeighbours)
+	return mgr.tracker.Holders(d, without, exchange.MaxNeighbours)
+}
+
+func sampleHolders(holders []string) []string {
 	rand.Shuffle(len(holders), func(i, j int) { holders[i], holders[j] = holders[j], holders[i] })
 	return holders[:min(len(holders), maxOtherHolders)]
 }
@@ -191,15 +194,21 @@ func (r *resources) isInOtherZone(node string) bool {
 	return ok && m.Zone != r.cfg.Self.Zone
 }
 
-// isNearSource reports whether a node is another live member of this node's zone.
-func (r *resources) isNearSource(node string) bool {
-	m, ok := r.members.Lookup(node)
-	return ok && m.Alive() && m.Zone == r.cfg.Self.Zone && node != r.cfg.Self.ID
+// countNear returns how many of the nodes are live members of this node's zone, without this node and except.
+func (r *resources) countNear(nodes []string, except string) (count int) {
+	for _, id := range nodes {
+		m, ok := r.members.Lookup(id)
+		isNear := ok && m.Alive() && m.Zone == r.cfg.Self.Zone
+		if isNear && id != except && id != r.cfg.Self.ID {
+			count++
+		}
+	}
+	return count
 }
 
 // redirect returns the reply that sends the sender of q to another node.
 func (mgr *Manager) redirect(to string, d oci.Digest, q *transferpb.RegisterRequest) *transferpb.RegisterReply {
-	reply := &transferpb.RegisterReply{Redirect: to, Neighbours: mgr.otherHolders(d, to, q)}
+	reply := &transferpb.RegisterReply{Redirect: to, Neighbours: sampleHolders(mgr.otherHolders(d, to, q))}
 	if q.GetRingHash() != mgr.members.View().Hash() {
 		reply.Members = mgr.members.Snapshot()
 	}
@@ -333,15 +342,15 @@ func (r *registration) sendInline(ctx context.Context) error {
 func (r *registration) join(q *transferpb.RegisterRequest) error {
 	x := r.swarm.local.current()
 	holders := r.manager.otherHolders(r.swarm.digest, "", q)
-	hasOtherSource := q.GetKnowsHolders() || slices.ContainsFunc(holders, r.manager.isNearSource)
-	child, neighbours, err := x.AddChild(q, hasOtherSource)
+	near := max(int(q.GetOtherHolders()), r.manager.countNear(holders, r.node))
+	child, neighbours, err := x.AddChild(q, near)
 	if err != nil {
 		return err
 	}
 	r.x, r.child, r.midstates = x, child, 1
 	first := r.newMidstates()
 	first.List = codec.EncodeHeader(x.List.Header())
-	first.Neighbours = slices.Concat(neighbours, holders)
+	first.Neighbours = slices.Concat(neighbours, sampleHolders(holders))
 	r.child.Replies.Put(first)
 	x.Notify()
 	return nil

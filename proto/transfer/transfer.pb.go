@@ -288,7 +288,7 @@ type RegisterRequest struct {
 	DownloadLimit int64                  `protobuf:"varint,19,opt,name=download_limit,json=downloadLimit,proto3" json:"download_limit,omitempty"` // bytes a second that the sender accepts from all peers; 0 means no limit
 	Delegated     bool                   `protobuf:"varint,23,opt,name=delegated,proto3" json:"delegated,omitempty"`                              // the called node's parent has delegated the sender to it
 	Refuted       bool                   `protobuf:"varint,24,opt,name=refuted,proto3" json:"refuted,omitempty"`                                  // a piece list of this blob was false lately: use none of an interrupted download
-	KnowsHolders  bool                   `protobuf:"varint,25,opt,name=knows_holders,json=knowsHolders,proto3" json:"knows_holders,omitempty"`    // a redirect has named further holders in the sender's zone, so it needs no scatters
+	OtherHolders  int32                  `protobuf:"varint,25,opt,name=other_holders,json=otherHolders,proto3" json:"other_holders,omitempty"`    // how many further holders in the sender's zone a redirect has named
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -456,11 +456,11 @@ func (x *RegisterRequest) GetRefuted() bool {
 	return false
 }
 
-func (x *RegisterRequest) GetKnowsHolders() bool {
+func (x *RegisterRequest) GetOtherHolders() int32 {
 	if x != nil {
-		return x.KnowsHolders
+		return x.OtherHolders
 	}
-	return false
+	return 0
 }
 
 type RegisterReply struct {
@@ -1325,7 +1325,7 @@ const file_proto_transfer_transfer_proto_rawDesc = "" +
 	"\x0edownload_limit\x18\x13 \x01(\x03R\rdownloadLimit\x12\x1c\n" +
 	"\tdelegated\x18\x17 \x01(\bR\tdelegated\x12\x18\n" +
 	"\arefuted\x18\x18 \x01(\bR\arefuted\x12#\n" +
-	"\rknows_holders\x18\x19 \x01(\bR\fknowsHolders\"\xa9\x04\n" +
+	"\rother_holders\x18\x19 \x01(\x05R\fotherHolders\"\xa9\x04\n" +
 	"\rRegisterReply\x12+\n" +
 	"\x05error\x18\x01 \x01(\v2\x15.pullonce.peers.ErrorR\x05error\x12\x16\n" +
 	"\x06inline\x18\x02 \x01(\fR\x06inline\x12\x1b\n" +

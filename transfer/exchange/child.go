@@ -24,10 +24,8 @@ type Child struct {
 
 // AddChild adds the sender of q to the swarm, and returns the neighbours that it should connect to. The caller calls
 // Child.Remove. An error has a gRPC status.
-//
-// hasOtherSource says that the sender knows another holder. It then gets no scatters, because it learns of a scatter
-// only when that has arrived, and would request the same piece there.
-func (x *Exchange) AddChild(q *transferpb.RegisterRequest, hasOtherSource bool) (_ *Child, neighbours []string, _ error) {
+// otherHolders is how many further holders the sender can use.
+func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ *Child, neighbours []string, _ error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if x.closed {
@@ -44,12 +42,16 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, hasOtherSource bool) 
 	c := &Child{Replies: outbox.New[*transferpb.RegisterReply](), x: x, node: n}
 	n.registrations = append(n.registrations, c.Replies)
 	// A node with a download limit gets no scatters, because only requests let it choose when bytes arrive.
-	takesScatters := x.neighbours.isNear(n) && q.GetDownloadLimit() == 0 && !hasOtherSource
+	takesScatters := x.neighbours.isNear(n) && q.GetDownloadLimit() == 0
 	have := piecesOf(q, x.List)
 	if x.isImpaired(n.node.ID) {
 		takesScatters, have = false, nil // others need its pieces from here
 	}
-	return c, x.neighbours.ids(register.Join(n.handle, takesScatters, have, neighboursToOffer(q, x.List))), nil
+	introduced := register.Join(n.handle, false, have, neighboursToOffer(q, x.List))
+	if takesScatters {
+		x.uploads.addReceiver(n.handle, otherHolders)
+	}
+	return c, x.neighbours.ids(introduced), nil
 }
 
 // neighboursToOffer returns how many more neighbours the sender of q gets.
@@ -82,6 +84,7 @@ func (c *Child) Remove() {
 	})
 	if len(n.registrations) == 0 {
 		x.uploads.register.Leave(n.handle)
+		delete(x.uploads.receivers, n.handle)
 	}
 	x.Notify()
 }
@@ -97,6 +100,7 @@ func (c *Child) NoteReport(q *transferpb.RegisterRequest) {
 		c.Replies.Put(&transferpb.RegisterReply{Neighbours: x.neighbours.ids(more)})
 	}
 	if q.GetComplete() {
+		delete(x.uploads.receivers, n.handle)
 		x.uploads.register.Join(n.handle, false, piece.FullBitmap(x.List.Count()), 0)
 	}
 	x.Notify()

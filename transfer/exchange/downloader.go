@@ -99,10 +99,8 @@ func (d *downloader) noteProgress(now time.Duration) {
 		if n.isActive() && !isUnusual {
 			d.fetcher.Progress(r.Peer, r.Piece, now)
 		}
-		// All swarms share this node's link, so a piece is often late only because it queues behind others. A second
-		// request helps only if the peer has stopped sending, or is much slower than the others.
 		lastData := max(open.sent, now-time.Since(n.conn.Load().LastData()))
-		d.fetcher.Postpone(r.Peer, r.Piece, min(lastData+maxGap, open.sent+max(4*usual, timing.MinPatience)))
+		d.fetcher.Postpone(r.Peer, r.Piece, lastData+maxGap)
 	}
 }
 

@@ -32,7 +32,8 @@ type uploader struct {
 	neighbours *neighbourTable
 	slots      *uploadSlots
 
-	register  *swarm.Register // the nodes that have registered here; nil before the first
+	register  *swarm.Register     // the nodes that have registered here; nil before the first
+	receivers map[swarm.Peer]bool // those that lack the blob and accept scatters; true once they get any
 	scatters  map[swarm.Scatter]openScatter
 	pipeline  pipeline      // of the scatters
 	busyUntil time.Duration // until then, a node that was told "busy" is expected to retry
@@ -107,12 +108,11 @@ func (u *uploader) admit(ctx context.Context, q *transferpb.PieceRequest, head *
 		return nil
 	}
 	_, size := u.List.Bounds(i)
+	scatter, isScattered := u.scatters[swarm.Scatter{Peer: to.handle, Piece: i}]
+	isOnItsWay := isScattered && !scatter.upload.isOvertaken()
 	isUrgent := q.GetUrgent() || q.GetOnlySource()
 	up := u.slots.begin(ctx, to, size, func(shares *swarm.Uploads) bool {
-		if _, isOnItsWay := u.scatters[swarm.Scatter{Peer: to.handle, Piece: i}]; isOnItsWay {
-			return false
-		}
-		if !shares.Admit(to.handle, isUrgent, u.now()) {
+		if isOnItsWay || !shares.Admit(to.handle, isUrgent, u.now()) {
 			return false
 		}
 		// The seeder comes last, because it counts the piece as sent.
@@ -149,9 +149,25 @@ func (u *uploader) openRegister() *swarm.Register {
 		return n != nil && u.peers.Connected(n.node.PeerAddr)
 	}
 	u.register = swarm.NewRegister(cfg, newRand())
+	u.receivers = make(map[swarm.Peer]bool)
 	u.register.JoinOwner(selfHandle, u.fetcher.Bitmap())
 	u.seedAll()
 	return u.register
+}
+
+// addReceiver adds a registered node that accepts scatters. Those begin only when the receivers outnumber the other
+// holders, because a node learns of a scatter only when it has arrived, and may have requested that piece elsewhere.
+func (u *uploader) addReceiver(p swarm.Peer, otherHolders int) {
+	u.receivers[p] = false
+	if len(u.receivers) <= otherHolders {
+		return
+	}
+	for receiver, isTarget := range u.receivers {
+		if !isTarget {
+			u.register.Seeder().AddTarget(receiver, nil)
+			u.receivers[receiver] = true
+		}
+	}
 }
 
 // mayScatter reports whether nodes have registered here, and this node gets pieces that they cannot get elsewhere.

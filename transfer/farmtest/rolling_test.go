@@ -55,3 +55,19 @@ func emptyCaches(t *testing.T, f *testfarm.Farm, nodes ...*testfarm.Node) {
 	f.Settle()
 	time.Sleep(time.Minute) // the holders announce their blobs again
 }
+
+// One canary has pulled before the rest of the farm.
+func TestAnOwnerScattersWhenTheReceiversOutnumberTheHolders(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 4})
+		owner := f.Nodes[0]
+		d := testfarm.PutOwnedBy(t, f, owner, 1, 8*mib)
+		testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes[1])
+		time.Sleep(10 * time.Second) // the swarms end
+		before := owner.Transfer().Scatters
+		testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes[2:]...)
+		if owner.Transfer().Scatters == before {
+			t.Error("the owner has scattered no piece to three hosts")
+		}
+	})
+}

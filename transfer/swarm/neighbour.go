@@ -1,6 +1,7 @@
 package swarm
 
 import (
+	"cmp"
 	"math/bits"
 	"time"
 
@@ -189,15 +190,28 @@ func (f *Fetcher) Progress(p Peer, piece int, now time.Duration) {
 	}
 }
 
-// Postpone keeps the request to p for a piece from becoming overdue before the time until, because it is on its way.
+// Postpone keeps the request to p for a piece from becoming overdue before the time until, because p is sending.
+// All swarms share a node's link, so a piece is often late only because it queues behind others. The request still
+// becomes overdue when it has taken Config.Patience, and four times as long as those to another neighbour.
 func (f *Fetcher) Postpone(p Peer, piece int, until time.Duration) {
 	s, ok := f.slotOf[p]
 	if !ok {
 		return
 	}
 	if i := f.pending.find(piece, s); i >= 0 {
-		f.pending.all[i].postponed = until
+		pd := &f.pending.all[i]
+		pd.postponed = min(until, pd.sent+max(f.cfg.Patience, 4*f.fastestExcept(s)))
 	}
+}
+
+// fastestExcept returns the shortest usual time among the neighbours in other slots, or 0 if none is known.
+func (f *Fetcher) fastestExcept(slot int8) (fastest time.Duration) {
+	for m := f.present &^ (1 << slot); m != 0; m &= m - 1 {
+		if usual := f.slots[bits.TrailingZeros64(m)].usual; usual.n > 0 {
+			fastest = min(cmp.Or(fastest, usual.mean), usual.mean)
+		}
+	}
+	return fastest
 }
 
 // Failed ends a request that neighbour p did not fulfil; the piece can be requested from others at once. why determines
