@@ -32,6 +32,18 @@ func figures() []figure {
 			runTime: 110 * time.Second, missing: needRoot(), measure: measureRollout,
 		},
 		{
+			name: "rolling", about: "8 hosts pull one after the other: time, and bytes on each host's link",
+			runTime: 50 * time.Second, missing: needRoot(), measure: measureRolling,
+		},
+		{
+			name: "one-holder", about: "7 hosts pull a layer at once that only its owner has",
+			runTime: 20 * time.Second, missing: needRoot(), measure: measureOneHolder,
+		},
+		{
+			name: "central", about: "a farm and distribution 3 as a central pull-through cache, cold and warm",
+			runTime: 80 * time.Second, missing: needRoot(), measure: measureCentral,
+		},
+		{
 			name: "docker-pull", about: "docker pull from a warm peer, and from a file server on the same host",
 			runTime: 55 * time.Second, missing: firstrun.Missing, measure: measureDockerPull,
 		},

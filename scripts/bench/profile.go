@@ -44,22 +44,7 @@ func adminSockets(nodes ...*procfarm.Node) (sockets []string) {
 }
 
 func writeProfile(ctx context.Context, socket, path string) error {
-	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
-		return new(net.Dialer).DialContext(ctx, "unix", socket)
-	}
-	q, err := http.NewRequestWithContext(ctx, http.MethodGet, profileURL, nil)
-	if err != nil {
-		return err
-	}
-	r, err := (&http.Transport{DialContext: dial, DisableKeepAlives: true}).RoundTrip(q)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = r.Body.Close() }()
-	if r.StatusCode != http.StatusOK {
-		return fmt.Errorf("GET %s: %s", profileURL, r.Status)
-	}
-	raw, err := io.ReadAll(r.Body)
+	raw, err := getFromSocket(ctx, socket, profileURL)
 	if err != nil {
 		return err
 	}
@@ -67,4 +52,24 @@ func writeProfile(ctx context.Context, socket, path string) error {
 		return err
 	}
 	return os.WriteFile(path, raw, 0o644)
+}
+
+// getFromSocket returns a page of a node's admin socket.
+func getFromSocket(ctx context.Context, socket, url string) ([]byte, error) {
+	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", socket)
+	}
+	q, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return nil, err
+	}
+	r, err := (&http.Transport{DialContext: dial, DisableKeepAlives: true}).RoundTrip(q)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = r.Body.Close() }()
+	if r.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("GET %s: %s", url, r.Status)
+	}
+	return io.ReadAll(r.Body)
 }

@@ -58,6 +58,9 @@ func measureRollout(ctx context.Context, b *bench, r *result) error {
 	})
 }
 
+// nodeURL is where each host reaches its own node.
+const nodeURL = "http://127.0.0.1:5000"
+
 // fromUpstream is the text of a row that continues the row above it.
 const fromUpstream = "… bytes from the upstream"
 
@@ -177,7 +180,7 @@ func (s *site) pullThroughNodes(ctx context.Context, r *result, f fault) (rollou
 	var clients []*client
 	var sockets []string
 	for _, h := range s.hosts {
-		clients = append(clients, &client{base: "http://127.0.0.1:5000", http: h.Client(), check: true})
+		clients = append(clients, &client{base: nodeURL, http: h.Client(), check: true})
 		sockets = append(sockets, h.AdminSocket())
 	}
 	label := "healthy"

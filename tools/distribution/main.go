@@ -1,6 +1,6 @@
 // Command distribution runs the distribution project's registry, version 3, as one process: the
-// real registry behind the Docker Hub stand-in. It has its own module, which keeps its
-// dependencies out of the product's.
+// real registry behind the Docker Hub stand-in, or a pull-through cache for benchmarks.
+// It has its own module, which keeps its dependencies out of the product's.
 //
 // It prints the address that it listens on as its first line of output, and ends on SIGINT or SIGTERM.
 package main
@@ -42,6 +42,7 @@ func run(ctx context.Context, args []string, stdout io.Writer) error {
 	set := flag.NewFlagSet("distribution", flag.ContinueOnError)
 	listen := set.String("listen", "127.0.0.1:0", "TCP `address` to listen on")
 	dir := set.String("dir", "", "`folder` that keeps the content")
+	upstream := set.String("upstream", "", "be a pull-through cache of the registry at this `URL`")
 	if err := set.Parse(args); err != nil {
 		return err
 	}
@@ -49,6 +50,7 @@ func run(ctx context.Context, args []string, stdout io.Writer) error {
 		return errors.New("-dir is missing: the folder that keeps the content")
 	}
 	config := settings(*dir)
+	config.Proxy.RemoteURL = *upstream
 
 	logrus.SetOutput(io.Discard)
 	logrus.SetLevel(logrus.PanicLevel)

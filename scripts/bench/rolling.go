@@ -1,0 +1,160 @@
+//go:build linux
+
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/prometheus/procfs"
+
+	"github.com/pullonce/pullonce/internal/support/sleep"
+	"github.com/pullonce/pullonce/test/netfarm"
+)
+
+const (
+	// rollingRate can be higher than hostRate, because only one host pulls at a time.
+	rollingRate  = 300e6
+	rollingBytes = 150e6
+	atLinkRate   = "at the rate of the link"
+	// settleTime follows a pull, so that bytes in flight arrive and caches store their blobs.
+	settleTime = 300 * time.Millisecond
+)
+
+// measureRolling lets the hosts pull one after the other.
+func measureRolling(ctx context.Context, b *bench, r *result) error {
+	image, err := b.randomImage(rollingBytes, 5)
+	if err != nil {
+		return err
+	}
+	return b.withSite(ctx, image, func(s *site) error {
+		for _, h := range s.net.Hosts() {
+			if err := h.Shape(ctx, netfarm.NetworkLink{Rate: rollingRate}); err != nil {
+				return err
+			}
+		}
+		if err := s.startNodes(ctx); err != nil {
+			return err
+		}
+		cold, err := s.pullAlone(ctx, 0)
+		if err != nil {
+			return err
+		}
+		var seconds []float64
+		var received, lacked float64
+		for i := 1; i < siteHosts; i++ {
+			warm, err := s.pullAlone(ctx, i)
+			if err != nil {
+				return err
+			}
+			received += warm.receivedBytes
+			lacked += warm.lackedBytes
+			if s.isAllLayers(warm.lackedBytes) {
+				seconds = append(seconds, warm.seconds)
+			}
+		}
+		if len(seconds) == 0 {
+			return errNoEmptyHost
+		}
+		bound := float64(8*image.UniqueBytes()) / rollingRate
+		what := "rolling deployment of " + megabytes(image.UniqueBytes())
+		r.add(what+": the first host (cold)", "s", cold.seconds).compare(atLinkRate, bound)
+		r.add("… bytes that it received ÷ bytes that it lacked", "%", 100*cold.receivedBytes/cold.lackedBytes)
+		r.add(what+": later hosts (warm)", "s", median(seconds)).compare(atLinkRate, bound)
+		r.add("… bytes that they received ÷ bytes that they lacked", "%", 100*received/lacked)
+		return nil
+	})
+}
+
+var errNoEmptyHost = errors.New("every host had a layer before its pull")
+
+// A hostPull is the result of a pull on one host.
+type hostPull struct {
+	seconds       float64
+	lackedBytes   float64
+	receivedBytes float64 // on the host's interface
+}
+
+// pullAlone lets host i pull through its node.
+func (s *site) pullAlone(ctx context.Context, i int) (hostPull, error) {
+	lacked, err := s.lackedBytes(ctx, s.hosts[i])
+	if err != nil {
+		return hostPull{}, err
+	}
+	before, err := receivedBytes(s.nodes[i])
+	if err != nil {
+		return hostPull{}, err
+	}
+	pull, err := s.pullFrom(ctx, nodeURL, s.hosts[i])
+	if err != nil {
+		return hostPull{}, err
+	}
+	after, err := receivedBytes(s.nodes[i])
+	if err != nil {
+		return hostPull{}, err
+	}
+	s.bench.logf("  %s: %.2f s, lacked %.1f MB, received %.1f MB",
+		s.hosts[i].Name(), pull.seconds, lacked/1e6, (after-before)/1e6)
+	return hostPull{pull.seconds, lacked, after - before}, nil
+}
+
+// pullFrom lets the hosts pull at once from the registry at a URL.
+func (s *site) pullFrom(ctx context.Context, url string, hosts ...*netfarm.Host) (rollout, error) {
+	var clients []*client
+	for _, h := range hosts {
+		clients = append(clients, &client{base: url, http: h.Client(), check: true})
+	}
+	touchMemory(2 * int64(len(hosts)) * s.image.UniqueBytes())
+	s.hub.Reset()
+	seconds, errs := pullTogether(ctx, clients)
+	errs = append(errs, sleep.For(ctx, settleTime))
+	return rollout{seconds, sentMB(s.hub)}, errors.Join(errs...)
+}
+
+// lackedBytes returns how much of the image is not in a host's cache. An owner has its layer before it pulls.
+func (s *site) lackedBytes(ctx context.Context, h *netfarm.Host) (float64, error) {
+	metrics, err := getFromSocket(ctx, h.AdminSocket(), "http://localhost/metrics")
+	if err != nil {
+		return 0, err
+	}
+	_, value, _ := strings.Cut(string(metrics), "\np2pd_blobstore_cached_bytes ")
+	var cached float64
+	if _, err := fmt.Sscan(value, &cached); err != nil {
+		return 0, fmt.Errorf("read the cache size of %s: %w", h.Name(), err)
+	}
+	return float64(s.image.UniqueBytes()) - cached, nil
+}
+
+// isAllLayers reports whether bytes is the size of the image, with or without its manifest and configuration.
+func (s *site) isAllLayers(bytes float64) bool { return bytes > 0.99*float64(s.image.UniqueBytes()) }
+
+// emptyHosts returns the hosts that have no layer of the image, or an error if there are none.
+func (s *site) emptyHosts(ctx context.Context) ([]*netfarm.Host, error) {
+	var empty []*netfarm.Host
+	for _, h := range s.hosts {
+		lacked, err := s.lackedBytes(ctx, h)
+		if err != nil {
+			return nil, err
+		}
+		if s.isAllLayers(lacked) {
+			empty = append(empty, h)
+		}
+	}
+	if len(empty) == 0 {
+		return nil, errNoEmptyHost
+	}
+	return empty, nil
+}
+
+// receivedBytes returns the counter of the interface of a node's host.
+func receivedBytes(n *netfarm.Node) (float64, error) {
+	p, err := procfs.NewProc(n.PID())
+	if err != nil {
+		return 0, err
+	}
+	devices, err := p.NetDev()
+	return float64(devices["eth0"].RxBytes), err
+}
