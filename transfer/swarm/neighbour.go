@@ -192,7 +192,7 @@ func (f *Fetcher) Progress(p Peer, piece int, now time.Duration) {
 
 // Postpone keeps the request to p for a piece from becoming overdue before the time until, because p is sending.
 // All swarms share a node's link, so a piece is often late only because it queues behind others. The request still
-// becomes overdue when it has taken Config.Patience, and four times as long as those to another neighbour.
+// becomes overdue when it has taken Config.StallAfter, and four times as long as those to another neighbour.
 func (f *Fetcher) Postpone(p Peer, piece int, until time.Duration) {
 	s, ok := f.slotOf[p]
 	if !ok {
@@ -200,7 +200,7 @@ func (f *Fetcher) Postpone(p Peer, piece int, until time.Duration) {
 	}
 	if i := f.pending.find(piece, s); i >= 0 {
 		pd := &f.pending.all[i]
-		pd.postponed = min(until, pd.sent+max(f.cfg.Patience, 4*f.fastestExcept(s)))
+		pd.postponed = min(until, pd.sent+max(f.cfg.StallAfter, 4*f.fastestExcept(s)))
 	}
 }
 
