@@ -72,6 +72,6 @@ func (n *Node) openTransfer(self member.Member) (err error) {
 func (n *Node) openMirror() {
 	n.mirror = mirror.New(n.cfg.Mirror, mirror.Parts{
 		Store: n.store, Upstreams: n.upstreams, Owners: n.tracker, Swarms: n.transfers, Joined: n.directory.joined,
-		HasEgress: n.cfg.Egress != EgressNo, Metrics: n.metrics,
+		HasEgress: n.cfg.Egress != EgressNo, MayFallBack: n.cfg.Tracker.UpstreamFallback, Metrics: n.metrics,
 	}, n.log)
 }

@@ -125,8 +125,8 @@ func (d *demand) Access() ingest.Access {
 func (d *demand) IsHosted() bool { return d.hosted(d.Access().Repository) }
 
 // nextAccess switches the fetch to the next repository and token that err may not apply to, and returns false when none
-// is left. After a rejection any other entry qualifies, but after an upstream failure only one with a different
-// repository does.
+// is left. After a rejection another credential qualifies, but after an upstream failure only a different repository
+// does.
 func (d *demand) nextAccess(err error) bool {
 	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
 	_, isFarmError := errors.AsType[oci.FarmError](err)
@@ -138,12 +138,20 @@ func (d *demand) nextAccess(err error) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for d.refused++; d.refused < len(d.accesses); d.refused++ {
-		isSameRepository := func(r ingest.Access) bool { return r.Repository == d.accesses[d.refused].Repository }
-		if !hasFailed || !slices.ContainsFunc(d.accesses[:d.refused], isSameRepository) {
+		next := d.accesses[d.refused]
+		failsAlike := func(earlier ingest.Access) bool {
+			return earlier.Repository == next.Repository && (hasFailed || hasSameCredential(earlier, next))
+		}
+		if !slices.ContainsFunc(d.accesses[:d.refused], failsAlike) {
 			return true
 		}
 	}
 	return false
+}
+
+func hasSameCredential(a, b ingest.Access) bool {
+	usesLocalLogins := func(a ingest.Access) bool { return a.Node == "" && !a.Anonymous }
+	return a.Token == b.Token && usesLocalLogins(a) == usesLocalLogins(b)
 }
 
 // isRepositoryError reports whether err is about the repository through which a blob is fetched, or about the rights of

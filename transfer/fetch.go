@@ -26,21 +26,39 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 		s.local.piecesDoNotLeadToDigest(s.local.current().List)
 		return s.life.failure()
 	}
+	var localErr error // RunSearch waits for Local
+	search := tracker.Search{
+		Remote: s.fetchFrom, Progress: s.local.pieceCount, Delays: s.delays,
+		Local: func(ctx context.Context, a tracker.Attempt) error {
+			localErr = s.fetchHere(ctx, a)
+			return localErr
+		},
+		// The owner tries its successor on behalf of all nodes that have registered with it.
+		SecondTry: func(err error, isLocal bool) bool { return isLocal && errors.Is(err, oci.ErrServerStatus) },
+	}
+	staysHere := false
 	for !s.local.isWhole() {
-		err := s.tracker.RunSearch(ctx, tracker.Search{
-			Owner: s.ownerOf(ctx, s.digest, s.demand.Access()), Remote: s.fetchFrom, Local: s.fetchHere,
-			Without: s.blocklist.about(s.digest), Hosted: s.demand.IsHosted(),
-			Progress: s.local.pieceCount, Delays: s.delays,
-		})
+		search.Without, search.Hosted = s.blocklist.about(s.digest), s.demand.IsHosted()
+		search.Owner = s.thisNode
+		if !staysHere {
+			search.Owner = s.ownerOf(ctx, s.digest, s.demand.Access())
+		}
+		localErr = nil
+		err := s.tracker.RunSearch(ctx, search)
 		if s.local.isWhole() {
 			break
 		}
 		if !s.demand.nextAccess(err) {
 			return err
 		}
+		// After a 403, each registered node goes on to other nodes itself. Doing that for it would cause a storm.
+		staysHere = errors.Is(localErr, oci.ErrDenied) && s.demand.Access().Node != ""
 	}
 	return nil
 }
+
+// thisNode is the tracker.Search.Owner of a search that calls no other node.
+func (r *resources) thisNode(*ring.View, []string) string { return r.cfg.Self.ID }
 
 // ownerOf returns the function that names a blob's owner for a search. Only one node of each zone, the gateway, fetches
 // the blob from an owner in another zone; the other nodes of the zone fetch it from the gateway. When only this node
@@ -48,7 +66,7 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) func(*ring.View, []string) string {
 	me := r.cfg.Self
 	if _, err := r.pullToken(ctx, a); err != nil { // there is no token that another node could use
-		return func(*ring.View, []string) string { return me.ID }
+		return r.thisNode
 	}
 	return func(view *ring.View, without []string) string {
 		owner := view.OwnerWithout(d, without...)

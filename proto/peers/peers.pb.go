@@ -43,6 +43,7 @@ const (
 	Error_CODE_UNTRUSTED_STORAGE Error_Code = 14 // the upstream redirects to a storage whose certificate the node does not trust
 	Error_CODE_UNREACHABLE       Error_Code = 15 // the node gets no response from the upstream at all
 	Error_CODE_STATUS            Error_Code = 16 // the client gets the upstream's status, with the text as its message
+	Error_CODE_SERVER_STATUS     Error_Code = 17 // the upstream has responded with 408 or 5xx
 )
 
 // Enum value maps for Error_Code.
@@ -65,6 +66,7 @@ var (
 		14: "CODE_UNTRUSTED_STORAGE",
 		15: "CODE_UNREACHABLE",
 		16: "CODE_STATUS",
+		17: "CODE_SERVER_STATUS",
 	}
 	Error_Code_value = map[string]int32{
 		"CODE_UNSPECIFIED":       0,
@@ -84,6 +86,7 @@ var (
 		"CODE_UNTRUSTED_STORAGE": 14,
 		"CODE_UNREACHABLE":       15,
 		"CODE_STATUS":            16,
+		"CODE_SERVER_STATUS":     17,
 	}
 )
 
@@ -686,14 +689,14 @@ const file_proto_peers_peers_proto_rawDesc = "" +
 	"\rStatusRequest\":\n" +
 	"\vStatusReply\x12\x12\n" +
 	"\x04json\x18\x01 \x01(\fR\x04json\x12\x17\n" +
-	"\atime_ns\x18\x02 \x01(\x03R\x06timeNs\"\xd2\x04\n" +
+	"\atime_ns\x18\x02 \x01(\x03R\x06timeNs\"\xea\x04\n" +
 	"\x05Error\x12.\n" +
 	"\x04code\x18\x01 \x01(\x0e2\x1a.pullonce.peers.Error.CodeR\x04code\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12$\n" +
 	"\x0eretry_after_ms\x18\x03 \x01(\x03R\fretryAfterMs\x12\x17\n" +
 	"\ain_farm\x18\x04 \x01(\bR\x06inFarm\x12\x16\n" +
 	"\x06status\x18\x05 \x01(\x05R\x06status\x12\"\n" +
-	"\finconclusive\x18\x06 \x01(\bR\finconclusive\"\x89\x03\n" +
+	"\finconclusive\x18\x06 \x01(\bR\finconclusive\"\xa1\x03\n" +
 	"\x04Code\x12\x14\n" +
 	"\x10CODE_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eCODE_NOT_FOUND\x10\x01\x12\x15\n" +
@@ -712,7 +715,8 @@ const file_proto_peers_peers_proto_rawDesc = "" +
 	"\x12CODE_PLAIN_STORAGE\x10\r\x12\x1a\n" +
 	"\x16CODE_UNTRUSTED_STORAGE\x10\x0e\x12\x14\n" +
 	"\x10CODE_UNREACHABLE\x10\x0f\x12\x0f\n" +
-	"\vCODE_STATUS\x10\x10\"4\n" +
+	"\vCODE_STATUS\x10\x10\x12\x16\n" +
+	"\x12CODE_SERVER_STATUS\x10\x11\"4\n" +
 	"\fPullsRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
 	"\x05image\x18\x02 \x01(\tR\x05image\" \n" +

@@ -246,7 +246,8 @@ var clientsThatWait = []string{"containers/", "podman/", "skopeo/", "buildah/", 
 // ForClient returns f unchanged for most clients. Some clients wait for the whole Retry-After time instead of pulling
 // from the upstream. For those it returns a copy of f with a Retry-After of at most one second.
 func (f *Error) ForClient(userAgent string) *Error {
-	if f.RetryAfter <= time.Second {
+	isBare := f.Status == http.StatusTooManyRequests && f.RetryAfter == 0 // they would back off for 30 s
+	if f.RetryAfter <= time.Second && !isBare {
 		return f
 	}
 	name := strings.ToLower(userAgent)

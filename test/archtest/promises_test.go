@@ -31,6 +31,7 @@ var promises = []string{
 	"Flat: what a pull, a join or a restart costs an agent does not grow with the number of hosts",
 	"Outlasts: while an upstream fails, every whole image that needs no check there can be pulled by its name",
 	"No harm: a pull that works without Pullonce works with it, gets the same digest, and is not much slower",
+	"Polite: a fault of an upstream causes a bounded number of requests, which end when the clients have left",
 }
 
 const promisesHeader = `# Promises and their tests

@@ -2,6 +2,7 @@ package tracker
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -23,7 +24,7 @@ const maxDocument = 17 << 20
 
 // QueryOwner sends q to the server that owns key, and returns its response or its error, such as oci.ErrNotFound.
 // Gossip only suggests which node to call; the table of roles ensures that it has a server's certificate. When that
-// server cannot reach the upstream, or gets status 403, the next one gets the query.
+// server cannot reach the upstream, or gets status 403, 429 or 5xx, the next one gets the query.
 //
 // QueryOwner calls local instead in three cases: this node is that server; only a client of this node can read the
 // repository; or no server has delivered. In the last case it returns an error if this node may not read the upstream.
@@ -47,6 +48,10 @@ func (t *Tracker) QueryOwner(
 		// If the upstream is slow for everybody, all nodes end up asking it. That is harmless only for a tag: a
 		// manifest counts against rate limits, and a blob may have to be downloaded as a proof.
 		IsQuick: q.Kind == ResolveTag,
+		SecondTry: func(err error, _ bool) bool {
+			_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
+			return isLimited || errors.Is(err, oci.ErrServerStatus)
+		},
 	})
 	if err != nil {
 		return Response{}, err

@@ -53,6 +53,9 @@ type Search struct {
 	// IsQuick says that a working source needs far less than Patience. The next successor is then added after 1.5 times
 	// Patience, and this node itself after twice that time.
 	IsQuick bool
+	// SecondTry reports whether one successor tries after the first source has failed with err, an error that would
+	// otherwise end the search. isLocal says that the source was this node. It may be nil.
+	SecondTry func(err error, isLocal bool) bool
 }
 
 // An Attempt tells Search.Local why the search has chosen this node.
@@ -136,10 +139,16 @@ func (t *Tracker) RunSearch(ctx context.Context, s Search) error {
 			return context.Cause(ctx)
 		case <-r.silences:
 		case <-overdue:
+			if r.isSecondTry {
+				return r.lastErr
+			}
 			if r.noteOverdue(ctx) && s.IsQuick {
 				overdue = time.After(s.Patience / 2)
 			}
 		case delay := <-s.Delays:
+			if r.isSecondTry && delay.IsSilence() {
+				return r.lastErr
+			}
 			if r.noteDelay(ctx, delay) {
 				return delay.Stalled
 			}
@@ -178,6 +187,7 @@ type search struct {
 	triedSilence   bool // this node has tried the upstream since the progress silentAt
 	final          bool
 	upstreamFailed bool
+	isSecondTry    bool // see Search.SecondTry
 	lastErr        error
 }
 
@@ -478,11 +488,16 @@ func (r *search) noteResult(ctx context.Context, end result) (isOver bool) {
 		return false
 	}
 	scope := oci.ScopeOf(end.err)
+	concernsNode := scope == oci.ScopeNode || scope == oci.ScopeAddress
+	if concernsNode && r.isSecondTry { // the first error stands
+		return false
+	}
 	if scope != oci.ScopeNode || oci.ScopeOf(r.lastErr) != oci.ScopeAddress { // a 403 must not turn into an outage
 		r.lastErr = end.err
 	}
-	if scope != oci.ScopeNode && scope != oci.ScopeAddress {
+	if !concernsNode {
 		r.upstreamFailed = true
+		r.addSecondTry(ctx, end)
 		mayBeOnSilentNode := errors.Is(end.err, oci.ErrUpstreamFailed) && len(r.stalled) == 0
 		return !mayBeOnSilentNode && !r.hasActiveSource()
 	}
@@ -493,6 +508,18 @@ func (r *search) noteResult(ctx context.Context, end result) (isOver bool) {
 		r.refusals = maxRefusals // this node has queried every possible holder
 	}
 	return false
+}
+
+// addSecondTry adds the successor if the only source so far has failed, and Search.SecondTry wants that.
+func (r *search) addSecondTry(ctx context.Context, end result) {
+	wasOnlySource := len(r.running) == 0 && len(r.spent) == len(r.Without)+1
+	if !wasOnlySource || r.SecondTry == nil || !r.SecondTry(end.err, end.node == r.self) {
+		return
+	}
+	if id := r.nextOwner(nil); r.hasEgress(id) {
+		r.isSecondTry = true
+		r.start(ctx, id, nil)
+	}
 }
 
 // follow adds the node to which a source has redirected the search. A source that names a useless node is spent itself.

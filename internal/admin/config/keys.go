@@ -316,7 +316,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Path: "upstream_fallback", field: switchField(&n.Tracker.UpstreamFallback, "direct", "never"),
 			Help: "What a node does when it cannot reach any other node. direct: download from the upstream itself. " +
 				"never: fail the pull, for hosts that must not use the internet. " +
-				"It also keeps the node from passing ranges through from the upstream.",
+				"It also keeps the node from asking the upstream for ranges and stale tags.",
 		},
 		{
 			Path: "prefetch", field: single(&n.Mirror.Prefetch, "true or false", parseBool),

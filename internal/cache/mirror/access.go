@@ -123,12 +123,9 @@ func (a *accessControl) lookUpPrivate(ctx context.Context, k cacheKey, heard oci
 	if k.kind != tracker.ResolveTag || heard.IsZero() {
 		return a.names.lookUp(ctx, k, withCredentials)
 	}
-	if e, _ := a.names.cache.get(k); e.Digest == heard && e.Private {
-		e.retryAt, e.staleCause = time.Time{}, nil
-		return e, nil
-	}
 	e, err := a.names.lookUp(ctx, k, withCredentials) // servers must learn the tag
 	if err == nil && e.Digest != heard {
+		a.names.cache.set(k, goneEntry(tagMoved, time.Now()))
 		return a.names.lookUp(ctx, digestKey(k.repo, heard), withCredentials)
 	}
 	return e, err

@@ -37,7 +37,7 @@ type entry struct {
 	// That credential was the farm's own, in a repository that the operator shares.
 	Shared bool `json:"shared,omitempty"`
 	// Gone means that the upstream refused the content or does not have it. It keeps older entries from being served in
-	// an outage.
+	// an outage. See goneEntry.
 	Gone bool `json:"gone,omitempty"`
 
 	At      time.Time `json:"at"`                // when the upstream was queried
@@ -46,6 +46,24 @@ type entry struct {
 	retryAt    time.Time // set after a failed refresh, which is not retried before this time
 	staleCause error     // why it has failed
 }
+
+// A goneReason says why older entries must not be served any more.
+type goneReason int
+
+const (
+	refusedWithoutLogin goneReason = iota // a client with a login may still get the content
+	missingForLogin                       // a request with a login got "not found"
+	forbidden                             // the upstream's policy forbids it, with 412 or 451
+	tagMoved                              // and its new digest is not certain for this class of clients
+)
+
+// goneEntry returns the entry that ends older ones. On disk and on the wire, Private says that it holds for logins too.
+func goneEntry(why goneReason, at time.Time) entry {
+	return entry{Gone: true, Private: why != refusedWithoutLogin, At: at}
+}
+
+func (e entry) isRefusedWithoutLogin() bool { return e.Gone && !e.Private }
+func (e entry) isGoneForLogins() bool       { return e.Gone && e.Private }
 
 // isStale reports whether e is only the last known entry, because it could not be refreshed.
 func (e entry) isStale() bool { return !e.retryAt.IsZero() }
@@ -93,7 +111,7 @@ func (c *entryCache) latest(k cacheKey, r rights, ofServers []entry) (entry, boo
 		entries = append(entries, own)
 	}
 	if r.credentials { // the refusal of an anonymous request says nothing about private content
-		entries = slices.DeleteFunc(entries, func(e entry) bool { return e.Gone && !e.Private })
+		entries = slices.DeleteFunc(entries, entry.isRefusedWithoutLogin)
 	}
 	if len(entries) == 0 {
 		return entry{}, false
@@ -176,7 +194,7 @@ func repeatsRepoLink(e, before entry) bool {
 // "not found" to a client that does not accept the manifest's type, or that may not see it.
 func (c *entryCache) endOtherClasses(k cacheKey, gone entry) {
 	for other, old := range c.classes(k.repo, k.ref.Tag) {
-		hadRights := gone.Private || !old.Private || old.Shared
+		hadRights := gone.isGoneForLogins() || !old.Private || old.Shared
 		if hadRights && k.acceptsAll(other.class) && !old.Gone && old.At.Before(gone.At) {
 			c.put(other, gone)
 		}
@@ -197,7 +215,7 @@ func (c *entryCache) moveOtherClasses(k cacheKey, before, now entry) {
 		case hasLeft && suitsOther:
 			old = now
 		case hasLeft:
-			old = entry{Gone: true, Private: true, At: now.At}
+			old = goneEntry(tagMoved, now.At)
 		case before.Digest.IsZero():
 			continue
 		}

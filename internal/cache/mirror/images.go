@@ -96,7 +96,7 @@ func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Dig
 		return oci.Digest{}, 0
 	}
 	for k, e := range classes {
-		hadRights := e.Private || c.m.upstreams.isOpen(repo, last) // else the upstream may only hide the tag
+		hadRights := e.isGoneForLogins() || c.m.upstreams.isOpen(repo, last) // else the upstream may only hide the tag
 		if e.Gone && hadRights && k.accepts(last.MediaType) && !e.At.Before(last.At) {
 			return oci.Digest{}, 0
 		}

@@ -25,6 +25,8 @@ const (
 	// renewalWait is how long a client waits for the refresh of a repository link before it gets the old one. The
 	// refresh continues in the background.
 	renewalWait = 2 * time.Second
+	// ownTries is how often askItself sends a request that gets a bare 429.
+	ownTries = 5
 )
 
 var (
@@ -35,18 +37,19 @@ var (
 // A resolver finds out what an upstream says about a tag, a digest or a list. It knows no client: its callers decide
 // which rights a lookup has. This file is the side of the node that wants to know, and resolve.go that of the server.
 type resolver struct {
-	cfg       Config
-	store     *blobstore.Store
-	upstreams *Upstreams
-	owners    Owners
-	cache     *entryCache
-	served    *servedManifests
-	plan      Plan
-	hosted    Hosted
-	ring      ringGate
-	hasEgress bool
-	metrics   *metrics
-	log       *slog.Logger
+	cfg         Config
+	store       *blobstore.Store
+	upstreams   *Upstreams
+	owners      Owners
+	cache       *entryCache
+	served      *servedManifests
+	plan        Plan
+	hosted      Hosted
+	ring        ringGate
+	hasEgress   bool
+	mayFallBack bool
+	metrics     *metrics
+	log         *slog.Logger
 
 	requests *sharedRequests
 	proofs   sharedRequests              // see prove
@@ -68,9 +71,9 @@ func (n *resolver) lookUp(ctx context.Context, k cacheKey, r rights) (entry, err
 
 	defer n.awaitUpstream(ctx, k.repo)()
 	request, err := n.requests.join(ctx, "server "+k.String()+r.key(), func(ctx context.Context) (any, error) {
-		e, err := n.queryOwner(ctx, k, r)
+		e, mayAsk, err := n.queryOwner(ctx, k, r)
 		if err != nil {
-			return n.afterFailure(ctx, k, r, err)
+			return n.afterFailure(ctx, k, r, err, mayAsk)
 		}
 		return e, nil
 	})
@@ -88,19 +91,30 @@ func (n *resolver) lookUp(ctx context.Context, k cacheKey, r rights) (entry, err
 	if e, err := await[entry](waiting, request); !errors.Is(err, errSlow) {
 		return e, err
 	}
-	if e, err := n.lastKnown(ctx, k, r, errSlow); err == nil {
-		return e, nil
+	if e, ok := n.lastKnown(ctx, k, r); ok {
+		return n.markStale(k, e, errSlow), nil
 	}
 	return await[entry](ctx, request)
 }
 
 // afterFailure decides what follows from the upstream's response err for k. By now every permitted identity has been
-// tried after 401, 403, 404 or 429 (tryIdentities), and other nodes have been after 403 or silence (Owners.QueryOwner).
-func (n *resolver) afterFailure(ctx context.Context, k cacheKey, r rights, err error) (entry, error) {
+// tried after 401, 403, 404 or 429 (tryIdentities), and other nodes have been after 403, 429, 5xx or silence
+// (Owners.QueryOwner). mayAsk is the result of queryOwner.
+func (n *resolver) afterFailure(ctx context.Context, k cacheKey, r rights, err error, mayAsk bool) (entry, error) {
 	switch {
 	// No usable answer: no response, 408, 429, 5xx, a web page, or a refusal that says nothing about k.
 	case isOutage(err), errors.Is(err, oci.ErrInconclusive):
-		return n.lastKnown(ctx, k, r, err)
+		last, ok := n.lastKnown(ctx, k, r)
+		if ok && k.kind == tracker.ResolveTag && mayAsk {
+			if e, ok := n.askItself(ctx, k, r); ok {
+				return e, nil
+			}
+			last, ok = n.lastKnown(ctx, k, r) // the tag may have moved meanwhile
+		}
+		if !ok {
+			return entry{}, err
+		}
+		return n.markStale(k, last, err), nil
 	// 412 or 451 for a manifest: no older answer may follow.
 	case isForbidden(k, err):
 	// Any other status for a digest that the farm has: it stays as readable as it was.
@@ -112,6 +126,25 @@ func (n *resolver) afterFailure(ctx context.Context, k cacheKey, r rights, err e
 	// The client gets the status. Only 401, 403, 404, 410, 412 and 451 end the cached entry.
 	n.noteRefusal(k, r, err)
 	return entry{}, err
+}
+
+// askItself resolves a tag at the upstream, because the failure of a server may concern only its request or address
+// (P16). Only a success counts: this node may be firewalled or banned, or lack the farm's login.
+func (n *resolver) askItself(ctx context.Context, k cacheKey, r rights) (entry, bool) {
+	ctx, cancel := context.WithTimeout(ctx, timing.OwnRequestWait)
+	defer cancel()
+	r.leavesNoRefusal = true
+	for range ownTries {
+		e, err := n.fetch(ctx, k, r)
+		if err == nil && n.permits(r, k.repo, e) {
+			n.keep(k, e)
+			return e, true
+		}
+		if !isBareLimit(err) {
+			break
+		}
+	}
+	return entry{}, false
 }
 
 // cached returns the entry for k from this node's cache, if r permits it and it is fresh.
@@ -160,12 +193,13 @@ func (n *resolver) isFresh(k cacheKey, e entry) bool {
 }
 
 // queryOwner gets a new entry for k from the server that owns it, or from the upstream if that is this node or no
-// server delivers, and caches it.
-func (n *resolver) queryOwner(ctx context.Context, k cacheKey, r rights) (entry, error) {
+// server delivers, and caches it. After an error, mayAsk says that a request of this node is allowed and useful.
+func (n *resolver) queryOwner(ctx context.Context, k cacheKey, r rights) (_ entry, mayAsk bool, _ error) {
 	if err := n.ring.await(ctx); err != nil {
-		return entry{}, err
+		return entry{}, false, err
 	}
 	var own entry
+	mayAsk = n.mayFallBack
 	here := func(ctx context.Context, a tracker.Attempt) (_ tracker.Response, err error) {
 		if !n.cfg.Server && !n.hasEgress {
 			return tracker.Response{}, errNoEgress
@@ -176,23 +210,24 @@ func (n *resolver) queryOwner(ctx context.Context, k cacheKey, r rights) (entry,
 			}
 		}
 		own, err = n.resolve(ctx, k, r)
+		mayAsk = isBareLimit(err) || ctx.Err() != nil
 		return own.forPeer(), err
 	}
 	q := k.query()
 	q.Anonymous, q.Patience = !r.credentials, n.upstreams.Flow(k.repo).Patience
 	reply, err := n.owners.QueryOwner(ctx, k.ownerKey(), q, here)
 	if err != nil {
-		return entry{}, err
+		return entry{}, mayAsk, err
 	}
 	if !reply.IsRemote {
-		return own, nil
+		return own, false, nil
 	}
 	e := entryFromPeer(reply, time.Now())
 	n.keep(k, e)
 	if !n.permits(r, k.repo, e) { // the server shares the repository, and this node does not
-		return entry{}, oci.ErrUnauthorized
+		return entry{}, false, oci.ErrUnauthorized
 	}
-	return e, nil
+	return e, false, nil
 }
 
 // keep caches e and stores its manifest, if it has one. For a tag, it also caches the repository link of the tag's
@@ -215,9 +250,8 @@ func (n *resolver) keep(k cacheKey, e entry) {
 	}
 }
 
-// lastKnown returns the newest entry for k that this node or a server has, marked as stale (P15). If there is none, or
-// r does not permit it, lastKnown returns cause, the reason why the refresh has failed.
-func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r rights, cause error) (entry, error) {
+// lastKnown returns the newest entry for k that this node or a server has, if it may be served in an outage (P15).
+func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r rights) (entry, bool) {
 	e, ok := n.latest(ctx, k, r)
 	if ok && k.kind == tracker.GetManifest {
 		e.Body, ok = n.findManifest(ctx, e.Digest, true)
@@ -225,9 +259,11 @@ func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r rights, cause er
 	if ok && k.kind == tracker.ResolveTag {
 		ok = !n.wasForbidden(ctx, digestKey(k.repo, e.Digest))
 	}
-	if !ok {
-		return entry{}, cause
-	}
+	return e, ok
+}
+
+// markStale caches and returns the last known entry e as one that could not be refreshed because of cause.
+func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
 
 	e.Expired, e.retryAt, e.staleCause = true, time.Now().Add(retryAfter), cause
 	n.keep(k, e)
@@ -238,7 +274,7 @@ func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r rights, cause er
 		n.log.Warn("serving the last known digest of a tag", slog.String("repository", k.repo.String()),
 			slog.String("tag", k.ref.Tag), slog.Any("error", cause))
 	}
-	return e, nil
+	return e
 }
 
 // latest returns the newest entry for k that this node or a server has, if r permits it.

@@ -55,7 +55,9 @@ type Parts struct {
 	Joined <-chan struct{}
 	// HasEgress says that this node may contact the upstreams.
 	HasEgress bool
-	Metrics   prometheus.Registerer
+	// MayFallBack says that it may do so for names that it does not own.
+	MayFallBack bool
+	Metrics     prometheus.Registerer
 }
 
 // A Mirror serves the pulls of this host's clients and the queries of other nodes. Stop it before its parts are
@@ -103,8 +105,9 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 	m.names = &resolver{
 		cfg: cfg, store: m.store, upstreams: m.upstreams, owners: m.owners, cache: m.cache, served: m.served,
 		plan: m.plan, ring: m.ring, hasEgress: parts.HasEgress, metrics: m.metrics, log: log, requests: m.requests,
-		proofs:   sharedRequests{timeout: proofTimeout},
-		failures: lru.New[cacheKey, error](maxRepositories, failureTTL),
+		mayFallBack: parts.HasEgress && parts.MayFallBack,
+		proofs:      sharedRequests{timeout: proofTimeout},
+		failures:    lru.New[cacheKey, error](maxRepositories, failureTTL),
 	}
 	m.access = newAccessControl(m.names)
 	m.skipped = newSkippedLayers(m.names)

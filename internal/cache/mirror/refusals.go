@@ -20,6 +20,11 @@ func isRateLimited(err error) bool {
 	return limited
 }
 
+func isBareLimit(err error) bool {
+	limit, ok := errors.AsType[*oci.TooManyRequestsError](err)
+	return ok && limit.Bare
+}
+
 // isRefused reports whether err says that the upstream wants another credential.
 func isRefused(err error) bool {
 	return errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied)
@@ -84,10 +89,14 @@ func (n *resolver) isKept(k cacheKey) bool {
 }
 
 // refusesTheFarm reports whether every client could read k, and the upstream refuses the farm's login or everybody.
+// A refused login does not count for a tag, which may have moved: the engine may have a better login (P16).
 func (n *resolver) refusesTheFarm(ctx context.Context, k cacheKey, refusal error) bool {
 	last, wasOpen := n.lastOpen(ctx, k)
-	if !wasOpen || errors.Is(refusal, upstream.ErrLogin) {
-		return wasOpen
+	if !wasOpen {
+		return false
+	}
+	if errors.Is(refusal, upstream.ErrLogin) && k.kind != tracker.ResolveTag {
+		return true
 	}
 	// A proxy that stands in for Docker Hub may never serve anonymous requests.
 	client := n.upstreams.clients[k.repo.Upstream]
@@ -124,11 +133,11 @@ func (n *resolver) wasForbidden(ctx context.Context, manifest cacheKey) bool {
 // noteRefusal marks k as gone if err says that the upstream refuses it or does not have it, so that an outage cannot
 // bring back the earlier entry.
 func (n *resolver) noteRefusal(k cacheKey, r rights, err error) {
-	gone := entry{Gone: true, Private: r.credentials, At: time.Now()}
+	now := time.Now()
 	before, known := n.cache.get(k)
 	switch {
 	case isForbidden(k, err): // for every credential, and every class of clients
-		gone.Private = true
+		gone := goneEntry(forbidden, now)
 		n.cache.set(k, gone)
 		n.cache.set(manifestKey(k.repo, k.ref, nil), gone)
 		if !before.Digest.IsZero() && !n.plan.IsPinned(k.repo, before.Digest) {
@@ -139,14 +148,14 @@ func (n *resolver) noteRefusal(k cacheKey, r rights, err error) {
 	case r.credentials:
 		// Some upstreams return "not found" for an expired token, so the token of another node proves no deletion.
 		if known && isMissing(err) && !r.remote && !k.isRepoLink() {
-			n.cache.set(k, gone)
+			n.cache.set(k, goneEntry(missingForLogin, now))
 		}
 	case known && k.isRepoLink() && !before.Private: // see stillReadable: its only holder may be rebooting
 	case known:
 		if n.upstreams.isOpen(k.repo, before) { // private content is always refused to such a lookup
-			n.cache.set(k, gone)
+			n.cache.set(k, goneEntry(refusedWithoutLogin, now))
 		}
 	case k.kind == tracker.ResolveTag: // another server may have an earlier digest
-		n.cache.set(k, gone)
+		n.cache.set(k, goneEntry(refusedWithoutLogin, now))
 	}
 }

@@ -49,6 +49,8 @@ var (
 	// ErrUpstreamFailed is an ErrUnavailable that concerns everybody: the upstream has responded with a 5xx status, or
 	// has accepted a request and left it unanswered for its whole timeout.
 	ErrUpstreamFailed = fmt.Errorf("%w", ErrUnavailable)
+	// ErrServerStatus is the ErrUpstreamFailed of a 408 or 5xx status. It is quick, and so worth one more node's try.
+	ErrServerStatus = fmt.Errorf("%w", ErrUpstreamFailed)
 	// ErrUnreachable is an ErrUnavailable of a node that gets no response from the upstream at all, not even to
 	// GET /v2/.
 	ErrUnreachable = fmt.Errorf("%w", ErrUnavailable)
@@ -137,6 +139,8 @@ func (e *StatusError) IsPolicy() bool { return e.Status == 412 || e.Status == 45
 // TooManyRequestsError means that the upstream's rate limit is reached.
 type TooManyRequestsError struct {
 	RetryAfter time.Duration // delay requested by the upstream; 0: none
+	// Bare says that this node's response had no Retry-After and showed no used-up quota. The next try often succeeds.
+	Bare bool
 }
 
 // MismatchError means that bytes do not match their digest.

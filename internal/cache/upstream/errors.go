@@ -96,7 +96,8 @@ func mayAllowGet(err error) bool {
 
 func tooManyRequestsError(resp *http.Response) error {
 	wait, ok := parseRetryAfter(resp.Header.Get("Retry-After"), time.Now())
-	err := &oci.TooManyRequestsError{RetryAfter: wait}
+	isUsedUp := parseRateLimit(resp.Header.Get("Ratelimit-Remaining")) == 0
+	err := &oci.TooManyRequestsError{RetryAfter: wait, Bare: !ok && !isUsedUp}
 	if ok && wait <= maxRetryWait {
 		return &transient{err, wait}
 	}
@@ -104,7 +105,7 @@ func tooManyRequestsError(resp *http.Response) error {
 }
 
 func serverStatusError(status int) error {
-	return fmt.Errorf("%w: %w %d", oci.ErrUpstreamFailed, errServer, status)
+	return fmt.Errorf("%w: %w %d", oci.ErrServerStatus, errServer, status)
 }
 
 func serverError(resp *http.Response) error {

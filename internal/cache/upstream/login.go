@@ -34,6 +34,17 @@ func (a *authorizer) pausedLogin(ctx context.Context) error {
 	return refused.err
 }
 
+// checkLogin is pausedLogin. While Docker Hub refuses everybody, it first looks for the end of that outage, which ends
+// the pause too.
+func (c *Client) checkLogin(ctx context.Context, a *authorizer) error {
+	err := a.pausedLogin(ctx)
+	if _, sinceLast := c.health.refusesAll(); err == nil || !c.IsDockerHub() || sinceLast > problemLifetime {
+		return err
+	}
+	c.sendCanary(ctx)
+	return a.pausedLogin(ctx)
+}
+
 // noteLogin records what the result of a request shows about the farm's credentials. It returns err, wrapped in
 // ErrLogin if they are the cause.
 func (c *Client) noteLogin(ctx context.Context, r request, err error) error {
@@ -59,6 +70,9 @@ func (c *Client) noteLogin(ctx context.Context, r request, err error) error {
 	})
 	if !isRefusal(loginErr) {
 		return err
+	}
+	if c.IsDockerHub() {
+		c.RefusesEverybody(ctx) // if so, Stats blames the Hub instead of the credential
 	}
 	err = fmt.Errorf("%w: %w", ErrLogin, err)
 	a.refusedLogin.Store(&refusedLogin{creds: creds, err: err, at: time.Now()})
@@ -122,13 +136,17 @@ func (c *Client) RefusesEverybody(ctx context.Context) bool {
 		return false
 	}
 	if _, sinceLast := c.health.refusesAll(); sinceLast > canaryLifetime {
-		// Without a clear response, the last one stands.
-		_, _ = share(ctx, &c.canary, "", c.cfg.AuthTimeout, func(ctx context.Context) (struct{}, error) {
-			return struct{}{}, c.As(Anonymous()).requestCanary(ctx)
-		})
+		c.sendCanary(ctx)
 	}
 	sinceFirst, _ := c.health.refusesAll()
 	return sinceFirst < maxRefusalOutage
+}
+
+// sendCanary updates what health knows about the official image. Without a clear response, the last one stands.
+func (c *Client) sendCanary(ctx context.Context) {
+	_, _ = share(ctx, &c.canary, "", c.cfg.AuthTimeout, func(ctx context.Context) (struct{}, error) {
+		return struct{}{}, c.As(Anonymous()).requestCanary(ctx)
+	})
 }
 
 func (c *Client) requestCanary(ctx context.Context) error {

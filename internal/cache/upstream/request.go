@@ -168,7 +168,7 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 		return c.ping(ctx, r.authorizer)
 	}
 	a, target := r.authorizer, c.registryURL(r)
-	if err := a.pausedLogin(ctx); err != nil {
+	if err := c.checkLogin(ctx, a); err != nil {
 		return nil, err
 	}
 	first, err := a.authorize(ctx, r.repository)

@@ -27,6 +27,7 @@ var errorCodes = []errorCode{
 	{oci.ErrPlainStorage, peerspb.Error_CODE_PLAIN_STORAGE},
 	{oci.ErrUntrustedStorage, peerspb.Error_CODE_UNTRUSTED_STORAGE},
 	{oci.ErrUnreachable, peerspb.Error_CODE_UNREACHABLE},
+	{oci.ErrServerStatus, peerspb.Error_CODE_SERVER_STATUS},
 	{oci.ErrUpstreamFailed, peerspb.Error_CODE_UPSTREAM_FAILED},
 	{oci.ErrUnavailable, peerspb.Error_CODE_UNAVAILABLE},
 }

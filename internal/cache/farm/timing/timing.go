@@ -30,6 +30,8 @@ const (
 	// StaleWait is how long a client waits for the upstream before it gets the last known answer. If there is none, it
 	// keeps waiting.
 	StaleWait = 2*nameLookup + 2*time.Second
+	// OwnRequestWait is how long a node asks the upstream itself before it serves the last known digest of a tag.
+	OwnRequestWait = 3 * time.Second
 	// ReferrersWait is how long a client waits for a list of referrers. It exceeds StaleWait, so that a list that the
 	// farm knows takes precedence over an empty one.
 	ReferrersWait = StaleWait + 2*time.Second

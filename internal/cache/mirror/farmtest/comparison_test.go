@@ -4,6 +4,7 @@ import (
 	"flag"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
@@ -19,25 +20,30 @@ var (
 
 // reported are scenarios in which the farm has once differed from the registry.
 var reported = []string{
-	"412,manifest,repository,cached,containerd,other,anonymous-farm",
-	"412,manifest,repository,cached,podman,other,anonymous-farm",
-	"412,everywhere,repository,pinned,containerd,other,anonymous-farm",
-	"429,GET,anonymous,moved,containerd+login,hub,anonymous-farm",
-	"429,GET,anonymous,moved,podman,hub,anonymous-farm",
-	"429,manifest,anonymous,moved,podman+login,hub,farm-login",
-	"429,manifest,anonymous,moved,containerd+eager-login,hub,anonymous-farm",
-	"503,everywhere,everybody,polled,containerd,hub,anonymous-farm",
-	"403,everywhere,host,new,podman,hub,anonymous-farm",
-	"403,everywhere,host,moved,containerd,hub,anonymous-farm",
-	"plain-storage,blob,everybody,new,podman,other,anonymous-farm",
-	"untrusted-storage,blob,everybody,new,podman,other,anonymous-farm",
-	"401,everywhere,everybody,cached,podman,other,anonymous-farm",
-	"501,token,everybody,moved,podman+login,other,anonymous-farm",
-	"429,everywhere,anonymous,shared,podman,hub,farm-login",
-	"silence,everywhere,everybody,shared,containerd,hub,farm-login",
+	"412,manifest,repository,cached,containerd,other,anonymous-farm,same,lasting",
+	"412,manifest,repository,cached,podman,other,anonymous-farm,same,lasting",
+	"412,everywhere,repository,pinned,containerd,other,anonymous-farm,same,lasting",
+	"429,GET,anonymous,cached,containerd+login,hub,anonymous-farm,moved,lasting",
+	"429,GET,anonymous,cached,podman,hub,anonymous-farm,moved,lasting",
+	"429,manifest,anonymous,cached,podman+login,hub,farm-login,moved,lasting",
+	"429,manifest,anonymous,cached,containerd+eager-login,hub,anonymous-farm,moved,lasting",
+	"503,everywhere,everybody,polled,containerd,hub,anonymous-farm,same,lasting",
+	"403,everywhere,host,new,podman,hub,anonymous-farm,same,lasting",
+	"403,everywhere,host,cached,containerd,hub,anonymous-farm,moved,lasting",
+	"plain-storage,blob,everybody,new,podman,other,anonymous-farm,same,lasting",
+	"untrusted-storage,blob,everybody,new,podman,other,anonymous-farm,same,lasting",
+	"401,everywhere,everybody,cached,podman,other,anonymous-farm,same,lasting",
+	"501,token,everybody,cached,podman+login,other,anonymous-farm,moved,lasting",
+	"429,everywhere,anonymous,shared,podman,hub,farm-login,same,lasting",
+	"silence,everywhere,everybody,shared,containerd,hub,farm-login,same,lasting",
+	"bare-429,manifest,everybody,cached,containerd,other,anonymous-farm,moved,twice",
+	"429,manifest,host,cached,podman,hub,anonymous-farm,moved,lasting",
+	"503,everywhere,host,cached,podman,other,anonymous-farm,moved,lasting",
+	"503,storage,host,shared,containerd+login,hub,expired-login,moved,lasting",
+	"401,everywhere,everybody,shared,containerd,hub,farm-login,same,lasting",
 }
 
-// Each scenario makes the same pull with the farm and without it, during a fault and after it (P6, P15, P16).
+// Each scenario makes the same pull with the farm and without it, during a fault and after it (P6, P15, P16, P17).
 func TestTheFarmAnswersAsTheRegistryWould(t *testing.T) {
 	t.Parallel()
 	scenarios := allPairs()
@@ -52,14 +58,19 @@ func TestTheFarmAnswersAsTheRegistryWould(t *testing.T) {
 	if *onlyScenario != "" {
 		scenarios = []scenario{parseScenario(*onlyScenario)}
 	}
+	runAll(t, scenarios, 1)
+}
+
+// runAll runs each scenario with so many hosts that pull at once.
+func runAll(t *testing.T, scenarios []scenario, hosts int) {
 	for _, s := range scenarios {
-		t.Run(s.String(), func(t *testing.T) { testfarm.Test(t, func(t *testing.T) { run(t, s) }) })
+		t.Run(s.String(), func(t *testing.T) { testfarm.Test(t, func(t *testing.T) { run(t, s, hosts) }) })
 	}
 }
 
-func run(t *testing.T, s scenario) {
-	st, unrelated := newStage(t, s), s
-	unrelated.image = "new"
+func run(t *testing.T, s scenario, hosts int) {
+	st, unrelated := newStage(t, s, hosts), s
+	unrelated.image, unrelated.tag = "new", "same"
 	if s.whom == "repository" {
 		unrelated.does = "nothing"
 	}
@@ -77,14 +88,56 @@ func run(t *testing.T, s scenario) {
 	st.compare("an unrelated image after the fault", unrelated, unrelatedRepo)
 }
 
-// compare pulls through the farm and without it, at a host that the fault of one host spares.
+// compare pulls through the farm and without it, at the hosts that the fault of one host spares.
 func (st *stage) compare(when string, s scenario, repo string) {
-	engine := st.engineAt(st.Agents()[1], s.client)
-	farm := engine.pull(st.t.Context(), repo)
-	engine.mirror = ""
-	control := engine.pull(st.t.Context(), repo)
-	if broken := st.judge(s, farm, control); broken != "" && s.knownDifference() == "" {
-		st.t.Errorf("%s: %s\nwith the farm: %v\nwithout it:    %v", when, broken, farm, control)
+	hosts := st.Agents()[1:]
+	results := make([]pullResult, len(hosts))
+	requests := st.Sum(upstreamRequests)
+	st.renewFlicker(s)
+	var pulls sync.WaitGroup
+	for i, n := range hosts {
+		pulls.Go(func() { results[i] = st.engineAt(n, s.client).pull(st.t.Context(), repo) })
+	}
+	pulls.Wait()
+	if isQueue := s.is429() && s.hitsLayers(); !isQueue {
+		wantPolite(st.t, st.Farm, requests, len(hosts))
+	}
+
+	st.renewFlicker(s)
+	direct := st.engineAt(hosts[0], s.client)
+	direct.mirror = ""
+	control := direct.pull(st.t.Context(), repo)
+	for _, farm := range results {
+		if broken := st.judge(s, farm, control); broken != "" && s.knownDifference() == "" {
+			st.t.Errorf("%s: %s\nwith the farm: %v\nwithout it:    %v", when, broken, farm, control)
+			return
+		}
+	}
+}
+
+// renewFlicker lets a fault that hits only the first requests hit the next pull.
+func (st *stage) renewFlicker(s scenario) {
+	if s.flickers() && s.does != "nothing" {
+		testfarm.NoError(st.t, st.upstream.ClearFault(""))
+		st.beginFault()
+	}
+}
+
+const upstreamRequests = "p2pd_upstream_requests_total"
+
+// wantPolite checks that the swarms end after the clients of so many hosts have left, and that their pulls have caused
+// few requests. before is the sum of upstreamRequests before the pulls.
+func wantPolite(t *testing.T, f *testfarm.Farm, before float64, hosts int) {
+	t.Helper()
+	hasSwarm := func(n *testfarm.Node) bool { return n.Transfer().Swarms > 0 }
+	for left := time.Now(); slices.ContainsFunc(f.Nodes, hasSwarm); time.Sleep(time.Second) {
+		if time.Since(left) > time.Minute {
+			t.Error("a swarm is alive a minute after the last client has left")
+			break
+		}
+	}
+	if got, most := int(f.Sum(upstreamRequests)-before), 50+25*hosts; got > most {
+		t.Errorf("the nodes sent %d requests for %d hosts; want at most %d", got, hosts, most)
 	}
 }
 
@@ -109,7 +162,7 @@ func (st *stage) judge(s scenario, farm, control pullResult) string {
 	case !mayRead:
 		return "private content needs a login"
 	}
-	return unless(s.image == "new" || slices.Contains(st.lastNamed(), farm.digest), "the digest is the last one named")
+	return unless(s.image == "new" || slices.Contains(st.lastNamed(s), farm.digest), "the digest is the last one named")
 }
 
 func unless(holds bool, rule string) string {
@@ -120,18 +173,38 @@ func unless(holds bool, rule string) string {
 }
 
 // lastNamed returns the digests that the upstream may have named last to the farm.
-func (st *stage) lastNamed() []oci.Digest {
-	if st.image == "moved" && st.hitsTag() {
+func (st *stage) lastNamed(s scenario) []oci.Digest {
+	if s.hidesMove() && s.whom != "host" {
 		return []oci.Digest{st.old, st.current}
 	}
 	return []oci.Digest{st.current}
 }
 
+// hidesMove reports whether the tag has moved, and the fault keeps the requests that it hits from showing that.
+func (s scenario) hidesMove() bool {
+	return s.hasMoved() && s.hitsTag() && s.isOutage() && !s.flickers()
+}
+
 // mustUseFarm reports whether the client must get its manifest from the farm.
 func (s scenario) mustUseFarm() bool {
-	hasOtherSource := s.whom == "host" && (s.isPathFault() || s.does == "403")
+	hasOtherSource := s.whom == "host" && s.triesOtherHost()
 	sendsLogin := s.hasLogin() && !s.isPodman()
-	return (s.does == "nothing" || hasOtherSource) && (s.image != "private" || sendsLogin)
+	return (s.does == "nothing" || hasOtherSource) && (!s.needsLogin() || sendsLogin)
+}
+
+// triesOtherHost reports whether the farm repeats a request for a manifest from another host after the fault.
+func (s scenario) triesOtherHost() bool {
+	return s.isPathFault() || s.is429() || s.isServerError() || s.does == "403"
+}
+
+func (s scenario) needsLogin() bool {
+	return s.image == "private" || (s.image == "shared" && s.farmLogin == "expired-login")
+}
+
+func (s scenario) isServerError() bool { return s.does == "408" || s.does[0] == '5' }
+
+func (s scenario) hitsLayers() bool {
+	return isOneOf(s.where, "everywhere", "token", "blob", "storage") && s.does != "nothing"
 }
 
 func (s scenario) isPodman() bool { return s.client == "podman" || s.client == "podman+login" }
@@ -156,12 +229,12 @@ func (s scenario) isPathFault() bool {
 func (s scenario) isOutage() bool {
 	hubRefusesAll := (s.does == "401" || s.does == "403") &&
 		s.registry == "hub" && s.whom == "everybody" && s.hitsTag() && s.where != "HEAD"
-	return hubRefusesAll || s.isPathFault() || s.does == "408" || s.does == "429" || s.does[0] == '5'
+	return hubRefusesAll || s.isPathFault() || s.is429() || s.isServerError()
 }
 
 // mustOutlast reports whether the pull must work although it fails without the farm.
 func (s scenario) mustOutlast() bool {
-	return s.isOutage() && (s.image == "cached" || s.image == "shared")
+	return s.isOutage() && isOneOf(s.image, "cached", "shared") && !s.hasMoved() && !s.needsLogin()
 }
 
 // maxDelay returns how much longer a pull may take with the farm.
@@ -175,29 +248,30 @@ func (s scenario) maxDelay() time.Duration {
 // knownDifference says why the farm may differ from the registry in a scenario, or returns "". docs/compatibility.md
 // lists the same differences.
 func (s scenario) knownDifference() string {
-	getsStaleTag := s.image == "moved" && s.hitsTag() && s.isOutage()
-	hitsLayers := isOneOf(s.where, "everywhere", "token", "blob", "storage") && s.does != "nothing"
-	lacksLayers := isOneOf(s.image, "new", "moved", "polled")
-	failsPodmansLayer := s.isPodman() && lacksLayers && hitsLayers && !isOneOf(s.does, redirects...)
+	getsStaleTag := s.hidesMove()
+	lacksLayers := isOneOf(s.image, "new", "polled") || s.hasMoved()
+	failsLayer := lacksLayers && s.hitsLayers() && !isOneOf(s.does, redirects...)
+	failsPodmansLayer := s.isPodman() && failsLayer
 
-	hasStatusAtOneHost := s.whom == "host" && !s.isPathFault() && s.does != "403"
-	if hasStatusAtOneHost && (getsStaleTag || failsPodmansLayer) {
-		return "a status that only one host gets counts for the farm, unless it is 403 or 407"
+	waitsForLayer := failsLayer && s.does == "bare-429" && !s.flickers()
+	ownerSpeaksForAll := s.is429() || !s.triesOtherHost()
+	if s.whom == "host" && ownerSpeaksForAll && (failsPodmansLayer || waitsForLayer) {
+		return "a 4xx that only a layer's owner gets counts for the farm, unless it is 403, 407 or 408"
 	}
 
 	farmShowsPublic := s.farmLogin == "farm-login" && isOneOf(s.where, "manifest", "HEAD")
-	passesLimit := s.does == "429" && (farmShowsPublic || s.client == "containerd+eager-login")
-	isAnonymousFirst := (getsStaleTag && !passesLimit) || failsPodmansLayer || s.does == "silence"
+	passesLimit := s.is429() && (farmShowsPublic || s.client == "containerd+eager-login")
+	isAnonymousFirst := (getsStaleTag && !passesLimit) || failsPodmansLayer || waitsForLayer || s.does == "silence"
 	if s.whom == "anonymous" && s.hasLogin() && isAnonymousFirst {
 		return "a node asks without a login first, and engines send theirs only after a refusal"
 	}
 
-	getsNoDigest := s.does == "silence" || (getsStaleTag && isOneOf(s.does, "reset", "407", "429"))
+	getsNoDigest := s.does == "silence" || (getsStaleTag && isOneOf(s.does, "reset", "407", "429", "bare-429"))
 	if s.where == "HEAD" && s.isPodman() && getsNoDigest {
 		return "a node resolves a tag with HEAD, and Podman with GET"
 	}
 	farmLoginDownloads := s.whom == "anonymous" && s.farmLogin == "farm-login"
-	sendsNoGET := farmLoginDownloads || isOneOf(s.image, "cached", "private", "shared")
+	sendsNoGET := farmLoginDownloads || (isOneOf(s.image, "cached", "private", "shared") && !s.hasMoved())
 	if s.where == "GET" && s.isForbidden() && sendsNoGET {
 		return "a node checks access to a manifest with HEAD"
 	}

@@ -1,6 +1,7 @@
 package farmtest
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -8,6 +9,7 @@ import (
 	"net/http"
 	"net/url"
 	"regexp"
+	"strconv"
 	"strings"
 	"time"
 
@@ -162,8 +164,25 @@ func (p *pullState) token(ctx context.Context, challenge string) (string, error)
 	return "Bearer " + reply.Token, err
 }
 
-// send sends one request and follows redirects. Any status but 200 is an error.
+// send is sendOnce with the retries of the engine. containerd repeats a request at once after 408 and 429. Podman does
+// so only after 429, and pauses for the Retry-After or a growing time.
 func (p *pullState) send(ctx context.Context, method, target, authorization string) (response, int, error) {
+	for try := 1; ; try++ {
+		r, status, err := p.sendOnce(ctx, method, target, authorization)
+		isLimited := status == http.StatusTooManyRequests
+		switch {
+		case p.isPodman && isLimited && try < 5:
+			seconds, _ := strconv.Atoi(r.header.Get("Retry-After"))
+			time.Sleep(time.Duration(min(cmp.Or(seconds, 1<<try), 60)) * time.Second)
+		case !p.isPodman && (isLimited || status == http.StatusRequestTimeout) && try < 6:
+		default:
+			return r, status, err
+		}
+	}
+}
+
+// sendOnce sends one request and follows redirects. Any status but 200 is an error.
+func (p *pullState) sendOnce(ctx context.Context, method, target, authorization string) (response, int, error) {
 	timeout := 30 * time.Second
 	if p.isPodman { // it has no limit
 		timeout = 3 * time.Minute
@@ -178,6 +197,9 @@ func (p *pullState) send(ctx context.Context, method, target, authorization stri
 		return response{}, 0, err
 	}
 	q.Header["Accept"] = oci.ManifestTypes()
+	if p.isPodman {
+		q.Header.Set("User-Agent", "containers/5.23.1")
+	}
 	if authorization != "" {
 		q.Header.Set("Authorization", authorization)
 	}

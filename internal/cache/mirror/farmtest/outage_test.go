@@ -288,7 +288,10 @@ func TestAnExpiredPasswordOfTheFarmStopsNoPublicImage(t *testing.T) {
 				time.Sleep(10 * time.Second)
 				wantImage(m.T, m.Agent, testfarm.Web,
 					testfarm.PutImage(m.T, m.Farm, 4641+count+i, testfarm.Web, "1", 3000))
-				wantImage(m.T, m.Agent, "team/shared", shared)
+				testfarm.NoError(m.T, testfarm.PullImage(m.T.Context(), m.Agent, "team/shared", shared.Digest.String()))
+				if r := m.Agent.Ask(m.T.Context(), http.MethodHead, "team/shared/manifests/1"); r.Status != 401 {
+					m.T.Errorf("HEAD of the shared tag = %d; want 401", r.Status)
+				}
 			}
 			return m.Hub.Stats().FailedLogins - before
 		}

@@ -51,7 +51,8 @@ func TestACachedDigestEscapesANewPolicyForAnHour(t *testing.T) {
 // P16.
 func TestAPinHoldsAgainstANewPolicy(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		st := newStage(t, parseScenario("412,everywhere,repository,pinned,containerd,other,anonymous-farm"))
+		s := parseScenario("412,everywhere,repository,pinned,containerd,other,anonymous-farm,same,lasting")
+		st := newStage(t, s, 1)
 		st.beginFault()
 		time.Sleep(61 * time.Minute)
 		for _, n := range st.Nodes {

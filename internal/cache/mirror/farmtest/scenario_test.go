@@ -18,7 +18,7 @@ import (
 )
 
 // A scenario has one value of each of the dimensions.
-type scenario struct{ does, where, whom, image, client, registry, farmLogin string }
+type scenario struct{ does, where, whom, image, client, registry, farmLogin, tag, lasts string }
 
 // redirects are the ways to send a client to storage that a node may not use. They concern only blobs.
 var redirects = []string{"plain-storage", "untrusted-storage", "internal-storage"}
@@ -27,26 +27,28 @@ var redirects = []string{"plain-storage", "untrusted-storage", "internal-storage
 var dimensions = [...][]string{
 	append([]string{
 		"400", "401", "402", "403", "404", "405", "407", "408", "410", "412", "429", "451", "500", "501", "502", "503",
-		"silence", "reset", "page",
+		"silence", "reset", "page", "bare-429", // that one has no Retry-After
 	}, redirects...),
 	{"everywhere", "token", "manifest", "HEAD", "GET", "blob", "storage"}, // HEAD and GET are those of manifests
 	{"everybody", "repository", "host", "anonymous"},
 	// A polled tag has moved, and a client with another Accept header has seen that before the fault.
-	{"new", "cached", "moved", "polled", "pinned", "blocked", "private", "shared"},
+	{"new", "cached", "polled", "pinned", "blocked", "private", "shared"},
 	{"containerd", "containerd+login", "containerd+eager-login", "podman", "podman+login"},
 	{"hub", "other"},
-	{"anonymous-farm", "farm-login"},
+	{"anonymous-farm", "farm-login", "expired-login"},
+	{"same", "moved"}, // the tag, since the farm has cached it
+	{"lasting", "once", "twice"},
 }
 
 func (s scenario) values() []string {
-	return []string{s.does, s.where, s.whom, s.image, s.client, s.registry, s.farmLogin}
+	return []string{s.does, s.where, s.whom, s.image, s.client, s.registry, s.farmLogin, s.tag, s.lasts}
 }
 
 func (s scenario) String() string { return strings.Join(s.values(), ",") }
 
 func parseScenario(text string) scenario {
 	v := strings.Split(text, ",")
-	return scenario{v[0], v[1], v[2], v[3], v[4], v[5], v[6]}
+	return scenario{v[0], v[1], v[2], v[3], v[4], v[5], v[6], v[7], v[8]}
 }
 
 func (s scenario) isPossible() bool {
@@ -55,8 +57,12 @@ func (s scenario) isPossible() bool {
 		return false
 	case s.where == "storage" && s.whom == "anonymous": // the storage knows no users
 		return false
+	case s.hasMoved() && !isOneOf(s.image, "cached", "private", "shared"):
+		return false
+	case s.flickers() && !isOneOf(s.does, "429", "bare-429", "500", "502", "503", "reset"):
+		return false
 	}
-	return s.image != "shared" || s.farmLogin == "farm-login"
+	return s.image != "shared" || s.farmLogin != "anonymous-farm"
 }
 
 // randomScenario returns a scenario that is possible.
@@ -124,7 +130,8 @@ type stage struct {
 	old, current oci.Digest // of the tag in subjectRepo: what the farm has, and what the upstream has
 }
 
-func newStage(t *testing.T, s scenario) *stage {
+// newStage starts two servers, an agent that prepares the image, and one more for each pulling host.
+func newStage(t *testing.T, s scenario, hosts int) *stage {
 	users := hub.Config{Users: map[string]string{"alice": "a-pass", testfarm.FarmUser: "f-pass"}}
 	f := testfarm.New(t, users)
 	st := &stage{scenario: s, Farm: f, t: t, upstream: f.Hub, name: oci.DockerHub}
@@ -133,20 +140,27 @@ func newStage(t *testing.T, s scenario) *stage {
 		other := f.AddUpstream("registry.example", func(c *hub.Config) { c.Users = users.Users })
 		st.upstream, st.name, configure = other.Hub, other.Name, other.Mirror
 	}
-	f.Start(testfarm.Options{Servers: 2, Agents: 2, Change: func(_ int, c *node.Config) {
+	f.Start(testfarm.Options{Servers: 2, Agents: 1 + hosts, Change: func(_ int, c *node.Config) {
 		configure(c)
 		st.configureLogin(c)
 	}})
 	st.victim = f.ServerOfTag(oci.Repository{Upstream: st.name, Path: subjectRepo}, "1")
 	st.push("library/hello-world", "latest")
 	st.prepareImage()
+	if s.hasMoved() {
+		st.current = st.push(subjectRepo, "1")
+	}
+	if s.farmLogin == "expired-login" {
+		st.upstream.SetPassword(testfarm.FarmUser, "another")
+		st.upstream.RevokeTokens()
+	}
 	time.Sleep(2 * time.Second) // outlasts tag_ttl
 	return st
 }
 
 func (st *stage) configureLogin(c *node.Config) {
 	u := c.Mirror.Upstreams[st.name]
-	if st.farmLogin == "farm-login" {
+	if st.farmLogin != "anonymous-farm" {
 		u.Client.Username, u.Client.Password = testfarm.FarmUser, "f-pass"
 	}
 	if st.image == "shared" {
@@ -196,8 +210,6 @@ func (st *stage) prepareImage() {
 	case "pinned":
 		testfarm.Operate(st.t, st.Farm, imageapi.SetPin, name, imageapi.Request{})
 		st.current = st.push(subjectRepo, "1")
-	case "moved":
-		st.current = st.push(subjectRepo, "1")
 	case "polled":
 		st.current = st.push(subjectRepo, "1")
 		time.Sleep(2 * time.Second)
@@ -207,6 +219,9 @@ func (st *stage) prepareImage() {
 }
 
 func (s scenario) isPrivate() bool { return s.image == "private" || s.image == "shared" }
+func (s scenario) hasMoved() bool  { return s.tag == "moved" }
+func (s scenario) flickers() bool  { return s.lasts != "lasting" }
+func (s scenario) is429() bool     { return isOneOf(s.does, "429", "bare-429") }
 func (s scenario) hasLogin() bool  { return strings.HasSuffix(s.client, "login") }
 
 func (st *stage) engineAt(n *testfarm.Node, client string) engine {
@@ -219,7 +234,7 @@ func (st *stage) engineAt(n *testfarm.Node, client string) engine {
 
 // beginFault makes the upstream misbehave until its faults are cleared.
 func (st *stage) beginFault() {
-	var fault hub.Fault
+	fault := hub.Fault{Count: map[string]int{"once": 1, "twice": 2}[st.lasts]}
 	switch st.does {
 	case "silence":
 		fault.Do = hub.Hang
@@ -233,9 +248,9 @@ func (st *stage) beginFault() {
 		fault.Do, fault.URL = hub.Elsewhere, st.AddStorage(st.upstream, st.Outside, true)
 	default:
 		fault.Do = hub.Status
-		fault.Status, _ = strconv.Atoi(st.does)
+		fault.Status, _ = strconv.Atoi(strings.TrimPrefix(st.does, "bare-"))
 	}
-	if fault.Status == http.StatusTooManyRequests {
+	if st.does == "429" {
 		fault.Wait = time.Hour
 	}
 

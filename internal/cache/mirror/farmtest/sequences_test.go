@@ -69,7 +69,8 @@ func TestThePlatformOfAnIndexIsCheckedAgainToo(t *testing.T) {
 // P15.
 func TestTheRefusalOfOneServerEndsNoTag(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		st := newStage(t, parseScenario("403,everywhere,host,cached,containerd,other,anonymous-farm"))
+		s := parseScenario("403,everywhere,host,cached,containerd,other,anonymous-farm,same,lasting")
+		st := newStage(t, s, 1)
 		st.beginFault()
 		for _, when := range []string{"before", "during"} {
 			for _, n := range st.Nodes {

@@ -1,0 +1,194 @@
+package farmtest
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/simnet"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// P17.
+func TestARefusalOfTheStorageReachesAllHostsWithoutAStorm(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 15})
+		d := testfarm.PutBlob(t, f, 1, 500*kB, testfarm.AppRepo)
+		f.HubHost.SetNetworkLink(simnet.NetworkLink{Delay: 20 * time.Millisecond})
+		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.Status, Status: 403})
+		ctx, cancel := context.WithTimeout(t.Context(), 15*time.Second)
+		defer cancel()
+		testfarm.StartPulls(t, func(n *testfarm.Node) error {
+			if r := n.Ask(ctx, http.MethodGet, testfarm.AppRepo+"/blobs/"+d.String()); r.Status != 403 {
+				t.Errorf("GET at %s = %d, %v; want 403", n.Name(), r.Status, r.Err)
+			}
+			return nil
+		}, f.Nodes...)()
+		wantPolite(t, f, 0, len(f.Nodes))
+	})
+}
+
+// P16.
+func TestANodeRepeatsABare429BeforeItServesAnOldDigest(t *testing.T) {
+	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+		m.Publish(m.Agent)
+		for _, n := range m.Nodes {
+			moved := m.Push("latest", n.Name())
+			time.Sleep(5 * time.Second)
+			m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: 429, Count: 5})
+			m.WantLatest(moved, "", n)
+		}
+	})
+}
+
+// P15, P17.
+func TestANodeAsksForAStaleTagOnlyAsOftenAsItMay(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		change     func(*node.Config)
+		retryAfter time.Duration
+		want       int64 // requests, with that of the server
+	}{
+		"bare":        {want: 6},
+		"Retry-After": {retryAfter: time.Minute, want: 2},
+		"no egress":   {change: func(c *node.Config) { c.Egress = node.EgressNo }, want: 1},
+		"no fallback": {change: func(c *node.Config) { c.Tracker.UpstreamFallback = false }, want: 1},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+				agent := m.AddAgent(c.change)
+				m.Settle()
+				old := m.Publish(agent)
+				time.Sleep(5 * time.Second)
+				m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: 429, Wait: c.retryAfter})
+				m.WantLatest(old, "", agent, agent)
+				if got := m.Hub.Stats().Faulted; got != c.want {
+					m.T.Errorf("the upstream got %d requests for the tag; want %d", got, c.want)
+				}
+			})
+		})
+	}
+}
+
+// P15.
+func TestAnAgentWhoseOwnRequestFailsServesTheLastKnownDigest(t *testing.T) {
+	t.Parallel()
+	for name, fault := range map[string]hub.Fault{
+		"firewalled":      {Do: hub.Hang},
+		"banned":          {Do: hub.Status, Status: 403},
+		"lacks the login": {Do: hub.Delay, Wait: time.Millisecond},
+	} {
+		t.Run(name, func(t *testing.T) {
+			sharing := func(c *node.Config) { share(t, c, "*") }
+			testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+				agent := m.AddAgent(sharing)
+				m.Settle()
+				old := m.Push("latest", "old")
+				m.WantLatest(old, "", agent)
+				fault.From = agent.Host.IP().String()
+				m.Hub.MustFault(fault)
+				m.Hub.MustFault(hub.Fault{From: m.Server.Host.IP().String(), Do: hub.Status, Status: 503})
+				for range 2 {
+					time.Sleep(5 * time.Second)
+					start := time.Now()
+					m.WantLatest(old, "", agent)
+					testfarm.WantWithin(m.T, "the tag", time.Since(start), 5*time.Second)
+				}
+			}, testfarm.MirrorLogin, sharing)
+		})
+	}
+}
+
+// P15.
+func TestWhatTheFarmLacksFailsSoonAfterAServerError(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1})
+		m.Hub.MustFault(hub.Fault{Do: hub.Status, Status: 503})
+		for i := range 10 {
+			r := m.Get(m.Agent, "", fmt.Sprint("manifests/", i))
+			if r.Status != 503 || r.Took > 2*time.Second {
+				t.Errorf("GET of an unknown tag = %d after %v; want 503 within 2 s", r.Status, r.Took)
+			}
+		}
+	})
+}
+
+// P16.
+func TestASuccessorDownloadsManifestsForAServerWithoutQuota(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1})
+		m.Publish()
+		m.Hub.MustFault(hub.Fault{
+			Kind: hub.Manifest, Method: http.MethodGet, From: m.Server.Host.IP().String(), Do: hub.Status, Status: 429,
+		})
+		for i := 0; m.Hub.Stats().Faulted < 2; i++ {
+			m.Want(200, "", m.Push("", strconv.Itoa(i)), m.Agent)
+		}
+	})
+}
+
+// P16.
+func TestAgentsGetAMovedTagFromADistantRegistryThatNoServerReaches(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 2, Agents: 3})
+		m.Publish(m.Nodes...)
+		m.HubHost.SetNetworkLink(simnet.NetworkLink{Delay: 125 * time.Millisecond})
+		for _, server := range m.Servers() {
+			m.Network.Cut(server.Host, m.HubHost)
+		}
+		moved := m.Push("latest", "moved")
+		for _, agent := range m.Agents() {
+			time.Sleep(30 * time.Second)
+			m.WantLatest(moved, "", agent)
+		}
+	})
+}
+
+// P16.
+func TestASharedTagNeedsALoginOnceTheFarmsPasswordHasExpired(t *testing.T) {
+	mirrorSharing(t, func(m testfarm.MirrorFarm, first string) {
+		m.Hub.SetPassword(testfarm.FarmUser, "another")
+		m.Hub.RevokeTokens()
+		moved := m.Push("latest", "moved")
+		time.Sleep(5 * time.Second)
+		m.Want(401, "", testfarm.MirrorTag, m.Nodes...)
+		m.WantLatest(moved, "alice", m.Nodes...)
+		m.Want(200, "", first, m.Nodes...)
+	})
+}
+
+// P16.
+func TestAPrivateTagThatWasRolledBackStaysSoInAnOutage(t *testing.T) {
+	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+		good := m.Push("latest", "good")
+		m.WantLatest(good, "alice", m.Agent)
+		time.Sleep(5 * time.Second)
+		m.WantLatest(m.Push("latest", "bad"), "alice", m.Server)
+		m.Push("latest", "good")
+		time.Sleep(6 * time.Minute) // the agent checks the login again
+		m.WantLatest(good, "alice", m.Agent)
+		time.Sleep(5 * time.Second)
+		m.Fail(503)
+		m.WantLatest(good, "alice", m.Agent)
+	})
+}
+
+// Only public content stays readable by its digest (P6).
+func TestSharedContentClosesWhenTheRegistryRefusesIt(t *testing.T) {
+	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+		objects := []string{m.Push("latest", "first"), m.PushBlob("layer")}
+		for _, object := range objects {
+			m.Want(200, "", object, m.Agent)
+		}
+		m.Restrict("alice")
+		time.Sleep(61 * time.Minute)
+		for _, object := range objects {
+			m.WantClosed(object, m.Agent, m.Server)
+		}
+	}, testfarm.MirrorLogin, func(c *node.Config) { share(t, c, "*") })
+}
