@@ -36,11 +36,15 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r rights) (ent
 	}
 
 	knownPublic := isFresh && !repoLink.Private && time.Since(repoLink.At) < maxPublicAge
+	var farmErr error // of the download in place of the anonymous one
 	e, err := n.upstreams.tryIdentities(ctx, k, r, func(who identity, c *upstream.Client) (entry, error) {
 		if held {
 			e, err := headManifest(ctx, c, k)
 			e.Digest, e.Body = k.ref.Digest, raw
 			return e, err
+		}
+		if isFarm := !who.anonymous && who.client == ""; isFarm && isRateLimited(farmErr) {
+			return entry{}, farmErr
 		}
 		farm := c.As(upstream.Farm())
 		if !who.anonymous || !farm.HasCredentials(k.repo.Path) {
@@ -53,6 +57,7 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r rights) (ent
 			}
 		}
 		e, err := getManifest(ctx, farm, k)
+		farmErr = err
 		if credentialMayHelp(err) || errors.Is(err, upstream.ErrLogin) { // that says nothing about anonymous requests
 			return getManifest(ctx, c, k)
 		}

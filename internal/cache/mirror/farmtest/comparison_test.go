@@ -41,6 +41,7 @@ var reported = []string{
 	"503,everywhere,host,cached,podman,other,anonymous-farm,moved,lasting",
 	"503,storage,host,shared,containerd+login,hub,expired-login,moved,lasting",
 	"401,everywhere,everybody,shared,containerd,hub,farm-login,same,lasting",
+	"bare-429,GET,repository,new,containerd+eager-login,other,farm-login,same,lasting",
 }
 
 // Each scenario makes the same pull with the farm and without it, during a fault and after it (P6, P15, P16, P17).
@@ -264,6 +265,11 @@ func (s scenario) knownDifference() string {
 	isAnonymousFirst := (getsStaleTag && !passesLimit) || failsPodmansLayer || waitsForLayer || s.does == "silence"
 	if s.whom == "anonymous" && s.hasLogin() && isAnonymousFirst {
 		return "a node asks without a login first, and engines send theirs only after a refusal"
+	}
+
+	hitsBothServers := s.is429() && s.hitsTag() && s.lasts == "twice"
+	if hitsBothServers && s.hasMoved() && s.image == "shared" && s.needsLogin() {
+		return "the refusal of a node's own request does not count"
 	}
 
 	getsNoDigest := s.does == "silence" || (getsStaleTag && isOneOf(s.does, "reset", "407", "429", "bare-429"))
