@@ -264,7 +264,6 @@ func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r rights) (entry, 
 
 // markStale caches and returns the last known entry e as one that could not be refreshed because of cause.
 func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
-
 	e.Expired, e.retryAt, e.staleCause = true, time.Now().Add(retryAfter), cause
 	n.keep(k, e)
 	if !k.isRepoLink() {

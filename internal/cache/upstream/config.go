@@ -68,8 +68,8 @@ type Config struct {
 	Retries int
 	// Resumes replaces Retries once a Stream is open. Progress resets the count. Default 6.
 	Resumes int
-	// RetryWait is the mean wait before the first retry. It doubles with each further retry. Default 90 ms, so
-	// that the retries of an owner and its successor take less than 2 s together.
+	// RetryWait is the mean wait before the first resume, while the first retry waits half as long. It doubles with
+	// each further one. Default 100 ms.
 	RetryWait time.Duration
 	// RedirectTTL is the time for which the redirect target of a blob is reused without a request to the registry.
 	// Default 60 s; 0: never.
@@ -90,7 +90,7 @@ func Default() Config {
 		StallTimeout:  15 * time.Second,
 		Retries:       3,
 		Resumes:       6,
-		RetryWait:     90 * time.Millisecond,
+		RetryWait:     100 * time.Millisecond,
 		RedirectTTL:   time.Minute,
 	}
 }

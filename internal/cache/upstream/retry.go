@@ -59,7 +59,11 @@ func (b *budget) retry(ctx context.Context, err error) bool {
 	if !ok || b.spent >= limit {
 		return false
 	}
-	if sleep.For(ctx, max(wait, b.pauses.NextBackOff())) != nil {
+	pause := b.pauses.NextBackOff()
+	if !b.streaming {
+		pause /= 2 // the client also waits for the retries of a successor
+	}
+	if sleep.For(ctx, max(wait, pause)) != nil {
 		return false
 	}
 	b.spent++
