@@ -9,7 +9,7 @@ import (
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-func TestAFarmRetriesAFailingBlobOnlyOnOneNode(t *testing.T) {
+func TestAFarmRetriesAFailingBlobOnlyOnTwoNodes(t *testing.T) {
 	t.Parallel()
 	for name, method := range map[string]string{"GET fails": http.MethodGet, "HEAD and GET fail": ""} {
 		t.Run(name, func(t *testing.T) {
@@ -24,8 +24,8 @@ func TestAFarmRetriesAFailingBlobOnlyOnOneNode(t *testing.T) {
 					t.Errorf("GET = %d, %v; want 503", r.Status, r.Err)
 				}
 				time.Sleep(time.Minute) // requests after the client's answer count too
-				if got := f.Hub.Stats().Faulted; got < 2 || got > 5 {
-					t.Errorf("the upstream answered 502 to %d requests; want 2 to 5", got)
+				if got := f.Hub.Stats().Faulted; got < 6 || got > 10 {
+					t.Errorf("the upstream answered 502 to %d requests; want 6 to 10", got)
 				}
 			})
 		})
