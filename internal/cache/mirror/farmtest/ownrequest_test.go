@@ -185,10 +185,18 @@ func TestSharedContentClosesWhenTheRegistryRefusesIt(t *testing.T) {
 		for _, object := range objects {
 			m.Want(200, "", object, m.Agent)
 		}
-		m.Restrict("alice")
-		time.Sleep(61 * time.Minute)
-		for _, object := range objects {
-			m.WantClosed(object, m.Agent, m.Server)
+		wantClosed := func() {
+			for _, object := range objects {
+				m.WantClosed(object, m.Agent, m.Server)
+			}
 		}
+		time.Sleep(61 * time.Minute)
+		end := m.Fail(http.StatusPaymentRequired) // a refusal that no node records
+		wantClosed()
+		end()
+		m.Restrict("alice")
+		wantClosed()
+		m.Fail(http.StatusServiceUnavailable)
+		wantClosed()
 	}, testfarm.MirrorLogin, func(c *node.Config) { share(t, c, "*") })
 }
