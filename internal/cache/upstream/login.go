@@ -34,8 +34,8 @@ func (a *authorizer) pausedLogin(ctx context.Context) error {
 	return refused.err
 }
 
-// checkLogin is pausedLogin. While Docker Hub refuses everybody, it first looks for the end of that outage, which ends
-// the pause too.
+// checkLogin returns an error while a refused login is paused. If Docker Hub has refused everybody, it first checks
+// whether that outage has ended, which ends the pause too.
 func (c *Client) checkLogin(ctx context.Context, a *authorizer) error {
 	err := a.pausedLogin(ctx)
 	if _, sinceLast := c.health.refusesAll(); err == nil || !c.IsDockerHub() || sinceLast > problemLifetime {
