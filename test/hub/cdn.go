@@ -79,6 +79,7 @@ type headOnly struct {
 func (h *Hub) serveCDN(w http.ResponseWriter, r *http.Request) {
 	q, problem := h.cdnRequest(r)
 	a := h.newResponse(w, r, q)
+	a.fromCDN = true
 	if !a.applyHeaderFaults(r, h.connectionFaults(q)) {
 		return
 	}

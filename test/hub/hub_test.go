@@ -43,6 +43,9 @@ func TestPullTakesAChallengeATokenAndARedirect(t *testing.T) {
 		if !bytes.Equal(r.body, fileOf(t, b)) {
 			t.Errorf("blob %s came with wrong bytes", b.Digest)
 		}
+		if got := r.header.Get("Docker-Content-Digest"); got != "" {
+			t.Errorf("the CDN names the digest %s; want none", got)
+		}
 	}
 	r = c.want(c.do("HEAD", "/v2/library/app/blobs/"+image.Layers[0].Digest.String()), 200)
 	if r.header.Get("Content-Length") != "200000" {
@@ -155,8 +158,8 @@ func TestOnlyManifestGetsCountForThePullLimit(t *testing.T) {
 		t.Errorf("the second GET's headers are %v; want none remaining of 2", r.header)
 	}
 	r = c.want(c.do("GET", path), 429)
-	if r.header.Get("Retry-After") != "3600" || !bytes.Contains(r.body, []byte("TOOMANYREQUESTS")) {
-		t.Errorf("the third GET gets %v %s; want Retry-After: 3600", r.header, r.body)
+	if r.header.Get("Retry-After") != "" || !bytes.Contains(r.body, []byte("TOOMANYREQUESTS")) {
+		t.Errorf("the third GET gets %v %s; want TOOMANYREQUESTS without Retry-After", r.header, r.body)
 	}
 	c.want(c.do("HEAD", path), 200)
 	h.Reset()

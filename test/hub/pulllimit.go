@@ -3,7 +3,6 @@ package hub
 import (
 	"fmt"
 	"net/http"
-	"strconv"
 	"sync"
 	"time"
 )
@@ -33,7 +32,7 @@ type pullLimit struct {
 }
 
 // take counts a GET of a source; HEAD requests are free. ok is false when the limit is reached.
-func (p *pullLimit) take(source, method string) (remaining int, ends time.Time, ok bool) {
+func (p *pullLimit) take(source, method string) (remaining int, ok bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now := time.Now()
@@ -44,11 +43,11 @@ func (p *pullLimit) take(source, method string) (remaining int, ends time.Time, 
 	}
 	if method == http.MethodGet {
 		if c.used >= p.limit {
-			return 0, c.ends, false
+			return 0, false
 		}
 		c.used++
 	}
-	return p.limit - c.used, c.ends, true
+	return p.limit - c.used, true
 }
 
 // admit sets the rate-limit headers. When the limit is reached it answers with status 429 and returns false.
@@ -60,7 +59,7 @@ func (p *pullLimit) admit(w http.ResponseWriter, r *http.Request, user, method s
 	if source == "" {
 		source = hostname(r.RemoteAddr)
 	}
-	remaining, ends, ok := p.take(source, method)
+	remaining, ok := p.take(source, method)
 	window := int(p.window / time.Second)
 	w.Header().Set("Ratelimit-Limit", fmt.Sprintf("%d;w=%d", p.limit, window))
 	w.Header().Set("Ratelimit-Remaining", fmt.Sprintf("%d;w=%d", remaining, window))
@@ -68,8 +67,7 @@ func (p *pullLimit) admit(w http.ResponseWriter, r *http.Request, user, method s
 	if ok {
 		return true
 	}
-	wait := time.Until(ends)
-	w.Header().Set("Retry-After", strconv.Itoa(int(max(wait+time.Second-1, time.Second)/time.Second)))
+	// Docker Hub sends no Retry-After.
 	writeError(w, http.StatusTooManyRequests, "TOOMANYREQUESTS",
 		"You have reached your pull rate limit. You may increase the limit by authenticating and upgrading.")
 	return false

@@ -18,6 +18,8 @@ type response struct {
 	q      request
 	faults []*activeFault
 
+	fromCDN bool // a CDN serves files, and knows no digests
+
 	started   bool
 	body      bool  // status 200 or 206, so faults of the body apply
 	pos       int64 // offset in the blob of the next byte
@@ -103,6 +105,9 @@ func (a *response) start(code int) {
 		if n, err := strconv.ParseInt(total, 10, 64); err == nil {
 			a.Header().Set("Content-Range", part+"/"+strconv.FormatInt(n+f.At, 10))
 		}
+	}
+	if a.fromCDN {
+		a.Header().Del("Docker-Content-Digest")
 	}
 	if findFault(a.faults, NoRange) != nil {
 		a.Header().Del("Accept-Ranges")
