@@ -152,9 +152,21 @@ func (h *Handler) sendsUpstreamLogin(q wire.Request) bool {
 	return q.Repo.Upstream == q.Query.NS
 }
 
+// withholdsLogin reports whether r comes from Docker with the containerd image store, which uses this node as a mirror.
+// It never gives a mirror its login, so a challenge would only make it retry with anonymous tokens.
+func (h *Handler) withholdsLogin(r *http.Request, q wire.Request) bool {
+	if q.Query.NS == "" || q.Repo.Upstream == "" || q.Repo.Upstream == h.cfg.Names.HostedPrefix {
+		return false
+	}
+	return strings.HasPrefix(r.UserAgent(), "docker/") && strings.Contains(r.UserAgent(), "containerd-client/")
+}
+
 // challengeFor returns challenge if it is safe to send, and otherwise "". Most clients get only a Bearer challenge,
 // because dockerd would respond to a Basic challenge with the Docker Hub password.
 func (h *Handler) challengeFor(w *response, r *http.Request, challenge string) string {
+	if w.noChallenge {
+		return ""
+	}
 	if w.anyChallenge || h.usesFarmName(r) {
 		return challenge
 	}

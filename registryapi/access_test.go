@@ -502,6 +502,39 @@ func TestWhatTheUpstreamAsksForIsPassedOn(t *testing.T) {
 	}
 }
 
+// Docker would fetch anonymous tokens and repeat the request, before it turns to the upstream with its login.
+func TestDockerGetsNoChallengeThatItCannotMeet(t *testing.T) {
+	const (
+		challenge       = `Bearer realm="https://auth.docker.io/token"`
+		classicStore    = "docker/29.8.1 go/go1.26 os/linux UpstreamClient(Docker-Client/29.5.2)"
+		containerdStore = "docker/29.8.1 go/go1.26 os/linux containerd-client/2.2.0 storage-driver/overlayfs"
+	)
+	cfg := registrytest.Config()
+	cfg.BaseChallenge = func(*http.Request) string { return challenge }
+	registry := &callers{Memory: registrytest.NewMemory(), err: &auth.UnauthorizedError{Challenge: challenge}}
+	server := serve(t, cfg, registry)
+	for _, c := range []struct{ agent, path, want string }{
+		{containerdStore, "/v2/team/app/manifests/1?ns=docker.io", ""},
+		{containerdStore, "/v2/team/app/manifests/1?ns=registry-1.docker.io", ""},
+		{containerdStore, "/v2/team/app/manifests/1", challenge},
+		{containerdStore, "/v2/?ns=docker.io", challenge},
+		{classicStore, "/v2/team/app/manifests/1?ns=docker.io", challenge},
+		{"containerd/2.4.2", "/v2/team/app/manifests/1?ns=docker.io", challenge},
+		{"other/1 containerd-client/2.2.0", "/v2/team/app/manifests/1?ns=docker.io", challenge},
+	} {
+		got := ask(t, server, "GET", c.path, "User-Agent", c.agent)
+		if header := got.Header.Get("WWW-Authenticate"); got.Status != http.StatusUnauthorized || header != c.want {
+			t.Errorf("GET %s as %s = %d, challenge %q; want 401, %q", c.path, c.agent, got.Status, header, c.want)
+		}
+	}
+
+	hosted := registrytest.ServeHosted(t, withUsers(t), registrytest.NewHosted(t, nil))
+	got := ask(t, hosted, "GET", "/v2/team/app/manifests/1?ns=farm.internal", "User-Agent", containerdStore)
+	if got.Header.Get("WWW-Authenticate") == "" {
+		t.Errorf("GET of a hosted name = %d without a challenge; want one", got.Status)
+	}
+}
+
 func TestTooManyLoginsAreToldToWait(t *testing.T) {
 	registry := &callers{Memory: registrytest.NewMemory(), err: &auth.TooManyLoginsError{RetryAfter: 3e9}}
 	server := serve(t, registrytest.Config(), registry)

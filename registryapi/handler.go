@@ -131,6 +131,7 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 		return h.parseFailure(q, err)
 	}
 	w.anyChallenge = h.sendsUpstreamLogin(q)
+	w.noChallenge = h.withholdsLogin(r, q)
 	if isRelayed(r) && (!h.isHosted(q.Repo) || !q.IsPartOfPush(r.Method)) {
 		return wire.NewError(http.StatusForbidden, wire.CodeDenied, "agents may only relay pushes")
 	}

@@ -22,6 +22,7 @@ type response struct {
 	clientTimeout time.Duration
 
 	anyChallenge   bool // the client may also get a Basic challenge
+	noChallenge    bool // the client cannot meet any challenge
 	kind           wire.Kind
 	status         int // 0 until the header is written
 	firstByteAfter time.Duration
