@@ -21,12 +21,18 @@ type accessControl struct {
 	permissions *auth.Permissions
 	secret      *auth.Secret                     // makes the keys of permissions
 	onlyPublic  *lru.Cache[oci.Repository, bool] // whether all that clients have pulled from it was public
+
+	// See lookUpOpen.
+	refused    *lru.Cache[oci.Repository, error]    // the last anonymous refusal of a manifest
+	servedOpen *lru.Cache[oci.Repository, struct{}] // a client has got public or shared content from it
 }
 
 func newAccessControl(names *resolver) *accessControl {
 	return &accessControl{
 		names: names, upstreams: names.upstreams, permissions: auth.NewPermissions(maxPermissions),
 		secret: auth.NewSecret(), onlyPublic: lru.New[oci.Repository, bool](maxRepositories, 0),
+		refused:    lru.New[oci.Repository, error](maxRepositories, refusalMemory),
+		servedOpen: lru.New[oci.Repository, struct{}](maxRepositories, 0),
 	}
 }
 
@@ -59,7 +65,7 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 		return a.names.lookUp(ctx, k, withCredentials)
 	}
 	if !a.hasPermission(caller, k.repo) { // with one, the repository is known to be private
-		e, err = a.names.lookUp(ctx, k, withoutCredentials)
+		e, err = a.lookUpOpen(ctx, k)
 		if k.kind == tracker.ResolveTag && credentialMayHelp(e.staleCause) && hasUpstreamLogin(caller) {
 			return a.refreshWithLogin(ctx, caller, k, e)
 		}
@@ -78,6 +84,27 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 	e, err = a.lookUpPrivate(ctx, k, heard)
 	if errors.Is(err, oci.ErrUnauthorized) { // the client's token has expired since the check
 		return entry{}, a.unauthorized(ctx, caller, k.repo)
+	}
+	return e, err
+}
+
+// lookUpOpen is lookUp without credentials. After a refused manifest it spares the upstream the requests for layers,
+// because some engines still try the mirror for each of them.
+//
+// That never applies to a repository of which this host has served open content, because an engine that has got a
+// manifest here may not fall back. Only the client's node knows that, so servers cannot do this.
+func (a *accessControl) lookUpOpen(ctx context.Context, k cacheKey) (entry, error) {
+	refusal, wasRefused := a.refused.Get(k.repo)
+	_, servedOpen := a.servedOpen.Get(k.repo)
+	if k.kind == tracker.StatBlob && wasRefused && !servedOpen {
+		if _, isKnown := a.names.latest(ctx, k, withoutCredentials); !isKnown {
+			return entry{}, refusal
+		}
+	}
+	e, err := a.names.lookUp(ctx, k, withoutCredentials)
+	isManifest := k.kind == tracker.ResolveTag || k.kind == tracker.GetManifest
+	if isManifest && isRefused(err) && !errors.Is(err, oci.ErrInconclusive) {
+		a.refused.Set(k.repo, err)
 	}
 	return e, err
 }
@@ -171,6 +198,9 @@ func padRefusal(ctx context.Context, start time.Time, err error) {
 
 // notePulled records that a client was allowed to read e from repo.
 func (a *accessControl) notePulled(repo oci.Repository, e entry) {
+	if a.upstreams.isOpen(repo, e) {
+		a.servedOpen.Set(repo, struct{}{})
+	}
 	if e.Private {
 		a.onlyPublic.Set(repo, false)
 	} else {

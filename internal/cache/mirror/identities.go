@@ -123,7 +123,8 @@ func (u *Upstreams) keepOpen(k cacheKey, e entry) entry {
 	return e
 }
 
-// refusalMemory is how long a repository counts as private after a refusal, for requests that have a login.
+// refusalMemory is how long a repository counts as private after a refusal, for layers and for requests that have a
+// login.
 const refusalMemory = time.Minute
 
 // identities returns the identities that r permits, in the order in which to try them. After a refusal it omits the

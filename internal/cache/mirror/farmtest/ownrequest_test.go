@@ -75,6 +75,21 @@ func TestANodeAsksForAStaleTagOnlyAsOftenAsItMay(t *testing.T) {
 	}
 }
 
+// Docker Hub's 429 has no Retry-After, but a second try cannot help (P17).
+func TestAUsedUpQuotaCausesNoRetries(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 1, Hub: hub.Config{PullLimit: 1}})
+		old := m.Publish(m.Server)
+		time.Sleep(5 * time.Second)
+		// A HEAD is free. Without it, the node has to resolve the tag with a GET.
+		m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Method: "HEAD", Do: hub.Status, Status: 405})
+		m.WantLatest(old, "", m.Server)
+		if got := m.Hub.Stats().RateLimited; got != 1 {
+			t.Errorf("the upstream sent 429 %d times; want once", got)
+		}
+	})
+}
+
 // P15.
 func TestAnAgentWhoseOwnRequestFailsServesTheLastKnownDigest(t *testing.T) {
 	t.Parallel()
