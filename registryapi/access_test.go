@@ -529,7 +529,8 @@ func TestDockerGetsNoChallengeThatItCannotMeet(t *testing.T) {
 	}
 
 	hosted := registrytest.ServeHosted(t, withUsers(t), registrytest.NewHosted(t, nil))
-	got := ask(t, hosted, "GET", "/v2/team/app/manifests/1?ns=farm.internal", "User-Agent", containerdStore)
+	got := registrytest.Send(t, hosted, "farm.internal", "GET", "/v2/team/app/manifests/1?ns=farm.internal", nil,
+		"User-Agent", containerdStore)
 	if got.Header.Get("WWW-Authenticate") == "" {
 		t.Errorf("GET of a hosted name = %d without a challenge; want one", got.Status)
 	}

@@ -148,9 +148,13 @@ func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r rights) []
 		}
 	}
 
-	memory := refusalMemory
-	if len(logins) == 0 { // the refusal is all that the client would get
-		memory = min(memory, u.config(k.repo).TagTTL)
+	var memory time.Duration
+	switch {
+	case len(logins) > 0:
+		memory = refusalMemory
+	case k.kind == tracker.StatBlob: // another server may have served its manifest since; see lookUpOpen
+	default: // the refusal is all that the client would get
+		memory = min(refusalMemory, u.config(k.repo).TagTTL)
 	}
 	if last, refused := u.refusals.Get(k.repo); refused && time.Since(last.at) < memory && !u.wasPublic(k) {
 		return logins

@@ -50,6 +50,7 @@ func TestLayersArePublicAsSoonAsTheirManifestIs(t *testing.T) {
 	inRefusingFarm(t, func(m testfarm.MirrorFarm, layers []string) {
 		wantForLayers(m, http.StatusUnauthorized, "", layers, m.Nodes...)
 		m.Hub.SetPublic(testfarm.SecretRepo)
+		time.Sleep(2 * time.Second) // longer than tag_ttl
 		m.Want(http.StatusOK, "", testfarm.MirrorTag, m.Agent)
 
 		m.Refuse("manifests/other")
