@@ -36,7 +36,7 @@ type claims struct {
 	User     string   `json:"sub"` // "": anonymous
 	Audience string   `json:"aud"`
 	Issued   int64    `json:"iat"`
-	Expires  int64    `json:"exp"` // nanoseconds, so that tests can use short lives
+	Expires  int64    `json:"exp"` // Unix time in seconds
 	Access   []access `json:"access"`
 	Epoch    int64    `json:"epoch"` // changes with RevokeTokens
 }
@@ -119,7 +119,7 @@ func (h *Hub) issueToken(user string, scopes []string) tokenAnswer {
 	issued := time.Now().UTC()
 	c := claims{
 		Issuer: "auth.docker.io", User: user, Audience: h.cfg.Service,
-		Issued: issued.Unix(), Expires: issued.Add(h.cfg.TokenTTL).UnixNano(), Epoch: h.accounts.currentEpoch(),
+		Issued: issued.Unix(), Expires: issued.Add(h.cfg.TokenTTL).Unix(), Epoch: h.accounts.currentEpoch(),
 	}
 	for _, text := range scopes {
 		for scope := range strings.FieldsSeq(text) {
@@ -173,7 +173,7 @@ func (h *Hub) readToken(token string) (claims, error) {
 	if err := json.Unmarshal(raw, &c); err != nil {
 		return c, err
 	}
-	if time.Now().UnixNano() > c.Expires || c.Epoch != h.accounts.currentEpoch() {
+	if time.Now().Unix() >= c.Expires || c.Epoch != h.accounts.currentEpoch() {
 		return c, errors.New("the token has expired")
 	}
 	return c, nil
