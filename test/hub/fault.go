@@ -59,6 +59,7 @@ const (
 	Nowhere     Effect = "nowhere"      // a redirect to a page that does not exist
 	Status      Effect = "status"       // Status, and Wait as Retry-After: an error response
 	NoRange     Effect = "no-range"     // the Range header is ignored: 200 with the whole blob
+	SlowSeek    Effect = "slow-seek"    // Rate: a range starts after the bytes before it were skipped at this rate
 	Expired     Effect = "expired"      // only for Redirect: the URL has already expired
 	Down        Effect = "down"         // all connections of the endpoint for Kind are reset
 	Refuse      Effect = "refuse"       // like Down, but the port is closed; not for listeners of the caller
@@ -145,7 +146,7 @@ func (f Fault) Validate() error {
 		check(false, fmt.Sprintf("%q is no kind of request", string(f.Kind)))
 	}
 	switch f.Do {
-	case Slow:
+	case Slow, SlowSeek:
 		check(f.Rate > 0, "rate must be above 0")
 	case Delay:
 		check(f.Wait > 0, "wait must be above 0")

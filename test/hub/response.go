@@ -36,6 +36,12 @@ func (a *response) applyHeaderFaults(r *http.Request, met []*activeFault) bool {
 	if f := findFault(met, Delay); f != nil {
 		a.wait(f, f.Wait)
 	}
+	if f := findFault(met, SlowSeek); f != nil {
+		var offset int64
+		if _, err := fmt.Sscanf(r.Header.Get("Range"), "bytes=%d-", &offset); err == nil && offset > 0 {
+			a.wait(f, time.Duration(float64(offset)/float64(f.Rate)*float64(time.Second)))
+		}
+	}
 	if f := findFault(met, Hang); f != nil {
 		a.wait(f, 0)
 	}
