@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// longRequest is the number of pieces in one request while a single connection is used, and shortRequest the number
-	// with several connections. Pieces that are read ahead are buffered in memory.
+	// longRequest is the number of pieces in one request while a single connection is measured, and shortRequest the
+	// number with several connections. Pieces that are read ahead are buffered in memory.
 	longRequest, shortRequest = 16, 4
 	// early is how many pieces before the end of a request the next one is sent, to hide its round trip.
 	early = 3
@@ -28,7 +28,7 @@ const (
 // use, because the bytes of an aborted response are already spent. It is not safe for concurrent use.
 type feed struct {
 	*Upstreams
-	open      func(ctx context.Context, from int, n int64) (Body, error) // requests n bytes from a piece on
+	open      func(ctx context.Context, part Range) (Body, error)
 	speed     *speedometer
 	x         *exchange.Exchange
 	to        int             // the first piece that is not read
@@ -82,7 +82,7 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 			end, _ = f.x.List.Bounds(r.to)
 		}
 		var err error
-		if body, err = f.open(f.ctx, r.from, end-off); err != nil {
+		if body, err = f.open(f.ctx, exactRange(off, end-off)); err != nil {
 			return err
 		}
 	}
@@ -191,6 +191,9 @@ func (f *feed) requestMore() {
 		length := longRequest
 		if f.width > 1 {
 			length = shortRequest
+		} else if f.pacer.settled {
+			// More ranges gain nothing on one connection, and some registries serve each by skipping from byte 0.
+			length = f.to - f.requested
 		}
 		if !f.hasFreeConnection() {
 			return

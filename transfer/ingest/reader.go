@@ -186,13 +186,13 @@ func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 	if r.isTrial.Load() { // a trial measures one connection
 		most = 1
 	}
-	to, n := r.firstRequest(from, to, most)
+	to, part := r.firstRequest(from, to, most)
 	if to == from {
 		return nil, nil //nolint:nilnil // there is nothing to read
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	sent := time.Now()
-	body, err := r.request(ctx, from, n)
+	body, err := r.request(ctx, part)
 	if err != nil {
 		cancel()
 		return nil, err
@@ -223,27 +223,27 @@ func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 // firstRequest plans the first upstream request for the pieces [from, to); a to of -1 means to the end.
 //
 // The caller must read the pieces [from, end). end is less than to when pieces have arrived meanwhile, and equals from
-// when nothing is left to read. n is the request's length in bytes, or -1 for the rest of the blob. When connections is
-// above 1, a long read starts with only longRequest pieces, so that other connections can read the rest.
-func (r *Reader) firstRequest(from, to, connections int) (end int, n int64) {
+// when nothing is left to read. When connections is above 1, a long read starts with only longRequest pieces, so
+// that other connections can read the rest.
+func (r *Reader) firstRequest(from, to, connections int) (end int, part Range) {
 	x := r.local.Exchange()
 	if x == nil {
-		return to, r.firstBytes(connections)
+		return to, Range{Length: r.firstBytes(connections), Total: -1}
 	}
 	if to < 0 {
 		to = x.List.Count()
 	}
 	end = x.GapEnd(from, to)
-	last := end
-	if end-from >= 2*longRequest && connections > 1 {
-		last = from + longRequest
-	}
-	if last >= x.List.Count() {
-		return end, -1
-	}
 	off, _ := x.List.Bounds(from)
-	behind, _ := x.List.Bounds(last)
-	return end, behind - off
+	part = exactRange(off, -1)
+	if end < x.List.Count() {
+		behind, _ := x.List.Bounds(end)
+		part = exactRange(off, behind-off)
+	}
+	if end-from >= 2*longRequest && connections > 1 {
+		part.Length = longRequest * x.List.PieceSize()
+	}
+	return end, part
 }
 
 // firstBytes returns how many bytes the first upstream request should fetch of a blob that has no piece list yet. The
@@ -339,18 +339,15 @@ func (r *Reader) enterQueue(ctx context.Context) (slot *queueSlot, leave func(),
 	}, nil
 }
 
-// request asks the upstream for n bytes, starting at piece from, or for the rest of the blob if n is negative. If
-// there is no piece list, it issues one with the size in the response. When sizes disagree, it measures the blob first.
-// The caller closes the body.
-func (r *Reader) request(ctx context.Context, from int, n int64) (Body, error) {
+// request asks the upstream for a part of the blob. If there is no piece list, it issues one with the size in the
+// response. When sizes disagree, it measures the blob first. The caller closes the body.
+func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 	x, blob := r.local.Exchange(), r.blob()
 	var list *piece.List
-	var off int64
 	if x != nil {
 		list = x.List
-		off, _ = list.Bounds(from)
 	}
-	body, err := r.upstreams.open(ctx, blob, off, n)
+	body, err := r.upstreams.open(ctx, blob, part)
 	if oci.IsMismatch(err) && list != nil && !r.sizeIsProven.Load() {
 		return Body{}, errors.Join(err, r.proveSize(ctx, list))
 	}
@@ -363,7 +360,7 @@ func (r *Reader) request(ctx context.Context, from int, n int64) (Body, error) {
 		if err := r.proveSize(ctx, list); err != nil {
 			return Body{}, err
 		}
-		return r.request(ctx, from, n)
+		return r.request(ctx, part)
 	}
 	if list != nil {
 		return body, nil

@@ -10,15 +10,26 @@ import (
 
 // An Upstream reads blobs from the registries outside the farm.
 type Upstream interface {
-	// Blob opens n bytes of a blob from off, or everything from off when n is negative. It uses only credentials that r
-	// permits. It fails with the upstream's error, such as oci.ErrNotFound or oci.ErrUnauthorized. The caller closes
-	// the Body.
+	// Blob opens a part of a blob. It uses only credentials that r permits. It fails with the upstream's error, such as
+	// oci.ErrNotFound or oci.ErrUnauthorized. The caller closes the Body.
 	//
-	// When the blob ends before off, the error is an *oci.MismatchError.
-	Blob(ctx context.Context, r Access, d oci.Digest, off, n int64) (Body, error)
+	// When the blob ends before the part begins, the error is an *oci.MismatchError.
+	Blob(ctx context.Context, r Access, d oci.Digest, part Range) (Body, error)
 	// Flow describes all downloads of this node from the upstream of a repository.
 	Flow(oci.Repository) Flow
 }
+
+// A Range is the part of a blob that one request reads. A negative number of bytes means the rest of the blob.
+type Range struct {
+	Offset, Length int64
+	// Total is how many bytes from Offset the caller needs, including those of its later requests. If the read depends
+	// on a client's credential, the response has all of them: the node cannot renew that credential, and a registry
+	// checks it only at the start of a request.
+	Total int64
+}
+
+// exactRange returns the Range of n bytes from off, whichever credential reads them.
+func exactRange(off, n int64) Range { return Range{Offset: off, Length: n, Total: n} }
 
 // A Flow describes the downloads of one node from one upstream.
 type Flow struct {

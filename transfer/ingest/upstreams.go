@@ -28,7 +28,7 @@ const (
 	retryWanted, retryAhead = 500 * time.Millisecond, 10 * time.Second
 )
 
-// An OpenFunc is like Upstream.Blob.
+// An OpenFunc is like Upstream.Blob, for n bytes from off.
 type OpenFunc func(ctx context.Context, a Access, d oci.Digest, off, n int64) (Body, error)
 
 // Parts are the dependencies of Upstreams.
@@ -92,7 +92,7 @@ type upstreamBlob struct {
 
 // Open is like Upstream.Blob, for bytes that are not stored. It does not wait in the queue.
 func (u *Upstreams) Open(ctx context.Context, a Access, d oci.Digest, off, n int64) (Body, error) {
-	return u.open(ctx, upstreamBlob{access: a, digest: d}, off, n)
+	return u.open(ctx, upstreamBlob{access: a, digest: d}, exactRange(off, n))
 }
 
 // Measure finds out the size of a blob in bytes by reading all of it, and caches the result. inManifest is the size
@@ -104,13 +104,13 @@ func (u *Upstreams) Measure(ctx context.Context, a Access, d oci.Digest, inManif
 // open is like Upstream.Blob, but reads through another node if this one has no egress, and retries while the upstream
 // responds with 429. Many upstreams limit concurrent downloads, and a client must not get an error because the farm's
 // own prefetches have used up that limit.
-func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, off, n int64) (Body, error) {
+func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, part Range) (Body, error) {
 	r, d := blob.access, blob.digest
 	if proxy := u.proxy(); proxy != nil {
-		return proxy(ctx, r, d, off, n)
+		return proxy(ctx, r, d, part.Offset, part.Length)
 	}
 	start, meter := time.Now(), progress.From(ctx)
-	body, err := u.upstream.Blob(ctx, r, d, off, n)
+	body, err := u.upstream.Blob(ctx, r, d, part)
 	retryAfter, ok := mayRetry(err)
 	if !ok {
 		return body, err
@@ -127,7 +127,7 @@ func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, off, n int64) (
 		if err := pauseThrottled(ctx, blob.slot, retryAfter); err != nil {
 			return Body{}, err
 		}
-		body, err = u.upstream.Blob(ctx, r, d, off, n)
+		body, err = u.upstream.Blob(ctx, r, d, part)
 		retryAfter, ok = mayRetry(err)
 	}
 	return body, err
@@ -160,7 +160,7 @@ func (u *Upstreams) measure(ctx context.Context, blob upstreamBlob, inManifest i
 	if size, known := u.measured.Get(d); known {
 		return size, nil
 	}
-	body, err := u.open(ctx, blob, 0, -1)
+	body, err := u.open(ctx, blob, exactRange(0, -1))
 	if err != nil {
 		return 0, fmt.Errorf("size of %s: %w", d, err)
 	}

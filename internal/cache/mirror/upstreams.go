@@ -130,17 +130,19 @@ func (u *Upstreams) probe(ctx context.Context, repo oci.Repository) error {
 	return client.Probe(ctx)
 }
 
-// Blob implements ingest.Upstream: it opens n bytes of a blob from off, or the rest with n < 0. The caller closes the
-// Body. It returns status 403 when the upstream's storage refuses the blob, and an *oci.MismatchError when off > 0
-// and the blob has no such range.
+// Blob implements ingest.Upstream. It returns status 403 when the upstream's storage refuses the blob.
 func (u *Upstreams) Blob(
-	ctx context.Context, r ingest.Access, d oci.Digest, off, n int64,
+	ctx context.Context, r ingest.Access, d oci.Digest, part ingest.Range,
 ) (ingest.Body, error) {
 	var s *upstream.Stream
 	k := blobKey(r.Repository, d)
 	repoLink, err := u.tryIdentities(ctx, k, rights{credentials: !r.Anonymous, remote: r.Node != "", token: r.Token},
-		func(_ identity, c *upstream.Client) (_ entry, err error) {
-			if s, err = c.Stream(ctx, r.Repository.Path, d, off, n); err != nil {
+		func(who identity, c *upstream.Client) (_ entry, err error) {
+			n := part.Length
+			if who.client != "" { // the credential may expire before the next request
+				n = part.Total
+			}
+			if s, err = c.Stream(ctx, r.Repository.Path, d, part.Offset, n); err != nil {
 				return entry{}, err
 			}
 			return entry{Digest: d, Size: s.Size()}, nil
@@ -152,7 +154,7 @@ func (u *Upstreams) Blob(
 	case errors.Is(err, upstream.ErrStorage): // no other node need try
 		//nolint:errorlint // as above
 		return ingest.Body{}, fmt.Errorf("%w: %v", &oci.StatusError{Status: http.StatusForbidden}, err)
-	case errors.Is(err, upstream.ErrNoRange) && off > 0:
+	case errors.Is(err, upstream.ErrNoRange) && part.Offset > 0:
 		//nolint:errorlint // as above
 		return ingest.Body{}, fmt.Errorf("%v: %w", err, &oci.MismatchError{Digest: d, Piece: -1})
 	case err != nil:
