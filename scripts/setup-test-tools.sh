@@ -8,7 +8,7 @@
 #   buildkit  BuildKit
 #   browser   a Debian package
 #   release   Debian packages, and programs from conda-forge
-#   ansible, compose, docs, kube
+#   ansible, compose, docs, gitea, kube
 #             programs from conda-forge
 #
 # Debian packages need root and apt-get, and programs from conda-forge need micromamba. Everything but Debian's packages
@@ -156,6 +156,7 @@ conda_packages() {
 	ansible) echo ansible-core=2.20.3 ansible-lint=26.3.0 ;;
 	compose) echo docker-compose=5.5.1 ;;
 	docs) echo mkdocs-material=9.7.6 ;;
+	gitea) echo gitea=1.25.5 minio-server=2025.01.20.14.49.07 ;;
 	release) echo actionlint cosign=3.0.4 kubernetes-helm=4.2.0 ;;
 	esac
 }
@@ -243,9 +244,10 @@ groups=${*:-engines}
 tools=""
 for group in $groups; do
 	case $group in
-	engines | buildkit | browser | release | ansible | compose | docs | kube) ;;
+	engines | buildkit | browser | release | ansible | compose | docs | gitea | kube) ;;
 	*)
-		echo "setup-test-tools: unknown group $group: want engines, buildkit, browser, release, ansible, compose, docs or kube" >&2
+		echo "setup-test-tools: unknown group $group:" \
+			"want engines, buildkit, browser, release, ansible, compose, docs, gitea or kube" >&2
 		exit 2
 		;;
 	esac
