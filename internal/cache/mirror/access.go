@@ -23,7 +23,7 @@ type accessControl struct {
 	onlyPublic  *lru.Cache[oci.Repository, bool] // whether all that clients have pulled from it was public
 
 	// See lookUpOpen.
-	refused    *lru.Cache[oci.Repository, error]    // the last anonymous refusal of a manifest
+	refused    *lru.Cache[oci.Repository, error]    // the last anonymous refusal
 	servedOpen *lru.Cache[oci.Repository, struct{}] // a client has got public or shared content from it
 }
 
@@ -88,7 +88,7 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 	return e, err
 }
 
-// lookUpOpen is lookUp without credentials. After a refused manifest it spares the upstream the requests for layers,
+// lookUpOpen is lookUp without credentials. After a refusal it spares the upstream the requests for layers,
 // because some engines still try the mirror for each of them.
 //
 // That never applies to a repository of which this host has served open content, because an engine that has got a
@@ -102,8 +102,7 @@ func (a *accessControl) lookUpOpen(ctx context.Context, k cacheKey) (entry, erro
 		}
 	}
 	e, err := a.names.lookUp(ctx, k, withoutCredentials)
-	isManifest := k.kind == tracker.ResolveTag || k.kind == tracker.GetManifest
-	if isManifest && isRefused(err) && !errors.Is(err, oci.ErrInconclusive) {
+	if refusesRepository(k, err) && !errors.Is(err, oci.ErrInconclusive) {
 		a.refused.Set(k.repo, err)
 	}
 	return e, err

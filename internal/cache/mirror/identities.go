@@ -168,14 +168,19 @@ func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r rights) []
 
 // noteAnonymous updates the refusal of a repository after an anonymous request has ended with err.
 func (u *Upstreams) noteAnonymous(k cacheKey, err error) {
-	forbiddenLayer := k.kind == tracker.StatBlob && errors.Is(err, oci.ErrDenied)
 	switch {
-	case k.isList(), forbiddenLayer: // upstreams refuse these in public repositories too
-	case err == nil:
+	case err == nil && !k.isList():
 		u.refusals.Remove(k.repo)
-	case isRefused(err):
+	case refusesRepository(k, err):
 		u.refusals.Set(k.repo, refusal{err, time.Now()})
 	}
+}
+
+// refusesRepository reports whether the error of an anonymous request for k suggests a private repository. Upstreams
+// refuse lists and forbid single layers in public repositories too.
+func refusesRepository(k cacheKey, err error) bool {
+	forbiddenLayer := k.kind == tracker.StatBlob && errors.Is(err, oci.ErrDenied)
+	return isRefused(err) && !k.isList() && !forbiddenLayer
 }
 
 // isShared reports whether the configuration lets every client read what the farm's own credential can read in repo.

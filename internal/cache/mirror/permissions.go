@@ -22,6 +22,9 @@ const (
 	refusalTTL = 15 * time.Second
 )
 
+var errPasswordWithoutEgress = oci.FarmError(
+	"this host has egress: no, so it cannot check a password; the repository must be shared")
+
 // hasPermission reports whether the upstream accepted the caller's credential for repo at the last check.
 func (a *accessControl) hasPermission(caller auth.Caller, repo oci.Repository) bool {
 	if !hasUpstreamLogin(caller) {
@@ -112,9 +115,12 @@ func (a *accessControl) sendProbe(
 	if a.names.hasEgress {
 		return probeCredential(ctx, client, k)
 	}
+	if !strings.HasPrefix(string(credential), "Bearer ") {
+		return tracker.Response{}, errPasswordWithoutEgress
+	}
 	token, _, err := client.PullToken(ctx, k.repo.Path)
-	if err != nil {
-		return probeCredential(ctx, client, k)
+	if err != nil { // the token has expired, or may allow too much
+		return tracker.Response{}, oci.ErrUnauthorized
 	}
 	if err := a.names.ring.await(ctx); err != nil {
 		return tracker.Response{}, err

@@ -11,6 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
@@ -184,5 +185,36 @@ func TestQueriesToTheFarmPassThroughAgents(t *testing.T) {
 		if err != nil || s.Totals.Answered != 5 || s.Degraded {
 			t.Errorf("Status() = %q with %d answers, %v; want 5 healthy members", s.Summary, s.Totals.Answered, err)
 		}
+	})
+}
+
+func TestAHostWithoutEgressSendsNoPasswordToTheUpstream(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 1, Hub: hub.Config{Basic: true}})
+		inside := m.AddAgent(func(c *node.Config) { c.Egress = node.EgressNo })
+		m.Settle()
+		m.Push("latest", "private")
+		r := inside.Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+"/"+testfarm.MirrorTag,
+			"Authorization", testfarm.BasicLogin("alice:a-pass"))
+		if r.Status != http.StatusServiceUnavailable || !strings.Contains(string(r.Body), "shared") {
+			t.Errorf("GET with a password = %d %s; want 503 with the advice to share", r.Status, r.Body)
+		}
+		if requests, ok := m.Hub.Stats().ByUser["alice"]; ok {
+			t.Errorf("the upstream got %+v from alice; want nothing", requests)
+		}
+	})
+}
+
+func TestAHostWithoutEgressAsksForANewTokenByItself(t *testing.T) {
+	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+		m.Without(m.Agent, func() { m.Agent.Config.Egress = node.EgressNo })
+		m.Push("latest", "private")
+		expired := testfarm.BearerOf(m.T, m.Farm, "alice", testfarm.SecretRepo)
+		time.Sleep(6 * time.Minute)
+		r := m.Agent.Ask(m.T.Context(), http.MethodGet, testfarm.SecretRepo+"/"+testfarm.MirrorTag, expired...)
+		if r.Status != http.StatusUnauthorized {
+			m.T.Errorf("GET with an expired token = %d %s; want 401", r.Status, r.Body)
+		}
+		m.Want(http.StatusOK, "alice", testfarm.MirrorTag, m.Agent)
 	})
 }

@@ -70,3 +70,15 @@ func TestTheRefusalOfLayersEndsAfterAMinute(t *testing.T) {
 		wantForLayers(m, http.StatusOK, "", layers, m.Agent)
 	})
 }
+
+func TestALongPullOfARefusedImageAsksForOneLayerAMinute(t *testing.T) {
+	inRefusingFarm(t, func(m testfarm.MirrorFarm, layers []string) {
+		time.Sleep(61 * time.Second)
+		wantForLayers(m, http.StatusUnauthorized, "", layers[:1], m.Agent)
+		before := m.Hub.Stats()
+		wantForLayers(m, http.StatusUnauthorized, "", layers[1:], m.Agent)
+		if got := m.Hub.Stats().Challenges - before.Challenges; got != 0 {
+			m.T.Errorf("the upstream refused %d more requests for layers; want no request", got)
+		}
+	})
+}
