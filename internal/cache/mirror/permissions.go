@@ -115,12 +115,15 @@ func (a *accessControl) sendProbe(
 	if a.names.hasEgress {
 		return probeCredential(ctx, client, k)
 	}
-	if !strings.HasPrefix(string(credential), "Bearer ") {
-		return tracker.Response{}, errPasswordWithoutEgress
-	}
 	token, _, err := client.PullToken(ctx, k.repo.Path)
-	if err != nil { // the token has expired, or may allow too much
+	switch {
+	case err == nil:
+	case !errors.Is(err, upstream.ErrNoPullToken):
+		return tracker.Response{}, err
+	case strings.HasPrefix(string(credential), "Bearer "): // it has expired, or may allow too much
 		return tracker.Response{}, oci.ErrUnauthorized
+	default:
+		return tracker.Response{}, errPasswordWithoutEgress
 	}
 	if err := a.names.ring.await(ctx); err != nil {
 		return tracker.Response{}, err
