@@ -22,5 +22,8 @@ trust: {token_file: /etc/p2pd/token}
 # Another place for the data, not below /home or /tmp. Create it first: sudo install -d -m 750 -o p2pd -g p2pd /srv/p2pd
 #data_dir: /srv/p2pd
 
+# Another port for the registry, if a service of this host has 5000. Choose it before p2pctl join or setup.
+#registry: {listen: ["127.0.0.1:5001"]}
+
 # Disk space for cached layers.
 #cache: {max_size: 20%, min_free: 20%}

@@ -74,12 +74,12 @@ func (a *app) checkConfig(ctx context.Context, args []string) error {
 
 // serviceProblems returns the problems of the configuration with the environment of p2pd.service. A node starts in
 // spite of a wrong token.
-func (a *app) serviceProblems(ctx context.Context) ([]configProblem, error) {
+func (a *app) serviceProblems(ctx context.Context, flags ...string) ([]configProblem, error) {
 	env, err := engineconfig.ServiceEnvironment(ctx)
 	if err != nil {
 		return nil, err
 	}
-	problems, err := a.configProblems(ctx, nil, env)
+	problems, err := a.configProblems(ctx, nil, env, flags...)
 	return slices.DeleteFunc(problems, func(p configProblem) bool { return p.Source == tokenSource }), err
 }
 
@@ -98,8 +98,11 @@ func (a *app) printProblems(problems []configProblem, err error) error {
 	return nil
 }
 
-// tokenSource is the source of a problem with the token in trust.token_file.
-const tokenSource = "token file"
+// The sources of problems that are not in the configuration itself.
+const (
+	tokenSource = "token file" // the token in trust.token_file
+	portsSource = "ports"      // another program uses a port; the text ends with its key
+)
 
 // configProblems runs "p2pd check" with the flags, and returns the problems that it finds. A nil env is this process's.
 func (a *app) configProblems(

@@ -199,7 +199,10 @@ func (a *app) mirrorSetup(
 				return r.Reach != engineconfig.NotAtAll
 			})
 		}
-		return err
+		if err != nil {
+			return err
+		}
+		return engineconfig.ReservePorts(ctx)
 	}
 	plan.routes = func() []engineconfig.Route { return routes }
 	plan.changes, err = e.Plan(ctx, m)
@@ -427,11 +430,15 @@ func (a *app) examineService(ctx context.Context) error {
 		Check: "service", Level: doctor.Failed, Text: "p2pd.service is " + state,
 		Hint: "see journalctl -u p2pd, and run sudo systemctl restart p2pd",
 	}}
-	problems, _ := a.serviceProblems(ctx) // the state of the service is useful alone
+	problems, _ := a.serviceProblems(ctx, "--ports") // the state of the service is useful alone
 	for _, p := range slices.DeleteFunc(problems, func(p configProblem) bool { return p.IsWarning }) {
-		results = append(results, doctor.Result{
-			Check: "config", Level: doctor.Failed, Text: strings.TrimSpace(configText([]configProblem{p})),
-		})
+		r := doctor.Result{Check: "config", Level: doctor.Failed}
+		r.Text = strings.TrimSpace(configText([]configProblem{p}))
+		if p.Source == portsSource {
+			r.Check, r.Text = "ports", p.Text+" in "+nodeConfigFile()
+		}
+		results = append(results, r)
+		results[0].Hint = "correct the following, and then run sudo systemctl restart p2pd"
 	}
 	var text strings.Builder
 	for _, r := range results {

@@ -35,6 +35,7 @@ type joinOptions struct {
 	tokenFile                string
 	engines                  []string
 	server, force, p2pengine bool
+	expect                   int // 0 keeps catalog.expect as it is
 }
 
 func newJoin(a *app) *cobra.Command {
@@ -45,6 +46,8 @@ func newJoin(a *app) *cobra.Command {
 		Long: `p2pctl join tests the token at the seeds, writes both to /etc/p2pd, starts p2pd, and runs
 p2pctl setup for each installed engine. The seeds are some hosts of the farm, usually its
 servers. Run it as root, after you have installed the package. It is safe to repeat.
+
+Nothing changes if another program uses one of the node's ports.
 
 With an agent token, nothing changes if the seeds refuse the token, or if the peer port of a
 seed is closed. If no seed responds, the node waits for one. All other settings and comments
@@ -67,6 +70,7 @@ first server of a new farm gets 0 if its own address is among the seeds.`,
 	o.addFlags(flags)
 	flags.StringVar(&o.tokenFile, "token-file", "", "`file` with the token; - is stdin")
 	flags.BoolVar(&o.server, "server", false, "confirm that this host is to be a server")
+	flags.IntVar(&o.expect, "expect", 0, "with --server: the `number` of servers, if the farm has only one or two")
 	flags.BoolVar(&o.force, "force", false, "leave a farm that has other members or data, or stop being its server")
 	flags.BoolVar(&o.p2pengine, "p2pengine", false, "also turn on p2pengine, for p2pctl warm --engine")
 	flags.StringSliceVar(&o.engines, "engine", nil, "engines to set up (default: the installed ones)")
@@ -80,11 +84,14 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 	if err != nil {
 		return err
 	}
+	if o.expect < 0 || (o.expect > 0 && !o.server) {
+		return usageError("--expect takes the number of servers, and needs --server")
+	}
 	engines, err := selectEngines(o.engines)
 	if err != nil {
 		return err
 	}
-	plan, err := engineconfig.PlanJoin(nodeConfigFile(), seeds)
+	plan, err := engineconfig.PlanJoin(nodeConfigFile(), seeds, o.expect)
 	if err != nil {
 		return err
 	}
@@ -97,7 +104,7 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 		}
 	}
 	addresses := withGossipPort(seeds)
-	check, err := a.checkSeeds(ctx, tok, addresses)
+	check, err := a.checkSeeds(ctx, tok, addresses, o.expect)
 	if err != nil {
 		return err
 	}
@@ -121,10 +128,13 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 	return a.reportJoin(ctx, isFirstServer)
 }
 
-// runsWith reports whether a node is running with this token and these seeds. After an interrupted join, only its files
-// have them.
+// runsWith reports whether a node is running with this token, these seeds and its current configuration file. After an
+// interrupted join or a manual edit, only the files have them.
 func (a *app) runsWith(ctx context.Context, tok token.Token, seeds []string) bool {
 	n, err := a.client.Node(ctx, a.queryTimeout())
+	if file, err := os.Stat(nodeConfigFile()); err == nil && file.ModTime().After(n.Started) {
+		return false
+	}
 	isCurrent := slices.Equal(n.Addresses.Seeds, seeds) && n.Trust.CA == tok.Farm() && n.Trust.Server == tok.IsServer()
 	return err == nil && isCurrent
 }
@@ -197,11 +207,24 @@ func (o joinOptions) readToken() (token.Token, error) {
 
 // checkConfigText returns an error if p2pd would not start with this configuration.
 func (a *app) checkConfigText(ctx context.Context, text string) error {
-	problems, err := a.configProblems(ctx, strings.NewReader(text), nil, "--config", "/dev/stdin")
+	env, err := engineconfig.ServiceEnvironment(ctx)
+	if err != nil { // a dry run works without systemd
+		env = nil
+	}
+	problems, err := a.configProblems(ctx, strings.NewReader(text), env, "--config", "/dev/stdin", "--ports")
+	var conflicts []string
 	for _, p := range problems {
-		if p.Source != tokenSource && !p.IsWarning { // join replaces the token
-			return fmt.Errorf("%s: %s: %s", nodeConfigFile(), p.Key, p.Text)
+		switch {
+		case p.Source == portsSource && p.IsWarning:
+			a.inform("warning: %s in %s", p.Text, nodeConfigFile())
+		case p.Source == portsSource:
+			conflicts = append(conflicts, p.Text)
+		case p.Source != tokenSource && !p.IsWarning: // join replaces the token
+			return fmt.Errorf("%s: %s: %s", nodeConfigFile(), cmp.Or(p.Key, p.Source), p.Text)
 		}
+	}
+	if len(conflicts) > 0 {
+		return fmt.Errorf("nothing has changed: %s in %s", strings.Join(conflicts, "; "), nodeConfigFile())
 	}
 	return err
 }
@@ -245,10 +268,16 @@ func withGossipPort(seeds []string) []string {
 
 // checkSeeds tries the token at the seeds. For an agent it returns an error if joining cannot work. A server only gets
 // a warning, because the other servers may not have joined yet.
-func (a *app) checkSeeds(ctx context.Context, tok token.Token, addresses []string) (trust.SeedCheck, error) {
+func (a *app) checkSeeds(
+	ctx context.Context, tok token.Token, addresses []string, expect int,
+) (trust.SeedCheck, error) {
 	check, err := trust.CheckSeeds(ctx, hostnet.OS{}, tok, addresses)
 	if err != nil {
 		return check, err
+	}
+	if expect == 1 && check.Other != "" { // two servers could each found a catalog
+		return check, usageError("--expect 1 is for a farm's only server, but the seed %s is another host: "+
+			"name only this host, or count all servers", check.Other)
 	}
 	problem := check.Closed
 	if !check.Accepted {

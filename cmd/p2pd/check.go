@@ -18,6 +18,7 @@ import (
 // starting anything, and prints its problems as a JSON list of config.Problem. It exits with 0 even if there are
 // problems.
 func newCheck(stdout io.Writer) *cobra.Command {
+	withPorts := false
 	cmd := &cobra.Command{
 		Use:    "check",
 		Short:  "Check the configuration without starting the node",
@@ -35,10 +36,14 @@ func newCheck(stdout io.Writer) *cobra.Command {
 			} else if err := checkTokenFile(loaded.Node.Trust.TokenFile); err != nil {
 				problems = append(problems, config.Problem{Source: "token file", Text: err.Error()})
 			}
+			if withPorts && err == nil {
+				problems = append(problems, readForeignSockets().conflicts(loaded.Node)...)
+			}
 			problems = append(problems, loaded.Warnings...)
 			return json.NewEncoder(stdout).Encode(problems)
 		},
 	}
+	cmd.Flags().BoolVar(&withPorts, "ports", false, "also report ports that other programs use")
 	config.AddFlags(cmd.Flags())
 	return cmd
 }

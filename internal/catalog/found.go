@@ -129,8 +129,8 @@ func (c *Catalog) mayFound() error {
 	}
 	others := c.members.liveServers()
 	if len(others)+1 < c.cfg.Expect {
-		return fmt.Errorf("%d of %d servers are here: start the others, or lower catalog.expect and restart p2pd",
-			len(others)+1, c.cfg.Expect)
+		return fmt.Errorf("%d of %d servers are here: start the others, or "+
+			"repeat p2pctl join with a lower --expect (catalog.expect)", len(others)+1, c.cfg.Expect)
 	}
 	foundsAlone := c.cfg.Expect <= 1
 	if founder := c.founder(); founder != c.cfg.Node && !foundsAlone {

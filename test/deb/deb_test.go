@@ -243,9 +243,9 @@ func TestThePackage(t *testing.T) {
 				"configuration.md")
 			first.run("systemd-analyze security --threshold=20 p2pd.service")
 		}},
-		{"a boot reserves the port without the service", func(*testing.T) {
+		{"the port is free before the first start", func(*testing.T) {
 			second.run("systemctl start sockets.target")
-			second.mustBeReserved(5000)
+			second.mustBeFree(5000)
 		}},
 		{"hosts join a farm by their tokens", func(*testing.T) {
 			for _, h := range hosts {
@@ -301,10 +301,10 @@ func TestThePackage(t *testing.T) {
 		}},
 		{"connections are refused and the port is reserved when the service is stopped", func(*testing.T) {
 			second.mustBeReserved(5000)
-			second.run("systemctl stop p2pd && systemctl daemon-reexec")
+			second.run("systemctl disable --now p2pd && systemctl daemon-reexec")
 			second.mustRefuse()
 			second.mustBeReserved(5000)
-			second.run("systemctl start p2pd")
+			second.run("systemctl enable --now p2pd")
 			if err := second.get(); err != nil {
 				second.t.Error(err)
 			}

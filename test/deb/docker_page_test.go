@@ -102,7 +102,7 @@ func TestTheStartPageForDockerHosts(t *testing.T) {
 	server.until("alpine:3", "p2pctl pulls")
 
 	server.run(follow(page.Next("p2pctl init")))
-	server.run("cp /root/tokens/server.token /root; echo 'catalog: {expect: 1}' >>/etc/p2pd/p2pd.yaml")
+	server.run("cp /root/tokens/server.token /root")
 	agent.write("/root/agent.token", server.run("cat /root/tokens/agent.token"))
 	seeds := strings.NewReplacer("10.0.0.11 10.0.0.12 10.0.0.13", server.Addr().String(),
 		`"10.0.0.11", "10.0.0.12", "10.0.0.13"`, server.Addr().String())
@@ -167,7 +167,7 @@ func testJoin(server, agent *host, join string) {
 	server.mustFailWith("add --server", asServer)
 	server.until("", "p2pctl pin alpine:3")
 	server.until("add --force", follow(asServer+" --server --dry-run 2>&1 || true"))
-	server.run(follow(asServer + " --server --force"))
+	server.run(follow(asServer + " --server --force --expect 1"))
 	server.until("", "p2pctl catalog restore --empty")
 
 	firewall := func(action string) {

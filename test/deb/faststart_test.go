@@ -126,7 +126,7 @@ func (h *host) rebootWithAContainer(dockerHub *hub.Hub) {
 	h.run("docker run --detach --name always --restart always --network host --volume kept:/volume probe")
 	inside := "docker exec always " + probe
 	h.run(inside + " write /file before && " + inside + " write /volume/file before")
-	h.run("touch /run/old-boot && systemd-run --on-active=1 --timer-property=AccuracySec=1ms systemctl reboot")
+	h.reboot()
 	h.until("before", "test ! -e /run/old-boot && "+inside+" cat /file")
 }
 

@@ -27,8 +27,8 @@ type Join struct {
 }
 
 // PlanJoin returns the change that sets the key join in the node's configuration file to seeds. It keeps all other
-// lines, and adds trust.token_file if that is missing.
-func PlanJoin(path string, seeds []string) (j Join, err error) {
+// lines, and adds trust.token_file if that is missing. It sets catalog.expect unless expect is 0.
+func PlanJoin(path string, seeds []string, expect int) (j Join, err error) {
 	j.Config, err = edit(path, func(text string) (string, error) {
 		var keys struct {
 			DataDir   string `yaml:"data_dir"`
@@ -51,7 +51,11 @@ func PlanJoin(path string, seeds []string) (j Join, err error) {
 		if !filepath.IsAbs(j.TokenFile) {
 			return "", errors.New("trust.token_file is not an absolute path")
 		}
-		return withSeeds(text, seeds)
+		text, err := withSeeds(text, seeds)
+		if err != nil || expect == 0 {
+			return text, err
+		}
+		return withExpect(text, strconv.Itoa(expect))
 	})
 	return j, err
 }
@@ -80,6 +84,34 @@ func withSeeds(text string, seeds []string) (string, error) {
 		return "", errors.New("cannot edit the key join: remove it, or set it by hand")
 	}
 	return edited, nil
+}
+
+// withExpect returns the valid YAML in text with another value of the key catalog.expect.
+func withExpect(text, value string) (string, error) {
+	edited := text + "catalog.expect: " + value + "\n"
+	if old := findExpect(text); old.Value != "" {
+		lines := strings.Split(text, "\n")
+		line, at := lines[old.Line-1], old.Column-1
+		lines[old.Line-1] = line[:at] + strings.Replace(line[at:], old.Value, value, 1)
+		edited = strings.Join(lines, "\n")
+	}
+	if findExpect(edited).Value != value {
+		return "", errors.New("cannot edit the key catalog.expect: remove it, or set it by hand")
+	}
+	return edited, nil
+}
+
+// findExpect returns the value of catalog.expect with its position, or the zero Node.
+func findExpect(text string) yaml.Node {
+	var keys struct {
+		Dotted  yaml.Node `yaml:"catalog.expect"`
+		Catalog struct{ Expect yaml.Node }
+	}
+	_ = yaml.Unmarshal([]byte(text), &keys)
+	if keys.Dotted.IsZero() {
+		return keys.Catalog.Expect
+	}
+	return keys.Dotted
 }
 
 var (

@@ -18,9 +18,22 @@ func TestJoinKeepsAllOtherLines(t *testing.T) {
 	} {
 		path := filepath.Join(t.TempDir(), "p2pd.yaml")
 		must(t, os.WriteFile(path, []byte(before), 0o600))
-		j, err := PlanJoin(path, []string{"10.0.0.1", "b"})
+		j, err := PlanJoin(path, []string{"10.0.0.1", "b"}, 0)
 		if err != nil || j.Config.After.Text != want {
 			t.Errorf("PlanJoin(%q) = %q, %v; want %q", before, j.Config.After.Text, err, want)
+		}
+	}
+}
+
+func TestJoinSetsExpectInPlace(t *testing.T) {
+	for before, want := range map[string]string{
+		"#catalog: {expect: 1}\n":            "#catalog: {expect: 1}\ncatalog.expect: 2\n",
+		"catalog.expect: 3\n":                "catalog.expect: 2\n",
+		"catalog: {expect: '1'} # was 1\n":   "catalog: {expect: '2'} # was 1\n",
+		"zone: z1\ncatalog:\n  expect: 11\n": "zone: z1\ncatalog:\n  expect: 2\n",
+	} {
+		if got, err := withExpect(before, "2"); err != nil || got != want {
+			t.Errorf("withExpect(%q) = %q, %v; want %q", before, got, err, want)
 		}
 	}
 }

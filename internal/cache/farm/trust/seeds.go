@@ -20,10 +20,11 @@ import (
 
 // A SeedCheck is the result of CheckSeeds.
 type SeedCheck struct {
-	Accepted bool  // a seed belongs to the token's farm, and no server of that farm has refused the token
-	HasSelf  bool  // a seed is this host
-	Refusal  error // why a seed does not take the token, or is no gossip port; nil if there is no such seed
-	Closed   error // names a seed that accepts the token, but whose peer port cannot be reached; or nil
+	Accepted bool   // a seed belongs to the token's farm, and no server of that farm has refused the token
+	HasSelf  bool   // a seed is this host
+	Other    string // a seed that is not this host, or ""
+	Refusal  error  // why a seed does not take the token, or is no gossip port; nil if there is no such seed
+	Closed   error  // names a seed that accepts the token, but whose peer port cannot be reached; or nil
 }
 
 // CheckSeeds tries a token at the gossip addresses in seeds, before a node uses it. It skips the addresses of this
@@ -52,10 +53,12 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 	var mu sync.Mutex
 	var probes sync.WaitGroup
 	for _, address := range t.resolve(ctx, seeds) {
-		if a, _ := netip.ParseAddrPort(address); slices.Contains(own, a.Addr()) {
+		// Debian resolves the host's own name to 127.0.1.1, which no interface lists.
+		if a, _ := netip.ParseAddrPort(address); slices.Contains(own, a.Addr()) || a.Addr().IsLoopback() {
 			check.HasSelf = true
 			continue
 		}
+		check.Other = address
 		probes.Go(func() {
 			one, isServer := t.checkSeed(ctx, address)
 			mu.Lock()

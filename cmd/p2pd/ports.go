@@ -1,0 +1,112 @@
+package main
+
+import (
+	"fmt"
+	"net/netip"
+	"os/user"
+	"slices"
+	"strconv"
+
+	"github.com/prometheus/procfs"
+
+	"github.com/pullonce/pullonce/internal/admin/config"
+	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+	"github.com/pullonce/pullonce/internal/support/hostnet"
+	"github.com/pullonce/pullonce/node"
+)
+
+// tcpListen is the state of a listening socket in /proc/net/tcp.
+const tcpListen = 10
+
+// foreignSockets are the local addresses of other programs.
+type foreignSockets struct {
+	listening, udp []netip.AddrPort
+	// Connections, including closed ones in TIME_WAIT. They block only the registry, which sets no SO_REUSEADDR.
+	connected []netip.AddrPort
+}
+
+// readForeignSockets returns the sockets that do not belong to the package's user, or none without the package. It
+// reads the kernel's tables, because an attempt to listen would also fail on our own node and reservation.
+func readForeignSockets() (found foreignSockets) {
+	service, err := user.Lookup("p2pd")
+	if err != nil {
+		return found
+	}
+	proc, err := procfs.NewDefaultFS()
+	if err != nil {
+		return found
+	}
+	// A table that cannot be read, such as that of IPv6 on a host without it, shows no conflict.
+	tcp4, _ := proc.NetTCP()  //nolint:staticcheck // netlink would be faster, but this runs once
+	tcp6, _ := proc.NetTCP6() //nolint:staticcheck // as above
+	udp4, _ := proc.NetUDP()
+	udp6, _ := proc.NetUDP6()
+	add := func(list *[]netip.AddrPort, ip []byte, port, owner uint64) {
+		if a, ok := netip.AddrFromSlice(ip); ok && strconv.FormatUint(owner, 10) != service.Uid {
+			*list = append(*list, netip.AddrPortFrom(a.Unmap(), uint16(port)))
+		}
+	}
+	hasRun := engineconfig.ReservesPorts()
+	for _, s := range slices.Concat(tcp4, tcp6) {
+		if s.St == tcpListen {
+			add(&found.listening, s.LocalAddr, s.LocalPort, s.UID)
+		} else if !hasRun { // closed connections have no owner, so they could be the node's
+			add(&found.connected, s.LocalAddr, s.LocalPort, s.UID)
+		}
+	}
+	for _, s := range slices.Concat(udp4, udp6) {
+		add(&found.udp, s.LocalAddr, s.LocalPort, s.UID)
+	}
+	return found
+}
+
+// conflicts returns a problem for each key of cfg whose port is taken.
+func (s foreignSockets) conflicts(cfg node.Config) (problems []config.Problem) {
+	registry := hostnet.WithLocalhost(cfg.Registry.Listen...)
+	for _, c := range []struct {
+		key        string
+		addresses  []string
+		taken      []netip.AddrPort
+		isOptional bool
+	}{
+		{"registry.listen", registry, s.listening, false},
+		{"registry.container_port", []string{fmt.Sprint("[::]:", cfg.Registry.ContainerPort)}, s.listening, false},
+		{"gossip.listen", []string{cfg.Gossip.Listen}, slices.Concat(s.listening, s.udp), false},
+		{"peer.listen", []string{cfg.PeerListen}, s.listening, false},
+		{"admin.listen", hostnet.WithLocalhost(cfg.AdminListen), s.listening, true},
+		{"metrics.listen", hostnet.WithLocalhost(cfg.MetricsListen), s.listening, true},
+	} {
+		if port := takenPort(c.addresses, c.taken); port != 0 {
+			text := fmt.Sprintf("another program uses port %d: stop it, or choose another port with %s", port, c.key)
+			problems = append(problems, config.Problem{Source: "ports", Text: text, IsWarning: c.isOptional})
+		}
+	}
+	if port := takenPort(registry, s.connected); port != 0 && takenPort(registry, s.listening) == 0 {
+		text := fmt.Sprintf("connections of another program still hold port %d: wait a minute, "+
+			"or choose another port with registry.listen", port)
+		problems = append(problems, config.Problem{Source: "ports", Text: text})
+	}
+	return problems
+}
+
+// takenPort returns the port of the first address that overlaps a taken one, or 0.
+func takenPort(addresses []string, taken []netip.AddrPort) uint16 {
+	for _, address := range addresses {
+		wanted, _ := netip.ParseAddrPort(address) // a key that is not set has port 0
+		for _, other := range taken {
+			overlaps := covers(wanted.Addr(), other.Addr()) || covers(other.Addr(), wanted.Addr())
+			if overlaps && wanted.Port() == other.Port() {
+				return wanted.Port()
+			}
+		}
+	}
+	return 0
+}
+
+// covers reports whether a socket that is bound to a also gets the traffic for b.
+func covers(a, b netip.Addr) bool {
+	if a == netip.IPv4Unspecified() {
+		return b.Is4()
+	}
+	return a == b || a == netip.IPv6Unspecified()
+}
