@@ -7,6 +7,7 @@
 #   engines   Debian packages, Docker 26 and 29, buildx, containerd 2, crane, and a Debian system
 #   buildkit  BuildKit
 #   browser   a Debian package
+#   qemu      a Debian package
 #   release   Debian packages, and programs from conda-forge
 #   ansible, compose, docs, gitea, kube
 #             programs from conda-forge
@@ -31,6 +32,7 @@ debian_tools() {
 		echo rpm:rpm file:file python3:python3 jq:jq
 		;;
 	browser) echo chromium:chromium ;;
+	qemu) echo qemu-aarch64:qemu-user ;; # binfmt registration is in another package, which is only recommended
 	release) echo rpm:rpm skopeo:skopeo file:file shellcheck:shellcheck ;;
 	esac
 }
@@ -217,7 +219,7 @@ each_missing() {
 			tool docker-29 "$docker_release $(cat tools/dockerd/go.mod tools/containerd/go.mod)" make_docker_29 "Docker 29, built from source"
 			;;
 		buildkit) tool buildkit "$(cat tools/buildkit/go.mod)" make_buildkit "BuildKit, built from source" ;;
-		browser) ;;
+		browser | qemu) ;;
 		*) tool "$group" "$(conda_packages "$group")" make_conda_prefix "from conda-forge: $(conda_packages "$group")" ;;
 		esac
 	done
@@ -244,10 +246,10 @@ groups=${*:-engines}
 tools=""
 for group in $groups; do
 	case $group in
-	engines | buildkit | browser | release | ansible | compose | docs | gitea | kube) ;;
+	engines | buildkit | browser | qemu | release | ansible | compose | docs | gitea | kube) ;;
 	*)
 		echo "setup-test-tools: unknown group $group:" \
-			"want engines, buildkit, browser, release, ansible, compose, docs, gitea or kube" >&2
+			"want engines, buildkit, browser, qemu, release, ansible, compose, docs, gitea or kube" >&2
 		exit 2
 		;;
 	esac

@@ -38,6 +38,8 @@ type Node struct {
 	Registry string // URL
 	Log      string // path of the log
 	Dir      string // data directory
+	// Command is what Start runs: Config.Program, unless a test has replaced it, for example to add an emulator.
+	Command []string
 
 	cfg    Config
 	listen addresses
@@ -55,7 +57,7 @@ type addresses struct{ registry, peer, gossip, admin string }
 
 // newNode chooses the addresses of the farm's node number i, counted from 0. It adds them to taken.
 func newNode(cfg Config, i int, taken map[string]bool) (*Node, error) {
-	n := &Node{cfg: cfg, Dir: nodeDir(cfg, i), secret: rand.Text()}
+	n := &Node{cfg: cfg, Dir: nodeDir(cfg, i), Command: []string{cfg.Program}, secret: rand.Text()}
 	n.HostName = filepath.Base(n.Dir)
 	n.Log = filepath.Join(n.Dir, "log")
 	n.Name = fmt.Sprintf("127.0.%d.%d", cfg.Network, i+1)
@@ -148,7 +150,8 @@ func (n *Node) secretFile() string { return filepath.Join(n.Dir, "admin-token") 
 // "P2PD_PEER_ADVERTISE=127.0.0.1:9000", which override the configuration file. Start does not wait until the node has
 // joined the farm. It fails when the program cannot be started.
 func (n *Node) Start(env ...string) error {
-	cmd := exec.Command(n.cfg.Program, "--config", configFile(n.cfg))
+	cmd := exec.Command(n.Command[0], n.Command[1:]...)
+	cmd.Args = append(cmd.Args, "--config", configFile(n.cfg))
 	// Variables of the caller's would override the configuration file.
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "P2PD_") })
 	cmd.Env = slices.Concat(cmd.Env, n.environment(), env)

@@ -5,12 +5,13 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"sync"
 	"syscall"
 	"testing"
 )
 
-// builds maps a package to the function that builds it once in this process.
+// builds maps a program's path to the function that builds it once in this process.
 var builds sync.Map
 
 // Program builds a main package, such as "./cmd/p2pd", and returns the path of the static program. The package's path
@@ -19,15 +20,21 @@ var builds sync.Map
 // All tests share the directory of the programs, so Go links a program again only after its sources have changed.
 func Program(t *testing.T, pkg string) string {
 	t.Helper()
-	program := Cache(filepath.Join("test-programs", filepath.Base(pkg)))
-	once, _ := builds.LoadOrStore(pkg, sync.OnceValue(func() error { return build(pkg, program) }))
+	return ProgramFor(t, pkg, runtime.GOARCH)
+}
+
+// ProgramFor is like Program, and builds for the architecture arch, such as "arm64".
+func ProgramFor(t *testing.T, pkg, arch string) string {
+	t.Helper()
+	program := Cache(filepath.Join("test-programs", arch, filepath.Base(pkg)))
+	once, _ := builds.LoadOrStore(program, sync.OnceValue(func() error { return build(pkg, arch, program) }))
 	if err := once.(func() error)(); err != nil {
 		t.Fatalf("build %s: %v", pkg, err)
 	}
 	return program
 }
 
-func build(pkg, program string) error {
+func build(pkg, arch, program string) error {
 	if err := os.MkdirAll(filepath.Dir(program), 0o755); err != nil {
 		return err
 	}
@@ -45,7 +52,7 @@ func build(pkg, program string) error {
 	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", program, pkg}
 	cmd := exec.CommandContext(interrupted(), "go", args...)
 	cmd.Dir = root()
-	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
+	cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOARCH="+arch)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%w\n%s", err, out)
 	}
