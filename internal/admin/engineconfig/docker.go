@@ -30,6 +30,9 @@ func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 	if err != nil {
 		return nil, err
 	}
+	if info.isSnap() {
+		return nil, info.checkSnap(m)
+	}
 	c, err := edit(filepath.Join(e.Dir, daemonFile), func(text string) (string, error) {
 		mirrors, err := dockerMirrors(text)
 		if err != nil || startsWith(mirrors, m) {
@@ -94,6 +97,8 @@ func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 	hasDefault := exists(filepath.Join(dockerHostsDir(e), defaultDir, hostsFile))
 	hasContainerdStore := slices.Contains(i.DriverStatus, [2]string{"driver-type", "io.containerd.snapshotter.v1"})
 	switch {
+	case i.isSnap():
+		return errSnap.Error()
 	case !hasContainerdStore || !i.isAtLeast(28, 0):
 		return "this Docker has mirrors only for Docker Hub; " + proxyAdvice
 	case !isFromSetup(own.Text, m):
@@ -110,9 +115,9 @@ func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 
 // dockerRoute returns the route that dockerd should have for a registry. Unless that is NotAtAll, a probe tests it.
 func dockerRoute(e Engine, info dockerInfo, m Mirror, registry string) Route {
-	public := Route{
-		Registry: registry, Reach: PublicOnly,
-		Reason: "Docker gives a mirror no login; " + proxyAdvice,
+	public := Route{Registry: registry, Reach: PublicOnly, Reason: "Docker gives a mirror no login"}
+	if !info.isSnap() {
+		public.Reason += "; " + proxyAdvice
 	}
 	reason := info.whyNoHostsFile(e, m, registry)
 	switch {
@@ -129,7 +134,14 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 	if err != nil {
 		return prober{}, err
 	}
-	expect := func(registry string) Route { return dockerRoute(e, info, m, registry) }
+	expect := func(registry string) Route {
+		route := dockerRoute(e, info, m, registry)
+		if route.Reach == NotAtAll && !route.NeedsSetup && info.isInsecure(ctx, m, registry) {
+			route.Reason = "it is in insecure-registries, so neither a mirror nor the proxy applies; " +
+				`see "An insecure registry" in engines.md`
+		}
+		return route
+	}
 	if info.HTTPSProxy == proxyURL {
 		expect = e.proxyRoutes(ctx, info, m)
 	}
@@ -141,7 +153,12 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 		}
 		return s
 	}
-	return prober{expect: expect, probe: probeDocker, settings: settings}, nil
+	p := prober{expect: expect, probe: probeDocker, settings: settings}
+	if info.isSnap() { // its client has a private /tmp, and so cannot read the login of a test pull
+		p.probe = func(context.Context, Mirror, string) error { return nil }
+		return p, info.checkSnap(m)
+	}
+	return p, nil
 }
 
 // companyProxy returns the proxy that the operator has given dockerd.
@@ -203,6 +220,8 @@ func withDockerMirrors(text string, mirrors []string) (string, error) {
 type dockerInfo struct {
 	ServerErrors       []string // old clients exit with 0 in spite of them
 	ServerVersion      string
+	OperatingSystem    string
+	DockerRootDir      string
 	ContainersRunning  int
 	Driver             string
 	DriverStatus       [][2]string
@@ -219,6 +238,9 @@ type dockerInfo struct {
 
 // queryDocker runs docker info and returns the result.
 func queryDocker(ctx context.Context) (info dockerInfo, err error) {
+	if dockerIsPodman() {
+		return info, errPodmanWrapper
+	}
 	out, err := output(ctx, "docker", "info", "--format", "{{json .}}")
 	if err != nil {
 		return info, err

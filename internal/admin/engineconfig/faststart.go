@@ -88,6 +88,9 @@ func (f FastStart) CheckSupport(ctx context.Context) error {
 	if err := cmp.Or(err, checkVersion("Docker", info.ServerVersion, 26, 0)); err != nil {
 		return err
 	}
+	if info.isSnap() {
+		return errSnap
+	}
 	if ping(ctx, f.path(ownContainerdSocket)) == nil {
 		return errors.New("dockerd runs a containerd of its own, which cannot use a snapshotter: " +
 			"start containerd.service, then restart Docker")

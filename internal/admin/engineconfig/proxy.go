@@ -85,11 +85,11 @@ func (e Engine) After(plan ProxyPlan) Engine {
 // PlanProxy returns the plan that makes the running dockerd pull from the upstreams of m through the registry proxy. e
 // must be Docker. PlanProxy writes nothing.
 func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err error) {
-	if err := checkProxyUnits(ctx); err != nil {
-		return plan, err
-	}
 	info, err := queryDocker(ctx)
-	if err := cmp.Or(err, m.Validate()); err != nil {
+	if info.isSnap() {
+		return plan, errSnap
+	}
+	if err := cmp.Or(checkProxyUnits(ctx), err, m.Validate()); err != nil {
 		return plan, err
 	}
 	settings, changes, err := e.takeProxySettings(ctx)
@@ -204,8 +204,7 @@ func (e Engine) takeProxySettings(ctx context.Context) (proxySettings, []Change,
 func (e Engine) proxiedRegistry(
 	ctx context.Context, info dockerInfo, m Mirror, name string,
 ) (registry dockerproxy.Registry, err error) {
-	// Built-in upstreams have public addresses, so they need no lookup.
-	if info.isListedInsecure(name) || (m.requires(name) && info.hasInsecureAddress(ctx, name)) {
+	if info.isInsecure(ctx, m, name) {
 		return registry, errors.New("it is in insecure-registries")
 	}
 	hostsToml := info.hosts(e).path(name)
@@ -269,6 +268,12 @@ func (s tlsSettings) authorities(dir string) (paths []string) {
 		}
 	}
 	return paths
+}
+
+// isInsecure reports whether insecure-registries covers a registry, by its name or by its address.
+func (i dockerInfo) isInsecure(ctx context.Context, m Mirror, registry string) bool {
+	// Built-in upstreams have public addresses, so they need no lookup.
+	return i.isListedInsecure(registry) || (m.requires(registry) && i.hasInsecureAddress(ctx, registry))
 }
 
 func (i dockerInfo) isListedInsecure(registry string) bool {

@@ -1,0 +1,73 @@
+package engineconfig
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+)
+
+// IsInstalled reports whether the named engine's program is in PATH. Podman's docker wrapper does not count as Docker.
+func IsInstalled(name string) bool {
+	if name == "docker" && dockerIsPodman() {
+		return false
+	}
+	_, err := exec.LookPath(name)
+	return err == nil
+}
+
+var (
+	errPodmanWrapper = errors.New("the docker command is Podman's wrapper: run p2pctl setup podman")
+	execsPodman      = regexp.MustCompile(`(?m)^exec \S*\bpodman\b`)
+)
+
+// dockerIsPodman reports whether the docker command is a link to Podman, or the script of the package podman-docker.
+func dockerIsPodman() bool {
+	path, err := exec.LookPath("docker")
+	if err != nil {
+		return false
+	}
+	if target, _ := filepath.EvalSymlinks(path); filepath.Base(target) == "podman" {
+		return true
+	}
+	file, err := os.Open(path)
+	if err != nil {
+		return false
+	}
+	defer func() { _ = file.Close() }()
+	head, _ := io.ReadAll(io.LimitReader(file, 4096))
+	return execsPodman.Match(head)
+}
+
+// snapDaemonFile is the configuration of Docker's snap. Setup does not edit it, because the snap manages it too.
+const snapDaemonFile = "/var/snap/docker/current/config/daemon.json"
+
+var errSnap = errors.New("with Docker's snap, only the mirror for Docker Hub is supported")
+
+// isSnap reports whether dockerd runs in a snap. Even with another data-root, it then reports the snap's base system.
+func (i dockerInfo) isSnap() bool {
+	return strings.HasPrefix(i.DockerRootDir, "/var/snap/") || strings.HasPrefix(i.OperatingSystem, "Ubuntu Core")
+}
+
+// A ManualSetupError means that the engine lacks the mirror, and that only the operator can add it.
+type ManualSetupError struct {
+	Cause, Fix string
+}
+
+func (e *ManualSetupError) Error() string { return e.Cause + ": " + e.Fix }
+
+// checkSnap returns a ManualSetupError unless the snap's dockerd has m as its first mirror.
+func (i dockerInfo) checkSnap(m Mirror) error {
+	if startsWith(i.RegistryConfig.Mirrors, m) {
+		return nil
+	}
+	return &ManualSetupError{
+		Cause: "setup cannot add the mirror to Docker's snap",
+		Fix: fmt.Sprintf(`add "registry-mirrors": [%q] to %s, and run sudo snap restart docker`,
+			m.url(), snapDaemonFile),
+	}
+}
