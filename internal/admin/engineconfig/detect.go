@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"errors"
 	"io/fs"
+	"net"
+	"net/url"
 	"path/filepath"
 	"slices"
 
@@ -18,6 +20,9 @@ func LacksMirror(host fs.FS, port string) bool {
 		"run/docker.sock", "run/containerd/containerd.sock", "run/crio/crio.sock", "run/podman/podman.sock",
 	}
 	if !slices.ContainsFunc(sockets, func(path string) bool { _, err := fs.Stat(host, path); return err == nil }) {
+		return false
+	}
+	if mayName(host, snapDaemonFile[1:], ":"+port) {
 		return false
 	}
 	return !slices.ContainsFunc(Engines(), func(e Engine) bool { return mayName(host, e.Dir[1:], ":"+port) })
@@ -42,13 +47,35 @@ func ProxyProblem(host fs.FS) string {
 // files.
 const HostsDirEnv = "P2PCTL_HOSTS_DIR"
 
-// WasOverwritten reports whether setup has configured a host's containerd, and one of the registries now has a
-// hosts.toml without the node's port. host is the host's root directory.
+// WasOverwritten reports whether setup has configured an engine whose files now lack the node's port: Docker's
+// daemon.json, or containerd's hosts.toml for one of the registries. host is the host's root directory.
 func WasOverwritten(host fs.FS, port string, registries []string) bool {
-	if _, err := fs.Stat(host, "etc/containerd/"+recordFile); err != nil {
+	has := func(path string) bool { _, err := fs.Stat(host, path); return err == nil }
+	if has("etc/containerd/"+recordFile) && anyHostsFileLacks(host, "etc/containerd/certs.d", port, registries) {
+		return true
+	}
+	// With the registry proxy, Docker's pulls reach the node even without the mirror.
+	if !has("etc/docker/"+recordFile) || has(proxyDropInPath[1:]) {
 		return false
 	}
-	return anyHostsFileLacks(host, "etc/containerd/certs.d", port, registries)
+	return lacksDockerMirror(host, "etc/docker/"+daemonFile, port) && lacksDockerMirror(host, snapDaemonFile[1:], port)
+}
+
+// lacksDockerMirror reports whether a daemon.json is missing, or has no mirror on the node's loopback port. It parses
+// the file, because insecure-registries often has the same port.
+func lacksDockerMirror(host fs.FS, path, port string) bool {
+	raw, err := fs.ReadFile(host, path)
+	if err != nil {
+		return errors.Is(err, fs.ErrNotExist)
+	}
+	mirrors, _ := dockerMirrors(string(raw)) // an invalid file has none
+	return !slices.ContainsFunc(mirrors, func(mirror string) bool {
+		u, err := url.Parse(mirror)
+		if err != nil || u.Port() != port {
+			return false
+		}
+		return u.Hostname() == "localhost" || net.ParseIP(u.Hostname()).IsLoopback()
+	})
 }
 
 // WasOverwrittenInPod is WasOverwritten for a directory of hosts.toml files that the chart has set up. It also notices

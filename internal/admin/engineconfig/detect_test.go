@@ -54,3 +54,16 @@ func TestAnOverwrittenHostsFileIsNoticed(t *testing.T) {
 		}
 	}
 }
+
+func TestAnOverwrittenDaemonFileIsNoticed(t *testing.T) {
+	for text, want := range map[string]bool{
+		`{"registry-mirrors": ["http://127.0.0.1:5000/"]}`: false,
+		`{"registry-mirrors": ["http://10.0.0.5:5000"]}`:   true,
+		`{"insecure-registries": ["10.0.0.5:5000"]}`:       true,
+	} {
+		host := fstest.MapFS{"etc/docker/pullonce-undo.json": {}, "etc/docker/daemon.json": {Data: []byte(text)}}
+		if got := engineconfig.WasOverwritten(host, "5000", nil); got != want {
+			t.Errorf("WasOverwritten with %s = %v; want %v", text, got, want)
+		}
+	}
+}
