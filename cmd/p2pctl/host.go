@@ -8,7 +8,6 @@ import (
 	"io"
 	"io/fs"
 	"os"
-	"os/exec"
 	"slices"
 	"strings"
 	"sync"
@@ -246,20 +245,9 @@ func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 
 // routesText returns a line for each route. Registries that bypass the farm for the same reason share one.
 func routesText(routes []engineconfig.Route) string {
-	count := map[string]int{} // by summary
-	for _, r := range routes {
-		count[r.Summary()]++
-	}
 	var text strings.Builder
-	for _, r := range routes {
-		name, same := r.Registry, count[r.Summary()]
-		if r.Reach == engineconfig.NotAtAll && same > 1 {
-			name += fmt.Sprintf(" and %d more", same-1)
-			count[r.Summary()] = 0
-		}
-		if same > 0 {
-			_, _ = fmt.Fprintf(&text, "%-20s %s\n", name, printable(r.Summary()))
-		}
+	for _, r := range engineconfig.GroupBypassed(routes) {
+		_, _ = fmt.Fprintf(&text, "%-20s %s\n", r.Registry, printable(r.Summary()))
 	}
 	return text.String()
 }
@@ -368,7 +356,7 @@ func selectEngines(names []string) ([]engineconfig.Engine, error) {
 	if len(names) == 0 {
 		for _, name := range engineNames() {
 			partOfDocker := name == "containerd" && slices.Contains(names, "docker")
-			if _, err := exec.LookPath(name); err == nil && !partOfDocker {
+			if engineconfig.IsInstalled(name) && !partOfDocker {
 				names = append(names, name)
 			}
 		}

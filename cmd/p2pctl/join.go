@@ -307,12 +307,20 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 	if len(engines) == 0 {
 		a.inform("no container engine is installed: run p2pctl setup when there is one")
 	}
+	var failures []error // one engine's failure must not leave the others without the mirror
 	for _, e := range engines {
 		for _, step := range o.stepsFor(e) {
 			if err := steps.setUpAfterAsking(ctx, e.Name, step); err != nil {
-				return fmt.Errorf("%s is not fully set up: %w", e.Name, err)
+				failures = append(failures, fmt.Errorf("%s is not fully set up: %w", e.Name, err))
+				break
 			}
 		}
+		if ctx.Err() != nil {
+			return errors.Join(append(failures, ctx.Err())...)
+		}
+	}
+	if len(failures) > 0 {
+		return errors.Join(failures...)
 	}
 	if o.p2pengine && !o.fastStart { // with fast start, containerd starts it
 		return engineconfig.EnableP2pengine(ctx)

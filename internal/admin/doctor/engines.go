@@ -2,6 +2,7 @@ package doctor
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -27,6 +28,10 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 		var inUse []string
 		if err == nil {
 			inUse, err = e.ImageRegistries(ctx)
+		}
+		if manual, ok := errors.AsType[*engineconfig.ManualSetupError](err); ok {
+			results = append(results, Result{e.Name, Failed, manual.Cause, manual.Fix})
+			continue
 		}
 		if err != nil {
 			const hint = "start the engine, and run p2pctl doctor as root; --engine selects other engines"
@@ -100,19 +105,28 @@ func checkSetup(engine string, m engineconfig.Mirror, routes []engineconfig.Rout
 
 // checkRegistries returns a result for each route, and for each registry in use that is not mirrored. A limited route
 // is a warning only with a sign that it matters: the operator has listed the registry, or images bypass the farm.
+// Other registries that bypass the farm for the same reason share one notice.
 func checkRegistries(
 	engine string, m engineconfig.Mirror, routes []engineconfig.Route, inUse []string,
 ) (results []Result) {
+	report := func(level Level, r engineconfig.Route) {
+		results = append(results, Result{engine, level, r.Registry + ": " + r.Summary(), ""})
+	}
+	var notices []engineconfig.Route
 	for _, r := range routes {
 		isListed := slices.Contains(m.Upstreams, r.Registry) && r.Registry != oci.DockerHub
 		isBypassed := r.Reach == engineconfig.NotAtAll && slices.Contains(inUse, r.Registry)
-		level := Notice
-		if r.Reach == engineconfig.ThroughFarm {
-			level = OK
-		} else if isListed || isBypassed {
-			level = Warning
+		switch {
+		case r.Reach == engineconfig.ThroughFarm:
+			report(OK, r)
+		case isListed || isBypassed:
+			report(Warning, r)
+		default:
+			notices = append(notices, r)
 		}
-		results = append(results, Result{engine, level, r.Registry + ": " + r.Summary(), ""})
+	}
+	for _, r := range engineconfig.GroupBypassed(notices) {
+		report(Notice, r)
 	}
 	setup := engine
 	if engine == "docker" && engineconfig.UsesProxy() {

@@ -53,6 +53,26 @@ func (r Route) Summary() string {
 	return text
 }
 
+// GroupBypassed returns routes for display. Those that bypass the farm for the same reason become one, with a name such
+// as "ghcr.io and 10 more".
+func GroupBypassed(routes []Route) (grouped []Route) {
+	count := map[string]int{} // by summary
+	for _, r := range routes {
+		count[r.Summary()]++
+	}
+	for _, r := range routes {
+		same := count[r.Summary()]
+		if r.Reach == NotAtAll && same > 1 {
+			r.Registry += fmt.Sprintf(" and %d more", same-1)
+			count[r.Summary()] = 0
+		}
+		if same > 0 {
+			grouped = append(grouped, r)
+		}
+	}
+	return grouped
+}
+
 // A prober tests the routes of a running engine.
 type prober struct {
 	// expect returns the route that follows from the kind of engine and from its settings.
