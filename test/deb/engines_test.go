@@ -1,0 +1,95 @@
+//go:build system
+
+package deb
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/systemtest"
+)
+
+// imitateSnap runs Docker with the unit, the configuration file and the data directory of Ubuntu's snap.
+const imitateSnap = `set -e
+systemctl stop docker
+mkdir -p /var/snap/docker/current/config /var/snap/docker/common /disk/snap
+mount --bind /disk/snap /var/snap/docker/common
+echo {} >` + snapConfig + `
+cd /etc/systemd/system
+mv docker.service snap.docker.dockerd.service
+sed -i 's,bin/dockerd,& --data-root=/var/snap/docker/common/var-lib-docker --config-file=` + snapConfig + `,' snap.*
+systemctl daemon-reload
+systemctl start snap.docker.dockerd`
+
+const snapConfig = "/var/snap/docker/current/config/daemon.json"
+
+// imitatePodman installs the wrapper of the package podman-docker, and a podman that prints no settings.
+const imitatePodman = `set -e
+rm /usr/bin/docker /usr/bin/containerd
+printf '#!/bin/sh\nexec /usr/bin/podman "$@"\n' >/usr/bin/docker
+printf '#!/bin/sh\necho {}\n' >/usr/bin/podman
+chmod +x /usr/bin/docker /usr/bin/podman`
+
+func TestAHostWhoseDockerIsUnusual(t *testing.T) {
+	systemtest.OnlyLong(t, "TestTheRegistryProxy sets up Docker")
+	t.Parallel()
+	f := newProxyFarm(t, docker26)
+	h := f.hosts[0]
+	f.addUntrusted(t, "plain.corp", hub.Config{AuthOff: true})
+	registry := strings.Fields(h.run("grep plain.corp /etc/hosts"))[0] + ":80"
+	f.join("")
+	join := "p2pctl join --server --token-file tokens/server.token " + h.Addr().String()
+	const doctor, bypass = `p2pctl doctor --image "" || true`, "does not pull through"
+	configure := func(config string) {
+		h.run("sed -i '4,$d' /etc/p2pd/p2pd.yaml && echo '" + config + "' >>/etc/p2pd/p2pd.yaml")
+		h.run("systemctl restart p2pd")
+	}
+	runEach(t, f.hosts, []step{
+		{"doctor has one line about the classic store", func(t *testing.T) {
+			h.run("p2pctl setup docker")
+			if out := h.run(doctor); strings.Count(out, "not at all") != 1 {
+				t.Errorf("want one line about bypassed registries:\n%s", out)
+			}
+		}},
+		{"another tool rewrites daemon.json", func(t *testing.T) {
+			h.run("docker pull " + f.addPublic(t, "docker.io").name + " && ! p2pctl status | grep '" + bypass + "'")
+			h.run("echo {} >/etc/docker/daemon.json")
+			h.mustSay("p2pctl status || true", "host1", bypass)
+		}},
+		{"an insecure registry", func(t *testing.T) {
+			h.write("/etc/docker/daemon.json", fmt.Sprintf(`{"insecure-registries": [%q]}`, registry))
+			configure(fmt.Sprintf(`upstreams: {%q: {url: "http://%[1]s"}}`, registry))
+			h.mustExit(0, "p2pctl setup docker", "insecure-registries")
+			h.mustExit(0, doctor, "insecure-registries")
+
+			configure(fmt.Sprintf(`upstreams: {own.example: {url: "http://%s"}}`, registry))
+			u := f.addPublic(t, "plain.corp")
+			name := "127.0.0.1:5000/own.example/" + u.repo + ":1"
+			h.run("docker pull " + name + " && docker rmi " + name + " && docker pull " + name)
+			u.mustHaveCrossed(t, 1)
+		}},
+		{"the snap", func(*testing.T) {
+			configure("")
+			h.run("p2pctl setup docker --undo\n" + imitateSnap)
+			const line = `"registry-mirrors": ["http://127.0.0.1:5000"]`
+			h.mustExit(1, join, "the node is running", snapConfig, line)
+			h.mustExit(0, doctor, snapConfig, line)
+
+			h.write(snapConfig, "{"+line+"}")
+			h.run("chmod 644 " + snapConfig + " && systemctl restart snap.docker.dockerd")
+			h.mustExit(0, join, "docker uses the mirror")
+			h.mustExit(1, proxyOn, "snap")
+			h.run("! p2pctl status | grep '" + bypass + "' && p2pctl setup docker --undo")
+		}},
+		{"Podman's wrapper", func(t *testing.T) {
+			h.run(imitatePodman)
+			if out := h.mustExit(0, join+" --dry-run", "podman is set up"); strings.Contains(out, "docker is set up") {
+				t.Errorf("join mistakes the wrapper for Docker:\n%s", out)
+			}
+			h.mustExit(1, "p2pctl setup docker", "p2pctl setup podman")
+			h.run("dpkg --purge pullonce")
+		}},
+	})
+}
