@@ -74,12 +74,12 @@ func (a *app) checkConfig(ctx context.Context, args []string) error {
 
 // serviceProblems returns the problems of the configuration with the environment of p2pd.service. A node starts in
 // spite of a wrong token.
-func (a *app) serviceProblems(ctx context.Context, flags ...string) ([]configProblem, error) {
+func (a *app) serviceProblems(ctx context.Context, args ...string) ([]configProblem, error) {
 	env, err := engineconfig.ServiceEnvironment(ctx)
 	if err != nil {
 		return nil, err
 	}
-	problems, err := a.configProblems(ctx, nil, env, flags...)
+	problems, err := a.configProblems(ctx, nil, env, args...)
 	return slices.DeleteFunc(problems, func(p configProblem) bool { return p.Source == tokenSource }), err
 }
 
@@ -104,15 +104,15 @@ const (
 	portsSource = "ports"      // another program uses a port; the text ends with its key
 )
 
-// configProblems runs "p2pd check" with the flags, and returns the problems that it finds. A nil env is this process's.
+// configProblems runs "p2pd check" with args, and returns the problems that it finds. A nil env is this process's.
 func (a *app) configProblems(
-	ctx context.Context, stdin io.Reader, env []string, flags ...string,
+	ctx context.Context, stdin io.Reader, env []string, args ...string,
 ) (found []configProblem, _ error) {
 	p2pd, err := findP2pd()
 	if err != nil {
 		return nil, err
 	}
-	cmd := exec.CommandContext(ctx, p2pd, append([]string{"check"}, flags...)...)
+	cmd := exec.CommandContext(ctx, p2pd, append([]string{"check"}, args...)...)
 	cmd.Stdin, cmd.Stderr, cmd.Env = stdin, a.stderr, env
 	out, err := cmd.Output()
 	if err == nil {

@@ -418,7 +418,7 @@ func (a *app) examineService(ctx context.Context) error {
 		Check: "service", Level: doctor.Failed, Text: "p2pd.service is " + state,
 		Hint: "see journalctl -u p2pd, and run sudo systemctl restart p2pd",
 	}}
-	problems, _ := a.serviceProblems(ctx, "--ports") // the state of the service is useful alone
+	problems, _ := a.serviceProblems(ctx, "ports") // the state of the service is useful alone
 	for _, p := range slices.DeleteFunc(problems, func(p configProblem) bool { return p.IsWarning }) {
 		r := doctor.Result{Check: "config", Level: doctor.Failed}
 		r.Text = strings.TrimSpace(configText([]configProblem{p}))

@@ -211,7 +211,7 @@ func (a *app) checkConfigText(ctx context.Context, text string) error {
 	if err != nil { // a dry run works without systemd
 		env = nil
 	}
-	problems, err := a.configProblems(ctx, strings.NewReader(text), env, "--config", "/dev/stdin", "--ports")
+	problems, err := a.configProblems(ctx, strings.NewReader(text), env, "--config", "/dev/stdin", "ports")
 	var conflicts []string
 	for _, p := range problems {
 		switch {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -16,15 +17,15 @@ import (
 
 // newCheck returns the hidden command "p2pd check", which p2pctl config check runs. It checks the configuration without
 // starting anything, and prints its problems as a JSON list of config.Problem. It exits with 0 even if there are
-// problems.
+// problems. With the argument "ports", those include the ports that other programs use.
 func newCheck(stdout io.Writer) *cobra.Command {
-	withPorts := false
 	cmd := &cobra.Command{
-		Use:    "check",
-		Short:  "Check the configuration without starting the node",
-		Args:   cobra.NoArgs,
-		Hidden: true,
-		RunE: func(cmd *cobra.Command, _ []string) error {
+		Use:       "check [ports]",
+		Short:     "Check the configuration without starting the node",
+		Args:      cobra.OnlyValidArgs,
+		ValidArgs: []string{"ports"},
+		Hidden:    true,
+		RunE: func(cmd *cobra.Command, args []string) error {
 			problems := []config.Problem{}
 			loaded, err := load(cmd)
 			if err != nil {
@@ -36,14 +37,13 @@ func newCheck(stdout io.Writer) *cobra.Command {
 			} else if err := checkTokenFile(loaded.Node.Trust.TokenFile); err != nil {
 				problems = append(problems, config.Problem{Source: "token file", Text: err.Error()})
 			}
-			if withPorts && err == nil {
+			if slices.Contains(args, "ports") && err == nil {
 				problems = append(problems, readForeignSockets().conflicts(loaded.Node)...)
 			}
 			problems = append(problems, loaded.Warnings...)
 			return json.NewEncoder(stdout).Encode(problems)
 		},
 	}
-	cmd.Flags().BoolVar(&withPorts, "ports", false, "also report ports that other programs use")
 	config.AddFlags(cmd.Flags())
 	return cmd
 }

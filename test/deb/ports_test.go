@@ -40,7 +40,7 @@ func TestThePackageOnAHostWithOtherServices(t *testing.T) {
 	const isUntouched = "! systemctl is-enabled p2pd && ! systemctl is-active p2pd && test ! -s /etc/p2pd/token && " +
 		"! grep ^join /etc/p2pd/p2pd.yaml"
 
-	runEach(t, hosts, []step{
+	runSteps(t, hosts, []step{
 		{"join and doctor name a taken port", func(*testing.T) {
 			for address, key := range map[string]string{
 				"0.0.0.0:5000": "registry.listen", "127.0.0.1:5946": "gossip.listen", ":5947": "peer.listen",
@@ -68,7 +68,7 @@ func TestThePackageOnAHostWithOtherServices(t *testing.T) {
 		}},
 		{"a repeated join applies --expect, and an edited file", func(*testing.T) {
 			const catalog = "p2pctl catalog status 2>&1 || true"
-			h.mustExit(0, join+" --expect 2")
+			h.run(follow(join + " --expect 2"))
 			h.until("1 of 2 servers", catalog)
 			h.mustSay(catalog, "--expect")
 			h.mustExit(0, "sed -i 's/expect: 2/expect: 4/' /etc/p2pd/p2pd.yaml && "+join)

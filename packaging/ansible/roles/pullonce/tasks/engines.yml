@@ -1,7 +1,7 @@
 # Docker runs a containerd that pulls nothing, so that one does not count.
 - name: Find the engines # noqa: command-instead-of-module
   ansible.builtin.shell: |
-    if systemctl --quiet is-active docker; then
+    if systemctl --quiet is-active docker snap.docker.dockerd; then
       echo docker
     elif systemctl --quiet is-active containerd; then
       echo containerd
