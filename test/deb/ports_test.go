@@ -64,7 +64,9 @@ func TestThePackageOnAHostWithOtherServices(t *testing.T) {
 			h.mustBeFree(5000)
 		}},
 		{"a taken admin port only warns", func(*testing.T) {
-			h.whileTaken("127.0.0.1:5080", func() { h.mustExit(0, join, "warning: ", "port 5080", "admin.listen") })
+			h.whileTaken("127.0.0.1:5080", func() { // --force, because the failed start has founded a farm
+				h.mustExit(0, join+" --force", "warning: ", "port 5080", "admin.listen")
+			})
 		}},
 		{"a repeated join applies --expect, and an edited file", func(*testing.T) {
 			const catalog = "p2pctl catalog status 2>&1 || true"
