@@ -109,7 +109,8 @@ func newSetup(a *app) *cobra.Command {
 		"change only this `directory` of hosts.toml files (or "+engineconfig.HostsDirEnv+")")
 	cmd.Flags().StringVar(&o.socket, "containerd-socket", "",
 		"with --hosts-dir: use this `socket` to verify that containerd reads the directory")
-	cmd.Flags().StringVar(&o.given.Address, "mirror", "", "registry `address` of a node that is not running yet")
+	cmd.Flags().StringVar(&o.given.Address, "mirror", "",
+		"`address` in registry.listen of a node that is not running yet")
 	cmd.Flags().StringSliceVar(&o.given.Upstreams, "upstreams", nil, "with --mirror: the upstreams of that node")
 	cmd.Flags().StringSliceVar(&o.given.Builtin, "builtin-upstreams", oci.BuiltinUpstreams(),
 		"with --mirror: builtin_upstreams of that node")
@@ -192,20 +193,35 @@ func (a *app) mirrorSetup(
 	var routes []engineconfig.Route
 	plan.done = e.Name + " uses the mirror at " + m.Address + "."
 	plan.apply = func(ctx context.Context, changes []engineconfig.Change) (err error) {
+		if err := a.reservePorts(ctx, m); err != nil {
+			return err
+		}
 		routes, err = e.Apply(ctx, m, changes)
 		if m.NotRunning { // no pull has proved the other routes
 			routes = slices.DeleteFunc(routes, func(r engineconfig.Route) bool {
 				return r.Reach != engineconfig.NotAtAll
 			})
 		}
-		if err != nil {
-			return err
-		}
-		return engineconfig.ReservePorts(ctx)
+		return err
 	}
 	plan.routes = func() []engineconfig.Route { return routes }
 	plan.changes, err = e.Plan(ctx, m)
 	return plan, err
+}
+
+// reservePorts turns on the package's reservation before an engine trusts the mirror. If the node is not running,
+// whoever has its port now is another program.
+func (a *app) reservePorts(ctx context.Context, m engineconfig.Mirror) error {
+	if !engineconfig.HasNeverReserved() {
+		return nil
+	}
+	if m.NotRunning {
+		problems, _ := a.serviceProblems(ctx, "ports") // without systemd, no service is running either
+		if err := a.checkConflicts(problems); err != nil {
+			return err
+		}
+	}
+	return engineconfig.ReservePorts(ctx)
 }
 
 // checkUpstreams returns m without the registries that only the engine reaches, and a plan that reports them.
@@ -250,7 +266,7 @@ func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 func routesText(routes []engineconfig.Route) string {
 	var text strings.Builder
 	for _, r := range engineconfig.GroupBypassed(routes) {
-		_, _ = fmt.Fprintf(&text, "%-20s %s\n", r.Registry, printable(r.Summary()))
+		_, _ = fmt.Fprintf(&text, "%-24s %s\n", r.Registry, printable(r.Summary()))
 	}
 	return text.String()
 }

@@ -125,7 +125,7 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 		return fmt.Errorf("the node is running, but %w", err)
 	}
 	isFirstServer := tok.IsServer() && check.HasSelf && !check.Accepted && check.Refusal == nil
-	return a.reportJoin(ctx, isFirstServer)
+	return a.reportJoin(ctx, isFirstServer, o.expect)
 }
 
 // runsWith reports whether a node is running with this token, these seeds and its current configuration file. After an
@@ -141,7 +141,7 @@ func (a *app) runsWith(ctx context.Context, tok token.Token, seeds []string) boo
 
 // reportJoin prints the summary of the farm's status. It returns an error with exit code 3 if this host cannot take
 // part in the farm. Other problems of the farm do not count.
-func (a *app) reportJoin(ctx context.Context, isFirstServer bool) error {
+func (a *app) reportJoin(ctx context.Context, isFirstServer bool, expect int) error {
 	problem := a.checkJoined(ctx)
 	if problem == nil {
 		problem = retryFor(ctx, joinWait, func(context.Context) error { return a.checkPorts(ctx) })
@@ -152,13 +152,24 @@ func (a *app) reportJoin(ctx context.Context, isFirstServer bool) error {
 	}
 	summary := s.Summary
 	if isFirstServer && errors.Is(problem, errAlone) {
-		summary, problem = "This is the first server of its farm. It serves pulls, and waits for the others.", nil
+		summary, problem = firstServerSummary(expect), nil
 	}
 	err = a.print(s, printable(plural(s.Totals.Members, "member")+". "+summary)+"\n")
 	if err != nil || problem == nil {
 		return err
 	}
 	return &exitError{exitDegraded, fmt.Errorf("this host is set up, but %w", problem)}
+}
+
+func firstServerSummary(expect int) string {
+	const waits = "This is the first server of its farm. It serves pulls, and waits for the others."
+	switch expect {
+	case 0:
+		return waits + " A farm with only one or two servers needs --expect."
+	case 1:
+		return "This is the only server of its farm. Agents can join now."
+	}
+	return waits
 }
 
 // checkPorts returns an error unless the node can exchange gossip and connections with at least one member.
@@ -212,21 +223,30 @@ func (a *app) checkConfigText(ctx context.Context, text string) error {
 		env = nil
 	}
 	problems, err := a.configProblems(ctx, strings.NewReader(text), env, "--config", "/dev/stdin", "ports")
+	for _, p := range problems {
+		if p.Source != tokenSource && p.Source != portsSource && !p.IsWarning { // join replaces the token
+			return fmt.Errorf("%s: %s: %s", nodeConfigFile(), cmp.Or(p.Key, p.Source), p.Text)
+		}
+	}
+	return cmp.Or(err, a.checkConflicts(problems))
+}
+
+// checkConflicts returns an error if problems name ports that the node needs. It prints a warning for optional ones.
+func (a *app) checkConflicts(problems []configProblem) error {
 	var conflicts []string
 	for _, p := range problems {
 		switch {
-		case p.Source == portsSource && p.IsWarning:
+		case p.Source != portsSource:
+		case p.IsWarning:
 			a.inform("warning: %s in %s", p.Text, nodeConfigFile())
-		case p.Source == portsSource:
+		default:
 			conflicts = append(conflicts, p.Text)
-		case p.Source != tokenSource && !p.IsWarning: // join replaces the token
-			return fmt.Errorf("%s: %s: %s", nodeConfigFile(), cmp.Or(p.Key, p.Source), p.Text)
 		}
 	}
 	if len(conflicts) > 0 {
 		return fmt.Errorf("nothing has changed: %s in %s", strings.Join(conflicts, "; "), nodeConfigFile())
 	}
-	return err
+	return nil
 }
 
 // checkMayLeave returns an error if tok would take this host out of its farm or its role, and that could lose
@@ -277,7 +297,7 @@ func (a *app) checkSeeds(
 	}
 	if expect == 1 && check.Other != "" { // two servers could each found a catalog
 		return check, usageError("--expect 1 is for a farm's only server, but the seed %s is another host: "+
-			"name only this host, or count all servers", check.Other)
+			"name only an address of this host's interfaces, or count all servers", check.Other)
 	}
 	problem := check.Closed
 	if !check.Accepted {

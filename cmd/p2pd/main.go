@@ -66,7 +66,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	}
 	_, _ = fmt.Fprintln(stderr, "p2pd:", err)
 	if _, bad := errors.AsType[*config.Error](err); bad ||
-		errors.Is(err, errUsage) || errors.Is(err, node.ErrTrustSetup) {
+		errors.Is(err, errUsage) || errors.Is(err, errFirstStart) || errors.Is(err, node.ErrTrustSetup) {
 		return exitUsage
 	}
 	return exitFailed
@@ -74,6 +74,9 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 
 // errUsage marks command-line errors.
 var errUsage = errors.New("see p2pd --help")
+
+// errFirstStart keeps systemd from restarting a new node, which would take the port when its owner restarts.
+var errFirstStart = errors.New("p2pd does not try again until it is started")
 
 // newCommand returns the command p2pd with its flags and subcommands.
 func newCommand(stdout, stderr io.Writer) *cobra.Command {
@@ -128,6 +131,15 @@ func runNode(
 	if listen, err := netip.ParseAddrPort(cfg.Node.PeerListen); err == nil {
 		cfg.Node.Network = hostnet.OS{Source: listen.Addr(), Cluster: cfg.ClusterDNS}
 	}
+	probing := cfg // it does not keep the addresses open
+	probing.Node.ListenRegistry = func(network, address string) (net.Listener, error) {
+		return manager.listenAnew(ctx, network, address)
+	}
+	if manager.socket != "" && engineconfig.HasNeverReserved() {
+		if err := probing.Node.Busy(ctx); err != nil {
+			return errors.Join(err, errFirstStart)
+		}
+	}
 	cfg.Node.ListenRegistry = func(network, address string) (net.Listener, error) {
 		return manager.listen(ctx, network, address)
 	}
@@ -147,11 +159,7 @@ func runNode(
 	if err != nil {
 		manager.release()
 	}
-	// explain probes the addresses, and must not keep them open.
-	cfg.Node.ListenRegistry = func(network, address string) (net.Listener, error) {
-		return manager.listenAnew(ctx, network, address)
-	}
-	return explain(ctx, cfg, err)
+	return explain(ctx, probing, err)
 }
 
 // load returns the configuration from the flags of cmd, the environment and the file. The error is a *config.Error.

@@ -46,11 +46,11 @@ func readForeignSockets() (found foreignSockets) {
 			*list = append(*list, netip.AddrPortFrom(a.Unmap(), uint16(port)))
 		}
 	}
-	hasRun := engineconfig.ReservesPorts()
+	isNew := engineconfig.HasNeverReserved()
 	for _, s := range slices.Concat(tcp4, tcp6) {
 		if s.St == tcpListen {
 			add(&found.listening, s.LocalAddr, s.LocalPort, s.UID)
-		} else if !hasRun { // closed connections have no owner, so they could be the node's
+		} else if isNew { // closed connections have no owner, so later they could be the node's
 			add(&found.connected, s.LocalAddr, s.LocalPort, s.UID)
 		}
 	}

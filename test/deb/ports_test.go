@@ -58,15 +58,14 @@ func TestThePackageOnAHostWithOtherServices(t *testing.T) {
 			h.run(isUntouched)
 		}},
 		{"the port is free until a node has started", func(*testing.T) {
-			h.whileTaken("127.0.0.1:5000", func() { h.run("! systemctl start p2pd && systemctl disable --now p2pd") })
+			h.whileTaken("127.0.0.1:5000", func() { h.run("! systemctl start p2pd") })
+			h.run("systemctl is-failed p2pd") // a restart would take the port now
 			h.run(fmt.Sprintf(install, 2))
 			h.reboot()
 			h.mustBeFree(5000)
 		}},
 		{"a taken admin port only warns", func(*testing.T) {
-			h.whileTaken("127.0.0.1:5080", func() { // --force, because the failed start has founded a farm
-				h.mustExit(0, join+" --force", "warning: ", "port 5080", "admin.listen")
-			})
+			h.whileTaken("127.0.0.1:5080", func() { h.mustExit(0, join, "warning: ", "port 5080", "admin.listen") })
 		}},
 		{"a repeated join applies --expect, and an edited file", func(*testing.T) {
 			const catalog = "p2pctl catalog status 2>&1 || true"
@@ -93,9 +92,11 @@ func TestThePackageOnAHostWithOtherServices(t *testing.T) {
 		}},
 		{"a removal ends the reservation, and setup turns it on", func(*testing.T) {
 			h.run("apt-get remove -y pullonce && " + fmt.Sprintf(install, 2) + " && systemctl start p2pd-ports")
+			h.until("", "! grep -q ':1388 ' /proc/net/tcp /proc/net/tcp6") // the node's closed connections on port 5000
 			h.mustBeFree(5000)
-			h.run(`printf '#!/bin/sh\necho {}' >/usr/bin/podman && chmod +x /usr/bin/podman`)
-			h.run("p2pctl setup podman --mirror 127.0.0.1:5000 --upstreams docker.io")
+			const setup = "p2pctl setup containerd --hosts-dir /mnt --mirror 127.0.0.1:5000 --upstreams docker.io"
+			h.whileTaken("127.0.0.1:5000", func() { h.mustExit(1, setup, "nothing has changed", "port 5000") })
+			h.run(setup)
 			h.mustBeReserved(5000)
 		}},
 	})

@@ -55,7 +55,7 @@ func WasOverwritten(host fs.FS, port string, registries []string) bool {
 		return true
 	}
 	// With the registry proxy, Docker's pulls reach the node even without the mirror.
-	if !has("etc/docker/"+recordFile) || has(proxyDropInPath[1:]) {
+	if !has("etc/docker/"+recordFile) || !has("run/docker.sock") || has(proxyDropInPath[1:]) {
 		return false
 	}
 	return lacksDockerMirror(host, "etc/docker/"+daemonFile, port) && lacksDockerMirror(host, snapDaemonFile[1:], port)

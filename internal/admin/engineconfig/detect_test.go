@@ -62,6 +62,10 @@ func TestAnOverwrittenDaemonFileIsNoticed(t *testing.T) {
 		`{"insecure-registries": ["10.0.0.5:5000"]}`:       true,
 	} {
 		host := fstest.MapFS{"etc/docker/pullonce-undo.json": {}, "etc/docker/daemon.json": {Data: []byte(text)}}
+		if engineconfig.WasOverwritten(host, "5000", nil) {
+			t.Errorf("WasOverwritten with %s, after Docker was removed = true; want false", text)
+		}
+		host["run/docker.sock"] = &fstest.MapFile{}
 		if got := engineconfig.WasOverwritten(host, "5000", nil); got != want {
 			t.Errorf("WasOverwritten with %s = %v; want %v", text, got, want)
 		}
