@@ -49,7 +49,7 @@ func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 		counter(out, "p2pd_transfer_upstream_bytes_total", s.UpstreamBytes, "Blob bytes received from upstreams.")
 		counter(out, "p2pd_transfer_sent_bytes_total", s.SentBytes, "Blob bytes sent to peers.")
 		counter(out, "p2pd_transfer_received_bytes_total", s.ReceivedBytes, "Blob bytes received from peers.")
-		counter(out, "p2pd_transfer_cross_zone_bytes_total", s.CrossZoneBytes,
+		counter(out, "p2pd_cross_zone_bytes_total", s.CrossZoneBytes,
 			"Blob bytes received from peers in other zones.")
 		counter(out, "p2pd_transfer_sent_pieces_total", s.PiecesSent, "Pieces sent to peers.")
 		counter(out, "p2pd_transfer_received_pieces_total", s.PiecesReceived, "Pieces received from peers.")
@@ -68,7 +68,7 @@ func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 			"Times that the upstream was tried beside a slow peer.")
 		counter(out, "p2pd_transfer_passed_through_blobs_total", s.PassedThrough,
 			"Blobs passed to a client without caching, because they could not be written to disk.")
-		counter(out, "p2pd_transfer_cold_range_bytes_total", s.ColdRangeBytes,
+		counter(out, "p2pd_uncached_range_bytes_total", s.ColdRangeBytes,
 			"Bytes of ranges passed from the upstream to a client without caching, because no node had the blob.")
 		counter(out, "p2pd_transfer_lost_peers_total", s.Lost, "Times that a node could not be reached.")
 		counter(out, "p2pd_transfer_refused_connections_total", s.RefusedConnections,
@@ -84,7 +84,7 @@ func replicasCollector(r *replicas.Replicator) prometheus.CollectorFunc {
 		out, s := sampleSink{ch: ch}, r.Stats()
 		gauge(out, "p2pd_replicas_hosted_blobs", s.Hosted, "Hosted blobs on this server.")
 		gauge(out, "p2pd_replicas_hosted_bytes", s.HostedBytes, "Size of the hosted blobs on this server.")
-		gauge(out, "p2pd_replicas_below_copies_blobs", s.BelowCopies,
+		gauge(out, "p2pd_hosted_underreplicated_blobs", s.BelowCopies,
 			"The farm's hosted blobs that are on too few live servers. Each server reports all of them.")
 		gauge(out, "p2pd_replicas_last_copy_blobs", s.LastCopy,
 			"The farm's hosted blobs that the loss of one more server would destroy.")

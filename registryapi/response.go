@@ -106,20 +106,20 @@ type metrics struct {
 func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 	m := &metrics{
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "p2pd_registryapi_requests_total",
+			Name: "p2pd_registry_requests_total",
 			Help: "Completed client requests, by kind and status code (aborted: body cut off; gone: " +
 				"the client left first).",
 		}, []string{"kind", "code"}),
 		bytes: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "p2pd_registryapi_bytes_total",
+			Name: "p2pd_registry_bytes_total",
 			Help: "Bytes of bodies sent to clients, by kind.",
 		}, []string{"kind"}),
 		inFlight: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "p2pd_registryapi_in_flight_requests",
+			Name: "p2pd_registry_in_flight_requests",
 			Help: "Client requests in flight.",
 		}),
 		firstByte: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name:    "p2pd_registryapi_first_byte_seconds",
+			Name:    "p2pd_registry_first_byte_seconds",
 			Help:    "Time from a request's header to the header of its response, by kind.",
 			Buckets: []float64{.0001, .0005, .001, .005, .01, .05, .1, .5, 1, 2.5, 5, 10},
 		}, []string{"kind"}),

@@ -19,7 +19,7 @@ keys() {
 }
 commands() { cat; }
 metrics() {
-	awk -F ' [|] ' '/^[|] `p2pd_/ {
+	awk -F ' [|] ' '/^[|] `p2pd_/ && $4 == "yes" {
 		gsub(/[|` ]/, "", $1); print $1, $2
 		for (n = split($3, labels, /, */); n > 0; n--) print $1, labels[n]
 	}'

@@ -43,7 +43,7 @@ func TestMetricsShowTheCatalogAsItIs(t *testing.T) {
 		n.reads("r", "t", "x")
 		got := gathered(t, f.catalog.Collector())
 		for name, want := range map[string]float64{
-			"p2pd_catalog_leader": 1, "p2pd_catalog_voters": 1, "p2pd_catalog_tolerance_voters": 0,
+			"p2pd_catalog_leader": 1, "p2pd_catalog_voters": 1, "p2pd_catalog_failure_tolerance": 0,
 			"p2pd_catalog_tags": 1, "p2pd_catalog_manifests": 1, "p2pd_catalog_digests": 2,
 			"p2pd_catalog_state voter": 1, "p2pd_catalog_state no quorum": 0,
 			"p2pd_catalog_state waiting for a catalog": 0,

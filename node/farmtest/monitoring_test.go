@@ -6,7 +6,9 @@ import (
 	"fmt"
 	"net/http"
 	"os"
+	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -79,13 +81,34 @@ func TestOnlyServersLearnThePrivatePullsOfOthers(t *testing.T) {
 	})
 }
 
+// stableMetrics returns the metrics that the alerts, the Grafana dashboard and the guides use.
+func stableMetrics(t *testing.T) map[string]bool {
+	t.Helper()
+	files, err := filepath.Glob("../../docs/*.md")
+	testfarm.NoError(t, err)
+	files = slices.DeleteFunc(files, func(file string) bool { return filepath.Base(file) == "metrics.md" })
+	files = append(files, "../../packaging/prometheus/alerts.yaml", "../../packaging/grafana/pullonce.json")
+	used := map[string]bool{}
+	for _, file := range files {
+		text, err := os.ReadFile(file)
+		testfarm.NoError(t, err)
+		for _, name := range regexp.MustCompile(`p2pd_\w+`).FindAll(text, -1) {
+			used[string(name)] = true
+		}
+	}
+	return used
+}
+
 func TestTheDocumentListsAllMetrics(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const file, command = "../../docs/metrics.md", "go test ./node/farmtest -run ListsAllMetrics -update-metrics"
 		_, scrape := testfarm.ScrapedFarm(t)
 		want := []byte("# Metrics\n\nEach node exports these metrics about itself, beside `go_*` and `process_*`. " +
 			"See [monitoring](monitoring.md).\n`" +
-			command + "` generates this file.\n\n| name | type | labels | meaning |\n| --- | --- | --- | --- |\n")
+			command + "` generates this file.\n\nA stable metric keeps its name, type and labels. The alerts, the " +
+			"Grafana dashboard and the guides use only those.\nAll others may change in any release.\n\n" +
+			"| name | type | labels | stable | meaning |\n| --- | --- | --- | --- | --- |\n")
+		isStable := stableMetrics(t)
 		label := regexp.MustCompile(`(\w+)="`)
 		for _, m := range regexp.MustCompile(`# HELP (p2pd_\w+) (.*)\n# TYPE \w+ (\w+)\n(.*)`).FindAllStringSubmatch(
 			scrape(), -1) {
@@ -93,7 +116,12 @@ func TestTheDocumentListsAllMetrics(t *testing.T) {
 			for _, l := range label.FindAllStringSubmatch(m[4], -1) {
 				labels = append(labels, l[1])
 			}
-			want = fmt.Appendf(want, "| `%s` | %s | %s | %s |\n", m[1], m[3], strings.Join(labels, ", "), m[2])
+			stable := "no"
+			if isStable[m[1]] {
+				stable = "yes"
+			}
+			want = fmt.Appendf(want, "| `%s` | %s | %s | %s | %s |\n",
+				m[1], m[3], strings.Join(labels, ", "), stable, m[2])
 		}
 		if *updateMetrics {
 			if err := os.WriteFile(file, want, 0o644); err != nil {

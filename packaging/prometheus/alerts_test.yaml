@@ -5,41 +5,41 @@ tests:
     input_series:
       - {series: 'up{job="p2pd", instance="good"}', values: 1x60}
       - {series: 'up{job="p2pd", instance="bad"}', values: 0x60}
-      - {series: 'p2pd_gossip_members{job="p2pd", instance="good", state="active"}', values: 2x60}
-      - {series: 'p2pd_gossip_members{job="p2pd", instance="bad", state="active"}', values: 1x60}
-      - {series: 'p2pd_gossip_members{job="p2pd", instance="good", state="gone"}', values: 1x60}
-      - {series: 'p2pd_gossip_members{job="p2pd", instance="bad", state="gone"}', values: 2x60}
-      - {series: 'p2pd_monitor_alarms{job="p2pd", instance="good", kind="alarm"}', values: 0x58 1 1}
-      - {series: 'p2pd_monitor_alarms{job="p2pd", instance="bad", kind="alarm"}', values: 1x60}
+      - {series: 'p2pd_farm_members{job="p2pd", instance="good", state="active"}', values: 2x60}
+      - {series: 'p2pd_farm_members{job="p2pd", instance="bad", state="active"}', values: 1x60}
+      - {series: 'p2pd_farm_members{job="p2pd", instance="good", state="gone"}', values: 1x60}
+      - {series: 'p2pd_farm_members{job="p2pd", instance="bad", state="gone"}', values: 2x60}
+      - {series: 'p2pd_warnings{job="p2pd", instance="good", kind="alarm"}', values: 0x58 1 1}
+      - {series: 'p2pd_warnings{job="p2pd", instance="bad", kind="alarm"}', values: 1x60}
       - {series: 'p2pd_catalog_state{job="p2pd", instance="good", state="no quorum"}', values: 0x58 1 1}
       - {series: 'p2pd_catalog_state{job="p2pd", instance="bad", state="no quorum"}', values: 1x60}
-      - {series: 'p2pd_catalog_tolerance_voters{job="p2pd", instance="good"}', values: 0x60}
-      - {series: 'p2pd_catalog_tolerance_voters{job="p2pd", instance="bad"}', values: 0x60}
+      - {series: 'p2pd_catalog_failure_tolerance{job="p2pd", instance="good"}', values: 0x60}
+      - {series: 'p2pd_catalog_failure_tolerance{job="p2pd", instance="bad"}', values: 0x60}
       - {series: 'p2pd_catalog_voters{job="p2pd", instance="good"}', values: 1x60}
       - {series: 'p2pd_catalog_voters{job="p2pd", instance="bad"}', values: 3x60}
       - {series: 'p2pd_catalog_leader{job="p2pd", instance="good"}', values: 1x60}
       - {series: 'p2pd_catalog_leader{job="p2pd", instance="bad"}', values: 1x60}
-      - {series: 'p2pd_replicas_below_copies_blobs{job="p2pd", instance="good"}', values: 0x40 5x20}
-      - {series: 'p2pd_replicas_below_copies_blobs{job="p2pd", instance="bad"}', values: 5x60}
-      - {series: 'p2pd_monitor_alarms{job="p2pd", instance="good", kind="upstream"}', values: 0x58 1 1}
-      - {series: 'p2pd_monitor_alarms{job="p2pd", instance="bad", kind="upstream"}', values: 1x60}
-      - {series: 'p2pd_monitor_clock_skew_seconds{job="p2pd", instance="good"}', values: 400x60}
-      - {series: 'p2pd_monitor_clock_skew_seconds{job="p2pd", instance="bad"}', values: 0x60}
-      - {series: 'p2pd_monitor_clock_skew_seconds{job="p2pd", instance="third"}', values: 400x60}
-      - {series: 'p2pd_monitor_alarms{job="p2pd", instance="good", kind="disk"}', values: 0x58 1 1}
-      - {series: 'p2pd_monitor_alarms{job="p2pd", instance="bad", kind="disk"}', values: 1x60}
+      - {series: 'p2pd_hosted_underreplicated_blobs{job="p2pd", instance="good"}', values: 0x40 5x20}
+      - {series: 'p2pd_hosted_underreplicated_blobs{job="p2pd", instance="bad"}', values: 5x60}
+      - {series: 'p2pd_warnings{job="p2pd", instance="good", kind="upstream"}', values: 0x58 1 1}
+      - {series: 'p2pd_warnings{job="p2pd", instance="bad", kind="upstream"}', values: 1x60}
+      - {series: 'p2pd_clock_skew_seconds{job="p2pd", instance="good"}', values: 400x60}
+      - {series: 'p2pd_clock_skew_seconds{job="p2pd", instance="bad"}', values: 0x60}
+      - {series: 'p2pd_clock_skew_seconds{job="p2pd", instance="third"}', values: 400x60}
+      - {series: 'p2pd_warnings{job="p2pd", instance="good", kind="disk"}', values: 0x58 1 1}
+      - {series: 'p2pd_warnings{job="p2pd", instance="bad", kind="disk"}', values: 1x60}
       - {series: 'p2pd_upstream_quota_remaining_pulls{job="p2pd", instance="good"}', values: 10x60}
       - {series: 'p2pd_upstream_quota_remaining_pulls{job="p2pd", instance="bad"}', values: 9x60}
       - {series: 'p2pd_upstream_quota_pulls{job="p2pd", instance="good"}', values: 100x60}
       - {series: 'p2pd_upstream_quota_pulls{job="p2pd", instance="bad"}', values: 100x60}
-      - {series: 'p2pd_monitor_alarms{job="p2pd", instance="good", kind="engine"}', values: 0x58 1 1}
-      - {series: 'p2pd_monitor_alarms{job="p2pd", instance="bad", kind="engine"}', values: 1x60}
-      - {series: 'p2pd_rollout_pin_remaining_seconds{job="p2pd", instance="good"}', values: 7300-60x60}
-      - {series: 'p2pd_rollout_pin_remaining_seconds{job="p2pd", instance="bad"}', values: 4000-60x60}
-      - {series: 'p2pd_monitor_alarms{job="p2pd", instance="good", kind="kept"}', values: 0x58 1 1}
-      - {series: 'p2pd_monitor_alarms{job="p2pd", instance="bad", kind="kept"}', values: 1x60}
-      - {series: 'p2pd_monitor_alarms{job="p2pd", instance="good", kind="ring"}', values: 0x58 1 1}
-      - {series: 'p2pd_monitor_alarms{job="p2pd", instance="bad", kind="ring"}', values: 1x60}
+      - {series: 'p2pd_warnings{job="p2pd", instance="good", kind="engine"}', values: 0x58 1 1}
+      - {series: 'p2pd_warnings{job="p2pd", instance="bad", kind="engine"}', values: 1x60}
+      - {series: 'p2pd_pin_remaining_seconds{job="p2pd", instance="good"}', values: 7300-60x60}
+      - {series: 'p2pd_pin_remaining_seconds{job="p2pd", instance="bad"}', values: 4000-60x60}
+      - {series: 'p2pd_warnings{job="p2pd", instance="good", kind="kept"}', values: 0x58 1 1}
+      - {series: 'p2pd_warnings{job="p2pd", instance="bad", kind="kept"}', values: 1x60}
+      - {series: 'p2pd_warnings{job="p2pd", instance="good", kind="ring"}', values: 0x58 1 1}
+      - {series: 'p2pd_warnings{job="p2pd", instance="bad", kind="ring"}', values: 1x60}
       - {series: 'p2pd_pulls_total{job="p2pd", instance="good", result="failed"}', values: 0+1x60}
       - {series: 'p2pd_pulls_total{job="p2pd", instance="bad", result="failed"}', values: 0+1x60}
       - {series: 'p2pd_pulls_total{job="p2pd", instance="good", result="ok"}', values: 0+20x60}

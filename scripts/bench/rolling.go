@@ -120,7 +120,7 @@ func (s *site) lackedBytes(ctx context.Context, h *netfarm.Host) (float64, error
 	if err != nil {
 		return 0, err
 	}
-	_, value, _ := strings.Cut(string(metrics), "\np2pd_blobstore_cached_bytes ")
+	_, value, _ := strings.Cut(string(metrics), "\np2pd_cache_size_bytes ")
 	var cached float64
 	if _, err := fmt.Sscan(value, &cached); err != nil {
 		return 0, fmt.Errorf("read the cache size of %s: %w", h.Name(), err)

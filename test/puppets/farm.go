@@ -126,7 +126,7 @@ func (f *Farm) AddPuppets(ctx context.Context, n int, watcher *procfarm.Node) er
 		}
 		members := len(f.Nodes) + len(f.Crowd.all())
 		knowsAll := func(ctx context.Context) error {
-			return hasMetric(ctx, watcher, `p2pd_gossip_members{state="active"}`, members)
+			return hasMetric(ctx, watcher, `p2pd_farm_members{state="active"}`, members)
 		}
 		if err := f.awaitSlowly(ctx, knowsAll); err != nil {
 			return err

@@ -54,7 +54,7 @@ func StatusOf(t *testing.T, n *Node, method, path string, header ...string) int 
 	return r.Status
 }
 
-const ColdRangeBytes = "p2pd_transfer_cold_range_bytes_total"
+const ColdRangeBytes = "p2pd_uncached_range_bytes_total"
 
 // GetRange requests n bytes of a blob of appRepo, and returns errWrongBytes when they differ from data.
 func GetRange(at *Node, data []byte, off, n int64) error {

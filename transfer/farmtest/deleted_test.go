@@ -51,7 +51,7 @@ func TestANodeCachesAgainAfterItsDirectoriesAreDeleted(t *testing.T) {
 
 				deleteBelow(t, n, row.deleted...)
 				f.Eventually("a count of only the blobs on disk", func() bool {
-					return n.Metric("p2pd_blobstore_cached_blobs") == row.left
+					return n.Metric("p2pd_cache_blobs") == row.left
 				})
 				for _, d := range []oci.Digest{
 					testfarm.PutBlob(t, f, 145_001, 3*mib, repo),

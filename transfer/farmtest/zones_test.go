@@ -46,7 +46,7 @@ func startTwoZones(t *testing.T, changeB func(*node.Config)) (f *testfarm.Farm, 
 	return f, f.Nodes[:3], f.Nodes[3:]
 }
 
-const crossZoneBytes = "p2pd_transfer_cross_zone_bytes_total"
+const crossZoneBytes = "p2pd_cross_zone_bytes_total"
 
 // P1, P11.
 func TestABlobCrossesOnlyIntoAZoneThatPullsIt(t *testing.T) {

@@ -34,7 +34,7 @@ func read(t *testing.T, file string) string {
 	return string(raw)
 }
 
-// Package testfarm checks that docs/metrics.md has the metrics of a running node.
+// Package node/farmtest checks that docs/metrics.md has the metrics of a running node.
 func TestAlertsAndGrafanaUseOnlyMetricsThatExist(t *testing.T) {
 	checkMentioned(t, read(t, alerts)+read(t, "../../../packaging/grafana/pullonce.json"), `p2pd_\w+`,
 		"../../../docs/metrics.md", "| `$0` |")

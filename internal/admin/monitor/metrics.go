@@ -22,19 +22,19 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(prometheus.NewDesc(name, help, nil, labels), prometheus.GaugeValue, value)
 	}
 	s := m.Status()
-	gauge("p2pd_blobstore_disk_bytes", "Size of the file system with the data directory.", float64(s.Store.DiskBytes),
+	gauge("p2pd_disk_size_bytes", "Size of the file system with the data directory.", float64(s.Store.DiskBytes),
 		nil)
-	gauge("p2pd_blobstore_free_bytes", "Free space of that file system; NaN when unknown.", orNaN(s.Store.FreeBytes),
+	gauge("p2pd_disk_free_bytes", "Free space of that file system; NaN when unknown.", orNaN(s.Store.FreeBytes),
 		nil)
-	gauge("p2pd_blobstore_min_free_bytes", "The value of cache.min_free.", float64(s.Store.MinFreeBytes), nil)
-	gauge("p2pd_blobstore_cached_blobs", "Complete blobs in the cache.", float64(s.Store.Blobs), nil)
-	gauge("p2pd_blobstore_cached_bytes", "Size of the complete blobs in the cache.", float64(s.Store.Bytes), nil)
-	gauge("p2pd_blobstore_budget_bytes", "Size that the cache may have now: cache.max_size, or less on a full disk.",
+	gauge("p2pd_disk_min_free_bytes", "The value of cache.min_free.", float64(s.Store.MinFreeBytes), nil)
+	gauge("p2pd_cache_blobs", "Complete blobs in the cache.", float64(s.Store.Blobs), nil)
+	gauge("p2pd_cache_size_bytes", "Size of the complete blobs in the cache.", float64(s.Store.Bytes), nil)
+	gauge("p2pd_cache_limit_bytes", "Size that the cache may have now: cache.max_size, or less on a full disk.",
 		float64(s.Store.BudgetBytes), nil)
-	gauge("p2pd_monitor_saved_bytes", "Bytes served minus bytes fetched from upstreams, across restarts. "+
+	gauge("p2pd_saved_bytes", "Bytes served minus bytes fetched from upstreams, across restarts. "+
 		"Negative on a host that fetches for others: sum it over the farm.",
 		float64(s.Savings.Total.SavedBytes), nil)
-	gauge("p2pd_monitor_clock_skew_seconds",
+	gauge("p2pd_clock_skew_seconds",
 		"How far this host's clock is ahead of the catalog's leader. "+
 			"Measured once an hour, and once a minute while it is off by 10 s or more.",
 		time.Duration(m.skew.Load()).Seconds(), nil)
@@ -42,8 +42,8 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	if !s.NextPinEnd.At.IsZero() {
 		pinLeft = time.Until(s.NextPinEnd.At).Seconds()
 	}
-	gauge("p2pd_rollout_pins", "Pinned tags that this node knows.", float64(s.PinCount), nil)
-	gauge("p2pd_rollout_pin_remaining_seconds", "Time until the next pin ends; NaN when no pin has an end.", pinLeft,
+	gauge("p2pd_pins", "Pinned tags that this node knows.", float64(s.PinCount), nil)
+	gauge("p2pd_pin_remaining_seconds", "Time until the next pin ends; NaN when no pin has an end.", pinLeft,
 		nil)
 	for name, u := range s.Upstream.Upstreams {
 		labels := prometheus.Labels{"upstream": name}
@@ -58,7 +58,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 		states[one.State]++
 	}
 	for _, state := range []member.State{member.Joining, member.Active, member.Draining, member.Gone, member.Left} {
-		gauge("p2pd_gossip_members", "Members that this node knows, by state.", states[state],
+		gauge("p2pd_farm_members", "Members that this node knows, by state.", states[state],
 			prometheus.Labels{"state": string(state)})
 	}
 	for _, w := range health.OwnWarnings(s) {
@@ -67,7 +67,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	needsOthers := []string{adminapi.WarnNetwork, adminapi.WarnServers, adminapi.WarnUnreachable, adminapi.WarnClock}
 	for _, kind := range health.WarningKinds() {
 		if !slices.Contains(needsOthers, kind) {
-			gauge("p2pd_monitor_alarms", "Warnings that this node has about itself, by their kind in the runbook.",
+			gauge("p2pd_warnings", "Warnings that this node has about itself, by their kind in the runbook.",
 				kinds[kind], prometheus.Labels{"kind": kind})
 		}
 	}

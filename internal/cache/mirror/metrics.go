@@ -59,7 +59,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			"Responses from disk for which a damaged piece was fetched again."),
 	}
 	served := prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "p2pd_mirror_served_bytes_total",
+		Name: "p2pd_served_bytes_total",
 		Help: "Blob bytes sent to this host's clients, by where they came from.",
 	}, []string{"source"})
 	reg.MustRegister(served)

@@ -171,7 +171,7 @@ func TestAPinHasNoEndUnlessOneIsGivenAndThatIsAnnounced(t *testing.T) {
 		testfarm.WantStable(t, testfarm.PutImage(t, f, 2730, testfarm.Web, "stable", 2048), f.Nodes...)
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{Seconds: testfarm.Hour})
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); !strings.Contains(got, "ends at") ||
-			!strings.Contains(scrape(), "\np2pd_rollout_pin_remaining_seconds 3") {
+			!strings.Contains(scrape(), "\np2pd_pin_remaining_seconds 3") {
 			t.Errorf("warnings = %s; want the end of the pin, and about an hour in the metric", got)
 		}
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})

@@ -9,16 +9,17 @@ import (
 // Collector returns the metrics of this package.
 func (t *Trust) Collector() prometheus.Collector {
 	describe := func(name, help string, labels ...string) *prometheus.Desc {
-		return prometheus.NewDesc("p2pd_trust_"+name, help, labels, nil)
+		return prometheus.NewDesc(name, help, labels, nil)
 	}
 	return &collector{
 		trust:       t,
-		refused:     describe("refused_total", "Refused connections and requests, by reason.", "reason"),
-		connections: describe("connections", "Open connections with members."),
-		handshakes:  describe("handshakes", "Incoming connections whose handshake is in progress."),
-		started: describe("started_handshakes_total", "TLS handshakes that have begun, including those that failed.",
+		refused:     describe("p2pd_trust_refused_total", "Refused connections and requests, by reason.", "reason"),
+		connections: describe("p2pd_trust_connections", "Open connections with members."),
+		handshakes:  describe("p2pd_trust_handshakes", "Incoming connections whose handshake is in progress."),
+		started: describe("p2pd_trust_started_handshakes_total",
+			"TLS handshakes that have begun, including those that failed.",
 			"direction"),
-		revocations: describe("revocations", "Revoked nodes and tokens that this node knows."),
+		revocations: describe("p2pd_revocations", "Revoked nodes and tokens that this node knows."),
 	}
 }
 

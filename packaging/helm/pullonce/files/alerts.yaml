@@ -10,14 +10,14 @@ groups:
           summary: "{{ $labels.instance }} does not respond"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#unreachable
       - alert: PullonceNodeIsolated
-        expr: p2pd_gossip_members{state="active"} <= 1 and ignoring (state) p2pd_gossip_members{state="gone"} > 0
+        expr: p2pd_farm_members{state="active"} <= 1 and ignoring (state) p2pd_farm_members{state="gone"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} reaches no other member"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#network
       - alert: PullonceAlarm
-        expr: p2pd_monitor_alarms{kind="alarm"} > 0
+        expr: p2pd_warnings{kind="alarm"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -31,35 +31,35 @@ groups:
           summary: "{{ $labels.instance }} reaches no quorum of the catalog"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#catalog
       - alert: PullonceQuorumAtRisk
-        expr: p2pd_catalog_tolerance_voters == 0 and p2pd_catalog_voters >= 3 and p2pd_catalog_leader == 1
+        expr: p2pd_catalog_failure_tolerance == 0 and p2pd_catalog_voters >= 3 and p2pd_catalog_leader == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} leads a catalog that cannot lose another voter"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#catalog
       - alert: PullonceReplicasEndangered
-        expr: p2pd_replicas_below_copies_blobs > 0
+        expr: p2pd_hosted_underreplicated_blobs > 0
         for: 30m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} knows hosted blobs with too few replicas"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#copies
       - alert: PullonceUpstreamUnreachable
-        expr: p2pd_monitor_alarms{kind="upstream"} > 0
+        expr: p2pd_warnings{kind="upstream"} > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot reach an upstream"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#upstream
       - alert: PullonceClockSkew
-        expr: abs(p2pd_monitor_clock_skew_seconds - on (job) group_left quantile by (job) (0.5, p2pd_monitor_clock_skew_seconds)) > 60
+        expr: abs(p2pd_clock_skew_seconds - on (job) group_left quantile by (job) (0.5, p2pd_clock_skew_seconds)) > 60
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has another time than most hosts"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#clock
       - alert: PullonceCacheReduced
-        expr: p2pd_monitor_alarms{kind="disk"} > 0
+        expr: p2pd_warnings{kind="disk"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -73,27 +73,27 @@ groups:
           summary: "{{ $labels.instance }} has nearly used the quota of {{ $labels.upstream }}"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#quota
       - alert: PullonceEngineSilent
-        expr: p2pd_monitor_alarms{kind="engine"} > 0
+        expr: p2pd_warnings{kind="engine"} > 0
         for: 15m
         labels: {severity: info}
         annotations:
           summary: "{{ $labels.instance }} has an engine that does not use it, or does not respond"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#engine
       - alert: PulloncePinEnds
-        expr: bottomk by (job) (1, p2pd_rollout_pin_remaining_seconds < 3600)
+        expr: bottomk by (job) (1, p2pd_pin_remaining_seconds < 3600)
         labels: {severity: warning}
         annotations:
           summary: "A pin ends within an hour, and its tag can then move"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#pin
       - alert: PullonceImageNotKept
-        expr: p2pd_monitor_alarms{kind="kept"} > 0
+        expr: p2pd_warnings{kind="kept"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has no space for a pinned or running image"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#kept
       - alert: PullonceRingsDiffer
-        expr: p2pd_monitor_alarms{kind="ring"} > 0
+        expr: p2pd_warnings{kind="ring"} > 0
         for: 10m
         labels: {severity: warning}
         annotations:

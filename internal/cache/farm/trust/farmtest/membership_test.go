@@ -254,8 +254,8 @@ func TestJoinsAndRemovalsCostNothing(t *testing.T) {
 			return err == nil
 		})
 		files, err := os.ReadDir(filepath.Join(server.Config.DataDir, "trust"))
-		if revocations := f.Nodes[1].Metric("p2pd_trust_revocations") +
-			server.Metric("p2pd_trust_revocations"); revocations > 0 || len(files) != 1 {
+		if revocations := f.Nodes[1].Metric("p2pd_revocations") +
+			server.Metric("p2pd_revocations"); revocations > 0 || len(files) != 1 {
 			t.Errorf("%v revocations and the files %v, %v; want only the identity", revocations, files, err)
 		}
 		gone.Start()
