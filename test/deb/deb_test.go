@@ -364,8 +364,8 @@ END`)
 			if first.pid() != before {
 				t.Error("the node was stopped")
 			}
-			first.run("sed -i 's/^colour.*/ring: {partitions: 271}/' /etc/p2pd/p2pd.yaml && rm -r " + unit)
-			first.mustExit(0, "dpkg --configure -a", "warning: ring.partitions")
+			first.run("sed -i '/^colour/d' /etc/p2pd/p2pd.yaml && rm -r " + unit)
+			first.mustExit(0, "dpkg --configure -a")
 			if after := first.pid(); after == before || after == "0" {
 				t.Errorf("process %s before, %s afterwards; want a new one", before, after)
 			}

@@ -109,7 +109,7 @@ func TestAllProblemsAreReportedAtOnce(t *testing.T) {
 	_, err := config.Load(config.Sources{
 		File: "testdata/bad.yaml",
 		Environ: []string{
-			"HOME=/root", "P2PD_ZONES=a", "P2PD_LOG_FORMAT=all", "P2PD_RING_PARTITIONS=many",
+			"HOME=/root", "P2PD_ZONES=a", "P2PD_LOG_FORMAT=all",
 			"P2PD_SERVICE_HOST=10.1.1.1",
 			"P2PD_PORT=tcp://10.1.1.1:5947", "P2PD_PORT_5947_TCP=tcp://10.1.1.1:5947",
 			"P2PD_UPSTREAMS_QUAY_IO_RATE=fast",
@@ -275,27 +275,6 @@ func TestEveryFlagIsRead(t *testing.T) {
 	}
 }
 
-func TestAKeyOfTheFormerTrustModesIsRefusedWithAdvice(t *testing.T) {
-	flags := pflag.NewFlagSet("p2pd", pflag.ContinueOnError)
-	config.AddFlags(flags)
-	if err := flags.Parse([]string{"--config", file(t, ""), "--trust", "none"}); err != nil {
-		t.Fatal(err)
-	}
-	sources := map[string]config.Sources{"--trust": config.Sources{}.FromFlags(flags)}
-	for _, key := range []string{"mode", "ca_file", "cert_file", "key_file", "gossip_key_file", "servers"} {
-		variable := "P2PD_TRUST_" + strings.ToUpper(key)
-		sources["trust."+key] = config.Sources{File: file(t, "trust: {"+key+": none}")}
-		sources[variable] = config.Sources{File: file(t, ""), Environ: []string{variable + "=none"}}
-	}
-	for name, s := range sources {
-		_, err := config.Load(s)
-		if err == nil || !strings.Contains(err.Error(), name+": no longer exists") ||
-			!strings.Contains(err.Error(), "p2pctl init") {
-			t.Errorf("Load with %s = %v; want an error that names it and p2pctl init", name, err)
-		}
-	}
-}
-
 func TestTheTokenMustBeValidAndGivenOnce(t *testing.T) {
 	for text, want := range map[string]string{
 		"trust: {token: t, token_file: /nowhere}": "trust.token_file: trust.token is also set",
@@ -312,25 +291,6 @@ func TestATokenInPlaceOfItsFileIsNotRepeated(t *testing.T) {
 	_, err := config.Load(config.Sources{File: file(t, "trust: {token_file: "+serverToken+"}")})
 	if err == nil || strings.Contains(err.Error(), serverToken) {
 		t.Errorf("Load = %v; want an error without the token", err)
-	}
-}
-
-// P8.
-func TestARetiredKeyIsOnlyAWarning(t *testing.T) {
-	for _, s := range []config.Sources{
-		{File: file(t, "ring: {partitions: 271}")},
-		{File: file(t, "ring.partitions: 271")},
-		{File: file(t, ""), Environ: []string{"P2PD_RING_PARTITIONS=271"}},
-	} {
-		c, err := config.Load(s)
-		if err != nil || len(c.Warnings) != 1 || !strings.Contains(c.Warnings[0].String(), "no effect") {
-			t.Errorf("Load = warnings %v, %v; want one warning", c.Warnings, err)
-		}
-	}
-	for _, text := range []string{"ring: {colour: red}", "trust: {mode: pki}"} {
-		if _, err := config.Load(config.Sources{File: file(t, text)}); err == nil {
-			t.Errorf("Load(%s) succeeds; want an error", text)
-		}
 	}
 }
 

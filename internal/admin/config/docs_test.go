@@ -59,6 +59,9 @@ func tables() string {
 		fmt.Fprintf(out, "\n## %s\n\n| key | meaning | unit | default | flag | environment |\n"+
 			"| --- | --- | --- | --- | --- | --- |\n%s", title, rows[title])
 	}
+	if len(config.IgnoredKeys()) == 0 {
+		return out.String() + "\n"
+	}
 	out.WriteString("\n## Retired keys\n\nThey have no effect, and cause a warning.\n\n" +
 		"| key | environment |\n| --- | --- |\n")
 	for _, k := range config.IgnoredKeys() {

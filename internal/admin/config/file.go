@@ -139,7 +139,7 @@ func (l *loader) entry(at origin, prefix, name string, value *yaml.Node) {
 	}
 	k := l.find(func(k Key) bool { return k.Path == path })
 	hasKeysBelow := !strings.HasPrefix(prefix, "upstreams.") && l.example(path+".") != ""
-	isSection := path == "upstreams" || hasKeysBelow || isRetiredSection(path)
+	isSection := path == "upstreams" || hasKeysBelow || l.isRetiredSection(path)
 	switch {
 	case k != nil:
 		l.setNode(at, k, value)

@@ -9,8 +9,6 @@ import (
 // AddFlags adds --config, and a flag for each key that has one.
 func AddFlags(flags *pflag.FlagSet) {
 	flags.String("config", "", "configuration `file` (default "+defaultFile+" if it exists)")
-	flags.String(retiredFlag, "", "")
-	flags.Lookup(retiredFlag).Hidden = true
 	for _, k := range Keys() {
 		if k.Flag == "" {
 			continue

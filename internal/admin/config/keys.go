@@ -275,7 +275,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "cache.floor", field: shareField(&s.cacheFloor),
-			Help: "Size that the cache may keep even when less than `cache.min_free` is free, as long as 10% of the " +
+			Help: mayChange +
+				"Size that the cache may keep even when less than `cache.min_free` is free, as long as 10% of the " +
 				"disk is free. 0: layers then pass through without being cached.",
 		},
 
@@ -320,13 +321,15 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "prefetch", field: single(&n.Mirror.Prefetch, "true or false", parseBool),
-			Help: "When a client requests a layer, also fetch the next seven layers of the image, " +
+			Help: mayChange +
+				"When a client requests a layer, also fetch the next seven layers of the image, " +
 				"unless the upstream " +
 				"or the network is slow.",
 		},
 		{
 			Path: "mirror_auth", field: single(&n.MirrorAuth, "bearer or off", mirrorAuth),
-			Help: "bearer: challenge all clients for a token from the default upstream, so that Docker's classic " +
+			Help: mayChange +
+				"bearer: challenge all clients for a token from the default upstream, so that Docker's classic " +
 				"image store can pull its private images through the farm. See the notes.",
 		},
 
@@ -369,3 +372,6 @@ func envName(path string) string {
 		return '_'
 	}, strings.ToUpper(path))
 }
+
+// mayChange begins the help of a key that names a mechanism. scripts/check-compatibility.sh does not freeze such keys.
+const mayChange = "May change in any release. "

@@ -49,7 +49,7 @@ func FromProcess() Sources {
 // Load reads and checks a configuration. It reads the files that the configuration names, but changes nothing. If
 // anything is wrong, it returns an *Error with all problems, and the Config must not be used.
 func Load(s Sources) (Config, error) {
-	l := read(s)
+	l := read(s, retiredKeys())
 	l.settings.values = l.values()
 	l.derive(s)
 	l.check()
@@ -59,7 +59,7 @@ func Load(s Sources) (Config, error) {
 // RegistryAddresses returns the addresses that the registry listens on. It reads only the configuration file and does
 // not use the network. Even with an *Error, it returns the addresses that could be parsed, or else the defaults.
 func RegistryAddresses(s Sources) ([]string, error) {
-	l := read(s)
+	l := read(s, retiredKeys())
 	registry := l.settings.Node.Registry
 	addresses := hostnet.WithLocalhost(registry.Listen...)
 	if port := registry.ContainerPort; port != 0 {
@@ -69,7 +69,7 @@ func RegistryAddresses(s Sources) ([]string, error) {
 }
 
 // read applies the sources to the defaults.
-func read(s Sources) *loader {
+func read(s Sources, retired []retiredKey) *loader {
 	host := make(map[string]string)
 	for _, v := range s.Environ {
 		name, value, _ := strings.Cut(v, "=")
@@ -77,7 +77,7 @@ func read(s Sources) *loader {
 	}
 	l := &loader{
 		settings: defaults(), origins: make(map[string]origin), invalid: make(map[string]bool),
-		proxies: environmentProxies(host),
+		proxies: environmentProxies(host), retired: retired,
 	}
 	l.settings.Node.Mirror.HostCAFile = host["SSL_CERT_FILE"]
 	l.keys = l.settings.keys()
@@ -94,6 +94,7 @@ type loader struct {
 	keys     []Key             // bound to fields of settings; addUpstream adds the keys of its upstream
 	origins  map[string]origin // source of each key that was set, by path
 	invalid  map[string]bool   // paths of the keys with a value that could not be parsed
+	retired  []retiredKey
 	problems problems
 	proxies  httpproxy.Config // of the environment
 }
@@ -216,12 +217,9 @@ func (l *loader) readFlags(flags map[string]string) {
 	for _, name := range slices.Sorted(maps.Keys(flags)) {
 		at := origin{kind: fromFlag, name: name}
 		k := l.find(func(k Key) bool { return k.Flag == name })
-		switch {
-		case k != nil && name != "":
+		if k != nil && name != "" {
 			l.setText(at, k, flags[name])
-		case name == retiredFlag:
-			l.problems.add(at, "", tokenAdvice)
-		default:
+		} else {
 			l.problems.add(at, "", "no such flag")
 		}
 	}

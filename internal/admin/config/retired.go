@@ -12,19 +12,8 @@ type retiredKey struct {
 	isFatal      bool
 }
 
-const (
-	retiredFlag = "trust" // of trust.mode
-	tokenAdvice = "no longer exists, because nodes always authenticate each other with tokens: remove it, " +
-		"make the farm's tokens with `p2pctl init`, and set trust.token_file"
-)
-
-func retiredKeys() []retiredKey {
-	keys := []retiredKey{{path: "ring.partitions", advice: "has no effect any more: remove it"}}
-	for _, name := range []string{"mode", "ca_file", "cert_file", "key_file", "gossip_key_file", "servers"} {
-		keys = append(keys, retiredKey{"trust." + name, tokenAdvice, true})
-	}
-	return keys
-}
+// retiredKeys returns the keys that earlier releases had. No release has dropped one yet.
+func retiredKeys() []retiredKey { return nil }
 
 // IgnoredKeys returns the retired keys that cause only a warning, with Path and Env.
 func IgnoredKeys() (keys []Key) {
@@ -36,14 +25,14 @@ func IgnoredKeys() (keys []Key) {
 	return keys
 }
 
-func isRetiredSection(path string) bool {
-	return slices.ContainsFunc(retiredKeys(), func(k retiredKey) bool { return strings.HasPrefix(k.path, path+".") })
+func (l *loader) isRetiredSection(path string) bool {
+	return slices.ContainsFunc(l.retired, func(k retiredKey) bool { return strings.HasPrefix(k.path, path+".") })
 }
 
 // reportUnknown records the problem with a key that does not exist: a retired one for which matches reports true, or
 // else text.
 func (l *loader) reportUnknown(at origin, key, text string, matches func(path string) bool) {
-	keys := retiredKeys()
+	keys := l.retired
 	switch i := slices.IndexFunc(keys, func(k retiredKey) bool { return matches(k.path) }); {
 	case i < 0:
 		l.problems.add(at, key, text)

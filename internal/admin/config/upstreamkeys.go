@@ -101,7 +101,8 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "connections", field: intField(&u.Connections, 1, 64),
-			Help: "Maximum number of connections that download parts of one blob at the same time. " +
+			Help: mayChange +
+				"Maximum number of connections that download parts of one blob at the same time. " +
 				"More than one is used when one does not saturate the network link.",
 		},
 	}
