@@ -20,7 +20,7 @@ const (
 )
 
 func newNodeDrain(a *app) *cobra.Command {
-	wait, cancel := true, false
+	var detach, cancel bool
 	cmd := &cobra.Command{
 		Use:   "drain [NAME]",
 		Short: "Take a node out of service, so that its host can be shut down",
@@ -48,10 +48,10 @@ to finish.`,
 			if cancel {
 				return a.cancelDrain(ctx, id)
 			}
-			return a.drainNode(ctx, id, wait)
+			return a.drainNode(ctx, id, !detach)
 		}),
 	}
-	cmd.Flags().BoolVar(&wait, "wait", true, "wait for the drain to finish; --wait=false only starts it")
+	cmd.Flags().BoolVar(&detach, "detach", false, "only start the drain, and do not wait for it to finish")
 	cmd.Flags().BoolVar(&cancel, "cancel", false, "put the node back into service")
 	return cmd
 }

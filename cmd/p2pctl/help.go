@@ -13,7 +13,7 @@ import (
 // examples holds the examples for commands that do not define their own.
 var examples = []string{
 	"setup docker --dry-run", "setup docker", "setup docker --undo", "setup docker --fast-start --dry-run",
-	"doctor", "doctor --engine docker --image alpine:3 -o json",
+	"doctor", "doctor --engines docker --image alpine:3 -o json",
 	"version",
 	"config check p2pd.yaml",
 	"init", "init --dir tokens",
@@ -26,7 +26,7 @@ var examples = []string{
 	"user rights rights.yaml", "user rights",
 	"user rm alice",
 	"node ls",
-	"node drain --wait", "node drain --cancel",
+	"node drain", "node drain --cancel",
 	"node rm $NODE",
 	"node revoke $NODE",
 	"ca >farm-ca.crt",

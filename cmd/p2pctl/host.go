@@ -78,7 +78,7 @@ func (o *setupOptions) addFlags(flags *pflag.FlagSet) {
 	flags.BoolVar(&o.containers, "containers", false, "also open the node to containers")
 	flags.BoolVar(&o.dryRun, "dry-run", false, "only show the change")
 	flags.StringVar(&o.reload, "reload", "", "shell `command` that reloads the engine, instead of systemctl")
-	flags.DurationVar(&o.wait, "wait", 30*time.Second, "how long the engine may take to use the change")
+	flags.DurationVar(&o.wait, "reload-timeout", 30*time.Second, "how long the engine may take to use the change")
 }
 
 func newSetup(a *app) *cobra.Command {
@@ -353,10 +353,10 @@ and 3 if there are only warnings.`,
 			return a.examine(ctx, engines, image)
 		}),
 	}
-	cmd.Flags().StringSliceVar(&names, "engine", nil,
+	cmd.Flags().StringSliceVar(&names, "engines", nil,
 		"engines to check (default: all installed ones, except containerd if docker is installed)")
 	cmd.Flags().StringVar(&image, "image", image, `public image for the test pull; "" skips the pull`)
-	_ = cmd.RegisterFlagCompletionFunc("engine",
+	_ = cmd.RegisterFlagCompletionFunc("engines",
 		cobra.FixedCompletions(engineNames(), cobra.ShellCompDirectiveNoFileComp))
 	return cmd
 }

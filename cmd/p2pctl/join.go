@@ -73,7 +73,7 @@ first server of a new farm gets 0 if its own address is among the seeds.`,
 	flags.IntVar(&o.expect, "expect", 0, "with --server: the `number` of servers, if the farm has only one or two")
 	flags.BoolVar(&o.force, "force", false, "leave a farm that has other members or data, or stop being its server")
 	flags.BoolVar(&o.p2pengine, "p2pengine", false, "also turn on p2pengine, for p2pctl warm --engine")
-	flags.StringSliceVar(&o.engines, "engine", nil, "engines to set up (default: the installed ones)")
+	flags.StringSliceVar(&o.engines, "engines", nil, "engines to set up (default: the installed ones)")
 	_ = cmd.MarkFlagRequired("token-file")
 	return cmd
 }

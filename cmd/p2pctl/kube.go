@@ -145,7 +145,7 @@ func newKubeUntaint(a *app) *cobra.Command {
 			return nil
 		}),
 	}
-	cmd.Flags().DurationVar(&wait, "wait", wait,
+	cmd.Flags().DurationVar(&wait, "ready-timeout", wait,
 		"time after which the taint is removed even if the agent is not ready")
 	return cmd
 }

@@ -38,7 +38,7 @@ func TestTheRegistryProxyIsHardToLose(t *testing.T) {
 			h := f.hosts[0]
 			h.run("mkdir /etc/systemd/system/p2pd-proxy.service.d && printf '[Service]\\nUser=root\\n" +
 				"InaccessiblePaths=/etc/p2pd-proxy\\n' >/etc/systemd/system/p2pd-proxy.service.d/test.conf")
-			h.mustSay("! "+proxyOn+" --wait 1s", "no pull gets through the proxy", "the files are restored")
+			h.mustSay("! "+proxyOn+" --reload-timeout 1s", "no pull gets through the proxy", "the files are restored")
 			h.run("test ! -e /etc/p2pd-proxy && docker info >/root/info && ! grep Proxy /root/info")
 			h.run("! systemctl is-active p2pd-proxy.socket && rm -r /etc/systemd/system/p2pd-proxy.service.d")
 		}},
@@ -46,7 +46,7 @@ func TestTheRegistryProxyIsHardToLose(t *testing.T) {
 			h := f.hosts[0]
 			h.run("mkdir /etc/systemd/system/p2pd-proxy.service.d && printf '[Service]\\n" +
 				"InaccessiblePaths=/etc/ssl\\n' >/etc/systemd/system/p2pd-proxy.service.d/test.conf")
-			h.mustSay("! "+proxyOn+" --wait 15s", "root can reach docker.io", "the files are restored")
+			h.mustSay("! "+proxyOn+" --reload-timeout 15s", "root can reach docker.io", "the files are restored")
 			h.run("rm -r /etc/systemd/system/p2pd-proxy.service.d")
 		}},
 		{"setup gives Docker no port of another user", func(t *testing.T) {

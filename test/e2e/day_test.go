@@ -260,7 +260,7 @@ func (d *day) reinstall(h *dayHost) {
 // links.
 func (d *day) switchOff(hosts ...*dayHost) {
 	onAll(d.t, hosts, func(_ int, h *dayHost) error {
-		if err := d.p2pctl(h, "node", "drain", "--wait"); err != nil {
+		if err := d.p2pctl(h, "node", "drain"); err != nil {
 			return err
 		}
 		d.load.stop(h)

@@ -52,7 +52,7 @@ func TestSetupOfDocker29KeepsTheCAOfARegistry(t *testing.T) {
 	s.startDocker(programs)
 
 	s.run("p2pctl setup docker --dry-run", `^\+.*"referrers"`)
-	s.run("p2pctl setup docker --wait 3m", "^harbor.test +public images only", "^docker.io +public images only")
+	s.run("p2pctl setup docker --reload-timeout 3m", "^harbor.test +public images only", "^docker.io +public images only")
 	s.run("p2pctl pulls", "^no pulls")
 	s.run("docker pull harbor.test/team/app:1")
 	s.awaitServed()
@@ -70,7 +70,7 @@ func TestSetupOfTheClassicStoreWritesNoHostsFiles(t *testing.T) {
 	t.Parallel()
 	s := newSetupShell(t, "docker", docker26+"/dockerd")
 	s.startDocker(docker26)
-	s.run("p2pctl setup docker --wait 3m; test ! -e /etc/docker/certs.d", "^docker.io +public images only",
+	s.run("p2pctl setup docker --reload-timeout 3m; test ! -e /etc/docker/certs.d", "^docker.io +public images only",
 		"and 10 more not at all")
 }
 
@@ -82,11 +82,11 @@ func TestSetupFailsWhenContainerdIgnoresItsConfigPath(t *testing.T) {
   config_path = "/etc/containerd/certs.d:/etc/docker/certs.d"
 `)
 	const advice = "name only one, or set use_local_image_pull"
-	s.until(`p2pctl doctor --engine containerd --image "" || true`, "^× containerd .*"+advice)
-	s.run("p2pctl setup containerd --reload true --wait 1ms || echo exit $?", advice+".*the files are restored",
+	s.until(`p2pctl doctor --engines containerd --image "" || true`, "^× containerd .*"+advice)
+	s.run("p2pctl setup containerd --reload true --reload-timeout 1ms || echo exit $?", advice+".*the files are restored",
 		"^exit 1$")
 	s.run("PATH=$REAL; sed -i 's|:/etc/docker/certs.d||' /etc/containerd/config.toml")
-	s.run("p2pctl setup containerd --wait 3m", "^docker.io +through the farm$")
+	s.run("p2pctl setup containerd --reload-timeout 3m", "^docker.io +through the farm$")
 }
 
 // The node and setup get the arguments and the environment that the chart gives them.
@@ -124,7 +124,7 @@ func TestPodmanFindsSignaturesThroughTheNode(t *testing.T) {
 echo 'docker: {docker.io/team: {use-sigstore-attachments: true}}' >registries.d/team.yaml
 echo '{"default": [{"type": "insecureAcceptAnything"}]}' >policy.json`)
 
-	s.run("p2pctl setup podman --wait 3m; podman pull docker.io/team/app:1")
+	s.run("p2pctl setup podman --reload-timeout 3m; podman pull docker.io/team/app:1")
 	s.awaitServed()
 	if s.w.hub.Stats().Blobs[signature.Layers[0].Digest.String()].Bytes == 0 {
 		t.Error("Podman has not fetched the signature")

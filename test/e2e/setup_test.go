@@ -149,7 +149,7 @@ func TestSetupOfDocker(t *testing.T) {
 
 	// dockerd survives the reload of a file with an unknown key, but ignores the file.
 	s.run(`echo '{"colour": "red"}' >` + file + "; cp" + file + " original")
-	s.run("p2pctl setup docker --wait 1ms || echo exit $?; cmp original"+file,
+	s.run("p2pctl setup docker --reload-timeout 1ms || echo exit $?; cmp original"+file,
 		"not in its active configuration.*the files are restored", "^exit 1$")
 }
 
@@ -216,14 +216,14 @@ root = "$HOME/root"
 // setUpContainerd runs the setup and its undo. Only containerd 2 has a default for config_path.
 func (s *shell) setUpContainerd(needsPath bool) {
 	s.startContainerd("")
-	const doctor, unchanged = `p2pctl doctor --engine containerd --image "" || true`, "; cmp original " +
+	const doctor, unchanged = `p2pctl doctor --engines containerd --image "" || true`, "; cmp original " +
 		"/etc/containerd/config.toml; test ! -e /etc/containerd/certs.d/docker.io"
 	s.until(doctor, "^× containerd .*config_path is empty")
 	if needsPath {
-		s.run("p2pctl setup containerd --reload true --wait 1ms || true"+unchanged,
+		s.run("p2pctl setup containerd --reload true --reload-timeout 1ms || true"+unchanged,
 			"config_path is empty; the files are restored")
 	}
-	s.run("p2pctl setup containerd --wait 3m; p2pctl setup containerd --reload false",
+	s.run("p2pctl setup containerd --reload-timeout 3m; p2pctl setup containerd --reload false",
 		"^ghcr.io +through the farm$", `^[1-9]\d* files changed`, "^0 files changed")
 	s.run("test ! -e /etc/containerd/certs.d/_default")
 	s.pullByCRI("alpine:3")

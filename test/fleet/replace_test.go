@@ -47,7 +47,7 @@ func TestEveryHostIsReplacedWithoutALoss(t *testing.T) {
 	t.Parallel()
 	kill := func(f *fleet, h *host) { f.kill(h) }
 	drain := func(f *fleet, h *host) {
-		f.operate(h, "node", "drain", "--wait")
+		f.operate(h, "node", "drain")
 		f.terminate(h)
 	}
 	for _, c := range []struct {

@@ -313,7 +313,8 @@ func (l life) untaintAfterTimeout(t *testing.T) {
 		`{apiVersion: v1, kind: Pod, metadata: {name: late}, spec: {hostNetwork: true, nodeName: n5,
    serviceAccountName: pullonce-agent,
   containers: [{name: untaint, image: "pullonce/pullonce:next",
-    command: [p2pctl, kube, untaint, n5, `+startupTaint+`, "--address=http://127.0.0.1:1", --wait=1s]}]}}`)
+    command: [p2pctl, kube, untaint, n5, `+startupTaint+`, "--address=http://127.0.0.1:1",
+      --ready-timeout=1s]}]}}`)
 	eventually(t, "only the other taint is left", func(ctx context.Context) error {
 		var n struct {
 			Spec struct{ Taints []struct{ Key string } }

@@ -34,7 +34,7 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 			continue
 		}
 		if err != nil {
-			const hint = "start the engine, and run p2pctl doctor as root; --engine selects other engines"
+			const hint = "start the engine, and run p2pctl doctor as root; --engines selects other engines"
 			results = append(results, Result{e.Name, Warning, err.Error(), hint})
 			continue
 		}

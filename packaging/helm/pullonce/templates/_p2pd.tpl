@@ -94,7 +94,7 @@ spec:
         - $(NODE)
         - {{ $.Values.startupTaint.key }}
         - --address=http://127.0.0.1:{{ $values.ports.admin }}
-        - --wait={{ $.Values.startupTaint.timeout }}
+        - --ready-timeout={{ $.Values.startupTaint.timeout }}
       env:
         - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
       volumeMounts:
