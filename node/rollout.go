@@ -29,7 +29,7 @@ func (n *Node) attachRollout() {
 	}, n.log)
 	n.operator = rollout.NewOperator(n.rollout)
 
-	n.mirror.AttachPlan(n.pins)
+	n.mirror.AttachPolicy(n.pins)
 	n.cfg.Registry.Grants = p2pengineapi.Grants(n.rollout.Grants)
 	n.rollout.Register(n.peerServer)
 	n.directory.onChange = append(n.directory.onChange, n.rollout.MembersChanged)

@@ -56,7 +56,7 @@ func (onlyNode) BlobChanged(oci.Digest) {}
 func (onlyNode) IsHeld(context.Context, oci.Digest) bool { return false }
 
 // newMirror returns a Mirror that reads Docker Hub at url until the test ends.
-func newMirror(t *testing.T, url string, plan mirror.Plan) *mirror.Mirror {
+func newMirror(t *testing.T, url string, plan mirror.Policy) *mirror.Mirror {
 	t.Helper()
 	store, err := blobstore.Open(blobstore.Default(t.TempDir()), registrytest.Quiet())
 	if err != nil {
@@ -77,7 +77,7 @@ func newMirror(t *testing.T, url string, plan mirror.Plan) *mirror.Mirror {
 		Store: store, Upstreams: upstreams, Owners: onlyNode{}, Joined: joined,
 		HasEgress: true, Metrics: prometheus.NewRegistry(),
 	}, registrytest.Quiet())
-	m.AttachPlan(plan)
+	m.AttachPolicy(plan)
 	t.Cleanup(m.Stop)
 	return m
 }

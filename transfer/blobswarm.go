@@ -40,7 +40,7 @@ type blobSwarm struct {
 
 	life     *lifetime
 	demand   *demand
-	route    *route
+	rootPath *rootPath
 	local    *localBlob
 	children children
 	reader   atomic.Pointer[upstreamRead] // not nil in the state reading
@@ -68,14 +68,15 @@ type blobSwarm struct {
 func newBlobSwarm(node context.Context, r *resources, d oci.Digest) *blobSwarm {
 	s := &blobSwarm{
 		resources: r, digest: d, log: r.log.With(slog.String("digest", d.String())), node: node,
-		life: &lifetime{}, demand: newDemand(r.isHosted, r.upstreams.Reprioritize), route: &route{self: r.cfg.Self.ID},
-		ticks: make(chan struct{}, 1), readers: make(chan *upstreamRead), registered: make(chan bool),
+		life: &lifetime{}, demand: newDemand(r.isHosted, r.upstreams.Reprioritize),
+		rootPath: &rootPath{self: r.cfg.Self.ID},
+		ticks:    make(chan struct{}, 1), readers: make(chan *upstreamRead), registered: make(chan bool),
 		delays: make(chan tracker.Delay), stored: make(chan struct{}), closed: make(chan struct{}),
 	}
 	meter, release := r.meters.Acquire(d.String())
 	s.life.ctx, s.life.cancel = context.WithCancel(progress.With(node, meter))
 	context.AfterFunc(s.life.ctx, release)
-	s.local = newLocalBlob(r, d, s.life, s.route, s.log)
+	s.local = newLocalBlob(r, d, s.life, s.rootPath, s.log)
 	return s
 }
 
@@ -138,9 +139,9 @@ func (s *blobSwarm) during(next state, step func(context.Context) error) error {
 // enter changes the state, and tells the exchange and the registered nodes the role that follows from it.
 func (s *blobSwarm) enter(next state) {
 	s.state, s.download = next, downloadWatch{}
-	s.route.setOwnPace(pace{})
+	s.rootPath.setOwnPace(pace{})
 	s.local.setRole(exchange.Role{Passive: next < fetching, Root: next >= reading, Gateway: s.gateway})
-	s.route.sendHeartbeats()
+	s.rootPath.sendHeartbeats()
 }
 
 // open opens the whole or partial blob on disk, if there is one.
@@ -261,12 +262,12 @@ func (s *blobSwarm) checkDownload(x *exchange.Exchange) {
 		}
 		s.download.measure(flow, remaining, flow.Patience+s.peers.CPUDelay())
 	}
-	s.route.setOwnPace(s.download.pace)
+	s.rootPath.setOwnPace(s.download.pace)
 }
 
 // checkParent tells the search when the swarm of another root has stalled or is too slow.
 func (s *blobSwarm) checkParent(x *exchange.Exchange) {
-	chain, p := s.route.chain()
+	chain, p := s.rootPath.chain()
 	if len(chain) == 0 {
 		return
 	}

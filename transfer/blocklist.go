@@ -62,12 +62,12 @@ func (r *resources) blameSender(d oci.Digest, node string) error {
 // the piece list to be false. If this node is registered with the sender, it fails over to the next source.
 func (b *localBlob) ReceivedWrongPiece(list *piece.List, i int, node string) {
 	chainIsOpen := i == list.Count()-1 && node == b.listSender() // the list's own sender cannot close it
-	parentDisagrees := b.yieldsToParent(list) && b.route.find(node) != nil
+	parentDisagrees := b.yieldsToParent(list) && b.rootPath.find(node) != nil
 	if chainIsOpen || parentDisagrees {
 		b.piecesDoNotLeadToDigest(list)
 		return
 	}
-	if b.route.leave(node, fmt.Errorf("%w: it sends pieces that do not match", tracker.ErrDeclined)) {
+	if b.rootPath.leave(node, fmt.Errorf("%w: it sends pieces that do not match", tracker.ErrDeclined)) {
 		b.blocklist.addParent(b.digest, node)
 	}
 }

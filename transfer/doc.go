@@ -16,7 +16,7 @@
 //   - An ingest.Reader reads missing pieces from the upstream; parentCall registers with another node.
 //   - localBlob is the node's copy of the blob. It has an exchange.Exchange, which moves the pieces of one piece list,
 //     and a content, which is a partial or a whole file.
-//   - demand records who needs the blob, route the path to the root, and lifetime why the swarm has ended.
+//   - demand records who needs the blob, rootPath the path to the root, and lifetime why the swarm has ended.
 //
 // Package tracker orders the sources, and package mirror implements the pull itself. A Manager is safe for concurrent
 // use.

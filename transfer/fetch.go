@@ -92,7 +92,7 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 	}
 	token, tokenErr := s.pullToken(ctx, s.demand.Access())
 	call := &parentCall{
-		resources: s.resources, parent: m, life: s.life, demand: s.demand, route: s.route, local: s.local,
+		resources: s.resources, parent: m, life: s.life, demand: s.demand, rootPath: s.rootPath, local: s.local,
 		stored: s.stored, opened: s.registered,
 	}
 	err := call.register(ctx, without, token)
@@ -130,7 +130,7 @@ func (s *blobSwarm) fetchHere(ctx context.Context, a tracker.Attempt) error {
 	if err != nil {
 		return err
 	}
-	if !s.hasEgress() && !s.demand.IsHosted() && s.route.parent() != "" { // it can only wait for that node
+	if !s.hasEgress() && !s.demand.IsHosted() && s.rootPath.parent() != "" { // it can only wait for that node
 		claim.Release(false)
 		return errNoEgress
 	}

@@ -22,11 +22,11 @@ var errDiskHangs = fmt.Errorf("%w: %w", blobstore.ErrNotStored, blobstore.ErrHan
 // replaces all three together when the swarm gets another list, and ends the swarm when a list turns out to be false.
 type localBlob struct {
 	*resources
-	digest  oci.Digest
-	log     *slog.Logger
-	life    *lifetime
-	route   *route
-	content *content
+	digest   oci.Digest
+	log      *slog.Logger
+	life     *lifetime
+	rootPath *rootPath
+	content  *content
 
 	// Each of these channels is closed before the next one.
 	sized  chan struct{} // size is set. This needs no disk, so clients get their headers while it hangs
@@ -49,9 +49,9 @@ type localBlob struct {
 	closed   bool
 }
 
-func newLocalBlob(r *resources, d oci.Digest, life *lifetime, route *route, log *slog.Logger) *localBlob {
+func newLocalBlob(r *resources, d oci.Digest, life *lifetime, rootPath *rootPath, log *slog.Logger) *localBlob {
 	b := &localBlob{
-		resources: r, digest: d, log: log, life: life, route: route,
+		resources: r, digest: d, log: log, life: life, rootPath: rootPath,
 		sized: make(chan struct{}), listed: make(chan struct{}), released: make(chan struct{}),
 		whole: make(chan struct{}),
 	}
@@ -143,7 +143,7 @@ func (b *localBlob) isUnconfirmed() bool {
 }
 
 // NeedsNeighbours implements exchange.Observer.
-func (b *localBlob) NeedsNeighbours() { b.route.requestNeighbours() }
+func (b *localBlob) NeedsNeighbours() { b.rootPath.requestNeighbours() }
 
 // checkDisk returns err, and ends the swarm if err means that the disk cannot store the blob. Clients then fall back to
 // a pass-through, and other nodes fail over to the successor.

@@ -22,13 +22,13 @@ import (
 // turn.
 type parentCall struct {
 	*resources
-	parent member.Member
-	life   *lifetime
-	demand *demand
-	route  *route
-	local  *localBlob
-	stored <-chan struct{} // closed when the blob has gone to the store
-	opened chan<- bool     // gets isDistant when the stream is open
+	parent   member.Member
+	life     *lifetime
+	demand   *demand
+	rootPath *rootPath
+	local    *localBlob
+	stored   <-chan struct{} // closed when the blob has gone to the store
+	opened   chan<- bool     // gets isDistant when the stream is open
 
 	link   *parent
 	stream transferpb.Transfer_RegisterClient
@@ -53,12 +53,12 @@ func (c *parentCall) register(ctx context.Context, without []string, token strin
 		return fmt.Errorf("%w: %w", tracker.ErrInterrupted, err)
 	}
 
-	c.route.add(c.link)
+	c.rootPath.add(c.link)
 	c.opened <- c.isDistant()
 	ended := make(chan error, 1)
 	c.group.Go(func() {
 		err := c.receive(streamCtx)
-		c.route.remove(c.link)
+		c.rootPath.remove(c.link)
 		leave(nil)
 		ended <- err
 	})
@@ -80,18 +80,18 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 	q := &transferpb.RegisterRequest{
 		Ahead: !c.demand.wanted.Load(), Digest: c.local.digest.String(), Upstream: repo.Upstream, Repository: repo.Path,
 		Size: c.demand.ManifestSize(),
-		Node: codec.EncodeNode(c.cfg.Self), Lost: without, Tried: c.route.triedNodes(),
+		Node: codec.EncodeNode(c.cfg.Self), Lost: without, Tried: c.rootPath.triedNodes(),
 		RingHash: c.members.View().Hash(), Refuted: c.blocklist.refuted.Has(c.local.digest),
-		Token: token, DownloadLimit: c.peers.Download.Rate(), Delegated: c.route.isDelegate(c.parent.ID),
+		Token: token, DownloadLimit: c.peers.Download.Rate(), Delegated: c.rootPath.isDelegate(c.parent.ID),
 	}
 	if x := c.local.current(); x != nil {
 		q.Neighbours = int32(x.NeighbourCount())
 		q.List, q.Have = codec.EncodeHeader(x.List.Header()), x.Pieces().Bytes()
 	}
 	if q.Delegated {
-		q.Neighbours += int32(len(c.route.offeredNeighbours()))
+		q.Neighbours += int32(len(c.rootPath.offeredNeighbours()))
 	} else {
-		q.OtherHolders = int32(c.countNear(c.route.offeredNeighbours(), c.parent.ID))
+		q.OtherHolders = int32(c.countNear(c.rootPath.offeredNeighbours(), c.parent.ID))
 	}
 	return c.stream.Send(q)
 }
@@ -194,7 +194,7 @@ func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 	if len(r.GetMidstates()) > 0 {
 		c.life.meter().Note()
 	}
-	if offered := append(r.GetNeighbours(), c.route.takeNeighbours()...); len(offered) > 0 {
+	if offered := append(r.GetNeighbours(), c.rootPath.takeNeighbours()...); len(offered) > 0 {
 		c.x.OfferNeighbours(offered)
 	}
 	return nil
@@ -204,7 +204,7 @@ func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 // to this node itself if it must break a cycle of waiting nodes.
 func (c *parentCall) noteHeartbeat(r *transferpb.RegisterReply) error {
 	c.life.meter().Add(codec.DecodeProgress(r.GetProgress()))
-	breaksCycle := c.route.noteChain(c.link, r.GetWaitsFor(), pace{
+	breaksCycle := c.rootPath.noteChain(c.link, r.GetWaitsFor(), pace{
 		throttled:    r.GetThrottled() || c.isDistant(),
 		slowDownload: r.SlowDownload != nil, downloadRate: r.GetSlowDownload(),
 	})
@@ -225,7 +225,7 @@ func (c *parentCall) useList(h *transferpb.ListHeader) error {
 		return fmt.Errorf("%w: %w", tracker.ErrDeclined, err)
 	}
 	current, _ := c.local.content.get()
-	isNewest := c.route.parent() == c.parent.ID && !c.local.isRoot()
+	isNewest := c.rootPath.parent() == c.parent.ID && !c.local.isRoot()
 	if current != nil && current.ID() != list.ID() && !isNewest {
 		return fmt.Errorf("%w: %w", tracker.ErrDeclined, exchange.ErrIncompatibleList)
 	}
@@ -242,13 +242,13 @@ func (c *parentCall) moved(r *transferpb.RegisterReply) error {
 	if len(r.GetMembers()) > 0 {
 		c.members.Merge(r.GetMembers())
 	}
-	c.route.addNeighbours(r.GetNeighbours())
+	c.rootPath.addNeighbours(r.GetNeighbours())
 	switch {
 	case r.GetDelegated():
-		c.route.setDelegate(r.GetRedirect())
+		c.rootPath.setDelegate(r.GetRedirect())
 	case c.x == nil: // otherwise it has handed over, and keeps its pieces
 		c.tracker.Forget(c.local.digest, c.parent.ID)
-		c.route.addTried(c.parent.ID)
+		c.rootPath.addTried(c.parent.ID)
 	}
 	if slices.Contains(c.blocklist.about(c.local.digest), r.GetRedirect()) {
 		return fmt.Errorf("%w: it redirects to a node that has sent wrong bytes", tracker.ErrDeclined)

@@ -73,7 +73,7 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	defer leave()
 	r := &registration{
 		manager: mgr, swarm: s, stream: stream, node: q.GetNode().GetId(),
-		joined: make(chan struct{}), ended: make(chan struct{}), handover: s.route.nextHandover(),
+		joined: make(chan struct{}), ended: make(chan struct{}), handover: s.rootPath.nextHandover(),
 	}
 	mgr.group.Go(func() { r.readReports(release) })
 	return r.serve(stream.Context(), q)
@@ -110,7 +110,7 @@ func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transfe
 			return ""
 		}
 		s.stopWaitingFor(q)
-		at := s.route.parent()
+		at := s.rootPath.parent()
 		if at == "" {
 			return mgr.tracker.Holder(d, caller.GetZone(), without) // this node is about to go there as well
 		}
@@ -132,13 +132,13 @@ func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transfe
 // node as its successor.
 func (s *blobSwarm) stopWaitingFor(q *transferpb.RegisterRequest) {
 	caller := q.GetNode().GetId()
-	chain, _ := s.route.chain()
+	chain, _ := s.rootPath.chain()
 	if !slices.Contains(chain, caller) {
 		return
 	}
-	isAncestor := s.route.isDelegate(chain[0]) // in the tree of a root that is lost
+	isAncestor := s.rootPath.isDelegate(chain[0]) // in the tree of a root that is lost
 	if isAncestor || cannotFetch(q) {
-		s.route.leave(chain[0], tracker.ErrDeclined)
+		s.rootPath.leave(chain[0], tracker.ErrDeclined)
 	}
 }
 
@@ -279,11 +279,11 @@ func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 // sendHeartbeat reports the blob's progress to the registered node, along with the nodes that this node is waiting for.
 func (r *registration) sendHeartbeat() error {
 	s := r.swarm
-	r.nextHeartbeat = s.route.nextChange()
+	r.nextHeartbeat = s.rootPath.nextChange()
 	reply := &transferpb.RegisterReply{Progress: codec.EncodeProgress(s.life.meter().Report())}
-	p := s.route.ownPace()
+	p := s.rootPath.ownPace()
 	if !s.local.isRoot() {
-		reply.WaitsFor, p = s.route.chain()
+		reply.WaitsFor, p = s.rootPath.chain()
 	}
 	if p.slowDownload {
 		reply.SlowDownload = &p.downloadRate

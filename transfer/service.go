@@ -91,7 +91,7 @@ func (mgr *Manager) handleScatter(ctx context.Context, b *bulk.Message) (*transf
 	if s == nil {
 		return &transferpb.ScatterReply{}, nil
 	}
-	return s.local.current().ReceiveScatter(ctx, b, s.route.find(q.GetNode()) != nil)
+	return s.local.current().ReceiveScatter(ctx, b, s.rootPath.find(q.GetNode()) != nil)
 }
 
 // Exchange tells a neighbour which pieces this node has and gets, and learns the same of the neighbour, until either

@@ -33,7 +33,7 @@ func (mgr *Manager) supervise(ctx context.Context) {
 		if time.Since(lastHeartbeat) >= timing.Heartbeat {
 			lastHeartbeat = time.Now()
 			for _, s := range swarms {
-				s.route.sendHeartbeats()
+				s.rootPath.sendHeartbeats()
 			}
 		}
 		if impaired := mgr.store.Unwritable(); impaired != announced && mgr.setImpaired != nil {

@@ -82,7 +82,7 @@ func (s *blobSwarm) leftBehind(a tracker.Attempt) []string {
 	if owner := s.members.View().Owner(s.digest); slices.Contains(a.Without, owner) {
 		ids = append(ids, owner)
 	}
-	if chain, _ := s.route.chain(); len(chain) > 0 {
+	if chain, _ := s.rootPath.chain(); len(chain) > 0 {
 		ids = append(ids, chain[len(chain)-1])
 	}
 	return slices.DeleteFunc(slices.Compact(ids), func(id string) bool { return id == s.cfg.Self.ID })
@@ -140,7 +140,7 @@ func (mgr *Manager) TakeOver(ctx context.Context, q *transferpb.TakeOverRequest)
 			reader.stop(&tracker.MovedError{Node: q.GetNode()})
 		}
 		if reader != nil || q.GetOutrun() {
-			s.route.handOver(q.GetNode())
+			s.rootPath.handOver(q.GetNode())
 		}
 	}
 	if q.GetOutrun() {

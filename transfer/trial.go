@@ -128,7 +128,7 @@ func (s *blobSwarm) awaitDelay(ctx context.Context, delay tracker.Delay, duratio
 
 // isDelayed reports whether this node still waits for the live root that delay names, and for the same reason.
 func (s *blobSwarm) isDelayed(delay tracker.Delay) bool {
-	chain, p := s.route.chain()
+	chain, p := s.rootPath.chain()
 	if len(chain) == 0 || chain[len(chain)-1] != delay.Node || s.peers.StatusOf(delay.Node) != peers.Responsive {
 		return false
 	}

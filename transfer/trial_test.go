@@ -28,7 +28,7 @@ func TestABusyHostStartsNoTrialBecauseOfARate(t *testing.T) {
 				disk := &baddisk.Disk{}
 				mgr, _ := newManager(t, 2, disk)
 				s := newBlobSwarm(t.Context(), mgr.resources, oci.FromBytes(oci.SHA256, nil))
-				s.route.add(&parent{id: "n1", pace: pace{slowDownload: true, downloadRate: c.rootRate}})
+				s.rootPath.add(&parent{id: "n1", pace: pace{slowDownload: true, downloadRate: c.rootRate}})
 				mgr.peers.NotePause(c.pause)
 				disk.Limit(c.diskRate)
 

@@ -115,7 +115,7 @@ func (m collector) gauges(s Status) []gauge {
 		},
 		{"p2pd_catalog_term", "Raft's term.", s.Term},
 		{"p2pd_catalog_voters", "Voters of the catalog.", uint64(len(s.Voters))},
-		{"p2pd_catalog_failure_tolerance", "Voters that may still fail before there is no quorum.", uint64(s.Tolerance)},
+		{"p2pd_catalog_failure_tolerance", "Voters that may still fail without a loss of quorum.", uint64(s.Tolerance)},
 		{"p2pd_catalog_tags", "Tags in this node's replica.", uint64(tags)},
 		{"p2pd_catalog_manifests", "Manifests in this node's replica, counted once per repository.", uint64(manifests)},
 		{"p2pd_catalog_digests", "Blobs and manifests that this node's replica names.", uint64(digests)},

@@ -52,7 +52,8 @@ func TestSetupOfDocker29KeepsTheCAOfARegistry(t *testing.T) {
 	s.startDocker(programs)
 
 	s.run("p2pctl setup docker --dry-run", `^\+.*"referrers"`)
-	s.run("p2pctl setup docker --reload-timeout 3m", "^harbor.test +public images only", "^docker.io +public images only")
+	s.run("p2pctl setup docker --reload-timeout 3m",
+		"^harbor.test +public images only", "^docker.io +public images only")
 	s.run("p2pctl pulls", "^no pulls")
 	s.run("docker pull harbor.test/team/app:1")
 	s.awaitServed()
@@ -83,8 +84,8 @@ func TestSetupFailsWhenContainerdIgnoresItsConfigPath(t *testing.T) {
 `)
 	const advice = "name only one, or set use_local_image_pull"
 	s.until(`p2pctl doctor --engines containerd --image "" || true`, "^× containerd .*"+advice)
-	s.run("p2pctl setup containerd --reload true --reload-timeout 1ms || echo exit $?", advice+".*the files are restored",
-		"^exit 1$")
+	s.run("p2pctl setup containerd --reload true --reload-timeout 1ms || echo exit $?",
+		advice+".*the files are restored", "^exit 1$")
 	s.run("PATH=$REAL; sed -i 's|:/etc/docker/certs.d||' /etc/containerd/config.toml")
 	s.run("p2pctl setup containerd --reload-timeout 3m", "^docker.io +through the farm$")
 }

@@ -23,7 +23,8 @@ type upstreamSettings struct {
 
 // A credential is one rule of upstreams.<name>.credentials. It selects the credentials for the repositories that match
 // a pattern. Exactly one of passwordFile, dockerConfig, helper and exec is set. To support another source of
-// credentials, add a field here, a key in credentialSyntax, a case in source, and an implementation of upstream.Source.
+// credentials, add a field here, a key in credentialSyntax, a case in source, and an implementation of
+// upstream.CredentialSource.
 type credential struct {
 	match        auth.Pattern // the zero Pattern stands for "*"
 	username     string       // for passwordFile; for exec if the program prints only a token
@@ -34,7 +35,7 @@ type credential struct {
 }
 
 // source returns the origin of the credentials. host is the upstream's name in Docker's credential files.
-func (c credential) source(host string) upstream.Source {
+func (c credential) source(host string) upstream.CredentialSource {
 	switch {
 	case c.dockerConfig != "":
 		return upstream.DockerConfig(c.dockerConfig, host)

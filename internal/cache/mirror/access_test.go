@@ -68,7 +68,7 @@ func TestATagThatMovesAfterTheAccessCheckOpensNoPrivateManifest(t *testing.T) {
 
 // An endingPin pins a tag for one call.
 type endingPin struct {
-	Plan
+	Policy
 	digest oci.Digest
 }
 
@@ -81,7 +81,7 @@ func (p *endingPin) Pinned(context.Context, oci.Repository, string) (oci.Digest,
 // Otherwise the access check would see the pinned manifest, and the read a later one that may be private (P6).
 func TestAPinThatEndsDuringARequestHoldsForThatRequest(t *testing.T) {
 	pinned := oci.FromBytes(oci.SHA256, nil)
-	m, ctx := &Mirror{plan: &endingPin{digest: pinned}}, WithRequest(t.Context(), auth.Caller{})
+	m, ctx := &Mirror{policy: &endingPin{digest: pinned}}, WithRequest(t.Context(), auth.Caller{})
 	for _, step := range []string{"access check", "read"} {
 		if got := m.followPin(ctx, testRepo, latest); got.Digest != pinned {
 			t.Errorf("the %s is about %s; want %s", step, got, pinned)

@@ -26,5 +26,5 @@ func (c Images) NeedsLogin(ctx context.Context, image oci.Image) bool {
 	if m.cfg.IsHosted(repo) || m.upstreams.wasOpen(k) {
 		return false
 	}
-	return m.route(ctx, k).repository() == repo
+	return m.backendFor(ctx, k).repository() == repo
 }

@@ -9,9 +9,9 @@
 //
 // A pull runs through these files from top to bottom:
 //
-//	pull.go            the steps for a manifest, a blob and a list; images.go has those for operators
-//	route.go           follows a pin and chooses the source: the upstream, hosted.go or imports.go
-//	upstreamsource.go  the steps for content of an upstream
+//	pull.go             the steps for a manifest, a blob and a list; images.go has those for operators
+//	backend.go          follows a pin and chooses the backend: the upstream, hosted.go or imports.go
+//	upstreambackend.go  the steps for content of an upstream
 //
 // Two types do the rest, and each can be read alone. accessControl (access.go, permissions.go) decides who may read
 // what. It calls resolver, which finds out what the upstream says:
@@ -22,7 +22,7 @@
 //	identities.go  chooses the credential for a request
 //
 // body.go and ranges.go send the bytes of a blob, and prefetch.go fetches layers before the client requests them.
-// skipped.go looks after the layers that an engine already has. No read returns a blocked digest (plan.go).
+// skipped.go looks after the layers that an engine already has. No read returns a blocked digest (policy.go).
 //
 // Package transfer moves blobs between nodes, and package registryapi speaks HTTP with clients. All types are safe for
 // concurrent use unless they say otherwise.

@@ -24,14 +24,14 @@ type Hosted interface {
 	Tags(ctx context.Context, repo oci.Repository, n int, last string) (tags []string, more bool, err error)
 }
 
-// A hostedSource serves content of one of the farm's own repositories. It checks no permission, because the Registry
+// A hostedBackend serves content of one of the farm's own repositories. It checks no permission, because the Registry
 // API has already checked the client's rights against the farm's users.
-type hostedSource struct{ target }
+type hostedBackend struct{ target }
 
 // allow always refuses, because only the farm's access policy can allow a hosted name.
-func (hostedSource) allow(context.Context, auth.Caller) error { return oci.ErrNameUnknown }
+func (hostedBackend) allow(context.Context, auth.Caller) error { return oci.ErrNameUnknown }
 
-func (s hostedSource) manifest(ctx context.Context, headOnly bool) (out Manifest, err error) {
+func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (out Manifest, err error) {
 	m := s.m
 	out.Digest = s.ref.Digest
 	if s.ref.Tag != "" {
@@ -104,7 +104,7 @@ func (m *Mirror) findHostedManifest(ctx context.Context, k cacheKey) (tracker.Re
 	}, nil
 }
 
-func (s hostedSource) blob(ctx context.Context, ranged bool) (Blob, error) {
+func (s hostedBackend) blob(ctx context.Context, ranged bool) (Blob, error) {
 	want, err := s.wantBlob(ctx, 0)
 	if err != nil {
 		return nil, err
@@ -118,37 +118,37 @@ func (s hostedSource) blob(ctx context.Context, ranged bool) (Blob, error) {
 	return s.m.newRangeBlob(want), nil
 }
 
-func (s hostedSource) statBlob(ctx context.Context) (int64, error) {
+func (s hostedBackend) statBlob(ctx context.Context) (int64, error) {
 	return s.m.hosted.StatBlob(ctx, s.repo, s.ref.Digest)
 }
 
-func (s hostedSource) referrers(ctx context.Context) (Page, error) {
+func (s hostedBackend) referrers(ctx context.Context) (Page, error) {
 	raw, err := s.m.hosted.ReferrersIndex(ctx, s.repo, s.ref.Digest, s.last)
 	return Page{Raw: raw, Filtered: true}, err
 }
 
-// The remaining methods implement imageSource.
+// The remaining methods implement imageBackend.
 
-func (hostedSource) isPublic(context.Context) bool         { return false }
-func (hostedSource) allowFarm(context.Context) error       { return nil }
-func (hostedSource) allowPeer(context.Context) error       { return nil }
-func (hostedSource) confirmRepoLink(context.Context) error { return nil } // wantBlob does that
+func (hostedBackend) isPublic(context.Context) bool         { return false }
+func (hostedBackend) allowFarm(context.Context) error       { return nil }
+func (hostedBackend) allowPeer(context.Context) error       { return nil }
+func (hostedBackend) confirmRepoLink(context.Context) error { return nil } // wantBlob does that
 
-func (s hostedSource) currentDigest(ctx context.Context) (oci.Digest, error) {
+func (s hostedBackend) currentDigest(ctx context.Context) (oci.Digest, error) {
 	d, _, err := s.m.hosted.ResolveTag(ctx, s.repo, s.ref.Tag)
 	return d, err
 }
 
-func (s hostedSource) readManifest(ctx context.Context) (Manifest, error) {
+func (s hostedBackend) readManifest(ctx context.Context) (Manifest, error) {
 	return s.manifest(ctx, true)
 }
 
-func (s hostedSource) blobSize(ctx context.Context) (int64, error) {
+func (s hostedBackend) blobSize(ctx context.Context) (int64, error) {
 	return s.m.hosted.ResolveBlob(ctx, s.repo, s.ref.Digest)
 }
 
 // wantBlob ignores the size in the manifest, because it may be false and the swarm also serves other repositories.
-func (s hostedSource) wantBlob(ctx context.Context, _ int64) (transfer.Want, error) {
+func (s hostedBackend) wantBlob(ctx context.Context, _ int64) (transfer.Want, error) {
 	size, err := s.blobSize(ctx)
 	return s.want(size), err
 }

@@ -18,8 +18,8 @@ type Images struct{ m *Mirror }
 // Images returns the methods for operators.
 func (m *Mirror) Images() Images { return Images{m} }
 
-// An imageSource is the part of a source that Images uses. It reads with the farm's credential, not with a client's.
-type imageSource interface {
+// An imageBackend is the part of a backend that Images uses. It reads with the farm's credential, not with a client's.
+type imageBackend interface {
 	isPublic(ctx context.Context) bool                     // see Images.IsPublic
 	currentDigest(ctx context.Context) (oci.Digest, error) // see Images.Current
 	allowFarm(ctx context.Context) error                   // see Images.Allow
@@ -35,12 +35,12 @@ type imageSource interface {
 // Source returns the repository that has the manifest d of repo: the hosted one that stores it as an import, or else
 // repo.
 func (c Images) Source(ctx context.Context, repo oci.Repository, d oci.Digest) oci.Repository {
-	return c.m.route(ctx, digestKey(repo, d)).repository()
+	return c.m.backendFor(ctx, digestKey(repo, d)).repository()
 }
 
 // ImportedTag returns the digest with which an upstream's tag was last imported, or the zero digest.
 func (c Images) ImportedTag(ctx context.Context, repo oci.Repository, tag string) (d oci.Digest) {
-	if src, ok := c.m.route(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil)).(importSource); ok {
+	if src, ok := c.m.backendFor(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil)).(importBackend); ok {
 		d, _ = src.currentDigest(ctx)
 	}
 	return d
@@ -49,14 +49,14 @@ func (c Images) ImportedTag(ctx context.Context, repo oci.Repository, tag string
 // IsPublic reports whether clients without a login may read a manifest of an upstream. It may query the upstream, and
 // reports false when that fails. Unlike in Allow, such a failure does not count as a failed pull.
 func (c Images) IsPublic(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
-	return c.m.route(ctx, digestKey(repo, d)).isPublic(ctx)
+	return c.m.backendFor(ctx, digestKey(repo, d)).isPublic(ctx)
 }
 
 // WasOpen reports whether every client may read a manifest of an upstream, according to the last entry that this node
 // or a server knows. It contacts no upstream, and reports false for an unknown manifest.
 func (c Images) WasOpen(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
 	k := digestKey(repo, d)
-	if _, isImported := c.m.route(ctx, k).(importSource); isImported {
+	if _, isImported := c.m.backendFor(ctx, k).(importBackend); isImported {
 		return true
 	}
 	if _, err := c.m.upstreams.client(repo); err != nil { // this node does not mirror the upstream
@@ -72,7 +72,7 @@ func (c Images) WasOpen(ctx context.Context, repo oci.Repository, d oci.Digest) 
 // Current queries the upstream or the catalog for the current digest of a tag. It ignores pins, and leaves the cache of
 // tags unchanged. It returns oci.ErrDenied when the farm's own credential cannot read the tag.
 func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, error) {
-	return c.m.route(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil)).currentDigest(ctx)
+	return c.m.backendFor(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil)).currentDigest(ctx)
 }
 
 // LastKnown returns the latest digest that this node has cached for a tag, and its age. The digest is zero when there
@@ -114,7 +114,7 @@ func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) er
 	if err := c.m.CheckBlocked(repo, d); err != nil {
 		return err
 	}
-	return c.m.route(ctx, digestKey(repo, d)).allowFarm(ctx)
+	return c.m.backendFor(ctx, digestKey(repo, d)).allowFarm(ctx)
 }
 
 // WasServed reports whether a server has confirmed the manifest d of repo to any node before. It contacts no upstream.
@@ -130,7 +130,7 @@ func (c Images) Manifest(
 	if err := c.m.CheckBlocked(repo, d); err != nil {
 		return "", nil, err
 	}
-	src := c.m.route(ctx, digestKey(repo, d))
+	src := c.m.backendFor(ctx, digestKey(repo, d))
 	found, err := src.readManifest(ctx)
 	if err != nil {
 		return "", nil, err
@@ -152,12 +152,12 @@ func (c Images) HeldManifest(ctx context.Context, d oci.Digest) (mediaType strin
 // Size returns the size in bytes of the blob d in repo, or -1 if the upstream does not report it. It does not download
 // the blob.
 func (c Images) Size(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
-	return c.m.route(ctx, blobKey(repo, d)).blobSize(ctx)
+	return c.m.backendFor(ctx, blobKey(repo, d)).blobSize(ctx)
 }
 
 // Fetch blocks until this node has a blob and its repository link, so that it can serve the blob in an outage.
 func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descriptor) error {
-	src := c.m.route(ctx, blobKey(repo, blob.Digest))
+	src := c.m.backendFor(ctx, blobKey(repo, blob.Digest))
 	if err := c.fetchBytes(ctx, src, blob); err != nil {
 		return err
 	}
@@ -170,7 +170,7 @@ func (c Images) FetchForPeer(ctx context.Context, repo oci.Repository, blob oci.
 	if c.m.isStored(blob.Digest) {
 		return nil
 	}
-	src := c.m.route(ctx, blobKey(repo, blob.Digest))
+	src := c.m.backendFor(ctx, blobKey(repo, blob.Digest))
 	if err := src.allowPeer(ctx); err != nil {
 		return err
 	}
@@ -178,7 +178,7 @@ func (c Images) FetchForPeer(ctx context.Context, repo oci.Repository, blob oci.
 }
 
 // fetchBytes blocks until this node has the blob that src serves.
-func (c Images) fetchBytes(ctx context.Context, src source, blob oci.Descriptor) error {
+func (c Images) fetchBytes(ctx context.Context, src backend, blob oci.Descriptor) error {
 	if err := c.m.CheckBlocked(src.repository(), blob.Digest); err != nil {
 		return err
 	}
@@ -211,7 +211,7 @@ func (c Images) openBlob(ctx context.Context, repo oci.Repository, blob oci.Desc
 	if err := c.m.CheckBlocked(repo, blob.Digest); err != nil {
 		return nil, err
 	}
-	src := c.m.route(ctx, blobKey(repo, blob.Digest))
+	src := c.m.backendFor(ctx, blobKey(repo, blob.Digest))
 	// A manifest can name any digest, including that of a private layer in the cache.
 	if err := src.confirmRepoLink(ctx); err != nil {
 		return nil, explainRefusal(repo, err)
@@ -326,7 +326,7 @@ func (c Images) RemoveRepoLink(repo oci.Repository, d oci.Digest) {
 // credential again. A server checks that at once in the background, because other images need d in an outage. A
 // part of a pinned image stays public.
 func (c Images) EndPublicAccess(ctx context.Context, repo oci.Repository, d oci.Digest) {
-	if c.m.cfg.IsHosted(repo) || c.m.plan.IsPinned(repo, d) {
+	if c.m.cfg.IsHosted(repo) || c.m.policy.IsPinned(repo, d) {
 		return
 	}
 	for _, k := range []cacheKey{digestKey(repo, d), blobKey(repo, d)} {

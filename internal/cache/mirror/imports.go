@@ -14,16 +14,16 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// An importSource serves an upstream's image that an operator has imported from an archive. The image is stored in a
+// An importBackend serves an upstream's image that an operator has imported from an archive. The image is stored in a
 // hidden hosted repository (ADR 35), and everybody may read it.
-type importSource struct{ hostedSource }
+type importBackend struct{ hostedBackend }
 
-func (importSource) allow(context.Context, auth.Caller) error { return nil }
-func (importSource) isPublic(context.Context) bool            { return true }
+func (importBackend) allow(context.Context, auth.Caller) error { return nil }
+func (importBackend) isPublic(context.Context) bool            { return true }
 
 // referrers does not fail without a quorum, because the rest of an imported image does not either.
-func (s importSource) referrers(ctx context.Context) (Page, error) {
-	page, err := s.hostedSource.referrers(ctx)
+func (s importBackend) referrers(ctx context.Context) (Page, error) {
+	page, err := s.hostedBackend.referrers(ctx)
 	if errors.Is(err, oci.ErrNoQuorum) {
 		return s.m.noReferrers(), nil
 	}
@@ -33,7 +33,7 @@ func (s importSource) referrers(ctx context.Context) (Page, error) {
 // exists reports whether the content was imported. The signatures and referrers of an imported manifest always count as
 // imported, so that a client need not wait for an upstream to learn that there are none. exists reports false when the
 // catalog is unavailable, and the request then goes to the upstream.
-func (s importSource) exists(ctx context.Context) bool {
+func (s importBackend) exists(ctx context.Context) bool {
 	d := s.ref.Digest
 	switch s.kind {
 	case tracker.StatBlob:

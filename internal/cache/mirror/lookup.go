@@ -43,7 +43,7 @@ type resolver struct {
 	owners      Owners
 	cache       *entryCache
 	served      *servedManifests
-	plan        Plan
+	policy      Policy
 	hosted      Hosted
 	ring        ringGate
 	hasEgress   bool

@@ -72,7 +72,7 @@ type Mirror struct {
 	owners    Owners
 	swarms    Swarms
 	hosted    Hosted
-	plan      Plan
+	policy    Policy
 	ring      ringGate
 	metrics   *metrics
 	log       *slog.Logger
@@ -94,7 +94,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 	m := &Mirror{
 		cfg: cfg, store: parts.Store, upstreams: parts.Upstreams, owners: parts.Owners, swarms: parts.Swarms,
 		ring: parts.Joined, log: log,
-		plan:      emptyPlan{},
+		policy:    emptyPolicy{},
 		metrics:   newMetrics(parts.Metrics),
 		cache:     parts.Upstreams.cache,
 		served:    newServedManifests(),
@@ -104,7 +104,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 	}
 	m.names = &resolver{
 		cfg: cfg, store: m.store, upstreams: m.upstreams, owners: m.owners, cache: m.cache, served: m.served,
-		plan: m.plan, ring: m.ring, hasEgress: parts.HasEgress, metrics: m.metrics, log: log, requests: m.requests,
+		policy: m.policy, ring: m.ring, hasEgress: parts.HasEgress, metrics: m.metrics, log: log, requests: m.requests,
 		mayFallBack: parts.HasEgress && parts.MayFallBack,
 		proofs:      sharedRequests{timeout: proofTimeout},
 		failures:    lru.New[cacheKey, error](maxRepositories, failureTTL),
@@ -116,11 +116,11 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 	return m
 }
 
-// AttachHosted gives m the source of the names below Config.HostedPrefix. Call it before the first request.
+// AttachHosted gives m the backend of the names below Config.HostedPrefix. Call it before the first request.
 func (m *Mirror) AttachHosted(h Hosted) { m.hosted, m.names.hosted = h, h }
 
-// AttachPlan makes m apply pins, imports and blocks. Call it before the first request.
-func (m *Mirror) AttachPlan(p Plan) { m.plan, m.names.plan = p, p }
+// AttachPolicy makes m apply pins, imports and blocks. Call it before the first request.
+func (m *Mirror) AttachPolicy(p Policy) { m.policy, m.names.policy = p, p }
 
 func longestTimeout(cfg Config) (longest time.Duration) {
 	for _, u := range cfg.Upstreams {

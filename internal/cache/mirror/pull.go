@@ -45,11 +45,11 @@ func (m *Mirror) Allow(ctx context.Context, r auth.Request) error {
 	switch {
 	case target.Manifest != (oci.Reference{}):
 		ref := m.followPin(ctx, repo, target.Manifest)
-		return m.route(ctx, manifestKey(repo, ref, target.Accept)).allow(ctx, r.Caller)
+		return m.backendFor(ctx, manifestKey(repo, ref, target.Accept)).allow(ctx, r.Caller)
 	case target.Blob.IsZero(), m.served.isNamedByOpenManifest(repo, target.Blob):
 		return nil
 	}
-	return m.route(ctx, blobKey(repo, target.Blob)).allow(ctx, r.Caller)
+	return m.backendFor(ctx, blobKey(repo, target.Blob)).allow(ctx, r.Caller)
 }
 
 // KnownPublic reports whether this host's clients have pulled from repo since the node started, and only public
@@ -65,11 +65,11 @@ func (m *Mirror) KnownPublic(repo oci.Repository) bool {
 func (m *Mirror) Manifest(
 	ctx context.Context, repo oci.Repository, ref oci.Reference, accept []string, headOnly bool,
 ) (Manifest, error) {
-	if ref.Tag == "" { // a tag waits for the plan anyway
-		m.plan.AwaitPlan(ctx)
+	if ref.Tag == "" { // a tag waits for the policy anyway
+		m.policy.AwaitPlan(ctx)
 	}
 	pinned := m.followPin(ctx, repo, ref)
-	src := m.route(ctx, manifestKey(repo, pinned, accept))
+	src := m.backendFor(ctx, manifestKey(repo, pinned, accept))
 	out, err := src.manifest(ctx, headOnly)
 	m.reportFailure(ctx, src.repository(), pinned.Digest, err)
 	if blocked := m.CheckBlocked(repo, cmp.Or(ref.Digest, out.Digest)); blocked != nil {
@@ -90,7 +90,7 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 		return nil, err
 	}
 	start := time.Now()
-	src := m.route(ctx, blobKey(repo, d))
+	src := m.backendFor(ctx, blobKey(repo, d))
 	b, err := src.blob(ctx, ranged)
 	if err != nil {
 		m.reportFailure(ctx, src.repository(), d, err)
@@ -222,7 +222,7 @@ func (m *Mirror) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest
 	if err := m.CheckBlocked(repo, d); err != nil {
 		return 0, err
 	}
-	return m.route(ctx, blobKey(repo, d)).statBlob(ctx)
+	return m.backendFor(ctx, blobKey(repo, d)).statBlob(ctx)
 }
 
 // A Page is a page of tags, or the index of all referrers, as the upstream gave it.
@@ -237,7 +237,7 @@ type Page struct {
 // With n = 0 the upstream chooses the size.
 func (m *Mirror) Tags(ctx context.Context, repo oci.Repository, n int, last string) (Page, error) {
 	k := cacheKey{kind: tracker.ListTags, repo: repo, n: n, last: last}
-	if m.plan.HasImports(ctx, repo, false) {
+	if m.policy.HasImports(ctx, repo, false) {
 		return m.tagsWithImports(ctx, k)
 	}
 	return m.list(ctx, k)
@@ -247,7 +247,7 @@ func (m *Mirror) Tags(ctx context.Context, repo oci.Repository, n int, last stri
 // than "" leaves out all others if the upstream can filter. In an outage, a manifest whose list the farm has never seen
 // has an empty, stale list.
 func (m *Mirror) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) (Page, error) {
-	return m.route(ctx, referrersKey(repo, d, artifactType)).referrers(ctx)
+	return m.backendFor(ctx, referrersKey(repo, d, artifactType)).referrers(ctx)
 }
 
 // noReferrers returns the substitute for a list that is unavailable, because Docker 29 fails a pull without one. It is

@@ -73,7 +73,7 @@ func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r rights) (ent
 func (n *resolver) isInconclusive(ctx context.Context, k cacheKey, err error) bool {
 	switch {
 	case isForbidden(k, err):
-		return k.isRepoLink() && n.plan.IsPinned(k.repo, k.ref.Digest)
+		return k.isRepoLink() && n.policy.IsPinned(k.repo, k.ref.Digest)
 	case isMissing(err):
 		return n.isKept(k)
 	case isRefused(err) && n.refusesTheFarm(ctx, k, err):
@@ -85,7 +85,7 @@ func (n *resolver) isInconclusive(ctx context.Context, k cacheKey, err error) bo
 
 // isKept reports whether k is a part of an image that the farm keeps, even after the upstream has deleted it.
 func (n *resolver) isKept(k cacheKey) bool {
-	return k.isRepoLink() && n.plan.Keeps(k.repo, k.ref.Digest)
+	return k.isRepoLink() && n.policy.Keeps(k.repo, k.ref.Digest)
 }
 
 // refusesTheFarm reports whether every client could read k, and the upstream refuses the farm's login or everybody.
@@ -140,7 +140,7 @@ func (n *resolver) noteRefusal(k cacheKey, r rights, err error) {
 		gone := goneEntry(forbidden, now)
 		n.cache.set(k, gone)
 		n.cache.set(manifestKey(k.repo, k.ref, nil), gone)
-		if !before.Digest.IsZero() && !n.plan.IsPinned(k.repo, before.Digest) {
+		if !before.Digest.IsZero() && !n.policy.IsPinned(k.repo, before.Digest) {
 			n.cache.set(digestKey(k.repo, before.Digest), gone)
 		}
 	case !oci.IsRejection(err):

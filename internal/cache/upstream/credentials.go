@@ -37,10 +37,10 @@ func (s Secret) LogValue() slog.Value { return slog.StringValue(s.String()) }
 // MarshalText returns String, so that a printed configuration shows no password.
 func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// A Source supplies credentials, for example from a file or a program. It is called again after some minutes, or when
-// the credentials have expired or were refused. It must return when ctx ends, and be safe for concurrent use. Its
-// errors must not contain secrets or the output of programs.
-type Source interface {
+// A CredentialSource supplies credentials, for example from a file or a program. It is called again after some minutes,
+// or when the credentials have expired or were refused. It must return when ctx ends, and be safe for concurrent use.
+// Its errors must not contain secrets or the output of programs.
+type CredentialSource interface {
 	Credentials(ctx context.Context) (Credentials, error)
 }
 
@@ -56,7 +56,7 @@ type Credentials struct {
 	Expires time.Time
 }
 
-// Credentials returns c, so that fixed credentials are a Source.
+// Credentials returns c, so that fixed credentials are a CredentialSource.
 func (c Credentials) Credentials(context.Context) (Credentials, error) { return c, nil }
 
 // String returns "anonymous" or the user name. It contains no secret.
@@ -93,7 +93,7 @@ func (c Credentials) validate() error {
 // Rule selects the farm's credentials for the repositories that match a pattern.
 type Rule struct {
 	Match  auth.Pattern
-	Source Source
+	Source CredentialSource
 }
 
 const (
@@ -102,10 +102,10 @@ const (
 	sourceTimeout     = 15 * time.Second // of one call
 )
 
-// cachedSource caches the result of a Source. It caches errors too, so that a broken helper program is not started for
-// each request. A nil cachedSource is anonymous.
+// cachedSource caches the result of a CredentialSource. It caches errors too, so that a broken helper program is not
+// started for each request. A nil cachedSource is anonymous.
 type cachedSource struct {
-	source Source
+	source CredentialSource
 	flight singleflight.Group
 	last   atomic.Pointer[sourceResult]
 }
@@ -172,9 +172,9 @@ func (m *cachedSource) expire() {
 // maxCredentialFile limits the bytes that are read from a file with credentials.
 const maxCredentialFile = 1 << 20
 
-// PasswordFile returns a Source with a fixed user name. The password or access token is the content of the file at
-// path without surrounding white space.
-func PasswordFile(user, path string) Source { return passwordFileSource{user, path} }
+// PasswordFile returns a CredentialSource with a fixed user name. The password or access token is the content of the
+// file at path without surrounding white space.
+func PasswordFile(user, path string) CredentialSource { return passwordFileSource{user, path} }
 
 type passwordFileSource struct{ user, path string }
 

@@ -11,14 +11,14 @@ import (
 	"strings"
 )
 
-// DockerConfig returns a Source that reads the credentials for host from the Docker configuration file at path
-// (config.json, or podman's auth.json). If the file names a credential helper for host, the Source runs it. Docker
-// Hub's host in these files is "https://index.docker.io/v1/".
+// DockerConfig returns a CredentialSource that reads the credentials for host from the Docker configuration file at
+// path (config.json, or podman's auth.json). If the file names a credential helper for host, the CredentialSource runs
+// it. Docker Hub's host in these files is "https://index.docker.io/v1/".
 //
 // It does not use oras-go's credentials package, which applies an entry for one path on a host to the whole host, and
 // runs helpers unsafely for a node: they inherit the environment, which may hold the farm's token, and their output
 // ends up in errors.
-func DockerConfig(path, host string) Source { return dockerConfigSource{path, host} }
+func DockerConfig(path, host string) CredentialSource { return dockerConfigSource{path, host} }
 
 type dockerConfigSource struct{ path, host string }
 

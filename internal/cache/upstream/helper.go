@@ -22,8 +22,9 @@ const (
 	tokenUser = "<token>"
 )
 
-// Helper returns a Source that runs the Docker credential helper docker-credential-NAME from $PATH, such as ecr-login.
-func Helper(name, host string) Source { return helperSource{name, host} }
+// Helper returns a CredentialSource that runs the Docker credential helper docker-credential-NAME from $PATH, such as
+// ecr-login.
+func Helper(name, host string) CredentialSource { return helperSource{name, host} }
 
 type helperSource struct{ name, host string }
 
@@ -59,11 +60,11 @@ func isHelperName(name string) bool {
 	return regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`).MatchString(name)
 }
 
-// Exec returns a Source that runs a program for at most 10 s. The program prints JSON, for example
+// Exec returns a CredentialSource that runs a program for at most 10 s. The program prints JSON, for example
 // {"username":"robot","password":"…","expiry":"2026-01-02T15:04:05Z"}, or a token: as JSON {"token":"…"} or as
 // plain text. expiry is optional. A token is the password of user, or a Bearer token for the registry when user is
 // "".
-func Exec(user string, argv ...string) Source { return execSource{user, argv} }
+func Exec(user string, argv ...string) CredentialSource { return execSource{user, argv} }
 
 type execSource struct {
 	user string

@@ -50,15 +50,15 @@ func TestEachSourceReturnsItsCredentials(t *testing.T) {
 		echo '{"ServerURL":"registry.test","Username":"ann","Secret":"`+password+`"}'`)
 	script(t, bin, "docker-credential-identity", `echo '{"Username":"<token>","Secret":"refresh"}'`)
 	script(t, bin, "docker-credential-empty", `echo 'credentials not found in native keychain'; exit 1`)
-	config := func(text string) upstream.Source {
+	config := func(text string) upstream.CredentialSource {
 		return upstream.DockerConfig(write(t, "config.json", text), "registry.test")
 	}
-	hubConfig := func(key string) upstream.Source {
+	hubConfig := func(key string) upstream.CredentialSource {
 		return upstream.DockerConfig(write(t, "config.json", `{"auths":{"`+key+`":{"auth":"`+auth+`"}}}`),
 			"https://index.docker.io/v1/")
 	}
 	for name, row := range map[string]struct {
-		source upstream.Source
+		source upstream.CredentialSource
 		want   upstream.Credentials
 	}{
 		"password file":    {upstream.PasswordFile("ann", write(t, "p", password+"\n")), ann},
@@ -111,7 +111,7 @@ func TestErrorsOfSourcesContainTheSourceAndNoSecret(t *testing.T) {
 	script(t, bin, "docker-credential-empty", `echo '{}'`)
 	script(t, bin, "docker-credential-endless", `while :; do echo `+password+password+password+password+`; done`)
 	for name, row := range map[string]struct {
-		source upstream.Source
+		source upstream.CredentialSource
 		want   string
 	}{
 		"no file":              {upstream.PasswordFile("ann", "/nowhere/secret"), "/nowhere/secret"},
@@ -214,7 +214,7 @@ func TestAFailingSourceIsUnavailableAndNotUnauthorized(t *testing.T) {
 }
 
 // guarded is a registry in a bubble that wants Basic credentials, whose password changes.
-func guarded(t *testing.T, source upstream.Source, now *string) (c *upstream.Client, refusals *atomic.Int64) {
+func guarded(t *testing.T, source upstream.CredentialSource, now *string) (c *upstream.Client, refusals *atomic.Int64) {
 	t.Helper()
 	refusals = new(atomic.Int64)
 	p := &pipes{serve: func(q *http.Request, conn net.Conn) bool {

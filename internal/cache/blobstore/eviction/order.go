@@ -18,7 +18,7 @@ type Candidate struct {
 	Manifest bool  // a manifest or an index
 	Version  any   // identifies the blob's version at the call of Candidates; a changed blob is not deleted
 
-	source Source
+	pool Pool
 }
 
 // compare returns a negative number when a should be evicted before b. The least recently used blob goes first. Among
@@ -41,11 +41,11 @@ func compare(a, b Candidate) int {
 // keep, which may be zero, and the blobs protected by Keep.
 func (s *Space) candidates(keep oci.Digest) []Candidate {
 	var all []Candidate
-	for _, source := range s.sources {
-		for _, c := range source.Candidates() {
+	for _, pool := range s.pools {
+		for _, c := range pool.Candidates() {
 			excluded := !keep.IsZero() && c.Digest == keep
 			if !excluded && !s.isKept(c.Digest) {
-				c.source = source
+				c.pool = pool
 				all = append(all, c)
 			}
 		}

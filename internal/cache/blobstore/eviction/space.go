@@ -50,7 +50,7 @@ type Config struct {
 	Wake    func() // called when Evict should run soon; must not block
 }
 
-// A Usage is the disk space of one Source in bytes.
+// A Usage is the disk space of one Pool in bytes.
 type Usage struct {
 	Cached   int64 // of cached blobs; arriving blobs count with their full size
 	Oversize int64 // part of Cached in blobs that are larger than the cache
@@ -58,8 +58,8 @@ type Usage struct {
 	Promised int64 // part of Cached and Hosted that is not written yet
 }
 
-// A Source is a part of the store that has blobs on disk. Its methods are called without locks.
-type Source interface {
+// A Pool is a part of the store that has blobs on disk. Its methods are called without locks.
+type Pool interface {
 	DiskUsage() Usage
 	// Candidates returns the blobs that may be deleted, in any order. Hosted blobs are not among them.
 	Candidates() []Candidate
@@ -70,16 +70,16 @@ type Source interface {
 
 // A Space accounts for disk space and frees it.
 type Space struct {
-	cfg     Config
-	log     *slog.Logger
-	sources []Source
+	cfg   Config
+	log   *slog.Logger
+	pools []Pool
 
 	kept atomic.Pointer[map[oci.Digest]int64] // see Keep
 
 	lastOversize atomic.Pointer[sample] // see LastOversize
 	stuck        atomic.Pointer[sample] // the cache, when Evict has last left it above the high mark; or nil
 
-	cached, oversize, hosted atomic.Int64 // bytes that are reserved and that no source counts yet
+	cached, oversize, hosted atomic.Int64 // bytes that are reserved and that no pool counts yet
 	evicted                  atomic.Int64 // blobs
 }
 
@@ -89,19 +89,19 @@ type sample struct {
 	at   time.Time
 }
 
-// New returns a Space without sources.
+// New returns a Space without pools.
 func New(cfg Config, log *slog.Logger) *Space { return &Space{cfg: cfg, log: log} }
 
-// Add adds sources. It must be called before all other methods.
-func (s *Space) Add(sources ...Source) { s.sources = append(s.sources, sources...) }
+// Add adds pools. It must be called before all other methods.
+func (s *Space) Add(pools ...Pool) { s.pools = append(s.pools, pools...) }
 
 // Evicted returns how many blobs were deleted since New.
 func (s *Space) Evicted() int64 { return s.evicted.Load() }
 
-// usage returns the sum of the disk space of all sources.
+// usage returns the sum of the disk space of all pools.
 func (s *Space) usage() (sum Usage) {
-	for _, source := range s.sources {
-		u := source.DiskUsage()
+	for _, pool := range s.pools {
+		u := pool.DiskUsage()
 		sum.Cached += u.Cached
 		sum.Oversize += u.Oversize
 		sum.Hosted += u.Hosted
@@ -183,7 +183,7 @@ func (s *Space) Capacity() int64 {
 func (s *Space) Full() bool { return s.excess(1) > 0 }
 
 // Reserve reserves need bytes for cached blobs, and evicts blobs other than keep if there is no
-// space. The caller calls release once a source counts the bytes; after an error, release does
+// space. The caller calls release once a pool counts the bytes; after an error, release does
 // nothing. The caller must not hold the lock of any blob.
 //
 // Reserve fails only when the disk is too full. Blobs that exceed Config.MaxCached are evicted after they have arrived.
@@ -387,7 +387,7 @@ func (s *Space) evict(c Candidate) bool {
 	if s.isKept(c.Digest) {
 		return false
 	}
-	deleted, err := c.source.Evict(c)
+	deleted, err := c.pool.Evict(c)
 	if err != nil {
 		s.log.Error("cannot evict a blob", slog.String("digest", c.Digest.String()), slog.Any("error", err))
 	}

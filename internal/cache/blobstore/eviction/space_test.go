@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 )
 
-// blobs is a Source in memory. Its keys are the contents from which the digests are made.
+// blobs is a Pool in memory. Its keys are the contents from which the digests are made.
 type blobs map[string]eviction.Candidate
 
 func digest(name string) oci.Digest { return oci.FromBytes(oci.SHA256, []byte(name)) }

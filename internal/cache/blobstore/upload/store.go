@@ -343,14 +343,14 @@ func newID() string {
 	return fmt.Sprintf("%x-%x-%x-%x-%x", b[:4], b[4:6], b[6:8], b[8:10], b[10:])
 }
 
-// DiskUsage implements eviction.Source.
+// DiskUsage implements eviction.Pool.
 func (us *Store) DiskUsage() eviction.Usage {
 	_, written, reserved := us.Total()
 	return eviction.Usage{Hosted: reserved, Promised: reserved - written}
 }
 
-// Candidates implements eviction.Source. Uploads are never evicted.
+// Candidates implements eviction.Pool. Uploads are never evicted.
 func (us *Store) Candidates() []eviction.Candidate { return nil }
 
-// Evict implements eviction.Source.
+// Evict implements eviction.Pool.
 func (us *Store) Evict(eviction.Candidate) (bool, error) { return false, nil }

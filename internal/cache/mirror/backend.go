@@ -9,14 +9,14 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// A source serves one tag, manifest, blob or list. It is an upstreamSource, a hostedSource or an importSource. Each
-// request calls route once to choose it, so the code below that call never has to tell them apart.
-type source interface {
-	imageSource
+// A backend serves one tag, manifest, blob or list. It is an upstreamBackend, a hostedBackend or an importBackend. Each
+// request calls backendFor once to choose it, so the code below that call never has to tell them apart.
+type backend interface {
+	imageBackend
 
 	// repository returns the repository that has the content. For an import, that is not the one the client named.
 	repository() oci.Repository
-	// The other methods are the steps of the Mirror methods with the same names that depend on the source.
+	// The other methods are the steps of the Mirror methods with the same names that depend on the backend.
 	allow(ctx context.Context, caller auth.Caller) error
 	manifest(ctx context.Context, headOnly bool) (Manifest, error)
 	blob(ctx context.Context, ranged bool) (Blob, error)
@@ -24,7 +24,7 @@ type source interface {
 	referrers(ctx context.Context) (Page, error)
 }
 
-// A target is the content that a source serves.
+// A target is the content that a backend serves.
 type target struct {
 	m *Mirror
 	cacheKey
@@ -36,24 +36,25 @@ func (t target) want(size int64) transfer.Want {
 	return transfer.Want{Repository: t.repo, Digest: t.ref.Digest, Size: size}
 }
 
-// route decides which source serves k: the catalog for a hosted name or an imported image, and otherwise the upstream.
-// Within one client request it repeats its first result, so that the read uses the source that Allow has checked.
-func (m *Mirror) route(ctx context.Context, k cacheKey) source {
+// backendFor decides which backend serves k: the catalog for a hosted name or an imported image, and otherwise the
+// upstream. Within one client request it repeats its first result, so that the read uses the backend that Allow has
+// checked.
+func (m *Mirror) backendFor(ctx context.Context, k cacheKey) backend {
 	if m.cfg.IsHosted(k.repo) {
-		return hostedSource{target{m, k}}
+		return hostedBackend{target{m, k}}
 	}
 	request := requestOf(ctx)
 	if request.routed == k {
-		return request.source
+		return request.backend
 	}
-	request.routed, request.source = k, upstreamSource{target{m, k}}
-	if m.plan.HasImports(ctx, k.repo, k.kind == tracker.GetManifest) {
+	request.routed, request.backend = k, upstreamBackend{target{m, k}}
+	if m.policy.HasImports(ctx, k.repo, k.kind == tracker.GetManifest) {
 		k.repo = oci.ImportRepository(m.cfg.HostedPrefix, k.repo)
-		if imported := (importSource{hostedSource{target{m, k}}}); imported.exists(ctx) {
-			request.source = imported
+		if imported := (importBackend{hostedBackend{target{m, k}}}); imported.exists(ctx) {
+			request.backend = imported
 		}
 	}
-	return request.source
+	return request.backend
 }
 
 // followPin returns the pinned digest when ref is a pinned tag, and ref otherwise. Within one client request it repeats
@@ -66,7 +67,7 @@ func (m *Mirror) followPin(ctx context.Context, repo oci.Repository, ref oci.Ref
 	if r.followed != (oci.Reference{}) {
 		return r.followed
 	}
-	if d, ok := m.plan.Pinned(ctx, repo, ref.Tag); ok {
+	if d, ok := m.policy.Pinned(ctx, repo, ref.Tag); ok {
 		ref = oci.Reference{Digest: d}
 	}
 	r.followed = ref
@@ -77,8 +78,8 @@ func (m *Mirror) followPin(ctx context.Context, repo oci.Repository, ref oci.Ref
 type clientRequest struct {
 	followed oci.Reference // the result of followPin; zero before the first call
 
-	routed cacheKey // zero before the first call of route
-	source source   // serves routed
+	routed  cacheKey // zero before the first call of backendFor
+	backend backend  // serves routed
 
 	allowed cacheKey // zero until Allow has succeeded
 	entry   entry    // for allowed

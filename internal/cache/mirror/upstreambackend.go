@@ -13,11 +13,11 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// An upstreamSource serves content of a registry outside the farm. Every read for a client goes through authorize.
-type upstreamSource struct{ target }
+// An upstreamBackend serves content of a registry outside the farm. Every read for a client goes through authorize.
+type upstreamBackend struct{ target }
 
 // allow authorizes the caller, and saves the entry in the client request for the read that follows.
-func (s upstreamSource) allow(ctx context.Context, caller auth.Caller) error {
+func (s upstreamBackend) allow(ctx context.Context, caller auth.Caller) error {
 	e, err := s.m.access.authorize(ctx, caller, s.cacheKey)
 	if err != nil {
 		s.m.reportFailure(ctx, s.repo, s.ref.Digest, err)
@@ -28,7 +28,7 @@ func (s upstreamSource) allow(ctx context.Context, caller auth.Caller) error {
 	return nil
 }
 
-func (s upstreamSource) manifest(ctx context.Context, headOnly bool) (Manifest, error) {
+func (s upstreamBackend) manifest(ctx context.Context, headOnly bool) (Manifest, error) {
 	e, err := s.m.access.authorized(ctx, s.cacheKey)
 	if err != nil {
 		return Manifest{}, err
@@ -54,7 +54,7 @@ func (s upstreamSource) manifest(ctx context.Context, headOnly bool) (Manifest, 
 
 // manifestOfTag returns the manifest that a tag's entry points to. A client that may read the tag may also read that
 // manifest.
-func (s upstreamSource) manifestOfTag(ctx context.Context, tag entry) (entry, error) {
+func (s upstreamBackend) manifestOfTag(ctx context.Context, tag entry) (entry, error) {
 	k := digestKey(s.repo, tag.Digest)
 	if e, ok := s.m.names.withStoredBody(k, tag); ok && e.MediaType != "" {
 		return e, nil
@@ -69,7 +69,7 @@ func (s upstreamSource) manifestOfTag(ctx context.Context, tag entry) (entry, er
 	return e, err
 }
 
-func (s upstreamSource) blob(ctx context.Context, ranged bool) (Blob, error) {
+func (s upstreamBackend) blob(ctx context.Context, ranged bool) (Blob, error) {
 	m, repo, d := s.m, s.repo, s.ref.Digest
 	want := s.want(m.served.sizeOf(repo, d))
 	want.Anonymous = m.access.isAnonymous(ctx, repo)
@@ -100,7 +100,7 @@ func (s upstreamSource) blob(ctx context.Context, ranged bool) (Blob, error) {
 
 // openChecked opens a whole blob that the client may read. One that was public may since have become private and been
 // evicted, in which case only the client's own login gets it again.
-func (s upstreamSource) openChecked(ctx context.Context, want transfer.Want) (Blob, error) {
+func (s upstreamBackend) openChecked(ctx context.Context, want transfer.Want) (Blob, error) {
 	b, err := s.m.openWhole(ctx, want)
 	if !want.Anonymous || !needsLogin(ctx, err) {
 		return b, err
@@ -123,7 +123,7 @@ func needsLogin(ctx context.Context, err error) bool {
 // openBeforeCheck opens a layer of a manifest that everybody may read, and checks access only when its first piece has
 // arrived. By then the blob's owner has learned the repository link from its download, so the check costs no upstream
 // request if that owner is a server.
-func (s upstreamSource) openBeforeCheck(ctx context.Context, want transfer.Want) (Blob, error) {
+func (s upstreamBackend) openBeforeCheck(ctx context.Context, want transfer.Want) (Blob, error) {
 	b, err := s.m.openArriving(ctx, want)
 	if err != nil {
 		return nil, err
@@ -136,7 +136,7 @@ func (s upstreamSource) openBeforeCheck(ctx context.Context, want transfer.Want)
 	return b, nil
 }
 
-func (s upstreamSource) statBlob(ctx context.Context) (int64, error) {
+func (s upstreamBackend) statBlob(ctx context.Context) (int64, error) {
 	repoLink, err := s.m.access.authorized(ctx, s.cacheKey)
 	if err != nil {
 		return 0, err
@@ -146,7 +146,7 @@ func (s upstreamSource) statBlob(ctx context.Context) (int64, error) {
 
 // checkSize returns the size of a blob in bytes. announced is the size according to the upstream, or -1. Upstreams and
 // manifests can both be wrong. If they disagree, or neither gives a size, checkSize fetches the whole blob.
-func (s upstreamSource) checkSize(ctx context.Context, announced int64) (int64, error) {
+func (s upstreamBackend) checkSize(ctx context.Context, announced int64) (int64, error) {
 	if info, err := s.m.store.Stat(s.ref.Digest); err == nil {
 		return info.Size, nil
 	}
@@ -172,7 +172,7 @@ func (s upstreamSource) checkSize(ctx context.Context, announced int64) (int64, 
 	return h.Size(ctx)
 }
 
-func (s upstreamSource) referrers(ctx context.Context) (Page, error) {
+func (s upstreamBackend) referrers(ctx context.Context) (Page, error) {
 	waiting, cancel := context.WithTimeoutCause(ctx, timing.ReferrersWait, errSlow)
 	defer cancel()
 	page, err := s.m.list(waiting, s.cacheKey)
@@ -186,9 +186,9 @@ func (s upstreamSource) referrers(ctx context.Context) (Page, error) {
 	return s.m.noReferrers(), nil
 }
 
-// The remaining methods implement imageSource.
+// The remaining methods implement imageBackend.
 
-func (s upstreamSource) isPublic(ctx context.Context) bool {
+func (s upstreamBackend) isPublic(ctx context.Context) bool {
 	if _, err := s.m.upstreams.client(s.repo); err != nil {
 		return false
 	}
@@ -196,7 +196,7 @@ func (s upstreamSource) isPublic(ctx context.Context) bool {
 	return err == nil
 }
 
-func (s upstreamSource) currentDigest(ctx context.Context) (oci.Digest, error) {
+func (s upstreamBackend) currentDigest(ctx context.Context) (oci.Digest, error) {
 	client, err := s.m.upstreams.client(s.repo)
 	if err != nil {
 		return oci.Digest{}, err
@@ -208,7 +208,7 @@ func (s upstreamSource) currentDigest(ctx context.Context) (oci.Digest, error) {
 	return d.Digest, explainRefusal(s.repo, err)
 }
 
-func (s upstreamSource) allowFarm(ctx context.Context) error {
+func (s upstreamBackend) allowFarm(ctx context.Context) error {
 	client, err := s.m.upstreams.client(s.repo)
 	if err != nil {
 		return err
@@ -228,7 +228,7 @@ func (s upstreamSource) allowFarm(ctx context.Context) error {
 	return nil
 }
 
-func (s upstreamSource) allowPeer(ctx context.Context) error {
+func (s upstreamBackend) allowPeer(ctx context.Context) error {
 	_, err := s.m.names.lookUp(ctx, s.cacheKey, withoutCredentials)
 	if err != nil && !s.m.names.wasConfirmed(ctx, s.cacheKey) {
 		return err
@@ -236,12 +236,12 @@ func (s upstreamSource) allowPeer(ctx context.Context) error {
 	return nil
 }
 
-func (s upstreamSource) readManifest(ctx context.Context) (Manifest, error) {
+func (s upstreamBackend) readManifest(ctx context.Context) (Manifest, error) {
 	e, err := s.m.names.lookUp(ctx, s.cacheKey, withCredentials)
 	return Manifest{MediaType: e.MediaType, Raw: e.Body}, err
 }
 
-func (s upstreamSource) blobSize(ctx context.Context) (int64, error) {
+func (s upstreamBackend) blobSize(ctx context.Context) (int64, error) {
 	if info, err := s.m.store.Stat(s.ref.Digest); err == nil {
 		return info.Size, nil
 	}
@@ -249,12 +249,12 @@ func (s upstreamSource) blobSize(ctx context.Context) (int64, error) {
 	return repoLink.Size, err
 }
 
-func (s upstreamSource) confirmRepoLink(ctx context.Context) error {
+func (s upstreamBackend) confirmRepoLink(ctx context.Context) error {
 	_, err := s.m.names.lookUp(ctx, s.cacheKey, withCredentials)
 	return err
 }
 
-func (s upstreamSource) wantBlob(_ context.Context, inManifest int64) (transfer.Want, error) {
+func (s upstreamBackend) wantBlob(_ context.Context, inManifest int64) (transfer.Want, error) {
 	return s.want(inManifest), nil
 }
 

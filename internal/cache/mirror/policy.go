@@ -8,8 +8,8 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 )
 
-// A Plan is what operators have decided about images.
-type Plan interface {
+// A Policy is what operators have decided about images.
+type Policy interface {
 	Pins
 	Imports
 	Blocks
@@ -42,22 +42,22 @@ type Imports interface {
 	HasImports(ctx context.Context, repo oci.Repository, patient bool) bool
 }
 
-// emptyPlan pins, blocks and imports nothing.
-type emptyPlan struct{}
+// emptyPolicy pins, blocks and imports nothing.
+type emptyPolicy struct{}
 
-func (emptyPlan) Pinned(context.Context, oci.Repository, string) (oci.Digest, bool) {
+func (emptyPolicy) Pinned(context.Context, oci.Repository, string) (oci.Digest, bool) {
 	return oci.Digest{}, false
 }
-func (emptyPlan) Keeps(oci.Repository, oci.Digest) bool                 { return false }
-func (emptyPlan) IsPinned(oci.Repository, oci.Digest) bool              { return false }
-func (emptyPlan) PullFailed(oci.Repository, oci.Digest, error)          {}
-func (emptyPlan) CheckBlocked(oci.Repository, oci.Digest) error         { return nil }
-func (emptyPlan) AwaitPlan(context.Context)                             {}
-func (emptyPlan) HasImports(context.Context, oci.Repository, bool) bool { return false }
+func (emptyPolicy) Keeps(oci.Repository, oci.Digest) bool                 { return false }
+func (emptyPolicy) IsPinned(oci.Repository, oci.Digest) bool              { return false }
+func (emptyPolicy) PullFailed(oci.Repository, oci.Digest, error)          {}
+func (emptyPolicy) CheckBlocked(oci.Repository, oci.Digest) error         { return nil }
+func (emptyPolicy) AwaitPlan(context.Context)                             {}
+func (emptyPolicy) HasImports(context.Context, oci.Repository, bool) bool { return false }
 
 // CheckBlocked calls Blocks.CheckBlocked. The methods that read content call it themselves.
 func (m *Mirror) CheckBlocked(repo oci.Repository, d oci.Digest) error {
-	return m.plan.CheckBlocked(repo, d)
+	return m.policy.CheckBlocked(repo, d)
 }
 
 // reportFailure tells Pins that the pull of d failed with err, unless err is nil or the client caused it.
@@ -74,5 +74,5 @@ func (m *Mirror) reportFailure(ctx context.Context, repo oci.Repository, d oci.D
 	if name, isImport := oci.ImportedAt(repo.Path); isImport && m.cfg.IsHosted(repo) {
 		repo = name // pins use the name that clients pull
 	}
-	m.plan.PullFailed(repo, d, err)
+	m.policy.PullFailed(repo, d, err)
 }

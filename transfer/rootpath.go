@@ -12,9 +12,9 @@ import (
 // maxWaits limits the chain of waiting nodes that a node reports.
 const maxWaits = 16
 
-// A route is a node's view of its path to the root of a swarm. The root is the node that reads the upstream or has the
-// whole blob.
-type route struct {
+// A rootPath is a node's view of its path to the root of a swarm. The root is the node that reads the upstream or has
+// the whole blob.
+type rootPath struct {
 	self string
 
 	mu         sync.Mutex
@@ -33,7 +33,7 @@ type parent struct {
 	leave context.CancelCauseFunc // ends the registration with an error for tracker.RunSearch
 	more  chan struct{}           // has a value when this node needs more neighbours
 
-	// The route's lock guards these.
+	// The rootPath's lock guards these.
 	waits []string // the nodes that the parent waits for, the nearest first
 	pace  pace
 }
@@ -52,14 +52,14 @@ type handover struct {
 }
 
 // add records a registration until remove is called.
-func (r *route) add(p *parent) {
+func (r *rootPath) add(p *parent) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.parents = append(r.parents, p)
 	r.broadcast()
 }
 
-func (r *route) remove(p *parent) {
+func (r *rootPath) remove(p *parent) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.parents = slices.DeleteFunc(r.parents, func(other *parent) bool { return other == p })
@@ -67,7 +67,7 @@ func (r *route) remove(p *parent) {
 }
 
 // leave ends the registration with a node, and reports whether there was one.
-func (r *route) leave(id string, why error) bool {
+func (r *rootPath) leave(id string, why error) bool {
 	p := r.find(id)
 	if p == nil {
 		return false
@@ -78,7 +78,7 @@ func (r *route) leave(id string, why error) bool {
 }
 
 // find returns the registration with a node, or nil.
-func (r *route) find(id string) *parent {
+func (r *rootPath) find(id string) *parent {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if i := slices.IndexFunc(r.parents, func(p *parent) bool { return p.id == id }); i >= 0 {
@@ -88,7 +88,7 @@ func (r *route) find(id string) *parent {
 }
 
 // chain returns the newest parent and the nodes that it waits for, up to the root, and the pace of that path.
-func (r *route) chain() (ids []string, _ pace) {
+func (r *rootPath) chain() (ids []string, _ pace) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.parents) == 0 {
@@ -100,7 +100,7 @@ func (r *route) chain() (ids []string, _ pace) {
 }
 
 // parent returns the node that this one has registered with last, or "" for none.
-func (r *route) parent() string {
+func (r *rootPath) parent() string {
 	if ids, _ := r.chain(); len(ids) > 0 {
 		return ids[0]
 	}
@@ -110,7 +110,7 @@ func (r *route) parent() string {
 // noteChain records what a parent reports about the path to the root. While rings differ, nodes may wait for each other
 // in a cycle. noteChain reports whether this node is in such a cycle and must break it: the one with the lowest id
 // does.
-func (r *route) noteChain(p *parent, waits []string, current pace) (breaksCycle bool) {
+func (r *rootPath) noteChain(p *parent, waits []string, current pace) (breaksCycle bool) {
 	waits = waits[:min(len(waits), maxWaits)]
 	if i := slices.Index(waits, r.self); i >= 0 {
 		waits = waits[:i+1]
@@ -126,7 +126,7 @@ func (r *route) noteChain(p *parent, waits []string, current pace) (breaksCycle 
 }
 
 // setOwnPace records the pace of this node's download, for its heartbeats.
-func (r *route) setOwnPace(p pace) {
+func (r *rootPath) setOwnPace(p pace) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.own != p {
@@ -135,14 +135,14 @@ func (r *route) setOwnPace(p pace) {
 	}
 }
 
-func (r *route) ownPace() pace {
+func (r *rootPath) ownPace() pace {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.own
 }
 
 // requestNeighbours makes each registration request more neighbours.
-func (r *route) requestNeighbours() {
+func (r *rootPath) requestNeighbours() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, p := range r.parents {
@@ -151,7 +151,7 @@ func (r *route) requestNeighbours() {
 }
 
 // nextChange returns a channel that is closed when the nodes that have registered here are due a heartbeat.
-func (r *route) nextChange() <-chan struct{} {
+func (r *rootPath) nextChange() <-chan struct{} {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.changed == nil {
@@ -161,14 +161,14 @@ func (r *route) nextChange() <-chan struct{} {
 }
 
 // sendHeartbeats closes the channel of nextChange.
-func (r *route) sendHeartbeats() {
+func (r *rootPath) sendHeartbeats() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.broadcast()
 }
 
 // broadcast is sendHeartbeats for a caller that holds mu.
-func (r *route) broadcast() {
+func (r *rootPath) broadcast() {
 	if r.changed != nil {
 		close(r.changed)
 		r.changed = nil
@@ -176,7 +176,7 @@ func (r *route) broadcast() {
 }
 
 // nextHandover returns the handover that the next call of handOver completes.
-func (r *route) nextHandover() *handover {
+func (r *rootPath) nextHandover() *handover {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.handover == nil {
@@ -186,7 +186,7 @@ func (r *route) nextHandover() *handover {
 }
 
 // handOver redirects all nodes that have registered here so far.
-func (r *route) handOver(to string) {
+func (r *rootPath) handOver(to string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.handover != nil {
@@ -197,7 +197,7 @@ func (r *route) handOver(to string) {
 }
 
 // addTried records that the node id has redirected this one, and so does not have the blob.
-func (r *route) addTried(id string) {
+func (r *rootPath) addTried(id string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !slices.Contains(r.tried, id) {
@@ -205,19 +205,19 @@ func (r *route) addTried(id string) {
 	}
 }
 
-func (r *route) triedNodes() []string {
+func (r *rootPath) triedNodes() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Clone(r.tried)
 }
 
-func (r *route) setDelegate(id string) {
+func (r *rootPath) setDelegate(id string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.delegate = id
 }
 
-func (r *route) isDelegate(id string) bool {
+func (r *rootPath) isDelegate(id string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.delegate == id
@@ -225,7 +225,7 @@ func (r *route) isDelegate(id string) bool {
 
 // addNeighbours keeps neighbours until there is a piece list. The first ones stay: in a tree, they come from the whole
 // swarm.
-func (r *route) addNeighbours(ids []string) {
+func (r *rootPath) addNeighbours(ids []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.neighbours) == 0 {
@@ -233,14 +233,14 @@ func (r *route) addNeighbours(ids []string) {
 	}
 }
 
-func (r *route) offeredNeighbours() []string {
+func (r *rootPath) offeredNeighbours() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Clone(r.neighbours)
 }
 
 // takeNeighbours returns the nodes that addNeighbours has kept, once.
-func (r *route) takeNeighbours() []string {
+func (r *rootPath) takeNeighbours() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	ids := r.neighbours
