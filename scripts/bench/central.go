@@ -15,7 +15,7 @@ import (
 const (
 	// centralBytes is small because a cold central cache downloads the image again for each host.
 	centralBytes = 20e6
-	withCentral  = "with distribution 3"
+	withCentral  = "with a central cache"
 )
 
 // A comparison is a site with both a farm and a central pull-through cache.

@@ -219,6 +219,37 @@ func TestSomebodyOnThePathOfAClearLaneSpoilsNoPullAndGetsNobodyBlamed(t *testing
 	}
 }
 
+// P2.
+func TestAWrongPieceOnAClearLaneKeepsThePeerOnTLSForAMinute(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		var hasFlipped atomic.Bool
+		tap := &wiretap{tamper: func(data, _ []byte) []byte {
+			if len(data) > 8<<10 && hasFlipped.CompareAndSwap(false, true) {
+				data[len(data)/2] ^= 1
+			}
+			return data
+		}}
+		f := startTapped(t, tap, false, false)
+		clearBytesOfPull := func(seed uint64) int64 {
+			d := testfarm.PutOwnedBy(t, f, f.Nodes[0], seed, 24*mib)
+			testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes[0])
+			before := tap.clearBytes.Load()
+			testfarm.PullAt(t, testfarm.AppRepo, d, f.Nodes[1])
+			return tap.clearBytes.Load() - before
+		}
+		if clearBytesOfPull(71_000); !hasFlipped.Load() {
+			t.Fatal("no piece has travelled in clear")
+		}
+		if got := clearBytesOfPull(72_000); got >= mib {
+			t.Errorf("%d bytes in clear after a wrong piece; want no piece", got)
+		}
+		time.Sleep(time.Minute)
+		if got := clearBytesOfPull(73_000); got < mib {
+			t.Errorf("%d bytes in clear a minute later; want pieces again", got)
+		}
+	})
+}
+
 func TestMorePiecesAreInFlightOnLinksWithDelay(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const delay = 50 * time.Millisecond
