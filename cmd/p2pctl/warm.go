@@ -187,7 +187,8 @@ func (a *app) refusedWarm(r adminapi.ImageResult, percent float64) error {
 // releaseTimeout limits how long releasing the holds may take, even after Ctrl-C.
 const releaseTimeout = 10 * time.Second
 
-// release ends the temporary pins (holds) and the warms of a failed deployment, and returns the pins that remain.
+// release ends the temporary pins (holds) and the warm-up jobs of a failed deployment, and returns the pins that
+// remain.
 func (a *app) release(ctx context.Context, q imageapi.Request, pins []imageapi.Pin) []imageapi.Pin {
 	isHeld := func(pin imageapi.Pin) bool { return pin.Held }
 	if !q.Hold {

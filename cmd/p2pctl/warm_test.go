@@ -236,10 +236,10 @@ func TestAKeptTagDoesNotFollowToAPlatformThatNoHostHas(t *testing.T) {
 		time.Sleep(3 * time.Minute)
 		r, err := d.Nodes[0].Admin().RunImageCommand(t.Context(), imageapi.List, imageapi.Request{})
 		if err != nil || len(r.Keeps) != 1 {
-			t.Fatalf("the keeps are %v, %v; want one", r.Keeps, err)
+			t.Fatalf("the keep rules are %v, %v; want one", r.Keeps, err)
 		}
 		if k := r.Keeps[0]; k.Digest.String() != d.v1.Digest.String() || !strings.Contains(k.Error, "plan9") {
-			t.Errorf("the keep is %+v; want version 1, and the reason", k)
+			t.Errorf("the keep rule is %+v; want version 1, and the reason", k)
 		}
 	})
 }

@@ -17,9 +17,9 @@ import (
 // The limits of imageapi.Block.Manifests and Repositories, so that a block fits into one setting of the catalog.
 const maxBlockedManifests, maxBlockedRepositories = 400, 20
 
-// Block makes all nodes reject the single image in q.Images, which may be a bare digest. It ends the pins and warms of
-// that image, and returns when all reachable members have stored the block. It works without the upstream. Blocking the
-// same digest again replaces the reason.
+// Block makes all nodes reject the single image in q.Images, which may be a bare digest. It ends the pins and warm-up
+// jobs of that image, and returns when all reachable members have stored the block. It works without the upstream.
+// Blocking the same digest again replaces the reason.
 //
 // With q.KeepPins, Block changes nothing if it would end a pin. The result then has these Pins, and no Blocks.
 func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
@@ -66,7 +66,7 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 }
 
 // repositoriesOf returns the repository of image or, for a bare digest, those in which the farm has it.
-func (o *Operator) repositoriesOf(ctx context.Context, p *plan, image oci.Image) (names []string) {
+func (o *Operator) repositoriesOf(ctx context.Context, p *imagePlan, image oci.Image) (names []string) {
 	if image.Repository != (oci.Repository{}) {
 		return []string{image.Repository.String()}
 	}
@@ -90,7 +90,7 @@ func checkReason(reason string) error {
 
 // beginBlock validates a command that takes one image or a bare digest and runs only on servers. It returns the image
 // and the current plan.
-func (o *Operator) beginBlock(ctx context.Context, q imageapi.Request) (oci.Image, *plan, error) {
+func (o *Operator) beginBlock(ctx context.Context, q imageapi.Request) (oci.Image, *imagePlan, error) {
 	image, err := o.parseOne(ctx, q)
 	if err != nil {
 		return image, nil, err
@@ -104,7 +104,7 @@ func (o *Operator) beginBlock(ctx context.Context, q imageapi.Request) (oci.Imag
 
 // resolveToBlock returns image with the digest that hosts last pulled for its tag, because that is what they run. It
 // queries the upstream only for a tag that the farm does not know.
-func (o *Operator) resolveToBlock(ctx context.Context, p *plan, image oci.Image) (oci.Image, error) {
+func (o *Operator) resolveToBlock(ctx context.Context, p *imagePlan, image oci.Image) (oci.Image, error) {
 	for _, forAll := range []bool{true, false} { // the cached digest may suit only one platform
 		if served, err := o.served(ctx, p, image, forAll); !errors.Is(err, oci.ErrNotFound) {
 			return served, err
@@ -160,9 +160,9 @@ func (o *Operator) readAnywhere(ctx context.Context, image oci.Image) (oci.Manif
 }
 
 // plannedWith returns the pinned and warm images that b blocks, entirely or for one platform. They have no tags.
-func (o *Operator) plannedWith(ctx context.Context, p *plan, b imageapi.Block) (found []oci.Image) {
+func (o *Operator) plannedWith(ctx context.Context, p *imagePlan, b imageapi.Block) (found []oci.Image) {
 	planned := p.pinnedImages()
-	for _, w := range p.Warms {
+	for _, w := range p.WarmupJobs {
 		planned[w.Image.ByDigest()] = true
 	}
 	for image := range planned {
@@ -174,7 +174,7 @@ func (o *Operator) plannedWith(ctx context.Context, p *plan, b imageapi.Block) (
 }
 
 // Unblock lifts the block of the single image in q.Images. A tag stands for the digest that was blocked under that tag.
-// A manifest that a blocked index lists can be unblocked alone. The pins and warms that the block ended are not
+// A manifest that a blocked index lists can be unblocked alone. The pins and warm-up jobs that the block ended are not
 // restored.
 func (o *Operator) Unblock(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	image, p, err := o.beginBlock(ctx, q)

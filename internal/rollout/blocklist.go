@@ -67,7 +67,7 @@ func (l blocklist) covering(image oci.Image) blocklist {
 	return slices.DeleteFunc(slices.Clone(l), func(b imageapi.Block) bool { return !b.Covers(image) })
 }
 
-// decideBlock returns the actions that store b and end the pins and warms of what it covers and of images.
+// decideBlock returns the actions that store b and end the pins and warm-up jobs of what it covers and of images.
 func decideBlock(v catalog.View, b imageapi.Block, images []oci.Image) ([]catalog.Action, error) {
 	if settingBytes(v, state.BlockKeys) > maxBlockBytes {
 		return nil, fmt.Errorf("%w: too many images are blocked", imageapi.ErrRefused)
@@ -83,7 +83,7 @@ func decideBlock(v catalog.View, b imageapi.Block, images []oci.Image) ([]catalo
 			actions = append(actions, catalog.Unpin{Name: pin.Name})
 		}
 	}
-	for _, w := range warmsIn(v, state.WarmKeys) {
+	for _, w := range warmupJobsIn(v, state.WarmKeys) {
 		if isEnded(w.Image) {
 			actions = append(actions, catalog.SetSetting{Key: w.key()})
 		}

@@ -108,16 +108,16 @@ func (d *Dispatcher) Grants(secret string, repo oci.Repository) bool {
 	if subtle.ConstantTimeCompare([]byte(secret), []byte(d.grantFor(repo))) != 1 {
 		return false
 	}
-	return slices.ContainsFunc(d.engineWarms(), func(w warm) bool { return w.Image.Repository == repo })
+	return slices.ContainsFunc(d.engineJobs(), func(w warmupJob) bool { return w.Image.Repository == repo })
 }
 
-// engineWarms returns the warms that require an image in this host's engine, one for each image. Pinned images come
-// first, because a new host needs them most.
-func (d *Dispatcher) engineWarms() []warm {
-	var first, others []warm
+// engineJobs returns the warm-up jobs that require an image in this host's engine, one for each image. Pinned images
+// come first, because a new host needs them most.
+func (d *Dispatcher) engineJobs() []warmupJob {
+	var first, others []warmupJob
 	self, p := d.parts.Members.Self(), d.follower.latest().plan
 	pinned := p.pinnedImages()
-	for _, w := range p.Warms {
+	for _, w := range p.WarmupJobs {
 		switch {
 		case !w.Engine || !w.Hosts.selects(self) || expired(w.Until):
 		case pinned[w.Image.ByDigest()]:
@@ -126,9 +126,9 @@ func (d *Dispatcher) engineWarms() []warm {
 			others = append(others, w)
 		}
 	}
-	warms := slices.Concat(first, others)
+	jobs := slices.Concat(first, others)
 	// The plan is sorted.
-	return slices.CompactFunc(warms, func(a, b warm) bool { return a.Image.ByDigest() == b.Image.ByDigest() })
+	return slices.CompactFunc(jobs, func(a, b warmupJob) bool { return a.Image.ByDigest() == b.Image.ByDigest() })
 }
 
 // orders returns the current orders for p2pengine. The engine's tag follows a pin as long as the pinned digest is
@@ -147,7 +147,7 @@ func (d *Dispatcher) orders() p2pengineapi.Orders {
 			orders.Pins = append(orders.Pins, b.Name.At(b.Digest))
 		}
 	}
-	for _, w := range d.engineWarms() {
+	for _, w := range d.engineJobs() {
 		image := w.Image.ByDigest()
 		order := p2pengineapi.Order{
 			Image: image, Grant: d.grantFor(image.Repository), Pull: d.isPulling(image), Tags: tags[image],
@@ -157,19 +157,21 @@ func (d *Dispatcher) orders() p2pengineapi.Orders {
 		}
 		orders.Images = append(orders.Images, order)
 	}
-	// A repeated warm changes the version too, so that p2pengine checks again whether somebody has removed the image.
+	// A repeated warm-up job changes the version too, so that p2pengine checks again whether somebody has removed the
+	// image.
 	raw, _ := json.Marshal([]any{orders, d.follower.latest().plan.Hash}) //nolint:errchkjson // only strings and numbers
 	orders.Version = fmt.Sprintf("%x", sha256.Sum256(raw))
 	return orders
 }
 
-// missingInEngine returns the warms whose images are in the cache but, according to p2pengine, not yet in the engine.
-func (d *Dispatcher) missingInEngine() []warm {
+// missingInEngine returns the warm-up jobs whose images are in the cache but, according to p2pengine, not yet in the
+// engine.
+func (d *Dispatcher) missingInEngine() []warmupJob {
 	states := d.lastReport().Images
 	if len(states) == 0 {
 		return nil
 	}
-	return slices.DeleteFunc(d.engineWarms(), func(w warm) bool {
+	return slices.DeleteFunc(d.engineJobs(), func(w warmupJob) bool {
 		reported, isReported := states[w.Image.ByDigest()]
 		return !isReported || reported.Present || !d.warmer.cacheState(w.Image).done
 	})
@@ -209,10 +211,10 @@ func (d *Dispatcher) awaitEngineTags(ctx context.Context, images []oci.Image) er
 		return nil
 	}
 	d.changed.await(ctx, tagWait, func() bool { return d.lastReport().Version == d.orders().Version })
-	r, warms := d.lastReport(), d.engineWarms()
+	r, jobs := d.lastReport(), d.engineJobs()
 	var errs []error
 	for _, image := range pinned {
-		mustMove := slices.ContainsFunc(warms, func(w warm) bool { return w.Image.ByDigest() == image.ByDigest() })
+		mustMove := slices.ContainsFunc(jobs, func(w warmupJob) bool { return w.Image.ByDigest() == image.ByDigest() })
 		if mustMove && r.Tags[image.ByTag()] != image.Digest {
 			reason := cmp.Or(r.Error, r.Images[image.ByDigest()].Error,
 				"p2pengine moves it when the engine has the image")

@@ -39,7 +39,7 @@ type follower struct {
 	renewed chan struct{} // has a value when there is a new plan
 
 	saving sync.Mutex
-	saved  *plan // in Config.File
+	saved  *imagePlan // in Config.File
 
 	mu   sync.Mutex
 	last reading
@@ -54,7 +54,7 @@ type follower struct {
 
 // A reading is the result of one read of the plan.
 type reading struct {
-	plan  *plan // after an error, the previous plan
+	plan  *imagePlan // after an error, the previous plan
 	began time.Time
 	err   error
 	next  chan struct{} // closed when the next read has ended
@@ -65,9 +65,9 @@ var errNotRead = errors.New("the catalog has not been read yet")
 // newFollower returns a follower with the plan from cfg.File. If that is missing or damaged, the plan is empty until
 // the first read.
 func newFollower(cfg Config, read func(context.Context, []byte) (catalog.Plan, error)) *follower {
-	stored := &plan{}
+	stored := &imagePlan{}
 	if raw, err := os.ReadFile(cfg.File); err != nil || json.Unmarshal(raw, stored) != nil {
-		stored = &plan{}
+		stored = &imagePlan{}
 	}
 	return &follower{
 		cfg: cfg, read: read, wanted: make(chan struct{}, 1), renewed: make(chan struct{}, 1),
@@ -78,7 +78,7 @@ func newFollower(cfg Config, read func(context.Context, []byte) (catalog.Plan, e
 
 // run reads the plan whenever a caller requests a newer one, until ctx ends. It calls changed before any caller sees a
 // new plan.
-func (f *follower) run(ctx context.Context, changed func(old, now *plan)) {
+func (f *follower) run(ctx context.Context, changed func(old, now *imagePlan)) {
 	f.expectFarm()
 	for {
 		select {
@@ -94,7 +94,7 @@ func (f *follower) run(ctx context.Context, changed func(old, now *plan)) {
 
 // readOnce reads the plan, wakes all waiting callers, and returns the catalog's error. After an error it keeps the
 // previous plan, without the entries that have expired.
-func (f *follower) readOnce(ctx context.Context, changed func(old, now *plan)) error {
+func (f *follower) readOnce(ctx context.Context, changed func(old, now *imagePlan)) error {
 	f.mu.Lock()
 	old := f.last
 	now := reading{plan: old.plan, began: justAfter(old.began), next: make(chan struct{})}

@@ -55,7 +55,7 @@ func follow(t *testing.T, l *fakeLeader, dir string) *follower {
 	cfg := Default()
 	cfg.File = filepath.Join(dir, "plan")
 	f := newFollower(cfg, l.read)
-	go f.run(t.Context(), func(_, _ *plan) {})
+	go f.run(t.Context(), func(_, _ *imagePlan) {})
 	return f
 }
 
@@ -92,7 +92,7 @@ func TestAFreshReadHasTheChangeBeforeItEvenIfNoTimeHasPassed(t *testing.T) {
 			return catalog.Plan{Hash: []byte{byte(version.Load())}}, nil
 		}
 		f := newFollower(Default(), read)
-		go f.run(t.Context(), func(_, _ *plan) {})
+		go f.run(t.Context(), func(_, _ *imagePlan) {})
 		for range 3 {
 			want := []byte{byte(version.Add(1))}
 			if got := f.fresh(t.Context()).plan.Hash; !bytes.Equal(got, want) {

@@ -81,7 +81,7 @@ func withPin(v catalog.View, history []imageapi.Push, pin oci.Image, q change) [
 		history = slices.Insert(history, 0,
 			imageapi.Push{Digest: pin.Digest, Pin: true, Time: time.Now().UTC(), User: q.User, Node: q.Node})
 	}
-	for _, w := range warmsIn(v, state.WarmKeys+pin.ByDigest().String()) {
+	for _, w := range warmupJobsIn(v, state.WarmKeys+pin.ByDigest().String()) {
 		if w.Engine {
 			history[0].EngineHosts = joinHosts(history[0].EngineHosts, w.Hosts.Text)
 		}
@@ -116,7 +116,7 @@ func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageap
 }
 
 // history returns the pins and pushes of a tag, newest first. It returns oci.ErrNotFound if there are none.
-func (o *Operator) history(ctx context.Context, p *plan, tag oci.Image) ([]imageapi.Push, error) {
+func (o *Operator) history(ctx context.Context, p *imagePlan, tag oci.Image) ([]imageapi.Push, error) {
 	raw, err := o.parts.Catalog.Setting(ctx, pinKeys+tag.String(), false)
 	if err != nil {
 		return nil, err

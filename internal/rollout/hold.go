@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
-// A hold keeps an unpinned tag at its old digest while a deployment runs. It is a pin with a short lease, which
-// the commands of the deployment renew, so it expires when p2pctl or its server dies. A setting marks it, because
+// A hold is a temporary pin that keeps an unpinned tag at its old digest while a deployment runs. It has a short lease,
+// which the commands of the deployment renew, so it expires when p2pctl or its server dies. A setting marks it, because
 // unlike other pins it is not recorded in the history, moves no tag in an engine, and ends without a warning.
 
 const (
@@ -26,12 +26,12 @@ const (
 func holdKey(tag oci.Image) string { return state.WarmKeys + tag.ByTag().String() + " hold" }
 
 // holds reports whether the mark w belongs to the pin with this digest and end. A mark can outlive its pin.
-func (w warm) holds(d oci.Digest, until time.Time) bool {
+func (w warmupJob) holds(d oci.Digest, until time.Time) bool {
 	return w.Image.Digest == d && !until.IsZero()
 }
 
-// markOf returns the setting that marks a tag's pin as a hold, or the zero warm.
-func markOf(v catalog.View, tag oci.Image) (mark warm) {
+// holdMarker returns the setting that marks a tag's pin as a hold, or the zero value.
+func holdMarker(v catalog.View, tag oci.Image) (mark warmupJob) {
 	_ = json.Unmarshal(v.Setting(holdKey(tag)), &mark)
 	return mark
 }
@@ -39,13 +39,13 @@ func markOf(v catalog.View, tag oci.Image) (mark warm) {
 // heldPin returns the pin of a tag, and whether that is a hold.
 func heldPin(v catalog.View, tag oci.Image) (catalog.Pin, bool) {
 	pin, _ := v.Pin(tag.ByTag().String())
-	return pin, markOf(v, tag).holds(pin.Digest, pin.Until)
+	return pin, holdMarker(v, tag).holds(pin.Digest, pin.Until)
 }
 
 // holdActions returns the actions that begin or renew a hold. The mark comes first, so that no node sees the pin
 // without it.
 func holdActions(image oci.Image, shared bool) []catalog.Action {
-	mark := warm{Image: image, Until: time.Now().Add(holdFor).UTC(), Hold: true, Shared: shared}
+	mark := warmupJob{Image: image, Until: time.Now().Add(holdFor).UTC(), Hold: true, Shared: shared}
 	return []catalog.Action{
 		mark.store(mark.key()),
 		catalog.PutPin{Name: image.ByTag().String(), Digest: image.Digest, Until: mark.Until},
@@ -70,7 +70,7 @@ func renewals(v catalog.View, pins []oci.Image) (actions []catalog.Action) {
 			continue
 		}
 		if isHeld {
-			actions = append(actions, holdActions(image, markOf(v, image).Shared)...)
+			actions = append(actions, holdActions(image, holdMarker(v, image).Shared)...)
 		} else {
 			actions = append(actions,
 				catalog.PutPin{Name: pin.Name, Digest: pin.Digest, Until: time.Now().Add(holdFor).UTC()})
@@ -79,34 +79,35 @@ func renewals(v catalog.View, pins []oci.Image) (actions []catalog.Action) {
 	return actions
 }
 
-// releases returns the actions that end a failed deployment of images: the holds of their tags, and their warms. What
-// several deployments share ends only with its lease, because another one may still need it.
+// releases returns the actions that end a failed deployment of images: the holds of their tags, and their warm-up jobs.
+// What several deployments share ends only with its lease, because another one may still need it.
 func releases(v catalog.View, images []oci.Image) (actions []catalog.Action) {
 	for _, image := range images {
 		pin, isHeld := heldPin(v, image)
-		if isHeld && markOf(v, image).Shared {
+		if isHeld && holdMarker(v, image).Shared {
 			continue
 		}
 		if isHeld {
 			actions = append(actions, catalog.Unpin{Name: pin.Name}, catalog.SetSetting{Key: holdKey(image)})
 		}
 		if pin.Digest != image.Digest {
-			actions = append(actions, endWarms(v, image)...)
+			actions = append(actions, endWarmupJobs(v, image)...)
 		}
 	}
 	return actions
 }
 
-// endWarms returns the actions that end the warms of a digest that its tag no longer wants, so that new hosts do not
-// fetch it. They stay if another tag is pinned at that digest. Kept warms are the leader's own.
-func endWarms(v catalog.View, image oci.Image) (actions []catalog.Action) {
+// endWarmupJobs returns the actions that end the warm-up jobs of a digest that its tag no longer wants, so that new
+// hosts do not fetch it. They stay if another tag is pinned at that digest. Only the leader ends the jobs of keep
+// rules.
+func endWarmupJobs(v catalog.View, image oci.Image) (actions []catalog.Action) {
 	for pin := range v.Pins() {
 		name, err := oci.ParseImage(pin.Name)
 		if err == nil && name.Tag != image.Tag && name.At(pin.Digest).ByDigest() == image.ByDigest() {
 			return nil
 		}
 	}
-	for _, w := range warmsIn(v, state.WarmKeys+image.ByDigest().String()+" ") {
+	for _, w := range warmupJobsIn(v, state.WarmKeys+image.ByDigest().String()+" ") {
 		if !w.Kept {
 			actions = append(actions, catalog.SetSetting{Key: w.key()})
 		}
@@ -116,7 +117,7 @@ func endWarms(v catalog.View, image oci.Image) (actions []catalog.Action) {
 
 // oldDigests returns each tag of images with the digest that hosts pulled last, which a deployment must hold. It skips
 // a tag that the farm does not know, or whose old manifest is blocked or no longer exists.
-func (o *Operator) oldDigests(ctx context.Context, p *plan, images []oci.Image) (found []oci.Image, _ error) {
+func (o *Operator) oldDigests(ctx context.Context, p *imagePlan, images []oci.Image) (found []oci.Image, _ error) {
 	for _, image := range images {
 		old, err := o.served(ctx, p, image.ByTag(), true)
 		if err == nil && o.checkBlocked(ctx, old) != nil {
@@ -174,8 +175,8 @@ func (o *Operator) renewMeanwhile(ctx context.Context, images, pins []oci.Image)
 	}
 }
 
-// Release ends the holds of the tags in q.Images at once, except those that several deployments share, and the warms
-// of their digests. It does not affect other pins.
+// Release ends the holds of the tags in q.Images at once, except those that several deployments share, and the warm-up
+// jobs of their digests. It does not affect other pins.
 func (o *Operator) Release(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
 	images, _, err := o.begin(ctx, q, true)
 	if err == nil {

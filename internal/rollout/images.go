@@ -94,7 +94,7 @@ func (f filter) apply(images []imageapi.Image) []imageapi.Image {
 
 // list returns the farm's images that match kind and f. It queries all members for their stored images, and the leader
 // for hosted ones. An empty kind matches all.
-func (o *Operator) list(ctx context.Context, p *plan, kind string, f filter) (imageapi.Result, error) {
+func (o *Operator) list(ctx context.Context, p *imagePlan, kind string, f filter) (imageapi.Result, error) {
 	q := f.encode()
 	all := inventory{names: map[oci.Image]bool{}, pinned: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
 	all.kinds = map[oci.Image]string{}
@@ -111,13 +111,13 @@ func (o *Operator) list(ctx context.Context, p *plan, kind string, f filter) (im
 	}
 	// Only the catalog is authoritative for hosted names.
 	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return o.kindOf(name) == imageapi.Hosted })
-	var keeps []imageapi.Keep
+	var keepRules []imageapi.Keep
 	if kind != imageapi.Cached || len(p.Imports) > 0 {
 		r, err := invokeLeader(ctx, o.client, callListHosted, q)
 		if err != nil && kind != imageapi.Cached { // without a quorum, imports show as cached images
 			return imageapi.Result{}, err
 		}
-		keeps = decodeKeeps(r.GetKeeps())
+		keepRules = decodeKeepRules(r.GetKeeps())
 		inCatalog := decodeImages("", r.GetImages())
 		all.add("", inCatalog)
 		for _, i := range inCatalog {
@@ -130,7 +130,7 @@ func (o *Operator) list(ctx context.Context, p *plan, kind string, f filter) (im
 	}
 	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return kind != "" && o.kindOf(name) != kind })
 	out := o.describe(all.images()...)
-	out.Keeps = keeps
+	out.Keeps = keepRules
 	outcomes := slices.Concat(ofServers, ofAgents)
 	out.Failed, out.Engines, out.Truncated = failures(outcomes), engines(outcomes), all.truncated
 	for _, r := range outcomes {

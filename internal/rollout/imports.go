@@ -113,7 +113,7 @@ func (o *Operator) asImported(names []oci.Image) []imageapi.Image {
 
 // removeImport removes an imported image and its pin, and notifies all members. It returns oci.ErrNotFound if image is
 // not imported.
-func (o *Operator) removeImport(ctx context.Context, p *plan, image oci.Image) (out imageapi.Result, err error) {
+func (o *Operator) removeImport(ctx context.Context, p *imagePlan, image oci.Image) (out imageapi.Result, err error) {
 	if !p.hasImports(image.Repository) {
 		return out, oci.ErrNotFound
 	}

@@ -21,85 +21,87 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// A keep makes an image stay warm indefinitely. It comes from the leader's Config.Keep, or from a command, which
-// stores it in the catalog. For each keep, the leader maintains one warm in the plan, at the name's current digest.
-// Hosts therefore see only ordinary warms, and only the leader polls the upstream.
+// A keep rule makes an image stay warm indefinitely. It comes from the leader's Config.Keep, or from a command, which
+// stores it in the catalog. For each keep rule, the leader maintains one warm-up job in the plan, at the name's current
+// digest. Hosts therefore see only ordinary warm-up jobs, and only the leader polls the upstream.
 
-// maxResolves is how many keeps the leader resolves at the same time.
+// maxResolves is how many keep rules the leader resolves at the same time.
 const maxResolves = 8
 
-// A keep is the template for its warm. Its Image has either a tag or a digest.
-type keep struct {
-	warm
+// A keepRule holds the options of the warm-up job that the leader maintains for it. Its Image has either a tag or a
+// digest.
+type keepRule struct {
+	warmupJob
 	configured bool
 	err        error // of a configured name that the farm does not serve
 }
 
-// keepName returns the name under which an image is kept: by its digest if it has one, and otherwise by its tag.
-func keepName(image oci.Image) oci.Image {
+// keepRuleName returns the name under which an image is kept: by its digest if it has one, and otherwise by its tag.
+func keepRuleName(image oci.Image) oci.Image {
 	if image.Digest.IsZero() {
 		return image
 	}
 	return image.ByDigest()
 }
 
-// keptAs returns the name of the keep that a kept warm belongs to.
-func keptAs(image oci.Image) string {
+// keepRuleOf returns the name of the keep rule that the image of a warm-up job belongs to.
+func keepRuleOf(image oci.Image) string {
 	if image.Tag == "" {
 		return image.String()
 	}
 	return image.ByTag().String()
 }
 
-// A keepList knows the keeps, and why the leader cannot follow some of them.
-type keepList struct {
+// A keepRuleSet knows the keep rules, and why the leader cannot follow some of them.
+type keepRuleSet struct {
 	*env
 
 	mu   sync.Mutex
 	errs map[string]error // of the last refresh, by name; empty on other nodes than the leader
 }
 
-// configured returns the keeps of Config.Keep, by name.
-func (l *keepList) configured() map[string]keep {
-	keeps := map[string]keep{}
+// configured returns the keep rules of Config.Keep, by name.
+func (l *keepRuleSet) configured() map[string]keepRule {
+	rules := map[string]keepRule{}
 	everywhere, _ := newSelector(allHosts, nil)
 	for _, name := range l.cfg.Keep {
 		image, err := l.cfg.Names.Image(name)
 		if err == nil {
-			image = keepName(image)
+			image = keepRuleName(image)
 			name = image.String()
 		}
-		keeps[name] = keep{warm{Image: image, Hosts: everywhere}, true, err}
+		rules[name] = keepRule{warmupJob{Image: image, Hosts: everywhere}, true, err}
 	}
-	return keeps
+	return rules
 }
 
-// all returns all keeps, by name. A keep from a command overrides a configured one.
-func (l *keepList) all(v catalog.View) map[string]keep {
-	keeps := l.configured()
-	for _, w := range warmsIn(v, state.KeepKeys) {
-		keeps[w.Image.String()] = keep{warm: w}
+// all returns all keep rules, by name. A keep rule from a command overrides a configured one.
+func (l *keepRuleSet) all(v catalog.View) map[string]keepRule {
+	rules := l.configured()
+	for _, w := range warmupJobsIn(v, state.KeepKeys) {
+		rules[w.Image.String()] = keepRule{warmupJob: w}
 	}
-	return keeps
+	return rules
 }
 
-// keptWarms returns the warms that the leader maintains, by the names of their keeps.
-func keptWarms(v catalog.View) map[string]warm {
-	kept := map[string]warm{}
-	for _, w := range warmsIn(v, state.WarmKeys) {
+// jobsByKeepRule returns the warm-up jobs that the leader maintains, by the names of their keep rules.
+func jobsByKeepRule(v catalog.View) map[string]warmupJob {
+	kept := map[string]warmupJob{}
+	for _, w := range warmupJobsIn(v, state.WarmKeys) {
 		if w.Kept {
-			kept[keptAs(w.Image)] = w
+			kept[keepRuleOf(w.Image)] = w
 		}
 	}
 	return kept
 }
 
-// sync returns the actions that give each keep its warm and delete all other kept warms. digests holds the keeps that
-// were just resolved. The others stay at their old digests, so that an outage of the upstream evicts nothing.
-func (l *keepList) sync(v catalog.View, keeps map[string]keep, digests map[string]oci.Digest) []catalog.Action {
+// sync returns the actions that give each keep rule its warm-up job and delete the outdated ones. digests holds
+// the keep rules that were just resolved. The others stay at their old digests, so that an outage of the upstream
+// evicts nothing.
+func (l *keepRuleSet) sync(v catalog.View, rules map[string]keepRule, digests map[string]oci.Digest) []catalog.Action {
 	var actions []catalog.Action
-	blocks, present, wanted := blocksIn(v), keptWarms(v), map[string]bool{}
-	for name, k := range keeps {
+	blocks, present, wanted := blocksIn(v), jobsByKeepRule(v), map[string]bool{}
+	for name, k := range rules {
 		old := present[name]
 		d, isResolved := digests[name]
 		if !isResolved || blocks.check(k.Image.Repository, d) != nil { // a block may have been added meanwhile
@@ -108,7 +110,7 @@ func (l *keepList) sync(v catalog.View, keeps map[string]keep, digests map[strin
 		if d.IsZero() {
 			continue
 		}
-		w := k.warm
+		w := k.warmupJob
 		w.Image, w.Kept, w.Since = w.Image.At(d), true, old.Since
 		w.Automatic = l.parts.Hosted.Hosts(w.Image.Repository) // whoever may push decides what the tag means
 		wanted[w.key()] = true
@@ -117,7 +119,7 @@ func (l *keepList) sync(v catalog.View, keeps map[string]keep, digests map[strin
 			actions = append(actions, w.store(w.key()))
 		}
 	}
-	for _, w := range warmsIn(v, state.WarmKeys) { // last, so that shared layers are never unprotected
+	for _, w := range warmupJobsIn(v, state.WarmKeys) { // last, so that shared layers are never unprotected
 		if w.Kept && !wanted[w.key()] {
 			actions = append(actions, catalog.SetSetting{Key: w.key()})
 		}
@@ -125,53 +127,53 @@ func (l *keepList) sync(v catalog.View, keeps map[string]keep, digests map[strin
 	return actions
 }
 
-// decide returns the actions that begin or end the keeps of q.Images, and update their warms.
-func (l *keepList) decide(v catalog.View, q change) (actions []catalog.Action, _ error) {
+// decide returns the actions that begin or end the keep rules of q.Images, and update their warm-up jobs.
+func (l *keepRuleSet) decide(v catalog.View, q change) (actions []catalog.Action, _ error) {
 	if q.Kind == changeKeep && settingBytes(v, state.KeepKeys) > maxPlanBytes/4 {
-		return nil, errTooManyWarms
+		return nil, errTooManyWarmupJobs
 	}
-	keeps, configured, digests := l.all(v), l.configured(), map[string]oci.Digest{}
+	rules, configured, digests := l.all(v), l.configured(), map[string]oci.Digest{}
 	for _, image := range q.Images {
-		name := keptAs(image)
-		_, exists := keeps[name]
+		name := keepRuleOf(image)
+		_, exists := rules[name]
 		switch {
 		case q.Kind == changeKeep:
-			w := q.warm(image)
+			w := q.warmupJob(image)
 			if image.Tag != "" {
 				w.Image = image.ByTag()
 			}
-			keeps[name], digests[name] = keep{warm: w}, image.Digest
+			rules[name], digests[name] = keepRule{warmupJob: w}, image.Digest
 			actions = append(actions, w.store(state.KeepKeys+name))
 		case !exists:
 			return nil, fmt.Errorf("%s among the images that are kept warm: %w", name, oci.ErrNotFound)
-		case keeps[name].configured:
+		case rules[name].configured:
 			return nil, fmt.Errorf("%w: %s is in warm.keep: remove it from the servers' configuration",
 				imageapi.ErrRefused, name)
 		default:
-			delete(keeps, name)
+			delete(rules, name)
 			actions = append(actions, catalog.SetSetting{Key: state.KeepKeys + name})
 		}
 	}
-	maps.Copy(configured, keeps)
+	maps.Copy(configured, rules)
 	return append(actions, l.sync(v, configured, digests)...), nil
 }
 
 // setErrors replaces the errors of the last refresh, and returns the previous ones.
-func (l *keepList) setErrors(errs map[string]error) (before map[string]error) {
+func (l *keepRuleSet) setErrors(errs map[string]error) (before map[string]error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	before, l.errs = l.errs, errs
 	return before
 }
 
-// list returns all keeps, sorted by name. Only the leader knows their errors.
-func (l *keepList) list() (list []*rolloutpb.ListHostedReply_Keep) {
+// list returns all keep rules, sorted by name. Only the leader knows their errors.
+func (l *keepRuleSet) list() (list []*rolloutpb.ListHostedReply_Keep) {
 	v := l.parts.Catalog.Local()
-	keeps, present := l.all(v), keptWarms(v)
+	rules, present := l.all(v), jobsByKeepRule(v)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, name := range slices.Sorted(maps.Keys(keeps)) {
-		k := keeps[name]
+	for _, name := range slices.Sorted(maps.Keys(rules)) {
+		k := rules[name]
 		list = append(list, &rolloutpb.ListHostedReply_Keep{
 			Name: name, Digest: present[name].Image.Digest.String(), Hosts: k.Hosts.Text, Engine: k.Engine,
 			Configured: k.configured, Error: errorText(l.errs[name]),
@@ -180,8 +182,8 @@ func (l *keepList) list() (list []*rolloutpb.ListHostedReply_Keep) {
 	return list
 }
 
-// alarms returns an alarm if a keep has an error and no warm to fall back on.
-func (l *keepList) alarms() []string {
+// alarms returns an alarm if a keep rule has an error and no warm-up job to fall back on.
+func (l *keepRuleSet) alarms() []string {
 	l.mu.Lock()
 	hasErrors := len(l.errs) > 0
 	l.mu.Unlock()
@@ -204,7 +206,7 @@ func (o *Operator) Keep(ctx context.Context, q imageapi.Request) (out imageapi.R
 		return out, err
 	}
 	for i, image := range images {
-		if images[i], err = o.resolveKept(ctx, p, keepName(image), oci.Digest{}); err != nil {
+		if images[i], err = o.resolveKeepRule(ctx, p, keepRuleName(image), oci.Digest{}); err != nil {
 			return out, err
 		}
 	}
@@ -220,14 +222,16 @@ func (o *Operator) Unkeep(ctx context.Context, q imageapi.Request) (imageapi.Res
 		return imageapi.Result{}, err
 	}
 	for i, image := range images {
-		images[i] = keepName(image)
+		images[i] = keepRuleName(image)
 	}
 	return o.publish(ctx, change{Kind: changeUnkeep, Images: images})
 }
 
-// resolveKept returns the name of a keep with the digest of its pin or, without a pin, its upstream's current digest.
-// Unless that digest equals known, it also checks that the farm can warm the image.
-func (o *Operator) resolveKept(ctx context.Context, p *plan, name oci.Image, known oci.Digest) (oci.Image, error) {
+// resolveKeepRule returns the name of a keep rule with the digest of its pin or, without a pin, its upstream's current
+// digest. Unless that digest equals known, it also checks that the farm can warm the image.
+func (o *Operator) resolveKeepRule(
+	ctx context.Context, p *imagePlan, name oci.Image, known oci.Digest,
+) (oci.Image, error) {
 	if pin, isPinned := p.Pins[name]; isPinned && !pin.Held {
 		name = pin.Name
 	}
@@ -246,7 +250,7 @@ func (o *Operator) resolveKept(ctx context.Context, p *plan, name oci.Image, kno
 
 // checkUsable returns an error if none of the hosts of w can ever use image, in which case they should keep the
 // previous digest.
-func (o *Operator) checkUsable(ctx context.Context, image oci.Image, w warm) error {
+func (o *Operator) checkUsable(ctx context.Context, image oci.Image, w warmupJob) error {
 	hosts := o.invokeHosts(ctx, w.Hosts, callCheck, []oci.Image{image}, w.Platforms, false).Hosts
 	mayUse := func(h imageapi.Host) bool { return !h.Final }
 	if len(hosts) == 0 || slices.ContainsFunc(hosts, mayUse) {
@@ -255,14 +259,15 @@ func (o *Operator) checkUsable(ctx context.Context, image oci.Image, w warm) err
 	return errors.New(hosts[0].Error)
 }
 
-// followKeeps moves the kept warms to the current digests while this node leads the catalog. It blocks until ctx ends.
-func (o *Operator) followKeeps(ctx context.Context) {
+// followKeepRules moves the jobs of keep rules to the current digests while this node leads the catalog. It blocks
+// until ctx ends.
+func (o *Operator) followKeepRules(ctx context.Context) {
 	for o.parts.Members.Self().Server && sleep.For(ctx, o.cfg.Poll) == nil {
 		var failed map[string]error
 		if o.parts.Catalog.Status().Leader == o.parts.Members.Self().ID {
-			failed = o.refreshKeeps(ctx)
+			failed = o.refreshKeepRules(ctx)
 		}
-		before := o.keeps.setErrors(failed)
+		before := o.keepRules.setErrors(failed)
 		for name, err := range failed {
 			if before[name] == nil && ctx.Err() == nil {
 				o.log.Warn("cannot update a kept image, retrying", slog.String("image", name), slog.Any("error", err))
@@ -271,11 +276,12 @@ func (o *Operator) followKeeps(ctx context.Context) {
 	}
 }
 
-// refreshKeeps resolves all keeps and updates their warms. It returns the errors by the name of the keep.
-func (o *Operator) refreshKeeps(ctx context.Context) map[string]error {
+// refreshKeepRules resolves all keep rules and updates their warm-up jobs. It returns the errors by the name of the
+// keep rule.
+func (o *Operator) refreshKeepRules(ctx context.Context) map[string]error {
 	v := o.parts.Catalog.Local()
-	keeps, present := o.keeps.all(v), keptWarms(v)
-	if len(keeps)+len(present) == 0 {
+	rules, present := o.keepRules.all(v), jobsByKeepRule(v)
+	if len(rules)+len(present) == 0 {
 		return nil
 	}
 	p := o.follower.fresh(ctx).plan
@@ -283,14 +289,14 @@ func (o *Operator) refreshKeeps(ctx context.Context) map[string]error {
 	var mu sync.Mutex
 	var g errgroup.Group
 	g.SetLimit(maxResolves)
-	for name, k := range keeps {
+	for name, k := range rules {
 		g.Go(func() error {
 			image, err := k.Image, k.err
 			if err == nil {
-				image, err = o.resolveKept(ctx, p, image, present[name].Image.Digest)
+				image, err = o.resolveKeepRule(ctx, p, image, present[name].Image.Digest)
 			}
 			if err == nil && image.Digest != present[name].Image.Digest {
-				err = o.checkUsable(ctx, image, k.warm)
+				err = o.checkUsable(ctx, image, k.warmupJob)
 			}
 			mu.Lock()
 			defer mu.Unlock()
@@ -305,7 +311,7 @@ func (o *Operator) refreshKeeps(ctx context.Context) map[string]error {
 	_ = g.Wait() // none fails
 	// After an error, the next round or the next leader retries.
 	_ = o.transactIfNeeded(ctx, func(v catalog.View) []catalog.Action {
-		return o.keeps.sync(v, o.keeps.all(v), digests)
+		return o.keepRules.sync(v, o.keepRules.all(v), digests)
 	})
 	return failed
 }

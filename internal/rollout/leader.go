@@ -52,15 +52,15 @@ const (
 	changeRemoveImport = rolloutpb.ChangeRequest_KIND_REMOVE_IMPORT
 )
 
-// maxPlanBytes limits the size of all pins. The warms have the same limit separately. Every node gets the whole plan in
-// one message.
+// maxPlanBytes limits the size of all pins. The warm-up jobs have the same limit separately. Every node gets the whole
+// plan in one message.
 const maxPlanBytes = 1 << 20
 
 // A leader writes the plan and hosted names to the catalog. Its transactions succeed only while this node leads the
 // catalog.
 type leader struct {
 	*env
-	keeps *keepList
+	keepRules *keepRuleSet
 }
 
 // apply applies a change. For a removal, it returns the names that are gone.
@@ -87,7 +87,7 @@ func (l *leader) decide(v catalog.View, q change) (actions []catalog.Action, _ e
 	case changeUnblock:
 		return []catalog.Action{catalog.SetSetting{Key: blockKey(q.Block.Digest)}}, nil
 	case changeKeep, changeUnkeep:
-		return l.keeps.decide(v, q)
+		return l.keepRules.decide(v, q)
 	case changeRelease:
 		return releases(v, q.Images), nil
 	}
@@ -127,7 +127,7 @@ func (l *leader) decideImage(v catalog.View, q change, image oci.Image) ([]catal
 	case !exists && l.parts.Hosted.Hosts(image.Repository):
 		return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
 	case q.Kind == changeWarm:
-		do, err := decideWarm(v, q.warm(image), q.Extend)
+		do, err := decideWarmupJob(v, q.warmupJob(image), q.Extend)
 		return append([]catalog.Action{do}, recordEngines(v, image, q)...), err
 	case q.Kind == changeHold && held:
 		return holdActions(image.At(old.Digest), true), nil
@@ -147,7 +147,7 @@ func (l *leader) decideImage(v catalog.View, q change, image oci.Image) ([]catal
 	put := catalog.PutPin{Name: name, Digest: image.Digest, Until: q.end()}
 	actions := slices.Concat([]catalog.Action{put}, unmarkHold(v, image), recordPin(v, image, q))
 	if pinned && old.Digest != image.Digest {
-		actions = append(actions, endWarms(v, image.At(old.Digest))...)
+		actions = append(actions, endWarmupJobs(v, image.At(old.Digest))...)
 	}
 	return actions, nil
 }
@@ -160,9 +160,9 @@ func (q change) end() time.Time {
 	return time.Now().Add(q.For).UTC()
 }
 
-// warm returns the warm of an image with the options of q.
-func (q change) warm(image oci.Image) warm {
-	return warm{
+// warmupJob returns the warm-up job for an image with the options of q.
+func (q change) warmupJob(image oci.Image) warmupJob {
+	return warmupJob{
 		Image: image, Hosts: q.Hosts, Platforms: q.Platforms, Since: time.Now().UTC(), Until: q.end(),
 		Automatic: q.Automatic, Engine: q.Engine, Parallel: q.Parallel,
 	}
@@ -192,10 +192,11 @@ func checkPinSpace(v catalog.View, user string) error {
 	return nil
 }
 
-// decideWarm returns the action that stores w, or an error if the plan is full. With extend, an existing warm with the
-// same key keeps its end if that is later. A warm of only the caches does not cancel such a warm of the engines.
-func decideWarm(v catalog.View, w warm, extend bool) (catalog.Action, error) {
-	var old warm
+// decideWarmupJob returns the action that stores w, or an error if the plan is full. With extend, an existing warm-up
+// job with the same key keeps its end if that is later. A job for only the caches does not cancel such a job for the
+// engines.
+func decideWarmupJob(v catalog.View, w warmupJob, extend bool) (catalog.Action, error) {
+	var old warmupJob
 	exists := json.Unmarshal(v.Setting(w.key()), &old) == nil && !expired(old.Until)
 	if exists && old.Engine && !w.Engine {
 		w.Engine, w.Parallel = true, old.Parallel
@@ -212,15 +213,15 @@ func decideWarm(v catalog.View, w warm, extend bool) (catalog.Action, error) {
 		limit /= 2
 	}
 	if settingBytes(v, state.WarmKeys) > limit {
-		return nil, errTooManyWarms
+		return nil, errTooManyWarmupJobs
 	}
 	return w.store(w.key()), nil
 }
 
-var errTooManyWarms = fmt.Errorf("%w: too many images are kept warm", imageapi.ErrRefused)
+var errTooManyWarmupJobs = fmt.Errorf("%w: too many images are kept warm", imageapi.ErrRefused)
 
-// remove deletes an imported or hosted image, and ends the warms of whatever is gone. For a cached image it only ends
-// the warms. It returns the names that are gone.
+// remove deletes an imported or hosted image, and ends the warm-up jobs of whatever is gone. For a cached image it only
+// ends the warm-up jobs. It returns the names that are gone.
 func (l *leader) remove(ctx context.Context, image oci.Image, isImport bool) (removed []oci.Image, err error) {
 	switch {
 	case isImport:
@@ -236,7 +237,7 @@ func (l *leader) remove(ctx context.Context, image oci.Image, isImport bool) (re
 	return removed, l.forget(ctx, removed)
 }
 
-// forget deletes the warms of the images, and the records that say containers run them.
+// forget deletes the warm-up jobs of the images, and the records that say containers run them.
 func (l *leader) forget(ctx context.Context, images []oci.Image) error {
 	return l.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
 		for _, image := range images {
@@ -250,8 +251,8 @@ func (l *leader) forget(ctx context.Context, images []oci.Image) error {
 	})
 }
 
-// deleteExpired deletes the warms, the records of running images and the histories of pins that have expired, if this
-// node is the leader. It ignores errors: the next call retries.
+// deleteExpired deletes the warm-up jobs, the records of running images and the histories of pins that have expired, if
+// this node is the leader. It ignores errors: the next call retries.
 func (l *leader) deleteExpired(ctx context.Context) {
 	if !l.parts.Members.Self().Server {
 		return
@@ -264,10 +265,10 @@ func (l *leader) deleteExpired(ctx context.Context) {
 	})
 }
 
-// expiredSettings returns the keys of the pin histories, warms and records of running images that have expired.
+// expiredSettings returns the keys of the pin histories, warm-up jobs and records of running images that have expired.
 func expiredSettings(v catalog.View) []string {
 	keys := oldPinHistories(v)
-	for _, w := range warmsIn(v, state.WarmKeys) {
+	for _, w := range warmupJobsIn(v, state.WarmKeys) {
 		if expired(w.Until) {
 			keys = append(keys, w.key())
 		}

@@ -19,7 +19,7 @@ func TestPushesLeaveRoomInThePlanForTheOperator(t *testing.T) {
 			Repository: oci.Repository{Upstream: "farm.internal", Path: "app"},
 			Digest:     oci.FromBytes(oci.SHA256, fmt.Append(nil, i)),
 		}
-		do, err := decideWarm(catalog.View(), warm{Image: image, Automatic: automatic}, automatic)
+		do, err := decideWarmupJob(catalog.View(), warmupJob{Image: image, Automatic: automatic}, automatic)
 		if err == nil {
 			catalog.Apply(&raft.Log{Index: i, Data: state.Command{Do: do}.Marshal()})
 		}
@@ -31,7 +31,7 @@ func TestPushesLeaveRoomInThePlanForTheOperator(t *testing.T) {
 		err = add(i, true)
 	}
 	if !errors.Is(err, imageapi.ErrRefused) {
-		t.Errorf("the last warm of %d pushes = %v; want a refusal", tags, err)
+		t.Errorf("the last warm-up job of %d pushes = %v; want a refusal", tags, err)
 	}
 	if err := add(tags, false); err != nil {
 		t.Errorf("the operator's warm = %v; want nil", err)

@@ -75,7 +75,7 @@ func (o *Operator) Run(ctx context.Context) error {
 	var limiter pushLimiter
 	var handling sync.WaitGroup
 	defer handling.Wait()
-	handling.Go(func() { o.followKeeps(ctx) })
+	handling.Go(func() { o.followKeepRules(ctx) })
 	for {
 		select {
 		case <-ctx.Done():

@@ -17,7 +17,7 @@ import (
 
 const (
 	maxImages   = 100                       // in one request
-	maxDuration = 10 * 365 * 24 * time.Hour // of a pin or a warm
+	maxDuration = 10 * 365 * 24 * time.Hour // of a pin or a warm-up job
 )
 
 // An Operator executes an operator's commands for the whole farm. Config.OnPush and images that stay warm work only
@@ -28,16 +28,16 @@ const (
 // on agents.
 type Operator struct {
 	*env
-	follower *follower
-	client   *client
-	keeps    *keepList
-	pushes   chan push
+	follower  *follower
+	client    *client
+	keepRules *keepRuleSet
+	pushes    chan push
 }
 
 // NewOperator returns the Operator that runs commands such as warm and pin on the node of s.
 func NewOperator(s *Service) *Operator {
 	return &Operator{
-		env: s.env, follower: s.follower, client: s.client, keeps: s.keeps, pushes: make(chan push, maxPushes),
+		env: s.env, follower: s.follower, client: s.client, keepRules: s.keepRules, pushes: make(chan push, maxPushes),
 	}
 }
 
@@ -63,7 +63,7 @@ func (o *Operator) parse(ctx context.Context, q imageapi.Request) (images []oci.
 
 // begin validates a command that runs only on servers, and returns the request's images and the current plan. With
 // needTags, each image must have a tag.
-func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool) ([]oci.Image, *plan, error) {
+func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool) ([]oci.Image, *imagePlan, error) {
 	images, err := o.parse(ctx, q)
 	if err != nil {
 		return nil, nil, err
@@ -144,7 +144,7 @@ func (o *Operator) checkBlocked(ctx context.Context, image oci.Image) error {
 
 // served returns image with the digest that hosts last pulled for its tag, unless it already has a digest. It queries
 // no upstream, and returns oci.ErrNotFound if no server knows the tag. With forAll, the digest must suit all platforms.
-func (o *Operator) served(ctx context.Context, p *plan, image oci.Image, forAll bool) (_ oci.Image, err error) {
+func (o *Operator) served(ctx context.Context, p *imagePlan, image oci.Image, forAll bool) (_ oci.Image, err error) {
 	image.Digest = cmp.Or(image.Digest, p.Pins[image].Name.Digest)
 	if !image.Digest.IsZero() {
 		return image, nil
@@ -187,7 +187,7 @@ func (o *Operator) notFound(failed []imageapi.Host) error {
 func (o *Operator) describe(images ...imageapi.Image) imageapi.Result {
 	cfg, p := o.cfg, o.follower.latest().plan
 	named, kept, warmUntil := map[oci.Image]bool{}, map[oci.Image]bool{}, map[oci.Image]time.Time{}
-	for _, w := range p.Warms {
+	for _, w := range p.WarmupJobs {
 		name := w.Image.ByDigest()
 		kept[name] = kept[name] || w.Kept
 		if w.Until.After(warmUntil[name]) {

@@ -162,7 +162,7 @@ func (s *server) RemoveCached(
 	if err != nil {
 		return nil, err
 	}
-	if _, err := s.Sync(ctx, &rolloutpb.SyncRequest{}); err != nil { // a stale warm would fetch the image again
+	if _, err := s.Sync(ctx, &rolloutpb.SyncRequest{}); err != nil { // a stale warm-up job would fetch the image again
 		return nil, err
 	}
 	return &rolloutpb.RemoveCachedReply{}, s.cache.remove(ctx, image, digests)
@@ -186,7 +186,7 @@ func (s *server) ListHosted(ctx context.Context, q *rolloutpb.ListRequest) (*rol
 	images, err := s.parts.Hosted.Images(ctx)
 	r := &rolloutpb.ListHostedReply{Images: encodeImages(filter{image, digests}.apply(images))}
 	if q.GetImage() == "" && len(digests) == 0 {
-		r.Keeps = s.leader.keeps.list()
+		r.Keeps = s.leader.keepRules.list()
 	}
 	return r, err
 }

@@ -33,23 +33,23 @@ type Service struct {
 	*Warmer
 	*Dispatcher
 
-	follower *follower
-	keeps    *keepList
-	leader   *leader
-	server   *server
-	client   *client
-	alive    atomic.Int64 // number of live members at the last change
+	follower  *follower
+	keepRules *keepRuleSet
+	leader    *leader
+	server    *server
+	client    *client
+	alive     atomic.Int64 // number of live members at the last change
 }
 
 // New returns a Service that keeps the plan of pins up to date while Run is running. The images of the stored plan are
 // protected from eviction at once.
 func New(cfg Config, pins *Pins, parts Parts, log *slog.Logger) *Service {
 	e, f := &env{cfg: cfg, parts: parts, log: log}, pins.follower
-	s := &Service{env: e, Pins: pins, Warmer: newWarmer(e, pins), follower: f, keeps: &keepList{env: e}}
+	s := &Service{env: e, Pins: pins, Warmer: newWarmer(e, pins), follower: f, keepRules: &keepRuleSet{env: e}}
 	s.Dispatcher = &Dispatcher{
 		env: e, follower: f, warmer: s.Warmer, grantKey: []byte(rand.Text()), changed: s.Warmer.changed,
 	}
-	s.leader = &leader{env: e, keeps: s.keeps}
+	s.leader = &leader{env: e, keepRules: s.keepRules}
 	s.server = &server{
 		env: e, follower: f, warmer: s.Warmer, dispatcher: s.Dispatcher, leader: s.leader, slots: newSlots(),
 		cache: &cache{env: e, warmer: s.Warmer, walks: make(chan struct{}, 1)},
@@ -94,13 +94,13 @@ func (s *Service) Run(ctx context.Context) error {
 
 // planChanged expires the cached digests of newly pinned or warmed tags, so that an older digest cannot come back when
 // a pin ends. It also logs the pins that have ended.
-func (s *Service) planChanged(old, now *plan) {
-	for _, w := range now.Warms {
-		known := slices.ContainsFunc(old.Warms, func(o warm) bool {
+func (s *Service) planChanged(old, now *imagePlan) {
+	for _, w := range now.WarmupJobs {
+		known := slices.ContainsFunc(old.WarmupJobs, func(o warmupJob) bool {
 			return o.Image == w.Image && o.Since.Equal(w.Since)
 		})
 		// When a kept tag moves, hosts still run the previous digest, which pin and rollback need to know.
-		followed := w.Kept && slices.ContainsFunc(old.Warms, func(o warm) bool {
+		followed := w.Kept && slices.ContainsFunc(old.WarmupJobs, func(o warmupJob) bool {
 			return o.Image.ByTag() == w.Image.ByTag()
 		})
 		if _, pinned := now.Pins[w.Image.ByTag()]; w.Image.Tag != "" && !known && !followed && !pinned {
@@ -146,7 +146,7 @@ func (s *Service) MembersChanged() {
 // Alarms returns the problems with pins and kept images that an operator should know about, sorted. They contain only
 // short digests, because everybody on the host can read them. The log has the names and the errors.
 func (s *Service) Alarms() []string {
-	alarms := slices.Concat(s.Pins.alarms(), s.keeps.alarms())
+	alarms := slices.Concat(s.Pins.alarms(), s.keepRules.alarms())
 	slices.Sort(alarms)
 	return slices.Compact(alarms)
 }

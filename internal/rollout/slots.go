@@ -65,7 +65,7 @@ func (s *slots) release(node string) {
 }
 
 // A scheduler decides when this host's engine pulls an image: one image at a time, and only with a slot from the leader
-// if the warm has a limit.
+// if the warm-up job has a limit.
 type scheduler struct {
 	*env
 	dispatcher *Dispatcher
@@ -76,22 +76,22 @@ type scheduler struct {
 type retry struct {
 	at    time.Time
 	pause time.Duration
-	since time.Time // of the warm; a new warm is tried at once
+	since time.Time // of the warm-up job; a new job is tried at once
 }
 
 // run lets the engine pull the images that it lacks, one at a time and with a backoff for each image. It blocks until
 // ctx ends.
 func (s *scheduler) run(ctx context.Context) {
 	retries := map[oci.Image]retry{}
-	var next warm
+	var next warmupJob
 	isAnyDue := func() bool {
 		missing := s.dispatcher.missingInEngine()
 		maps.DeleteFunc(retries, func(image oci.Image, r retry) bool {
-			return !slices.ContainsFunc(missing, func(w warm) bool {
+			return !slices.ContainsFunc(missing, func(w warmupJob) bool {
 				return w.Image == image && w.Since.Equal(r.since)
 			})
 		})
-		i := slices.IndexFunc(missing, func(w warm) bool { return !time.Now().Before(retries[w.Image].at) })
+		i := slices.IndexFunc(missing, func(w warmupJob) bool { return !time.Now().Before(retries[w.Image].at) })
 		if i >= 0 {
 			next = missing[i]
 		}
@@ -112,10 +112,10 @@ func (s *scheduler) run(ctx context.Context) {
 
 // pull acquires a slot if w needs one, and allows the engine to pull the image of w. It returns when the pull has
 // succeeded or failed.
-func (s *scheduler) pull(ctx context.Context, w warm) {
+func (s *scheduler) pull(ctx context.Context, w warmupJob) {
 	image := w.Image.ByDigest()
 	isOver := func() bool {
-		return !slices.ContainsFunc(s.dispatcher.missingInEngine(), func(m warm) bool {
+		return !slices.ContainsFunc(s.dispatcher.missingInEngine(), func(m warmupJob) bool {
 			return m.Image.ByDigest() == image
 		})
 	}

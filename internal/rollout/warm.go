@@ -20,7 +20,7 @@ func (o *Operator) Warm(ctx context.Context, q imageapi.Request) (imageapi.Resul
 	return o.warm(ctx, q, false)
 }
 
-// warm implements Warm. automatic says that a push, not an operator, caused it; see warm.Automatic.
+// warm implements Warm. automatic says that a push, not an operator, caused it; see warmupJob.Automatic.
 func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool) (out imageapi.Result, err error) {
 	requested, p, err := o.begin(ctx, q, q.Hold)
 	if err != nil {
@@ -30,7 +30,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	if err != nil {
 		return out, err
 	}
-	if err := checkWarm(q); err != nil {
+	if err := checkWarmupOptions(q); err != nil {
 		return out, err
 	}
 	images := make([]oci.Image, len(requested))
@@ -65,19 +65,19 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 			return out, err
 		}
 	}
-	warms := slices.Clone(images)
-	for i := range warms {
-		// A warm with a tag makes its digest the tag's last known one. That is right only if the upstream supplied the
-		// digest and no switch is pending.
+	jobs := slices.Clone(images)
+	for i := range jobs {
+		// A warm-up job with a tag makes its digest the tag's last known one. That is right only if the upstream
+		// supplied the digest and no switch is pending.
 		if !requested[i].Digest.IsZero() || q.Hold {
-			warms[i].Tag = ""
+			jobs[i].Tag = ""
 		}
 	}
 	c := change{
-		Kind: changeWarm, Images: warms, Hosts: hosts, Platforms: q.Platforms, For: seconds(q.Seconds),
+		Kind: changeWarm, Images: jobs, Hosts: hosts, Platforms: q.Platforms, For: seconds(q.Seconds),
 		Extend: q.Extend, Automatic: automatic, Engine: q.Engine,
 	}
-	c.Parallel, _ = parallelLimit(q.Parallel, len(checked.Hosts)) // checkWarm has accepted it
+	c.Parallel, _ = parallelLimit(q.Parallel, len(checked.Hosts)) // checkWarmupOptions has accepted it
 	if _, err := o.publish(ctx, c); err != nil {
 		return out, err
 	}
@@ -86,8 +86,8 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	return out, nil
 }
 
-// checkWarm returns imageapi.ErrInvalid for options that no warm can have.
-func checkWarm(q imageapi.Request) error {
+// checkWarmupOptions returns imageapi.ErrInvalid for options that no warm-up job can have.
+func checkWarmupOptions(q imageapi.Request) error {
 	if q.Seconds <= 0 {
 		return fmt.Errorf("%w: a warm needs a duration", imageapi.ErrInvalid)
 	}
@@ -111,11 +111,11 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 		return out, err
 	}
 	defer o.renewMeanwhile(ctx, images, q.IfPinned)()
-	wanted := warm{Image: images[0], Hosts: selector{Text: q.Hosts}, Platforms: q.Platforms}
+	wanted := warmupJob{Image: images[0], Hosts: selector{Text: q.Hosts}, Platforms: q.Platforms}
 	if share, _ := shareIn(q.Hosts); share == 1 {
 		wanted.Hosts.Text = allHosts
 	}
-	for _, w := range o.follower.latest().plan.Warms {
+	for _, w := range o.follower.latest().plan.WarmupJobs {
 		if w.Image.Digest == wanted.Image.Digest && w.key() == wanted.key() {
 			return o.invokeHosts(ctx, w.Hosts, callProgress, images, q.Platforms, q.Engine), nil
 		}

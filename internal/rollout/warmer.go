@@ -48,9 +48,9 @@ func newWarmer(e *env, pins *Pins) *Warmer {
 }
 
 // goals returns the images that this node must fetch and keep for the plan p.
-func (wr *Warmer) goals(p *plan, self member.Member) map[goal]bool {
+func (wr *Warmer) goals(p *imagePlan, self member.Member) map[goal]bool {
 	goals := map[goal]bool{}
-	for _, w := range p.Warms {
+	for _, w := range p.WarmupJobs {
 		if w.Hosts.selects(self) {
 			goals[wr.warmGoal(w.Image, w.Platforms)] = true
 		}
@@ -69,7 +69,7 @@ func (wr *Warmer) goals(p *plan, self member.Member) map[goal]bool {
 // serverGoals returns the goals that this server has on behalf of the farm: the manifests of all pinned and running
 // images, and the layers of those that hash to it. A pinned image is kept for this server's platform and for every
 // platform on which containers are known to run.
-func (wr *Warmer) serverGoals(p *plan, self member.Member) []goal {
+func (wr *Warmer) serverGoals(p *imagePlan, self member.Member) []goal {
 	var all []goal
 	platforms := map[string]bool{wr.cfg.Platform: true}
 	v := wr.parts.Catalog.Local()

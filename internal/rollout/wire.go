@@ -179,15 +179,15 @@ func decodeHost(o outcome[*rolloutpb.HostReply]) imageapi.Host {
 	return h
 }
 
-func decodeKeeps(from []*rolloutpb.ListHostedReply_Keep) (keeps []imageapi.Keep) {
+func decodeKeepRules(from []*rolloutpb.ListHostedReply_Keep) (keepRules []imageapi.Keep) {
 	for _, k := range from {
 		digest, _ := oci.ParseDigest(k.GetDigest()) // zero for none
-		keeps = append(keeps, imageapi.Keep{
+		keepRules = append(keepRules, imageapi.Keep{
 			Name: k.GetName(), Digest: digest, Hosts: k.GetHosts(), Engine: k.GetEngine(),
 			Configured: k.GetConfigured(), Error: k.GetError(),
 		})
 	}
-	return keeps
+	return keepRules
 }
 
 func encodeRetention(from imageapi.Retention) *rolloutpb.RetainReply {

@@ -82,7 +82,7 @@ const (
 	ChangeRequest_KIND_UNPIN         ChangeRequest_Kind = 2
 	ChangeRequest_KIND_WARM          ChangeRequest_Kind = 3
 	ChangeRequest_KIND_RETAG         ChangeRequest_Kind = 4
-	ChangeRequest_KIND_REMOVE        ChangeRequest_Kind = 5 // ends the warms of an image, and deletes it if it is hosted
+	ChangeRequest_KIND_REMOVE        ChangeRequest_Kind = 5 // ends the warm-up jobs of an image, and deletes it if it is hosted
 	ChangeRequest_KIND_HOLD          ChangeRequest_Kind = 6 // pins tags that have no pin, and extends the pins of the others
 	ChangeRequest_KIND_RENEW         ChangeRequest_Kind = 7 // only extends pins
 	ChangeRequest_KIND_RELEASE       ChangeRequest_Kind = 8 // ends holds
@@ -91,7 +91,7 @@ const (
 	ChangeRequest_KIND_BLOCK         ChangeRequest_Kind = 11
 	ChangeRequest_KIND_UNBLOCK       ChangeRequest_Kind = 12
 	ChangeRequest_KIND_SET_TAGS      ChangeRequest_Kind = 13 // of hosted and imported images
-	ChangeRequest_KIND_REMOVE_IMPORT ChangeRequest_Kind = 14 // with its pins and warms
+	ChangeRequest_KIND_REMOVE_IMPORT ChangeRequest_Kind = 14 // with its pins and warm-up jobs
 )
 
 // Enum value maps for ChangeRequest_Kind.
@@ -1359,11 +1359,11 @@ type ChangeRequest struct {
 	Platforms     []string               `protobuf:"bytes,8,rep,name=platforms,proto3" json:"platforms,omitempty"`                      // warm, keep
 	Engine        bool                   `protobuf:"varint,9,opt,name=engine,proto3" json:"engine,omitempty"`                           // warm, keep: the engines pull the images too
 	Parallel      int64                  `protobuf:"varint,10,opt,name=parallel,proto3" json:"parallel,omitempty"`                      // warm, keep: how many engines may pull at the same time; 0 means no limit
-	Extend        bool                   `protobuf:"varint,11,opt,name=extend,proto3" json:"extend,omitempty"`                          // warm: do not shorten an existing warm
+	Extend        bool                   `protobuf:"varint,11,opt,name=extend,proto3" json:"extend,omitempty"`                          // warm: do not shorten an existing warm-up job
 	Automatic     bool                   `protobuf:"varint,12,opt,name=automatic,proto3" json:"automatic,omitempty"`                    // warm: a push caused it
 	Replace       bool                   `protobuf:"varint,13,opt,name=replace,proto3" json:"replace,omitempty"`                        // set tags: pinned and hosted tags may move
 	Block         *Block                 `protobuf:"bytes,14,opt,name=block,proto3" json:"block,omitempty"`                             // block, unblock
-	Ended         []string               `protobuf:"bytes,15,rep,name=ended,proto3" json:"ended,omitempty"`                             // block: images whose pins and warms end
+	Ended         []string               `protobuf:"bytes,15,rep,name=ended,proto3" json:"ended,omitempty"`                             // block: images whose pins and warm-up jobs end
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -134,8 +134,8 @@ func (f *farm) nodeSpec(t *testing.T, token string) netfarm.NodeSpec {
 	}
 }
 
-// awaitFarm waits until the farm is whole, and the server knows that both hosts use fast start. Before that, a warm
-// unpacks nothing.
+// awaitFarm waits until the farm is whole, and the server knows that both hosts use fast start. Before that, a warm-up
+// job unpacks nothing.
 func (f *farm) awaitFarm(t *testing.T) {
 	t.Helper()
 	must(t, netfarm.WaitFarm(t.Context(), f.serverNode, f.docker.node, f.cri.node))

@@ -123,7 +123,7 @@ func (f *Farm) startServer(ctx context.Context) (err error) {
 	if _, err := f.startNode(ctx, f.server, ""); err != nil {
 		return err
 	}
-	// A warm would also fill the hosts that join later.
+	// A warm-up job would also fill the hosts that join later.
 	for _, blob := range f.cfg.Image.Image.Blobs() {
 		if err := f.getFromServer(ctx, "http://127.0.0.1:5000/v2/"+repository+"/blobs/"+blob.Digest.String(),
 			io.Discard); err != nil {

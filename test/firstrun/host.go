@@ -147,7 +147,7 @@ func (h *Host) WarmEngine(ctx context.Context) (err error) {
 		return err
 	}
 	q.Images[0] = started.Images[0].Name.String()
-	defer syscall.Sync() // the first run does not pay for the writes of the warm
+	defer syscall.Sync() // the first run does not pay for the writes of the warm-up job
 	return wait(ctx, h.engine.P2pengine, func(ctx context.Context) error {
 		progress, err := admin.RunImageCommand(ctx, imageapi.Progress, q)
 		if err == nil && progress.Ready() == 0 {

@@ -115,7 +115,7 @@ func TestANotFoundForOtherMediaTypesHidesNoLastKnownDigest(t *testing.T) {
 	}
 }
 
-// The other answer arrives after the leader has stored the warm, and before this node has read the plan.
+// The other answer arrives after the leader has stored the warm-up job, and before this node has read the plan.
 func TestAnAnswerForOtherMediaTypesKeepsNoDigestFromBeforeAWarm(t *testing.T) {
 	m, tag, warmed := newTestMirror(t), manifestKey(testRepo, latest, nil), entryOf("new", time.Second)
 	other := entryOf("other", 0)
@@ -124,7 +124,7 @@ func TestAnAnswerForOtherMediaTypesKeepsNoDigestFromBeforeAWarm(t *testing.T) {
 	m.cache.set(manifestKey(testRepo, latest, []string{other.MediaType}), other)
 	m.Images().ExpireTag(oci.Image{Repository: testRepo, Tag: latest.Tag, Digest: warmed.Digest}, warmed.At)
 	if got, _ := m.cache.get(tag); got.Digest != warmed.Digest || !got.Expired {
-		t.Errorf("the answer after the warm = %+v; want %s, for outages only", got, warmed.Digest)
+		t.Errorf("the answer after the warm-up job = %+v; want %s, for outages only", got, warmed.Digest)
 	}
 }
 
@@ -135,6 +135,6 @@ func TestAWarmKeepsItsDigestForClientsThatAcceptFewerMediaTypes(t *testing.T) {
 	m.cache.set(onlyOCI, warmed)
 	m.Images().ExpireTag(oci.Image{Repository: testRepo, Tag: latest.Tag, Digest: warmed.Digest}, time.Now())
 	if got, _ := m.cache.get(onlyOCI); got.Digest != warmed.Digest || !got.Expired {
-		t.Errorf("the entry after the warm = %+v; want %s, for outages only", got, warmed.Digest)
+		t.Errorf("the entry after the warm-up job = %+v; want %s, for outages only", got, warmed.Digest)
 	}
 }

@@ -63,7 +63,7 @@ func TestAKeptImageReachesLaterHostsAndFollowsItsTagItsPinAndBlocks(t *testing.T
 		f.Eventually("the alarm", func() bool { return testfarm.HasAlarm(f.Nodes[0], "should be kept warm") })
 		keeps := testfarm.Operate(t, f, imageapi.List, "", imageapi.Request{}).Keeps
 		if len(keeps) != 1 || !keeps[0].Digest.IsZero() || !strings.Contains(keeps[0].Error, testfarm.BlockReason) {
-			t.Errorf("the keeps are %+v; want one without a digest, and the reason of the block", keeps)
+			t.Errorf("the keep rules are %+v; want one without a digest, and the reason of the block", keeps)
 		}
 		awaitKept(t, f, testfarm.PutImage(t, f, 3702, testfarm.Web, "stable", 2048))
 
@@ -97,6 +97,6 @@ func TestAConfiguredListOutlivesItsServersAndEndsWithItsEntry(t *testing.T) {
 		server.Config.Rollout.Keep = nil
 		server.Restart()
 		time.Sleep(time.Minute)
-		f.Eventually("the end of the keep", func() bool { return len(keptImages(t, f)) == 0 })
+		f.Eventually("the end of the keep rule", func() bool { return len(keptImages(t, f)) == 0 })
 	})
 }

@@ -209,7 +209,7 @@ func TestWarmLayersStayAndAHostWithoutSpaceSaysSoFirst(t *testing.T) {
 				r, testfarm.UpstreamBytes(f, other.Digest))
 		}
 		testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable, imageapi.Request{Seconds: 0.1})
-		f.Eventually("space after the end of the first warm", func() bool { return warmOther().Started })
+		f.Eventually("space after the end of the first warm-up job", func() bool { return warmOther().Started })
 	})
 }
 
@@ -224,7 +224,7 @@ func TestAFalseSizeInAWarmImageTakesNoSpaceFromOthers(t *testing.T) {
 		stolen.Put(testfarm.ManifestOf(t, v1.MediaTypeImageManifest,
 			map[string]any{"config": config, "layers": []any{}}),
 			"false")
-		f.Eventually("the start of the warm", func() bool {
+		f.Eventually("the start of the warm-up job", func() bool {
 			return testfarm.Operate(t, f, imageapi.Warm, stolen.Name+":false",
 				imageapi.Request{Seconds: testfarm.Hour, Percent: 100}).Started
 		})

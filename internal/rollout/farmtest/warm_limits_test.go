@@ -22,7 +22,7 @@ func TestAPushedImageIsWarmForTwoHoursOrUntilItIsRemoved(t *testing.T) {
 		repo := testfarm.HostedAt(t, f.Nodes[0], "stolen")
 		pushed := repo.Small(1495, "1")
 		var until time.Time
-		f.Eventually("the warm of the push", func() bool {
+		f.Eventually("the warm-up job of the push", func() bool {
 			until = testfarm.Operate(t, f, imageapi.Inspect, repo.Name+":1", imageapi.Request{}).Images[0].WarmUntil
 			return !until.IsZero()
 		})
@@ -31,7 +31,7 @@ func TestAPushedImageIsWarmForTwoHoursOrUntilItIsRemoved(t *testing.T) {
 		}
 		testfarm.Operate(t, f, imageapi.Remove, repo.Name+":1", imageapi.Request{})
 		repo.Small(1495, "") // only an existing image can be inspected, and a push without a tag warms nothing
-		f.Eventually("the end of the warm", func() bool {
+		f.Eventually("the end of the warm-up job", func() bool {
 			return testfarm.Operate(t, f, imageapi.Inspect, repo.Name+"@"+pushed.Digest.String(),
 				imageapi.Request{}).Images[0].WarmUntil.IsZero()
 		})
@@ -48,7 +48,7 @@ func TestAWarmOfChosenHostsDoesNotDependOnAMember(t *testing.T) {
 			t.Fatalf("warm of all hosts = %+v; want that the member blocks it", r)
 		}
 		q.Hosts = a.Honest[0].ID() + "," + a.Honest[1].ID()
-		a.Farm.Eventually("the warm of two honest hosts", func() bool {
+		a.Farm.Eventually("the warm-up job of two honest hosts", func() bool {
 			return testfarm.Operate(t, a.Farm, imageapi.Warm, testfarm.WebStable, q).Started
 		})
 	})
@@ -64,7 +64,7 @@ func TestPushesLeaveRoomInTheCacheForTheOperator(t *testing.T) {
 		for seed := range uint64(2) {
 			repo.PushImage(fmt.Sprint(seed), 1500+seed, 2*mib)
 			var name string
-			f.Eventually("the warm of the push", func() bool {
+			f.Eventually("the warm-up job of the push", func() bool {
 				pushed := testfarm.Operate(t, f, imageapi.Inspect, fmt.Sprint(repo.Name, ":", seed),
 					imageapi.Request{}).Images[0]
 				name = pushed.Name.ByDigest().String()

@@ -61,7 +61,7 @@ type Request struct {
 	Percent float64 `json:"percent,omitempty"`
 	// Seconds is how long the images stay warm or pinned. For a pin, 0 means until it is lifted.
 	Seconds float64 `json:"seconds,omitempty"`
-	// Extend keeps the end of an earlier warm of the same images and hosts, if that is later.
+	// Extend keeps the end of an earlier warm-up job of the same images and hosts, if that is later.
 	Extend bool `json:"extend,omitempty"`
 	// Hold pins the tags at their old digests before the hosts are warmed. Such a pin ends with Release, or a minute
 	// after the last command that has it in IfPinned.
@@ -151,8 +151,8 @@ type Pin struct {
 	Held bool `json:"held,omitempty"`
 }
 
-// A Keep is an image that stays warm on current and future hosts. A tag follows its pin if it has one, and otherwise
-// its upstream.
+// A Keep is a keep rule: it makes an image stay warm on current and future hosts. A tag follows its pin if it has one,
+// and otherwise its upstream.
 type Keep struct {
 	Name       string     `json:"name"`            // with a tag or a digest
 	Digest     oci.Digest `json:"digest,omitzero"` // that the hosts keep now; zero for none
