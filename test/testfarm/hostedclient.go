@@ -7,7 +7,6 @@ import (
 	"io"
 	"net/http"
 	"net/url"
-	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -80,20 +79,6 @@ func (h HostedRepository) lacksQuorum(r Reply, body io.Reader) bool {
 	}
 	_, err := seeker.Seek(0, io.SeekStart)
 	return err == nil
-}
-
-// Refused is like want, and also checks the error code.
-func (h HostedRepository) Refused(status int, code, method, path string, body io.Reader, header ...string) Reply {
-	h.T.Helper()
-	r := h.Want(status, method, path, body, header...)
-	var e struct {
-		Errors []struct{ Code, Message string }
-	}
-	if err := json.Unmarshal(r.Body, &e); err != nil ||
-		len(e.Errors) != 1 || e.Errors[0].Code != code || e.Errors[0].Message == "" {
-		h.T.Errorf("%s %s at %s = %d %s; want the one error %s", method, path, h.Node.ID(), r.Status, r.Body, code)
-	}
-	return r
 }
 
 // Start starts an upload and returns its Location.
@@ -174,19 +159,6 @@ func (h HostedRepository) Small(seed uint64, tag string) Document {
 	return m
 }
 
-// Retag pushes a copy of m with another annotation, and so another digest, to a tag.
-func (h HostedRepository) Retag(m Document, tag string, change int) Document {
-	h.T.Helper()
-	var content map[string]any
-	if err := json.Unmarshal(m.Raw, &content); err != nil {
-		h.T.Fatal(err)
-	}
-	content["annotations"] = map[string]string{"change": strconv.Itoa(change)}
-	next := ManifestOf(h.T, m.MediaType, content)
-	h.Put(next, tag)
-	return next
-}
-
 // Resolved returns the digest of a tag, or "" when there is no such tag. It waits for a quorum of the catalog.
 func (h HostedRepository) Resolved(tag string) string {
 	h.T.Helper()
@@ -229,21 +201,6 @@ func (h HostedRepository) Pull(reference string) error {
 	return PullImage(h.T.Context(), h.Node, h.Name, reference)
 }
 
-// Promptly is the promised time for a 503 response without a quorum, with some time for the network.
-const Promptly = 2100 * time.Millisecond
-
-// Unavailable fails the test unless the request is refused because there is no quorum.
-func (h HostedRepository) Unavailable(method, path string, body io.Reader, header ...string) {
-	h.T.Helper()
-	r := h.Refused(http.StatusServiceUnavailable, "UNAVAILABLE", method, path, body, header...)
-	if r.Header.Get("Retry-After") == "" {
-		h.T.Errorf("%s %s at %s = 503 without Retry-After", method, path, h.Node.ID())
-	}
-	if r.Took > Promptly {
-		h.T.Errorf("%s %s at %s = 503 after %v; want it within 2 s", method, path, h.Node.ID(), r.Took)
-	}
-}
-
 // HostedOf returns the hosted content in a node's status.
 func HostedOf(t *testing.T, n *Node) adminapi.Hosted {
 	t.Helper()
@@ -260,32 +217,6 @@ func BelowCopies(t *testing.T, nodes []*Node) (sum int) {
 		sum += HostedOf(t, n).BelowCopies
 	}
 	return sum
-}
-
-// ProvideBlob makes sure that the repository has a blob. It does so in one of three ways, as clients do: a mount, a
-// HEAD request, or an upload.
-func (h HostedRepository) ProvideBlob(way int, source string, d oci.Digest, data []byte) error {
-	switch way % 3 {
-	case 0:
-		if h.Do(http.MethodPost, "/blobs/uploads/?mount="+d.String()+"&from="+source,
-			nil).Status == http.StatusCreated {
-			return nil
-		}
-	case 1:
-		if h.Do(http.MethodHead, "/blobs/"+d.String(), nil).Status == http.StatusOK {
-			return nil
-		}
-	}
-	return h.SendBlob(d, data)
-}
-
-// SendBlob pushes a blob with one request.
-func (h HostedRepository) SendBlob(d oci.Digest, data []byte) error {
-	if r := h.Do(http.MethodPost, "/blobs/uploads/?digest="+d.String(),
-		bytes.NewReader(data)); r.Status != http.StatusCreated {
-		return fmt.Errorf("POST of a blob at %s = %d %s; want 201", h.Node.ID(), r.Status, r.Body)
-	}
-	return nil
 }
 
 func RestoreCatalog(t *testing.T, f *Farm, how adminapi.Restore) {

@@ -16,7 +16,7 @@ const leftoverLimit = 5 * time.Minute
 func (f *Farm) checkLeftovers() {
 	deadline := time.Now().Add(leftoverLimit)
 	for _, n := range f.everAdded {
-		for !f.t.Failed() && n.IsRunning() && n.Host.IsConnected() {
+		for !f.t.Failed() && n.isRunning() && n.Host.IsConnected() {
 			left := n.leftovers()
 			if left == "" {
 				break

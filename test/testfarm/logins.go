@@ -52,7 +52,7 @@ func BasicLogin(login string) string {
 	return "Basic " + base64.StdEncoding.EncodeToString([]byte(login))
 }
 
-// The repositories of these tests. alice and the farm's own user may read secretRepo, and bob may not.
+// The repositories of a PrivateFarm. alice and the farm's own user may read SecretRepo, and bob may not.
 const (
 	SecretRepo = "team/secret"
 	OpenRepo   = "library/open"
@@ -66,7 +66,7 @@ func PrivateFarm(t *testing.T, nodes int, credentials bool, change func(i int, c
 	return PrivateFarmAt(t, hub.Config{}, nodes, credentials, change)
 }
 
-// PrivateFarmAt is like privateFarm, with a configuration of the upstream.
+// PrivateFarmAt is like PrivateFarm, with a configuration of the upstream.
 func PrivateFarmAt(
 	t *testing.T, at hub.Config, nodes int, credentials bool, change func(i int, c *node.Config),
 ) *Farm {

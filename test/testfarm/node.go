@@ -58,8 +58,8 @@ type Node struct {
 // Name returns the name that the node has in logs and in the status.
 func (n *Node) Name() string { return n.Config.Name }
 
-// IsRunning reports whether the node was started, and not stopped or killed since.
-func (n *Node) IsRunning() bool { return n.done != nil }
+// isRunning reports whether the node was started, and not stopped or killed since.
+func (n *Node) isRunning() bool { return n.done != nil }
 
 // Start starts a node that is stopped, and waits until its registry accepts requests.
 func (n *Node) Start() {
@@ -99,7 +99,7 @@ func (n *Node) Start() {
 
 // Stop stops the node as SIGTERM does, and waits until it has stopped. It does nothing if the node is stopped.
 func (n *Node) Stop() {
-	if !n.IsRunning() {
+	if !n.isRunning() {
 		return
 	}
 	n.cancel()
@@ -131,13 +131,6 @@ func (n *Node) wait() error {
 func (n *Node) Restart() {
 	n.farm.t.Helper()
 	n.Stop()
-	n.Start()
-}
-
-// StartWithSeeds starts a node that was stopped, with these seeds in `join`.
-func (n *Node) StartWithSeeds(seeds ...string) {
-	n.farm.t.Helper()
-	n.Config.Gossip.Seeds = seeds
 	n.Start()
 }
 

@@ -21,7 +21,7 @@ type ScriptedP2pengine struct {
 	resend context.CancelFunc
 }
 
-// AttachP2pengine starts a scriptedP2pengine for a node, and returns when the node knows it.
+// AttachP2pengine starts a ScriptedP2pengine for a node, and returns when the node knows it.
 func AttachP2pengine(t *testing.T, f *Farm, n *Node) *ScriptedP2pengine {
 	e := &ScriptedP2pengine{report: p2pengineapi.Report{
 		Engine: "docker", Images: map[oci.Image]p2pengineapi.ImageState{}, Tags: map[oci.Image]oci.Digest{},

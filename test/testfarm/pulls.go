@@ -67,7 +67,7 @@ func PutData(t *testing.T, f *Farm, repo string, data []byte) oci.Digest {
 	return oci.MustDigest(d.String())
 }
 
-// PutOwnedBy adds a blob of n bytes that belongs to owner to appRepo.
+// PutOwnedBy adds a blob of n bytes that belongs to owner to AppRepo.
 func PutOwnedBy(t *testing.T, f *Farm, owner *Node, seed uint64, n int) oci.Digest {
 	t.Helper()
 	return PutData(t, f, AppRepo, BytesOwnedBy(f, owner, seed, n))
@@ -153,12 +153,12 @@ func StartPulls(t *testing.T, pull func(*Node) error, nodes ...*Node) (wait func
 	}
 }
 
-// BlobPull returns a function that pulls a blob of appRepo.
+// BlobPull returns a function that pulls a blob of AppRepo.
 func BlobPull(t *testing.T, d fmt.Stringer) func(*Node) error {
 	return func(n *Node) error { return n.Pull(t.Context(), AppRepo, d) }
 }
 
-// LayerPulls returns a function that pulls the manifest of an image of appRepo, and then its layers, several in
+// LayerPulls returns a function that pulls the manifest of an image of AppRepo, and then its layers, several in
 // parallel.
 func LayerPulls(t *testing.T, i *images.Image, parallel int) func(*Node) error {
 	return func(n *Node) error {

@@ -56,7 +56,7 @@ func StatusOf(t *testing.T, n *Node, method, path string, header ...string) int 
 
 const ColdRangeBytes = "p2pd_transfer_cold_range_bytes_total"
 
-// GetRange requests n bytes of a blob of appRepo, and returns errWrongBytes when they differ from data.
+// GetRange requests n bytes of a blob of AppRepo, and returns ErrWrongBytes when they differ from data.
 func GetRange(at *Node, data []byte, off, n int64) error {
 	return GetBytes(at, oci.FromBytes(oci.SHA256, data), data[off:off+n], "Range",
 		fmt.Sprintf("bytes=%d-%d", off, off+n-1))

@@ -18,18 +18,18 @@ import (
 	"github.com/pullonce/pullonce/ring"
 )
 
-// Status returns the node's status from its admin API.
-func (n *Node) Status() (adminapi.NodeStatus, error) {
+// status returns the node's status from its admin API.
+func (n *Node) status() (adminapi.NodeStatus, error) {
 	n.farm.t.Helper()
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(n.farm.t.Context()), statusTimeout)
 	defer cancel()
 	return n.Admin().Node(ctx, statusTimeout)
 }
 
-// MustStatus is like Status, and fails the test on an error.
+// MustStatus returns the node's status, and fails the test on an error.
 func (n *Node) MustStatus() adminapi.NodeStatus {
 	n.farm.t.Helper()
-	s, err := n.Status()
+	s, err := n.status()
 	if err != nil {
 		n.farm.t.Fatalf("status of %s: %v", n.ID(), err)
 	}
@@ -177,7 +177,7 @@ func (f *Farm) Settle() {
 					n.Name(), hash, members, want, len(f.Nodes))
 			}
 		}
-		running := slices.DeleteFunc(slices.Clone(f.Nodes), func(n *Node) bool { return !n.IsRunning() })
+		running := slices.DeleteFunc(slices.Clone(f.Nodes), func(n *Node) bool { return !n.isRunning() })
 		for _, n := range running {
 			if err := n.seesAlive(running); err != nil {
 				return err

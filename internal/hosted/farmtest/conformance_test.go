@@ -67,13 +67,13 @@ func TestHostedRepositoriesConformToTheSpecification(t *testing.T) {
 
 func conformPull(c conformance) {
 	t := c.T
-	c.Refused(http.StatusNotFound, "MANIFEST_UNKNOWN", http.MethodGet, "/manifests/1", nil)
+	wantRefused(c.HostedRepository, http.StatusNotFound, "MANIFEST_UNKNOWN", http.MethodGet, "/manifests/1", nil)
 	m := c.Small(2000, "1")
 	layer := testfarm.RandomBytes(2000, 700)
 	blob := "/blobs/" + testfarm.Sum256(layer).String()
 	nothing := testfarm.Sum256([]byte("nothing")).String()
 	c.other().Want(http.StatusNotFound, http.MethodHead, "/blobs/"+nothing, nil)
-	c.other().Refused(http.StatusNotFound, "BLOB_UNKNOWN", http.MethodGet, "/blobs/"+nothing, nil)
+	wantRefused(c.other(), http.StatusNotFound, "BLOB_UNKNOWN", http.MethodGet, "/blobs/"+nothing, nil)
 	for _, method := range []string{http.MethodHead, http.MethodGet} {
 		r := c.other().Want(http.StatusOK, method, blob, nil)
 		if r.Header.Get("Docker-Content-Digest") != testfarm.Sum256(layer).String() ||
@@ -91,7 +91,7 @@ func conformPull(c conformance) {
 	c.other().Want(http.StatusRequestedRangeNotSatisfiable, http.MethodGet, blob, nil, "Range", "bytes=700-")
 	for _, ref := range []string{"nothere", nothing} {
 		c.other().Want(http.StatusNotFound, http.MethodHead, "/manifests/"+ref, nil)
-		c.other().Refused(http.StatusNotFound, "MANIFEST_UNKNOWN", http.MethodGet, "/manifests/"+ref, nil)
+		wantRefused(c.other(), http.StatusNotFound, "MANIFEST_UNKNOWN", http.MethodGet, "/manifests/"+ref, nil)
 	}
 	for _, ref := range []string{"1", m.Digest.String()} {
 		for _, method := range []string{http.MethodHead, http.MethodGet} {
@@ -106,7 +106,7 @@ func conformPull(c conformance) {
 			}
 		}
 	}
-	c.other().Refused(http.StatusBadRequest, "DIGEST_INVALID", http.MethodGet, "/blobs/sha256:totallywrong", nil)
+	wantRefused(c.other(), http.StatusBadRequest, "DIGEST_INVALID", http.MethodGet, "/blobs/sha256:totallywrong", nil)
 }
 
 // created checks the response to the push of a blob, and reads the blob through another node.
@@ -150,19 +150,22 @@ func conformBlobs(c conformance) {
 
 	for _, wrong := range []oci.Digest{testfarm.Sum256([]byte("wrong")), oci.FromBytes(oci.SHA512, []byte("wrong"))} {
 		data = testfarm.RandomBytes(2103, 100)
-		c.Refused(http.StatusBadRequest, "DIGEST_INVALID", http.MethodPut, testfarm.WithDigest(c.Start(), wrong),
+		wantRefused(c.HostedRepository, http.StatusBadRequest, "DIGEST_INVALID", http.MethodPut,
+			testfarm.WithDigest(c.Start(), wrong),
 			bytes.NewReader(data))
-		c.Refused(http.StatusBadRequest, "DIGEST_INVALID", http.MethodPost, "/blobs/uploads/?digest="+wrong.String(),
+		wantRefused(c.HostedRepository, http.StatusBadRequest, "DIGEST_INVALID", http.MethodPost,
+			"/blobs/uploads/?digest="+wrong.String(),
 			bytes.NewReader(data))
 		for _, n := range c.round.nodes {
 			c.At(n).Want(http.StatusNotFound, http.MethodGet, "/blobs/"+wrong.String(), nil)
 			c.At(n).Want(http.StatusNotFound, http.MethodGet, "/blobs/"+testfarm.Sum256(data).String(), nil)
 		}
 	}
-	c.Refused(http.StatusBadRequest, "DIGEST_INVALID", http.MethodPut, c.Start(), bytes.NewReader(data))
+	wantRefused(c.HostedRepository, http.StatusBadRequest, "DIGEST_INVALID", http.MethodPut, c.Start(),
+		bytes.NewReader(data))
 	location := c.Start()
 	c.Want(http.StatusNoContent, http.MethodDelete, location, nil)
-	c.Refused(http.StatusNotFound, "BLOB_UPLOAD_UNKNOWN", http.MethodGet, location, nil)
+	wantRefused(c.HostedRepository, http.StatusNotFound, "BLOB_UPLOAD_UNKNOWN", http.MethodGet, location, nil)
 }
 
 func conformChunks(c conformance) {
@@ -171,7 +174,8 @@ func conformChunks(c conformance) {
 	location := c.Start()
 	outOfOrder := func(location, span string, part []byte) {
 		c.T.Helper()
-		r := c.Refused(http.StatusRequestedRangeNotSatisfiable, "BLOB_UPLOAD_INVALID", http.MethodPatch, location,
+		r := wantRefused(c.HostedRepository, http.StatusRequestedRangeNotSatisfiable, "BLOB_UPLOAD_INVALID",
+			http.MethodPatch, location,
 			bytes.NewReader(part), "Content-Range", span, "Content-Type", testfarm.OctetStream)
 		if r.Header.Get("Location") == "" || r.Header.Get("Range") == "" {
 			c.T.Errorf("416: %v; want Location and Range", r.Header)
@@ -283,11 +287,13 @@ func conformManifests(c conformance) {
 			[]byte(`{"schemaVersion":1}`),
 		},
 	} {
-		c.Refused(bad.status, bad.code, http.MethodPut, "/manifests/bad", bytes.NewReader(bad.raw), "Content-Type",
+		wantRefused(c.HostedRepository, bad.status, bad.code, http.MethodPut, "/manifests/bad",
+			bytes.NewReader(bad.raw), "Content-Type",
 			bad.contentType)
 		c.other().Want(http.StatusNotFound, http.MethodGet, "/manifests/bad", nil, testfarm.AcceptAll...)
 	}
-	c.Refused(http.StatusBadRequest, "DIGEST_INVALID", http.MethodPut, "/manifests/"+layer.Digest.String(),
+	wantRefused(c.HostedRepository, http.StatusBadRequest, "DIGEST_INVALID", http.MethodPut,
+		"/manifests/"+layer.Digest.String(),
 		bytes.NewReader(m.Raw), "Content-Type", m.MediaType)
 }
 
@@ -304,7 +310,7 @@ func (c conformance) readBack(m testfarm.Document, tag string) {
 }
 
 func conformTags(c conformance) {
-	c.Refused(http.StatusNotFound, "NAME_UNKNOWN", http.MethodGet, "/tags/list", nil)
+	wantRefused(c.HostedRepository, http.StatusNotFound, "NAME_UNKNOWN", http.MethodGet, "/tags/list", nil)
 	m := c.Small(2500, "d")
 	all := []string{"a", "b", "c", "d", "test0", "test1"}
 	for _, tag := range all {
@@ -397,7 +403,7 @@ func conformReferrers(c conformance) {
 	c.referrers(testfarm.Sum256([]byte("never seen")), "")
 	c.Want(http.StatusAccepted, http.MethodDelete, "/manifests/"+sbom.Digest.String(), nil)
 	c.referrers(subject.Digest, "application/vnd.sbom", index)
-	c.Refused(http.StatusBadRequest, "DIGEST_INVALID", http.MethodGet, "/referrers/none", nil)
+	wantRefused(c.HostedRepository, http.StatusBadRequest, "DIGEST_INVALID", http.MethodGet, "/referrers/none", nil)
 }
 
 // referrers checks the list of manifests that refer to d, through another node.
@@ -456,6 +462,6 @@ func conformDeletes(c conformance) {
 	blob := "/blobs/" + testfarm.Sum256(testfarm.RandomBytes(2700, 700)).String()
 	c.other().Want(http.StatusAccepted, http.MethodDelete, blob, nil)
 	c.other().Want(http.StatusNotFound, http.MethodHead, blob, nil)
-	c.Refused(http.StatusNotFound, "BLOB_UNKNOWN", http.MethodDelete, blob, nil)
-	c.Refused(http.StatusBadRequest, "DIGEST_INVALID", http.MethodDelete, "/blobs/sha256:x", nil)
+	wantRefused(c.HostedRepository, http.StatusNotFound, "BLOB_UNKNOWN", http.MethodDelete, blob, nil)
+	wantRefused(c.HostedRepository, http.StatusBadRequest, "DIGEST_INVALID", http.MethodDelete, "/blobs/sha256:x", nil)
 }

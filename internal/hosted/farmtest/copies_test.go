@@ -38,9 +38,11 @@ func TestHostedCopiesWhileNodesAreDown(t *testing.T) {
 
 		voters[2].Stop()
 		data := testfarm.RandomBytes(6002, 400<<10)
-		h.Unavailable(http.MethodPost, "/blobs/uploads/?digest="+testfarm.Sum256(data).String(), bytes.NewReader(data))
+		wantUnavailable(h, http.MethodPost, "/blobs/uploads/?digest="+testfarm.Sum256(data).String(),
+			bytes.NewReader(data))
 		again := manifestAgain(t, fewer.Raw)
-		h.Unavailable(http.MethodPut, "/manifests/refused", bytes.NewReader(again.Raw), "Content-Type", again.MediaType)
+		wantUnavailable(h, http.MethodPut, "/manifests/refused", bytes.NewReader(again.Raw),
+			"Content-Type", again.MediaType)
 		for _, n := range up {
 			h.At(n).Want(http.StatusNotFound, http.MethodGet, "/blobs/"+testfarm.Sum256(data).String(), nil)
 			h.At(n).Want(http.StatusNotFound, http.MethodGet, "/manifests/refused", nil, testfarm.AcceptAll...)

@@ -44,15 +44,15 @@ func TestAHostedCatalogIsRestored(t *testing.T) {
 		tags["image"] = image.Digest.String()
 		m := h.Small(8001, "moved")
 		for i := range 5 {
-			tags["moved"] = h.At(f.Nodes[i%4]).Retag(m, "moved", i).Digest.String()
+			tags["moved"] = pushVariant(h.At(f.Nodes[i%4]), m, "moved", i).Digest.String()
 		}
-		gone := h.Retag(m, "gone", 100)
+		gone := pushVariant(h, m, "gone", 100)
 		h.Want(http.StatusAccepted, http.MethodDelete, "/manifests/gone", nil)
 		tags["gone"] = ""
-		deleted := h.At(f.Nodes[2]).Retag(m, "deleted", 101)
+		deleted := pushVariant(h.At(f.Nodes[2]), m, "deleted", 101)
 		h.At(f.Nodes[3]).Want(http.StatusAccepted, http.MethodDelete, "/manifests/"+deleted.Digest.String(), nil)
 		tags["deleted"] = ""
-		back := h.At(f.Nodes[1]).Retag(m, "back", 102)
+		back := pushVariant(h.At(f.Nodes[1]), m, "back", 102)
 		h.Want(http.StatusAccepted, http.MethodDelete, "/manifests/back", nil)
 		h.Put(back, "back")
 		tags["back"] = back.Digest.String()
@@ -76,7 +76,7 @@ func TestAHostedCatalogIsRestored(t *testing.T) {
 			// All that could be done before can be done at once.
 			checks++
 			for i, n := range f.Nodes {
-				tags["moved"] = h.At(n).Retag(m, "moved", 1000*checks+i).Digest.String()
+				tags["moved"] = pushVariant(h.At(n), m, "moved", 1000*checks+i).Digest.String()
 				if got := h.At(f.Nodes[(i+1)%4]).Resolved("moved"); got != tags["moved"] {
 					t.Errorf("after %s the tag pushed at %s is %q; want %q", after, n.ID(), got, tags["moved"])
 				}
@@ -111,7 +111,7 @@ func TestAHostedCatalogIsRestored(t *testing.T) {
 		f.SettleCatalog(f.Nodes...) // so that the one that is left knows all
 		voters, _ := f.Nodes[0].Voters()
 		loseCatalogs(t, f, voters[0], voters[1])
-		h.At(voters[2]).Unavailable(http.MethodGet, "/tags/list", nil)
+		wantUnavailable(h.At(voters[2]), http.MethodGet, "/tags/list", nil)
 		if _, err := voters[2].Admin().RestoreCatalog(t.Context(), adminapi.Restore{}); err != nil {
 			t.Fatalf("restore: %v", err)
 		}

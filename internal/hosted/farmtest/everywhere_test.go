@@ -58,7 +58,7 @@ func tagsMoveEverywhere(t *testing.T, f *testfarm.Farm) {
 	m := h.Small(1100, "latest")
 	for i := range 18 {
 		n := f.Nodes[(i*5+1)%len(f.Nodes)]
-		next := h.At(n).Retag(m, "latest", i)
+		next := pushVariant(h.At(n), m, "latest", i)
 		var asks []func() error
 		for _, other := range f.Nodes {
 			asks = append(asks, func() error {
@@ -88,7 +88,7 @@ func deletesAreSeenEverywhere(t *testing.T, f *testfarm.Farm) {
 	}
 	h.At(f.Nodes[2]).Want(http.StatusAccepted, http.MethodDelete, "/manifests/gone", nil)
 	for _, n := range f.Nodes {
-		h.At(n).Refused(http.StatusNotFound, "MANIFEST_UNKNOWN", http.MethodGet, "/manifests/gone", nil,
+		wantRefused(h.At(n), http.StatusNotFound, "MANIFEST_UNKNOWN", http.MethodGet, "/manifests/gone", nil,
 			testfarm.AcceptAll...)
 		h.At(n).Want(http.StatusOK, http.MethodGet, "/manifests/kept", nil, testfarm.AcceptAll...)
 		h.At(n).Want(http.StatusOK, http.MethodGet, "/manifests/"+m.Digest.String(), nil, testfarm.AcceptAll...)
@@ -106,8 +106,8 @@ func deletesAreSeenEverywhere(t *testing.T, f *testfarm.Farm) {
 			h.At(n).Want(http.StatusNotFound, http.MethodHead, "/manifests/"+ref, nil, testfarm.AcceptAll...)
 		}
 	}
-	h.Refused(http.StatusNotFound, "MANIFEST_UNKNOWN", http.MethodDelete, "/manifests/kept", nil)
-	h.Refused(http.StatusNotFound, "MANIFEST_UNKNOWN", http.MethodDelete, "/manifests/"+m.Digest.String(), nil)
+	wantRefused(h, http.StatusNotFound, "MANIFEST_UNKNOWN", http.MethodDelete, "/manifests/kept", nil)
+	wantRefused(h, http.StatusNotFound, "MANIFEST_UNKNOWN", http.MethodDelete, "/manifests/"+m.Digest.String(), nil)
 	h.Put(m, "back") // its blobs are still linked
 	for _, n := range f.Nodes {
 		if err := h.At(n).Pull("back"); err != nil {
@@ -162,7 +162,8 @@ func blobsArePrivate(t *testing.T, f *testfarm.Farm) {
 		"config": three.Blob([]byte("{}")),
 		"layers": []oci.Descriptor{{MediaType: testfarm.OctetStream, Digest: d, Size: int64(len(data))}},
 	})
-	three.Refused(http.StatusNotFound, "MANIFEST_BLOB_UNKNOWN", http.MethodPut, "/manifests/1", bytes.NewReader(m.Raw),
+	wantRefused(three, http.StatusNotFound, "MANIFEST_BLOB_UNKNOWN", http.MethodPut, "/manifests/1",
+		bytes.NewReader(m.Raw),
 		"Content-Type", m.MediaType)
 	for _, n := range f.Nodes {
 		three.At(n).Want(http.StatusNotFound, http.MethodGet, "/manifests/1", nil, testfarm.AcceptAll...)

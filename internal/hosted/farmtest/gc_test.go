@@ -181,7 +181,7 @@ func pushOldBlobs(h testfarm.HostedRepository, i int, grace time.Duration) (test
 	}
 	for _, data := range blobs {
 		d := oci.FromBytes(oci.SHA256, data)
-		if err := source.SendBlob(d, data); err != nil {
+		if err := sendBlob(source, d, data); err != nil {
 			return testfarm.Document{}, err
 		}
 		listed = append(listed, oci.Descriptor{MediaType: testfarm.OctetStream, Digest: d, Size: int64(len(data))})
@@ -190,7 +190,7 @@ func pushOldBlobs(h testfarm.HostedRepository, i int, grace time.Duration) (test
 	m := testfarm.ManifestOf(h.T, oci.MediaTypeOCIManifest, map[string]any{"config": listed[0], "layers": listed[1:]})
 	for {
 		for j, data := range blobs {
-			if err := h.ProvideBlob(i, source.Name, listed[j].Digest, data); err != nil {
+			if err := provideBlob(h, i, source.Name, listed[j].Digest, data); err != nil {
 				return testfarm.Document{}, err
 			}
 		}
@@ -204,4 +204,30 @@ func pushOldBlobs(h testfarm.HostedRepository, i int, grace time.Duration) (test
 					h.Node.ID(), r.Status, r.Body)
 		}
 	}
+}
+
+// provideBlob makes sure that the repository has a blob. It does so in one of three ways, as clients do: a mount, a
+// HEAD request, or an upload.
+func provideBlob(h testfarm.HostedRepository, way int, source string, d oci.Digest, data []byte) error {
+	switch way % 3 {
+	case 0:
+		if h.Do(http.MethodPost, "/blobs/uploads/?mount="+d.String()+"&from="+source,
+			nil).Status == http.StatusCreated {
+			return nil
+		}
+	case 1:
+		if h.Do(http.MethodHead, "/blobs/"+d.String(), nil).Status == http.StatusOK {
+			return nil
+		}
+	}
+	return sendBlob(h, d, data)
+}
+
+// sendBlob pushes a blob with one request.
+func sendBlob(h testfarm.HostedRepository, d oci.Digest, data []byte) error {
+	if r := h.Do(http.MethodPost, "/blobs/uploads/?digest="+d.String(),
+		bytes.NewReader(data)); r.Status != http.StatusCreated {
+		return fmt.Errorf("POST of a blob at %s = %d %s; want 201", h.Node.ID(), r.Status, r.Body)
+	}
+	return nil
 }

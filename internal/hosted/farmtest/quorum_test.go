@@ -22,7 +22,8 @@ func TestHostedContentWithoutAQuorum(t *testing.T) {
 		m := h.Small(4001, "1")
 		big := h.PushImage("big", 4002, 2*mib+9)
 
-		gone, blob := h.Retag(m, "gone", 1).Digest.String(), h.Blob(testfarm.RandomBytes(4003, 300<<10)).Digest.String()
+		gone, blob := pushVariant(h, m, "gone",
+			1).Digest.String(), h.Blob(testfarm.RandomBytes(4003, 300<<10)).Digest.String()
 		paths := []string{"/manifests/" + gone, "/blobs/" + blob}
 		for _, status := range []int{http.StatusOK, http.StatusNotFound} {
 			for _, n := range f.Nodes {
@@ -77,7 +78,7 @@ func TestHostedContentWithoutAQuorum(t *testing.T) {
 				if got := h.At(n).Resolved("1"); got != m.Digest.String() {
 					t.Errorf("the tag at %s is %q once the voters are back; want %s", n.ID(), got, m.Digest)
 				}
-				next := h.At(n).Retag(m, "after", 10*i)
+				next := pushVariant(h.At(n), m, "after", 10*i)
 				if got := h.At(f.Nodes[(i+1)%4]).Resolved("after"); got != next.Digest.String() {
 					t.Errorf("the tag pushed at %s is %q at the next node; want %s", n.ID(), got, next.Digest)
 				}
@@ -90,16 +91,17 @@ func TestHostedContentWithoutAQuorum(t *testing.T) {
 func withoutQuorum(h testfarm.HostedRepository, m testfarm.Document, big, up *images.Image) {
 	data := []byte("cannot be kept now")
 	for range 2 {
-		h.Unavailable(http.MethodPost, "/blobs/uploads/", nil)
-		h.Unavailable(http.MethodPost, "/blobs/uploads/?digest="+testfarm.Sum256(data).String(), bytes.NewReader(data))
-		h.Unavailable(http.MethodPost, "/blobs/uploads/?mount="+big.Layers[0].Digest.String()+"&from="+h.Name, nil)
-		h.Unavailable(http.MethodPut, "/manifests/2", bytes.NewReader(m.Raw), "Content-Type", m.MediaType)
-		h.Unavailable(http.MethodDelete, "/manifests/1", nil)
-		h.Unavailable(http.MethodDelete, "/manifests/"+m.Digest.String(), nil)
-		h.Unavailable(http.MethodGet, "/manifests/unknown", nil, testfarm.AcceptAll...)
-		h.Unavailable(http.MethodGet, "/tags/list", nil)
-		h.Unavailable(http.MethodGet, "/referrers/"+m.Digest.String(), nil)
-		h.Unavailable(http.MethodGet, "/v2/_catalog", nil)
+		wantUnavailable(h, http.MethodPost, "/blobs/uploads/", nil)
+		wantUnavailable(h, http.MethodPost, "/blobs/uploads/?digest="+testfarm.Sum256(data).String(),
+			bytes.NewReader(data))
+		wantUnavailable(h, http.MethodPost, "/blobs/uploads/?mount="+big.Layers[0].Digest.String()+"&from="+h.Name, nil)
+		wantUnavailable(h, http.MethodPut, "/manifests/2", bytes.NewReader(m.Raw), "Content-Type", m.MediaType)
+		wantUnavailable(h, http.MethodDelete, "/manifests/1", nil)
+		wantUnavailable(h, http.MethodDelete, "/manifests/"+m.Digest.String(), nil)
+		wantUnavailable(h, http.MethodGet, "/manifests/unknown", nil, testfarm.AcceptAll...)
+		wantUnavailable(h, http.MethodGet, "/tags/list", nil)
+		wantUnavailable(h, http.MethodGet, "/referrers/"+m.Digest.String(), nil)
+		wantUnavailable(h, http.MethodGet, "/v2/_catalog", nil)
 		r := h.Want(http.StatusOK, http.MethodHead, "/manifests/1", nil, testfarm.AcceptAll...)
 		if r.Header.Get("Docker-Content-Digest") != m.Digest.String() || r.Header.Get("Warning") == "" {
 			h.T.Errorf("HEAD of a tag at %s: %v; want the last known digest and a warning", h.Node.ID(), r.Header)
@@ -128,7 +130,7 @@ func TestStaleTagsEnd(t *testing.T) {
 		f.Eventually("a warning that tags fail", func() bool {
 			return strings.Contains(h.Node.MustStatus().Catalog.Trouble, "so do pulls of hosted tags")
 		})
-		h.Unavailable(http.MethodGet, "/manifests/1", nil, testfarm.AcceptAll...)
+		wantUnavailable(h, http.MethodGet, "/manifests/1", nil, testfarm.AcceptAll...)
 	})
 }
 

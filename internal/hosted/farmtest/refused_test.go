@@ -43,7 +43,7 @@ func outsideOfThePrefix(t *testing.T, f *testfarm.Farm) {
 			{http.MethodDelete, "/manifests/" + d.String()},
 			{http.MethodDelete, "/blobs/" + d.String()},
 		} {
-			r := h.Refused(http.StatusForbidden, "DENIED", q[0], q[1], bytes.NewReader(raw), "Content-Type",
+			r := wantRefused(h, http.StatusForbidden, "DENIED", q[0], q[1], bytes.NewReader(raw), "Content-Type",
 				oci.MediaTypeOCIManifest)
 			if !strings.Contains(string(r.Body), "farm.internal/") {
 				t.Errorf("%s %s of %s: %s; want the prefix named", q[0], q[1], name, r.Body)

@@ -27,7 +27,7 @@ func TestAHostedUploadSurvivesTheRestartOfItsNode(t *testing.T) {
 		if want := fmt.Sprintf("0-%d", part-1); r.Header.Get("Range") != want || r.Header.Get("Location") == "" {
 			t.Fatalf("GET of an upload after the restart of its node: %v; want Range %s and a Location", r.Header, want)
 		}
-		h.Refused(http.StatusRequestedRangeNotSatisfiable, "BLOB_UPLOAD_INVALID", http.MethodPatch, location,
+		wantRefused(h, http.StatusRequestedRangeNotSatisfiable, "BLOB_UPLOAD_INVALID", http.MethodPatch, location,
 			bytes.NewReader(data[part+1:]),
 			"Content-Range", fmt.Sprintf("%d-%d", part+1, len(data)-1))
 		h.Want(http.StatusCreated, http.MethodPut, testfarm.WithDigest(r.Header.Get("Location"), d),
@@ -60,11 +60,12 @@ func TestAHostedPushThatWasRefusedIsAskedForAgain(t *testing.T) {
 					return nil
 				})
 
-				h.Unavailable(http.MethodPut, testfarm.WithDigest(sent, testfarm.Sum256(one)), nil)
-				h.Unavailable(http.MethodPut, testfarm.WithDigest(open, testfarm.Sum256(two)), bytes.NewReader(two))
-				h.Unavailable(http.MethodPut, "/manifests/1", bytes.NewReader(ready.Raw), "Content-Type",
+				wantUnavailable(h, http.MethodPut, testfarm.WithDigest(sent, testfarm.Sum256(one)), nil)
+				wantUnavailable(h, http.MethodPut, testfarm.WithDigest(open, testfarm.Sum256(two)),
+					bytes.NewReader(two))
+				wantUnavailable(h, http.MethodPut, "/manifests/1", bytes.NewReader(ready.Raw), "Content-Type",
 					ready.MediaType)
-				h.Unavailable(http.MethodPut, testfarm.WithDigest(sent, testfarm.Sum256(one)),
+				wantUnavailable(h, http.MethodPut, testfarm.WithDigest(sent, testfarm.Sum256(one)),
 					nil) // asking too early does no harm
 
 				f.Nodes[1].Start()
@@ -84,7 +85,7 @@ func TestAHostedPushThatWasRefusedIsAskedForAgain(t *testing.T) {
 				if want := fmt.Sprintf("0-%d", len(one)-1); r.Header.Get("Range") != want {
 					t.Errorf("GET of the upload: Range %q; want %q", r.Header.Get("Range"), want)
 				}
-				h.Refused(http.StatusBadRequest, "DIGEST_INVALID", http.MethodPut,
+				wantRefused(h, http.StatusBadRequest, "DIGEST_INVALID", http.MethodPut,
 					testfarm.WithDigest(open, testfarm.Sum256(one)), nil)
 				h.Want(http.StatusCreated, http.MethodPut, testfarm.WithDigest(sent, testfarm.Sum256(one)), nil)
 				testfarm.PullAt(t, h.Name, testfarm.Sum256(one), f.Nodes...)

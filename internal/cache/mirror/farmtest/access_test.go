@@ -22,7 +22,7 @@ func TestTheAccessCheckOfAPublicManifestCostsAtMostOneHead(t *testing.T) {
 	t.Parallel()
 	for heads, changes := range [][]func(*node.Config){nil, {testfarm.MirrorLogin}} {
 		t.Run(fmt.Sprint(heads), func(t *testing.T) {
-			testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+			inMirrorFarm(t, func(m mirrorFarm) {
 				m.Hub.SetPublic(testfarm.SecretRepo)
 				m.Want(http.StatusOK, "", m.Push("latest", ""), m.Nodes...)
 				if s := m.Hub.Stats(); s.ManifestHeads != int64(heads) || s.ManifestGets != 1 {
@@ -37,11 +37,11 @@ func TestTheAccessCheckOfAPublicManifestCostsAtMostOneHead(t *testing.T) {
 // The upstream shows everybody the repository, except for a manifest that the farm has cached for alice. The store's
 // own link from that manifest to the repository outlasts the index (P6, P9).
 func TestOnePublicObjectOpensNoPrivateContentEvenAfterTheIndexIsLost(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		secret, open := m.Push("latest", "secret"), m.Push("open", "open")
 		m.Want(http.StatusOK, "alice", secret, m.Agent)
 		m.Hub.SetPublic(testfarm.SecretRepo)
-		m.Refuse(secret)
+		m.refuse(secret)
 		check := func() {
 			for _, n := range m.Nodes {
 				time.Sleep(testfarm.MirrorTagTTL)
@@ -52,10 +52,10 @@ func TestOnePublicObjectOpensNoPrivateContentEvenAfterTheIndexIsLost(t *testing.
 		check()
 
 		for _, n := range m.Nodes {
-			m.Without(n, func() { testfarm.NoError(m.T, os.Remove(filepath.Join(n.Config.DataDir, "index.db"))) })
+			m.without(n, func() { testfarm.NoError(m.T, os.Remove(filepath.Join(n.Config.DataDir, "index.db"))) })
 		}
-		end := m.Fail(http.StatusServiceUnavailable)
-		m.WantClosed(secret, m.Nodes...)
+		end := m.fail(http.StatusServiceUnavailable)
+		m.wantClosed(secret, m.Nodes...)
 		end()
 		check()
 	}, testfarm.MirrorLogin)
@@ -63,11 +63,11 @@ func TestOnePublicObjectOpensNoPrivateContentEvenAfterTheIndexIsLost(t *testing.
 
 // P6.
 func TestARightToABlobOrAListIsNoneToPullAManifest(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		m.WantLatest(m.Push("latest", ""), "alice", m.Nodes...)
-		m.Refuse(testfarm.MirrorTag)
-		m.Restrict("alice", "bob")
-		m.Want(http.StatusOK, "bob", testfarm.MirrorList, m.Nodes...)
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.wantLatest(m.Push("latest", ""), "alice", m.Nodes...)
+		m.refuse(testfarm.MirrorTag)
+		m.restrict("alice", "bob")
+		m.Want(http.StatusOK, "bob", mirrorList, m.Nodes...)
 		m.Want(http.StatusUnauthorized, "bob", testfarm.MirrorTag, m.Nodes...)
 
 		time.Sleep(20 * time.Second) // nodes forget that bob was refused, but not that the repository is private
@@ -76,19 +76,19 @@ func TestARightToABlobOrAListIsNoneToPullAManifest(t *testing.T) {
 		m.Want(http.StatusUnauthorized, "bob", testfarm.MirrorTag, m.Nodes...)
 
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.Want(http.StatusOK, "", testfarm.MirrorList, m.Nodes...)
+		m.Want(http.StatusOK, "", mirrorList, m.Nodes...)
 		m.Want(http.StatusUnauthorized, "", testfarm.MirrorTag, m.Nodes...)
 	})
 }
 
 // The nodes still know the repository as public (P6).
 func TestAListThatNeedsACredentialIsNotPublic(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		referrers := "referrers/" + path.Base(m.Publish(m.Nodes...))
-		m.Restrict("alice", testfarm.FarmUser)
-		m.Want(http.StatusOK, "alice", testfarm.MirrorList, m.Nodes...)
-		m.Want(http.StatusUnauthorized, "", testfarm.MirrorList, m.Nodes...)
-		m.Want(http.StatusUnauthorized, "bob", testfarm.MirrorList, m.Nodes...)
+	inMirrorFarm(t, func(m mirrorFarm) {
+		referrers := "referrers/" + path.Base(m.publish(m.Nodes...))
+		m.restrict("alice", testfarm.FarmUser)
+		m.Want(http.StatusOK, "alice", mirrorList, m.Nodes...)
+		m.Want(http.StatusUnauthorized, "", mirrorList, m.Nodes...)
+		m.Want(http.StatusUnauthorized, "bob", mirrorList, m.Nodes...)
 
 		// The manifest stays readable, and Docker 29 needs a list with it. It gets no current one.
 		if r := m.Get(m.Agent, "", referrers); r.Header.Get("Warning") == "" {
@@ -98,26 +98,26 @@ func TestAListThatNeedsACredentialIsNotPublic(t *testing.T) {
 }
 
 func TestAMissingTagHidesNoOtherOneFromTheSameUser(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		want := m.Push("latest", "")
-		m.WantClosed(testfarm.MirrorTag, m.Server)
+		m.wantClosed(testfarm.MirrorTag, m.Server)
 		m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Ref: "missing", Do: hub.Delay, Wait: time.Second})
 		var slow sync.WaitGroup
 		slow.Go(func() { m.Want(http.StatusNotFound, "alice", "manifests/missing", m.Server) })
 		time.Sleep(500 * time.Millisecond)
-		m.WantLatest(want, "alice", m.Server)
+		m.wantLatest(want, "alice", m.Server)
 		slow.Wait()
 	})
 }
 
 // P6.
 func TestANodeWithoutEgressLetsAServerCheckItsClients(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Push("latest", "")
-		m.Without(m.Agent, func() { m.Agent.Config.Egress = node.EgressNo })
+		m.without(m.Agent, func() { m.Agent.Config.Egress = node.EgressNo })
 		m.Network.Cut(m.Agent.Host, m.HubHost)
 		revoked := testfarm.BearerOf(m.T, m.Farm, testfarm.FarmUser, testfarm.SecretRepo)
-		m.Restrict("alice")
+		m.restrict("alice")
 		tag := testfarm.SecretRepo + "/" + testfarm.MirrorTag
 		if got := testfarm.StatusOf(m.T, m.Agent, http.MethodGet, tag,
 			testfarm.BearerOf(m.T, m.Farm, "alice", testfarm.SecretRepo)...); got != http.StatusOK {
@@ -131,13 +131,13 @@ func TestANodeWithoutEgressLetsAServerCheckItsClients(t *testing.T) {
 
 // What was public stays readable by digest and by a pinned tag, and nothing else does (P6).
 func TestARepositoryThatBecomesPrivateShowsOnlyWhatWasPublic(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		old := []string{m.Publish(m.Server), m.Push("pinned", "pinned"), m.PushBlob("old")}
+	inMirrorFarm(t, func(m mirrorFarm) {
+		old := []string{m.publish(m.Server), m.Push("pinned", "pinned"), m.PushBlob("old")}
 		for _, object := range old {
 			m.Want(http.StatusOK, "", object, m.Server)
 		}
 		testfarm.Operate(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":pinned", imageapi.Request{})
-		m.Restrict("alice", testfarm.FarmUser)
+		m.restrict("alice", testfarm.FarmUser)
 		added := []string{m.Push("latest", "new"), m.PushBlob("new")}
 		for _, object := range added {
 			m.Want(http.StatusOK, "alice", object, m.Server)
@@ -151,21 +151,21 @@ func TestARepositoryThatBecomesPrivateShowsOnlyWhatWasPublic(t *testing.T) {
 			m.Want(http.StatusOK, "", object, m.Nodes...)
 		}
 
-		m.Fail(http.StatusServiceUnavailable)
+		m.fail(http.StatusServiceUnavailable)
 		time.Sleep(testfarm.MirrorTagTTL)
 		for _, object := range append(added, testfarm.MirrorTag) {
-			m.WantClosed(object, m.Nodes...)
+			m.wantClosed(object, m.Nodes...)
 		}
 	}, testfarm.MirrorLogin)
 }
 
 // A login has a rate limit of its own. The farm's credential reads nothing for a client without a right (P3, P6).
 func TestALoginWorksWhileAnonymousRequestsAreRateLimited(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		for _, n := range m.Nodes {
 			for _, object := range []string{m.Push("latest", n.Name()), m.PushBlob(n.Name())} {
 				time.Sleep(testfarm.MirrorTagTTL)
-				m.LimitOnce(object)
+				m.limitOnce(object)
 				m.Want(http.StatusOK, "alice", object, n)
 				m.Want(http.StatusUnauthorized, "", object, m.Nodes...)
 				m.Want(http.StatusUnauthorized, "bob", object, m.Nodes...)
@@ -179,15 +179,15 @@ func TestALoginWorksWhileAnonymousRequestsAreRateLimited(t *testing.T) {
 
 // P3.
 func TestALoginDuringARateLimitClosesNoPublicContent(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		public := m.Publish(m.Agent)
+	inMirrorFarm(t, func(m mirrorFarm) {
+		public := m.publish(m.Agent)
 		for _, object := range []string{m.Push("next", "next"), testfarm.MirrorTag} {
 			time.Sleep(testfarm.MirrorTagTTL)
-			m.LimitOnce(object)
+			m.limitOnce(object)
 			m.Want(http.StatusOK, "alice", object, m.Agent)
 		}
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.Fail(http.StatusServiceUnavailable)
-		m.WantLatest(public, "", m.Agent)
+		m.fail(http.StatusServiceUnavailable)
+		m.wantLatest(public, "", m.Agent)
 	})
 }

@@ -190,7 +190,7 @@ func TestQueriesToTheFarmPassThroughAgents(t *testing.T) {
 
 func TestAHostWithoutEgressSendsNoPasswordToTheUpstream(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 1, Hub: hub.Config{Basic: true}})
+		m := startMirrorFarm(t, testfarm.Options{Servers: 1, Hub: hub.Config{Basic: true}})
 		inside := m.AddAgent(func(c *node.Config) { c.Egress = node.EgressNo })
 		m.Settle()
 		m.Push("latest", "private")
@@ -206,8 +206,8 @@ func TestAHostWithoutEgressSendsNoPasswordToTheUpstream(t *testing.T) {
 }
 
 func TestAHostWithoutEgressAsksForANewTokenByItself(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		m.Without(m.Agent, func() { m.Agent.Config.Egress = node.EgressNo })
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.without(m.Agent, func() { m.Agent.Config.Egress = node.EgressNo })
 		m.Push("latest", "private")
 		expired := testfarm.BearerOf(m.T, m.Farm, "alice", testfarm.SecretRepo)
 		time.Sleep(6 * time.Minute)

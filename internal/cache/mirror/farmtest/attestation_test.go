@@ -199,7 +199,7 @@ func TestAnUnknownListOfReferrersIsEmptyOnlyDuringAnOutage(t *testing.T) {
 // A client without rights gets no list, not even an empty one (P6).
 func TestAnUnknownListOfReferrersIsAsPrivateAsItsSubject(t *testing.T) {
 	inEachOutage(t, func(t *testing.T, outage hub.Fault) {
-		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 1, Agents: 1})
+		m := startMirrorFarm(t, testfarm.Options{Servers: 1, Agents: 1})
 		subject := m.Push("latest", "")
 		m.Want(http.StatusOK, "alice", subject, m.Nodes...)
 		time.Sleep(10 * time.Minute) // her permission expires

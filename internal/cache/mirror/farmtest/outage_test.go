@@ -146,7 +146,7 @@ func TestEveryImageThatTheFarmHasOutlastsEveryOutage(t *testing.T) {
 	for name, o := range outages {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
-				f := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 2, Agents: 2}, testfarm.MirrorLogin,
+				f := startMirrorFarm(t, testfarm.Options{Servers: 2, Agents: 2}, testfarm.MirrorLogin,
 					func(c *node.Config) {
 						share(t, c, "team/shared")
 					}).Farm
@@ -257,15 +257,15 @@ func TestImagesOfADeletedRepositoryStayByDigestAndPinUntilTheyAreRemoved(t *test
 
 // The manifest was public, but the farm never had the layer (P6).
 func TestWhatWasPublicAllowsNoDownloadWithTheFarmsCredential(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Hub.SetPublic(testfarm.SecretRepo)
 		i := testfarm.PutImage(m.T, m.Farm, 4635, testfarm.SecretRepo, "1", mib)
 		layer := "blobs/" + i.Layers[0].Digest.String()
 		m.Want(http.StatusOK, "", "manifests/1", m.Nodes...)
 		testfarm.StatusOf(m.T, m.Agent, http.MethodHead, testfarm.SecretRepo+"/"+layer)
 
-		m.Restrict("alice", testfarm.FarmUser)
-		m.WantClosed(layer, m.Nodes...)
+		m.restrict("alice", testfarm.FarmUser)
+		m.wantClosed(layer, m.Nodes...)
 		if got := testfarm.UpstreamBytes(m.Farm, i.Layers[0].Digest); got != 0 {
 			m.T.Errorf("the upstream sent %d bytes of the layer; want none", got)
 		}
@@ -275,7 +275,7 @@ func TestWhatWasPublicAllowsNoDownloadWithTheFarmsCredential(t *testing.T) {
 
 // P15, P16.
 func TestAnExpiredPasswordOfTheFarmStopsNoPublicImage(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Hub.SetReaders("team/shared", testfarm.FarmUser)
 		shared := testfarm.PutImage(m.T, m.Farm, 4640, "team/shared", "1", 3000)
 		wantImage(m.T, m.Server, "team/shared", shared)
@@ -312,7 +312,7 @@ func TestAnExpiredPasswordOfTheFarmStopsNoPublicImage(t *testing.T) {
 
 // The engine's pull needs no login, because it has p2pengine's grant (P15).
 func TestAPrivateImageThatIsWarmedIntoEnginesOutlastsAnOutage(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		i := testfarm.PutImage(m.T, m.Farm, 4650, testfarm.SecretRepo, "1", mib)
 		engine := testfarm.AttachP2pengine(m.T, m.Farm, m.Agent)
 		warm := imageapi.Request{Seconds: testfarm.Hour, Percent: 100, Engine: true}
@@ -323,7 +323,7 @@ func TestAPrivateImageThatIsWarmedIntoEnginesOutlastsAnOutage(t *testing.T) {
 			return grant != ""
 		})
 
-		m.Fail(http.StatusServiceUnavailable)
+		m.fail(http.StatusServiceUnavailable)
 		time.Sleep(10 * time.Minute)
 		for _, path := range []string{"/manifests/" + i.Digest.String(), "/blobs/" + i.Layers[0].Digest.String()} {
 			header := append([]string{"User-Agent", p2pengineapi.UserAgent(grant)}, testfarm.AcceptAll...)
@@ -337,7 +337,7 @@ func TestAPrivateImageThatIsWarmedIntoEnginesOutlastsAnOutage(t *testing.T) {
 
 // P16.
 func TestADeploymentRightAfterAPushGetsTheNewImage(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		wantImage(m.T, m.Agent, testfarm.Web, testfarm.PutImage(m.T, m.Farm, 4660, testfarm.Web, "1", 3000))
 		time.Sleep(20 * time.Second)
 		next := testfarm.PutImage(m.T, m.Farm, 4661, testfarm.Web, "1", 3000)
@@ -358,19 +358,19 @@ func TestAnUnclearResponseForTheOfficialImageShowsNothing(t *testing.T) {
 	t.Parallel()
 	for name, isOutage := range map[string]bool{"it ends no outage": true, "it starts none": false} {
 		t.Run(name, func(t *testing.T) {
-			testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-				want := m.Publish(m.Agent)
+			inMirrorFarm(t, func(m mirrorFarm) {
+				want := m.publish(m.Agent)
 				time.Sleep(testfarm.MirrorTagTTL)
 				if isOutage {
-					end := m.Fail(http.StatusUnauthorized)
-					m.WantLatest(want, "", m.Agent)
+					end := m.fail(http.StatusUnauthorized)
+					m.wantLatest(want, "", m.Agent)
 					end()
 					time.Sleep(testfarm.MirrorTagTTL)
 				}
 				m.Hub.MustFault(hub.Fault{Repo: "library/hello-world", Do: hub.Status, Status: http.StatusBadGateway})
-				m.Fail(http.StatusUnauthorized)
+				m.fail(http.StatusUnauthorized)
 				if isOutage {
-					m.WantLatest(want, "", m.Nodes...)
+					m.wantLatest(want, "", m.Nodes...)
 				} else {
 					m.Want(http.StatusUnauthorized, "", testfarm.MirrorTag, m.Nodes...)
 				}
@@ -382,12 +382,12 @@ func TestAnUnclearResponseForTheOfficialImageShowsNothing(t *testing.T) {
 // P16.
 func TestALoginGetsTheLayersOfARepositoryThatHasBeenHidden(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{Hide: true}})
+		m := startMirrorFarm(t, testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{Hide: true}})
 		m.Hub.SetPublic(testfarm.SecretRepo)
 		i := testfarm.PutImage(t, m.Farm, 4670, testfarm.SecretRepo, "1", mib)
 		manifest := "manifests/" + i.Digest.String()
 		m.Want(http.StatusOK, "", manifest, m.Agent)
-		m.Restrict("alice")
+		m.restrict("alice")
 		m.Want(http.StatusOK, "alice", manifest, m.Agent)
 		m.Want(http.StatusOK, "alice", "blobs/"+i.Layers[0].Digest.String(), m.Agent)
 	})
@@ -398,12 +398,12 @@ func TestRemovingAnImageEndsPublicAccessToItsSharedLayer(t *testing.T) {
 	t.Parallel()
 	for name, turnsPrivate := range map[string]bool{"private since": true, "still public": false} {
 		t.Run(name, func(t *testing.T) {
-			testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-				m.Publish(m.Nodes...)
+			inMirrorFarm(t, func(m mirrorFarm) {
+				m.publish(m.Nodes...)
 				layer := m.PushBlob("{}")
 				m.Want(http.StatusOK, "", layer, m.Nodes...)
 				if turnsPrivate {
-					m.Restrict("alice")
+					m.restrict("alice")
 				}
 				m.Push("second", "second")
 				m.Want(http.StatusOK, "alice", "manifests/second", m.Nodes...)
@@ -414,7 +414,7 @@ func TestRemovingAnImageEndsPublicAccessToItsSharedLayer(t *testing.T) {
 					m.Want(http.StatusUnauthorized, "", layer, m.Nodes...)
 					m.Want(http.StatusOK, "alice", layer, m.Nodes...)
 				} else {
-					m.Fail(http.StatusServiceUnavailable)
+					m.fail(http.StatusServiceUnavailable)
 					m.Want(http.StatusOK, "", layer, m.Nodes...)
 				}
 				if got := m.Hub.Stats().Blobs[path.Base(layer)].Bytes; got != 2 {

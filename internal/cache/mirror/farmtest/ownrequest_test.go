@@ -35,13 +35,13 @@ func TestARefusalOfTheStorageReachesAllHostsWithoutAStorm(t *testing.T) {
 
 // P16.
 func TestANodeRepeatsABare429BeforeItServesAnOldDigest(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		m.Publish(m.Agent)
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.publish(m.Agent)
 		for _, n := range m.Nodes {
 			moved := m.Push("latest", n.Name())
 			time.Sleep(5 * time.Second)
 			m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: 429, Count: 5})
-			m.WantLatest(moved, "", n)
+			m.wantLatest(moved, "", n)
 		}
 	})
 }
@@ -60,13 +60,13 @@ func TestANodeAsksForAStaleTagOnlyAsOftenAsItMay(t *testing.T) {
 		"no fallback": {change: func(c *node.Config) { c.Tracker.UpstreamFallback = false }, want: 1},
 	} {
 		t.Run(name, func(t *testing.T) {
-			testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+			inMirrorFarm(t, func(m mirrorFarm) {
 				agent := m.AddAgent(c.change)
 				m.Settle()
-				old := m.Publish(agent)
+				old := m.publish(agent)
 				time.Sleep(5 * time.Second)
 				m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: 429, Wait: c.retryAfter})
-				m.WantLatest(old, "", agent, agent)
+				m.wantLatest(old, "", agent, agent)
 				if got := m.Hub.Stats().Faulted; got != c.want {
 					m.T.Errorf("the upstream got %d requests for the tag; want %d", got, c.want)
 				}
@@ -78,12 +78,12 @@ func TestANodeAsksForAStaleTagOnlyAsOftenAsItMay(t *testing.T) {
 // Docker Hub's 429 has no Retry-After, but a second try cannot help (P17).
 func TestAUsedUpQuotaCausesNoRetries(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 1, Hub: hub.Config{PullLimit: 1}})
-		old := m.Publish(m.Server)
+		m := startMirrorFarm(t, testfarm.Options{Servers: 1, Hub: hub.Config{PullLimit: 1}})
+		old := m.publish(m.Server)
 		time.Sleep(5 * time.Second)
 		// A HEAD is free. Without it, the node has to resolve the tag with a GET.
 		m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Method: "HEAD", Do: hub.Status, Status: 405})
-		m.WantLatest(old, "", m.Server)
+		m.wantLatest(old, "", m.Server)
 		if got := m.Hub.Stats().RateLimited; got != 1 {
 			t.Errorf("the upstream sent 429 %d times; want once", got)
 		}
@@ -100,18 +100,18 @@ func TestAnAgentWhoseOwnRequestFailsServesTheLastKnownDigest(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			sharing := func(c *node.Config) { share(t, c, "*") }
-			testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+			inMirrorFarm(t, func(m mirrorFarm) {
 				agent := m.AddAgent(sharing)
 				m.Settle()
 				old := m.Push("latest", "old")
-				m.WantLatest(old, "", agent)
+				m.wantLatest(old, "", agent)
 				fault.From = agent.Host.IP().String()
 				m.Hub.MustFault(fault)
 				m.Hub.MustFault(hub.Fault{From: m.Server.Host.IP().String(), Do: hub.Status, Status: 503})
 				for range 2 {
 					time.Sleep(5 * time.Second)
 					start := time.Now()
-					m.WantLatest(old, "", agent)
+					m.wantLatest(old, "", agent)
 					testfarm.WantWithin(m.T, "the tag", time.Since(start), 5*time.Second)
 				}
 			}, testfarm.MirrorLogin, sharing)
@@ -122,7 +122,7 @@ func TestAnAgentWhoseOwnRequestFailsServesTheLastKnownDigest(t *testing.T) {
 // P15.
 func TestWhatTheFarmLacksFailsSoonAfterAServerError(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1})
+		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1})
 		m.Hub.MustFault(hub.Fault{Do: hub.Status, Status: 503})
 		for i := range 10 {
 			r := m.Get(m.Agent, "", fmt.Sprint("manifests/", i))
@@ -136,8 +136,8 @@ func TestWhatTheFarmLacksFailsSoonAfterAServerError(t *testing.T) {
 // P16.
 func TestASuccessorDownloadsManifestsForAServerWithoutQuota(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1})
-		m.Publish()
+		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1})
+		m.publish()
 		m.Hub.MustFault(hub.Fault{
 			Kind: hub.Manifest, Method: http.MethodGet, From: m.Server.Host.IP().String(), Do: hub.Status, Status: 429,
 		})
@@ -150,8 +150,8 @@ func TestASuccessorDownloadsManifestsForAServerWithoutQuota(t *testing.T) {
 // P16.
 func TestAgentsGetAMovedTagFromADistantRegistryThatNoServerReaches(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 2, Agents: 3})
-		m.Publish(m.Nodes...)
+		m := startMirrorFarm(t, testfarm.Options{Servers: 2, Agents: 3})
+		m.publish(m.Nodes...)
 		m.HubHost.SetNetworkLink(simnet.NetworkLink{Delay: 125 * time.Millisecond})
 		for _, server := range m.Servers() {
 			m.Network.Cut(server.Host, m.HubHost)
@@ -159,59 +159,59 @@ func TestAgentsGetAMovedTagFromADistantRegistryThatNoServerReaches(t *testing.T)
 		moved := m.Push("latest", "moved")
 		for _, agent := range m.Agents() {
 			time.Sleep(30 * time.Second)
-			m.WantLatest(moved, "", agent)
+			m.wantLatest(moved, "", agent)
 		}
 	})
 }
 
 // P16.
 func TestASharedTagNeedsALoginOnceTheFarmsPasswordHasExpired(t *testing.T) {
-	mirrorSharing(t, func(m testfarm.MirrorFarm, first string) {
+	mirrorSharing(t, func(m mirrorFarm, first string) {
 		m.Hub.SetPassword(testfarm.FarmUser, "another")
 		m.Hub.RevokeTokens()
 		moved := m.Push("latest", "moved")
 		time.Sleep(5 * time.Second)
 		m.Want(401, "", testfarm.MirrorTag, m.Nodes...)
-		m.WantLatest(moved, "alice", m.Nodes...)
+		m.wantLatest(moved, "alice", m.Nodes...)
 		m.Want(200, "", first, m.Nodes...)
 	})
 }
 
 // P16.
 func TestAPrivateTagThatWasRolledBackStaysSoInAnOutage(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		good := m.Push("latest", "good")
-		m.WantLatest(good, "alice", m.Agent)
+		m.wantLatest(good, "alice", m.Agent)
 		time.Sleep(5 * time.Second)
-		m.WantLatest(m.Push("latest", "bad"), "alice", m.Server)
+		m.wantLatest(m.Push("latest", "bad"), "alice", m.Server)
 		m.Push("latest", "good")
 		time.Sleep(6 * time.Minute) // the agent checks the login again
-		m.WantLatest(good, "alice", m.Agent)
+		m.wantLatest(good, "alice", m.Agent)
 		time.Sleep(5 * time.Second)
-		m.Fail(503)
-		m.WantLatest(good, "alice", m.Agent)
+		m.fail(503)
+		m.wantLatest(good, "alice", m.Agent)
 	})
 }
 
 // Only public content stays readable by its digest (P6).
 func TestSharedContentClosesWhenTheRegistryRefusesIt(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		objects := []string{m.Push("latest", "first"), m.PushBlob("layer")}
 		for _, object := range objects {
 			m.Want(200, "", object, m.Agent)
 		}
 		wantClosed := func() {
 			for _, object := range objects {
-				m.WantClosed(object, m.Agent, m.Server)
+				m.wantClosed(object, m.Agent, m.Server)
 			}
 		}
 		time.Sleep(61 * time.Minute)
-		end := m.Fail(http.StatusPaymentRequired) // a refusal that no node records
+		end := m.fail(http.StatusPaymentRequired) // a refusal that no node records
 		wantClosed()
 		end()
-		m.Restrict("alice")
+		m.restrict("alice")
 		wantClosed()
-		m.Fail(http.StatusServiceUnavailable)
+		m.fail(http.StatusServiceUnavailable)
 		wantClosed()
 	}, testfarm.MirrorLogin, func(c *node.Config) { share(t, c, "*") })
 }

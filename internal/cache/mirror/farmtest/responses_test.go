@@ -26,7 +26,7 @@ func TestACachedDigestEscapesANewPolicyForAnHour(t *testing.T) {
 	t.Parallel()
 	for name, user := range map[string]string{"public": "", "private": "alice"} {
 		t.Run(name, func(t *testing.T) {
-			testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+			inMirrorFarm(t, func(m mirrorFarm) {
 				if user == "" {
 					m.Hub.SetPublic(testfarm.SecretRepo)
 				}
@@ -38,7 +38,7 @@ func TestACachedDigestEscapesANewPolicyForAnHour(t *testing.T) {
 				m.Want(http.StatusPreconditionFailed, user, manifest, m.Nodes...)
 
 				testfarm.NoError(m.T, m.Hub.ClearFault(policy))
-				end := m.Fail(http.StatusServiceUnavailable)
+				end := m.fail(http.StatusServiceUnavailable)
 				m.Want(http.StatusServiceUnavailable, user, manifest, m.Nodes...)
 				end()
 				time.Sleep(2 * time.Second)
@@ -64,7 +64,7 @@ func TestAPinHoldsAgainstANewPolicy(t *testing.T) {
 }
 
 func TestOnlyTheMessageForAnAnonymousRequestIsPassedOn(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusPreconditionFailed})
 		for repo, want := range map[string]bool{testfarm.OpenRepo: true, testfarm.SecretRepo: false} {
 			r := m.Agent.Ask(m.T.Context(), http.MethodGet, repo+"/manifests/1")
@@ -101,34 +101,34 @@ func TestAHostThatTheRegistryRefusesHarmsNobodyAndIsNamed(t *testing.T) {
 
 // P16.
 func TestARateLimitRaisesAnAlarmThatAdvisesALogin(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		old := m.Publish(m.Agent)
+	inMirrorFarm(t, func(m mirrorFarm) {
+		old := m.publish(m.Agent)
 		m.Push("latest", "moved")
-		m.Fail(http.StatusTooManyRequests)
+		m.fail(http.StatusTooManyRequests)
 		time.Sleep(2 * time.Second)
-		m.WantLatest(old, "", m.Agent)
+		m.wantLatest(old, "", m.Agent)
 		wantAlarm(m.T, m.Farm, "docker.io", "rate limit", "login", "pin --digest")
 	})
 }
 
 // Anybody can use up the limit for anonymous requests (P6).
 func TestARateLimitLetsTheFarmsLoginOpenNothingPrivate(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		public := m.Publish(m.Agent)
-		m.Restrict(testfarm.FarmUser)
+	inMirrorFarm(t, func(m mirrorFarm) {
+		public := m.publish(m.Agent)
+		m.restrict(testfarm.FarmUser)
 		secret := m.Push("latest", "secret")
 		m.Hub.MustFault(hub.Fault{
 			Repo: testfarm.SecretRepo, Method: http.MethodHead, Anonymous: true, Do: hub.Status, Status: 429,
 		})
 		time.Sleep(2 * time.Second)
-		m.WantLatest(public, "", m.Nodes...)
-		m.WantClosed(secret, m.Nodes...)
+		m.wantLatest(public, "", m.Nodes...)
+		m.wantClosed(secret, m.Nodes...)
 	}, testfarm.MirrorLogin)
 }
 
 // Whoever has the wrong certificate would get a URL that opens a private layer (P6).
 func TestOnlyAPublicLayerIsLeftToTheClientAfterACertificateError(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Hub.MustFault(hub.Fault{Kind: hub.Redirect, Do: hub.Elsewhere, URL: m.AddStorage(m.Hub, nil, true)})
 		m.Want(http.StatusServiceUnavailable, "alice", m.PushBlob("private"), m.Nodes...)
 		m.Hub.SetPublic(testfarm.SecretRepo)
@@ -140,9 +140,9 @@ func TestOnlyAPublicLayerIsLeftToTheClientAfterACertificateError(t *testing.T) {
 
 // P16.
 func TestListsAreAsFreshAsTags(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		subject := path.Base(m.Publish(m.Agent))
-		lists := []string{testfarm.MirrorList, "referrers/" + subject}
+	inMirrorFarm(t, func(m mirrorFarm) {
+		subject := path.Base(m.publish(m.Agent))
+		lists := []string{mirrorList, "referrers/" + subject}
 		for _, list := range lists {
 			m.Want(http.StatusOK, "", list, m.Nodes...)
 		}
@@ -205,7 +205,7 @@ func TestAnUpstreamThatNoNodeReachesFailsPullsAtOnce(t *testing.T) {
 
 // P16.
 func TestAStatusOrOneSilentRepositoryNeverMakesAnUpstreamUnreachable(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Hub.MustFault(hub.Fault{Repo: testfarm.SecretRepo, Do: hub.Hang})
 		m.Hub.MustFault(hub.Fault{Kind: hub.Ping, Do: hub.Status, Status: http.StatusBadGateway})
 		m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Repo: testfarm.Web, Do: hub.Delay, Wait: 3 * time.Second})
@@ -222,7 +222,7 @@ func TestAStatusOrOneSilentRepositoryNeverMakesAnUpstreamUnreachable(t *testing.
 // P4, P15.
 func TestRefusalsEvictNoTag(t *testing.T) {
 	const maxRecords = 100
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		want := testfarm.PutImage(m.T, m.Farm, 5830, testfarm.Web, "1", 3000)
 		wantImage(m.T, m.Agent, testfarm.Web, want)
 		for i := range 3 * maxRecords {
@@ -232,7 +232,7 @@ func TestRefusalsEvictNoTag(t *testing.T) {
 			n.Restart() // empties the memory
 		}
 		m.Settle()
-		m.Fail(http.StatusServiceUnavailable)
+		m.fail(http.StatusServiceUnavailable)
 		wantImage(m.T, m.Agent, testfarm.Web, want)
 	}, func(c *node.Config) { c.Store.MaxRecords = maxRecords })
 }

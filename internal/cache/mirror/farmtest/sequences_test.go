@@ -24,10 +24,10 @@ func TestAnOutageBringsNoForbiddenImageBack(t *testing.T) {
 	for _, user := range []string{"", "alice"} {
 		for _, refusedName := range []string{"tag", "digest"} {
 			t.Run(user+"/"+refusedName, func(t *testing.T) {
-				testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+				inMirrorFarm(t, func(m mirrorFarm) {
 					names, pause := map[string]string{"tag": testfarm.MirrorTag}, 61*time.Minute
 					if user == "" {
-						names["digest"] = m.Publish(m.Nodes...)
+						names["digest"] = m.publish(m.Nodes...)
 					} else {
 						names["digest"], pause = m.Push("latest", "private"), 6*time.Minute
 						m.Want(200, user, testfarm.MirrorTag, m.Agent)
@@ -37,7 +37,7 @@ func TestAnOutageBringsNoForbiddenImageBack(t *testing.T) {
 					m.Want(412, user, names[refusedName], m.Agent)
 
 					testfarm.NoError(m.T, m.Hub.ClearFault(fault))
-					m.Fail(503)
+					m.fail(503)
 					for kind, name := range names {
 						if m.Get(m.Agent, user, name).Status == http.StatusOK {
 							m.T.Errorf("the image is served by its %s", kind)
@@ -51,8 +51,8 @@ func TestAnOutageBringsNoForbiddenImageBack(t *testing.T) {
 
 // P16.
 func TestThePlatformOfAnIndexIsCheckedAgainToo(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		platform := m.Publish()
+	inMirrorFarm(t, func(m mirrorFarm) {
+		platform := m.publish()
 		index := testfarm.ManifestOf(m.T, oci.MediaTypeOCIIndex, map[string]any{"manifests": []oci.Descriptor{{
 			MediaType: oci.MediaTypeOCIManifest, Digest: oci.MustDigest(path.Base(platform)),
 			Size: int64(len(m.Get(m.Agent, "", platform).Body)),
@@ -86,7 +86,7 @@ func TestTheRefusalOfOneServerEndsNoTag(t *testing.T) {
 
 // P16.
 func TestASlowUpstreamIsNotUnreachable(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		const pulls = 10
 		for i := range pulls {
 			testfarm.PutImage(m.T, m.Farm, uint64(2+i), testfarm.Web, fmt.Sprint(i), 3000)
@@ -111,8 +111,8 @@ func TestTheReturnOfAnUpstreamIsNoticedWithoutAPull(t *testing.T) {
 	t.Parallel()
 	for _, outage := range []time.Duration{5 * time.Second, 8 * time.Minute} {
 		t.Run(outage.String(), func(t *testing.T) {
-			testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-				m.Publish(m.Agent)
+			inMirrorFarm(t, func(m mirrorFarm) {
+				m.publish(m.Agent)
 				m.Hub.MustFault(hub.Fault{Do: hub.Reset})
 				time.Sleep(2 * time.Second)
 				m.Want(200, "", testfarm.MirrorTag, m.Agent)
@@ -122,7 +122,7 @@ func TestTheReturnOfAnUpstreamIsNoticedWithoutAPull(t *testing.T) {
 				m.Hub.MustFault(hub.Fault{Do: hub.Delay, Wait: 1500 * time.Millisecond})
 				moved := m.Push("latest", "moved")
 				time.Sleep(20 * time.Second)
-				m.WantLatest(moved, "", m.Agent)
+				m.wantLatest(moved, "", m.Agent)
 			})
 		})
 	}
@@ -145,31 +145,31 @@ func TestALoginSeesPastTheRateLimitOfAnonymousClients(t *testing.T) {
 	t.Parallel()
 	for _, change := range []string{"moved", "deleted"} {
 		t.Run(change, func(t *testing.T) {
-			testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-				m.Publish(m.Agent)
+			inMirrorFarm(t, func(m mirrorFarm) {
+				m.publish(m.Agent)
 				m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Anonymous: true, Do: hub.Status, Status: 429})
 				time.Sleep(2 * time.Second)
 				if change == "moved" {
-					m.WantLatest(m.Push("latest", "moved"), "alice", m.Agent)
+					m.wantLatest(m.Push("latest", "moved"), "alice", m.Agent)
 					return
 				}
 				testfarm.NoError(m.T, m.Hub.DeleteTag(testfarm.SecretRepo, "latest"))
 				m.Want(404, "alice", testfarm.MirrorTag, m.Agent)
-				m.WantClosed(testfarm.MirrorTag, m.Agent)
+				m.wantClosed(testfarm.MirrorTag, m.Agent)
 			})
 		})
 	}
 }
 
 func TestRemovingAnImageLeavesAPinnedOneWhole(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		m.Publish(m.Agent)
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.publish(m.Agent)
 		m.Push("v2", "second")
 		sharedBlob := m.PushBlob("{}")
 		m.Want(200, "", "manifests/v2", m.Nodes...)
 		m.Want(200, "", sharedBlob, m.Nodes...)
 		testfarm.Operate(m.T, m.Farm, imageapi.SetPin, testfarm.SecretRepo+":v2", imageapi.Request{})
-		m.Fail(404)
+		m.fail(404)
 		time.Sleep(2 * time.Second)
 		testfarm.Operate(m.T, m.Farm, imageapi.Remove, testfarm.SecretRepo+":latest", imageapi.Request{})
 		time.Sleep(10 * time.Second)
@@ -179,9 +179,9 @@ func TestRemovingAnImageLeavesAPinnedOneWhole(t *testing.T) {
 
 // P15.
 func TestACachedTagOutlastsAnOutageForEveryClientThatAcceptsIt(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		m.Publish(m.Nodes[0])
-		m.Fail(503)
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.publish(m.Nodes[0])
+		m.fail(503)
 		time.Sleep(2 * time.Second)
 		for accept, want := range map[string]int{oci.MediaTypeOCIManifest: 200, oci.MediaTypeDockerManifest: 503} {
 			r := m.Agent.Ask(m.T.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/latest", "Accept", accept)

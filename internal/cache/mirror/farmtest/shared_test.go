@@ -13,16 +13,16 @@ import (
 
 // mirrorSharing runs test in a farm that shares what its credential can read, after a client of the agent has pulled
 // the tag "latest". It runs once with an upstream that refuses private content, and once with one that hides it.
-func mirrorSharing(t *testing.T, test func(m testfarm.MirrorFarm, first string)) {
+func mirrorSharing(t *testing.T, test func(m mirrorFarm, first string)) {
 	t.Helper()
 	t.Parallel()
 	for name, hide := range map[string]bool{"refused": false, "hidden": true} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				o := testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{Hide: hide}}
-				m := testfarm.StartMirrorFarm(t, o, testfarm.MirrorLogin, func(c *node.Config) { share(t, c, "*") })
+				m := startMirrorFarm(t, o, testfarm.MirrorLogin, func(c *node.Config) { share(t, c, "*") })
 				first := m.Push("latest", "first")
-				m.WantLatest(first, "", m.Agent)
+				m.wantLatest(first, "", m.Agent)
 				test(m, first)
 			})
 		})
@@ -32,62 +32,62 @@ func mirrorSharing(t *testing.T, test func(m testfarm.MirrorFarm, first string))
 // The farm's credential loses its right, and alice brings new content into the server's cache. The agent knows of
 // neither (P6).
 func TestAnOldAnswerAboutASharedRepositoryOpensNoNewContent(t *testing.T) {
-	mirrorSharing(t, func(m testfarm.MirrorFarm, first string) {
-		m.Restrict("alice")
+	mirrorSharing(t, func(m mirrorFarm, first string) {
+		m.restrict("alice")
 		secret := m.Push("latest", "secret")
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.WantLatest(secret, "alice", m.Server)
-		m.Without(m.Server, func() {
-			defer m.Fail(http.StatusTooManyRequests)()
-			m.WantLatest(first, "", m.Agent)
-			m.WantClosed(secret, m.Agent)
+		m.wantLatest(secret, "alice", m.Server)
+		m.without(m.Server, func() {
+			defer m.fail(http.StatusTooManyRequests)()
+			m.wantLatest(first, "", m.Agent)
+			m.wantClosed(secret, m.Agent)
 		})
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.WantClosed(secret, m.Agent, m.Server)
-		m.WantClosed(testfarm.MirrorTag, m.Agent, m.Server)
+		m.wantClosed(secret, m.Agent, m.Server)
+		m.wantClosed(testfarm.MirrorTag, m.Agent, m.Server)
 	})
 }
 
 // The server reads these manifests with alice's token. Neither a rate limit nor another manifest that the farm can read
 // opens them (P6).
 func TestWhatAClientsTokenReadsInASharedRepositoryIsNotShared(t *testing.T) {
-	mirrorSharing(t, func(m testfarm.MirrorFarm, _ string) {
-		m.Restrict("alice")
+	mirrorSharing(t, func(m mirrorFarm, _ string) {
+		m.restrict("alice")
 		secret := m.Push("next", "secret")
 		for _, object := range []string{secret, "manifests/next"} {
 			m.Want(http.StatusOK, "alice", object, m.Agent)
-			m.WantClosed(object, m.Nodes...)
+			m.wantClosed(object, m.Nodes...)
 			for _, n := range m.Nodes {
 				time.Sleep(testfarm.MirrorTagTTL)
-				m.LimitOnce(object)
-				m.WantClosed(object, n)
+				m.limitOnce(object)
+				m.wantClosed(object, n)
 			}
 		}
-		m.Restrict("alice", testfarm.FarmUser)
-		m.Refuse(secret)
+		m.restrict("alice", testfarm.FarmUser)
+		m.refuse(secret)
 		m.Want(http.StatusOK, "", m.Push("open", "open"), m.Nodes...)
-		m.WantClosed(secret, m.Nodes...)
+		m.wantClosed(secret, m.Nodes...)
 	})
 }
 
 func TestARateLimitBringsNoDeletedTagOfASharedRepositoryBack(t *testing.T) {
-	mirrorSharing(t, func(m testfarm.MirrorFarm, _ string) {
+	mirrorSharing(t, func(m mirrorFarm, _ string) {
 		testfarm.NoError(m.T, m.Hub.DeleteTag(testfarm.SecretRepo, "latest"))
 		time.Sleep(testfarm.MirrorTagTTL)
 		m.Want(http.StatusNotFound, "", testfarm.MirrorTag, m.Agent)
-		m.Fail(http.StatusTooManyRequests)
-		m.WantClosed(testfarm.MirrorTag, m.Nodes...)
+		m.fail(http.StatusTooManyRequests)
+		m.wantClosed(testfarm.MirrorTag, m.Nodes...)
 		m.Server.Stop()
-		m.WantClosed(testfarm.MirrorTag, m.Agent)
+		m.wantClosed(testfarm.MirrorTag, m.Agent)
 	})
 }
 
 // The server still shares the repository (P6).
 func TestAnOperatorEndsTheSharingOfARepositoryAtOnce(t *testing.T) {
-	mirrorSharing(t, func(m testfarm.MirrorFarm, first string) {
-		m.Without(m.Agent,
+	mirrorSharing(t, func(m mirrorFarm, first string) {
+		m.without(m.Agent,
 			func() { testfarm.ChangeUpstream(func(u *mirror.Upstream) { u.Shared = nil })(&m.Agent.Config) })
-		m.WantClosed(testfarm.MirrorTag, m.Agent)
-		m.WantClosed(first, m.Agent)
+		m.wantClosed(testfarm.MirrorTag, m.Agent)
+		m.wantClosed(first, m.Agent)
 	})
 }

@@ -40,7 +40,7 @@ func TestALayerThatTheEngineSkippedIsServedInAnOutage(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
-				f := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1},
+				f := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1},
 					testfarm.MirrorLogin, func(c *node.Config) { share(t, c, testfarm.SecretRepo) }).Farm
 				pullAll(t, putRelease(t, f, "team/a", base), f.Nodes...)
 				f.Hub.Reset()
@@ -63,7 +63,7 @@ func TestAFailedLookupOfASkippedLayerHasNoConsequences(t *testing.T) {
 		t.Run(strconv.Itoa(status), func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				longMemory := testfarm.ChangeUpstream(func(u *mirror.Upstream) { u.TagTTL = time.Minute })
-				f := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 3}, longMemory).Farm
+				f := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 3}, longMemory).Farm
 				first, second := []byte("first"), []byte("second")
 				r := putRelease(t, f, "team/app", first, second, []byte("top"))
 				f.Hub.MustFault(hub.Fault{Ref: testfarm.Sum256(first).String(), Do: hub.Status, Status: status})
@@ -85,7 +85,7 @@ func TestAFailedLookupOfASkippedLayerHasNoConsequences(t *testing.T) {
 
 // P6.
 func TestASkippedLayerThatNeedsAProofIsNeitherDownloadedNorLinked(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		secret, next := []byte("secret"), []byte("next")
 		m.Want(http.StatusOK, "alice", m.PushBlob(string(secret)), m.Agent)
 		pullAll(m.T, putRelease(m.T, m.Farm, "team/a", next), m.Agent)
@@ -94,7 +94,7 @@ func TestASkippedLayerThatNeedsAProofIsNeitherDownloadedNorLinked(t *testing.T) 
 		if got := testfarm.UpstreamBytes(m.Farm, testfarm.Sum256(secret)); got != 0 {
 			m.T.Errorf("the upstream sent %d bytes of a layer that nobody has requested; want none", got)
 		}
-		m.Fail(http.StatusServiceUnavailable)
+		m.fail(http.StatusServiceUnavailable)
 		if m.Agent.Pull(m.T.Context(), "team/b", testfarm.Sum256(secret)) == nil {
 			m.T.Error("a private layer is readable through a repository that has not proven it")
 		}
@@ -103,7 +103,7 @@ func TestASkippedLayerThatNeedsAProofIsNeitherDownloadedNorLinked(t *testing.T) 
 }
 
 func TestThePullOfABaseLayerLooksUpNoLayerOfAnInspectedImage(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		base, top := []byte("base"), []byte("top")
 		pullSkipping(m.T, m.Farm, putRelease(m.T, m.Farm, "team/app", base, top), base, top) // reads only the config
 		pullSkipping(m.T, m.Farm, putRelease(m.T, m.Farm, "team/app", base))

@@ -22,26 +22,26 @@ func TestAnOutageTakesNoHostBackToAnOlderTag(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
-				m := testfarm.StartMirrorFarm(t, o)
+				m := startMirrorFarm(t, o)
 				away, informed := m.Server, []*testfarm.Node{m.Agent}
 				if o.Agents == 0 { // servers believe each other
-					away, informed = m.OwnerOfLatest(), m.Nodes
+					away, informed = m.ownerOfLatest(), m.Nodes
 				}
 				other := m.Others(away)[0]
-				m.Publish(m.Nodes...)
+				m.publish(m.Nodes...)
 				moved := m.Push("latest", "moved")
 				time.Sleep(testfarm.MirrorTagTTL)
-				m.Without(away, func() { m.WantLatest(moved, "", other) })
-				end := m.Fail(http.StatusTooManyRequests)
+				m.without(away, func() { m.wantLatest(moved, "", other) })
+				end := m.fail(http.StatusTooManyRequests)
 				time.Sleep(testfarm.MirrorTagTTL)
-				m.WantLatest(moved, "", informed...)
+				m.wantLatest(moved, "", informed...)
 
 				end()
 				testfarm.NoError(t, m.Hub.DeleteTag(testfarm.SecretRepo, "latest"))
 				time.Sleep(testfarm.MirrorTagTTL)
-				m.Without(away, func() { m.Want(http.StatusNotFound, "", testfarm.MirrorTag, other) })
-				m.Fail(http.StatusServiceUnavailable)
-				m.WantClosed(testfarm.MirrorTag, informed...)
+				m.without(away, func() { m.Want(http.StatusNotFound, "", testfarm.MirrorTag, other) })
+				m.fail(http.StatusServiceUnavailable)
+				m.wantClosed(testfarm.MirrorTag, informed...)
 			})
 		})
 	}
@@ -49,18 +49,18 @@ func TestAnOutageTakesNoHostBackToAnOlderTag(t *testing.T) {
 
 func TestAServerWithAnOldListAsksForTheLatestOneInAnOutage(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 2})
+		m := startMirrorFarm(t, testfarm.Options{Servers: 2})
 		eachPage := func(check func(page string)) {
 			for n := range 8 { // each server owns some
-				check(fmt.Sprint(testfarm.MirrorList, "?n=", 10+n))
+				check(fmt.Sprint(mirrorList, "?n=", 10+n))
 			}
 		}
-		m.Publish()
+		m.publish()
 		eachPage(func(page string) { m.Want(http.StatusOK, "", page, m.Nodes...) })
 		m.Push("added", "")
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.Without(m.Nodes[0], func() { eachPage(func(page string) { m.Want(http.StatusOK, "", page, m.Nodes[1]) }) })
-		m.Fail(http.StatusTooManyRequests)
+		m.without(m.Nodes[0], func() { eachPage(func(page string) { m.Want(http.StatusOK, "", page, m.Nodes[1]) }) })
+		m.fail(http.StatusTooManyRequests)
 		time.Sleep(testfarm.MirrorTagTTL)
 		eachPage(func(page string) {
 			if r := m.Get(m.Nodes[0], "", page); !bytes.Contains(r.Body, []byte("added")) {
@@ -72,25 +72,25 @@ func TestAServerWithAnOldListAsksForTheLatestOneInAnOutage(t *testing.T) {
 
 // The agent learns the later digest only from a stale answer. Then it crashes, and no server is left to remind it (P3).
 func TestAStaleDigestSurvivesACrashAndEndsWithTheRateLimit(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		m.Publish(m.Agent)
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.publish(m.Agent)
 		second := m.Push("latest", "second")
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.WantLatest(second, "", m.Server)
+		m.wantLatest(second, "", m.Server)
 		third := m.Push("latest", "third")
-		end := m.Fail(http.StatusTooManyRequests)
+		end := m.fail(http.StatusTooManyRequests)
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.WantLatest(second, "", m.Agent)
+		m.wantLatest(second, "", m.Agent)
 
 		time.Sleep(2 * time.Second) // a crash may lose the last second
 		m.Kill(m.Agent)
-		m.Without(m.Server, func() {
+		m.without(m.Server, func() {
 			m.Agent.Start()
-			m.WantLatest(second, "", m.Agent)
+			m.wantLatest(second, "", m.Agent)
 		})
 		end()
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.WantLatest(third, "", m.Agent)
+		m.wantLatest(third, "", m.Agent)
 	})
 }
 
@@ -98,39 +98,39 @@ func TestAStaleDigestSurvivesACrashAndEndsWithTheRateLimit(t *testing.T) {
 // has.
 func TestARateLimitBringsNoDeletedTagBack(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		m := testfarm.StartMirrorFarm(t, testfarm.Options{Servers: 2})
-		owner := m.OwnerOfLatest()
-		m.Without(owner, func() { m.Publish(m.Others(owner)...) })
+		m := startMirrorFarm(t, testfarm.Options{Servers: 2})
+		owner := m.ownerOfLatest()
+		m.without(owner, func() { m.publish(m.Others(owner)...) })
 		testfarm.NoError(t, m.Hub.DeleteTag(testfarm.SecretRepo, "latest"))
 		time.Sleep(testfarm.MirrorTagTTL)
 		m.Want(http.StatusNotFound, "", testfarm.MirrorTag, owner)
-		m.Fail(http.StatusTooManyRequests)
-		m.WantClosed(testfarm.MirrorTag, m.Nodes...)
+		m.fail(http.StatusTooManyRequests)
+		m.wantClosed(testfarm.MirrorTag, m.Nodes...)
 	})
 }
 
 // The server has missed alice's pull, and still knows the tag as public. Somebody uses up the limit for anonymous
 // requests (P6).
 func TestAStaleAnswerOfAServerOpensNoLaterDigestOfATag(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		public := m.Publish(m.Agent)
-		m.Restrict("alice")
+	inMirrorFarm(t, func(m mirrorFarm) {
+		public := m.publish(m.Agent)
+		m.restrict("alice")
 		secret := m.Push("latest", "secret")
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.LimitOnce(testfarm.MirrorTag)
-		m.WantLatest(public, "", m.Server)
-		m.Without(m.Server, func() { m.WantLatest(secret, "alice", m.Agent) })
+		m.limitOnce(testfarm.MirrorTag)
+		m.wantLatest(public, "", m.Server)
+		m.without(m.Server, func() { m.wantLatest(secret, "alice", m.Agent) })
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.LimitOnce(testfarm.MirrorTag)
-		m.WantClosed(testfarm.MirrorTag, m.Agent)
+		m.limitOnce(testfarm.MirrorTag)
+		m.wantClosed(testfarm.MirrorTag, m.Agent)
 	})
 }
 
 // After an hour, the upstream must confirm that content is still public. That must not cost a request or a timeout for
 // each layer (P3).
 func TestOldLayersAreServedWithoutWaitingForTheUpstream(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
-		m.Publish(m.Agent)
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.publish(m.Agent)
 		named, unnamed := m.PushBlob("{}"), m.PushBlob("in no manifest")
 		m.Want(http.StatusOK, "", named, m.Nodes...)
 		m.Want(http.StatusOK, "", unnamed, m.Nodes...)
@@ -154,10 +154,10 @@ func TestOldLayersAreServedWithoutWaitingForTheUpstream(t *testing.T) {
 
 // The agent takes the bytes from another agent, but not its word that they are public (P3, P12).
 func TestWithoutServersAnAgentWithoutEgressServesWhatServersHaveToldIt(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		inside := m.AddAgent(func(c *node.Config) { c.Egress = node.EgressNo })
 		m.Settle()
-		known, unknown := m.Publish(m.Agent), m.Push("other", "other")
+		known, unknown := m.publish(m.Agent), m.Push("other", "other")
 		m.Want(http.StatusOK, "", unknown, m.Agent)
 		if got := testfarm.StatusOf(m.T, inside, http.MethodHead, testfarm.SecretRepo+"/"+testfarm.MirrorTag,
 			testfarm.AcceptAll...); got != http.StatusOK {
@@ -165,7 +165,7 @@ func TestWithoutServersAnAgentWithoutEgressServesWhatServersHaveToldIt(t *testin
 		}
 		m.Server.Stop()
 		time.Sleep(testfarm.MirrorTagTTL)
-		m.WantLatest(known, "", inside)
+		m.wantLatest(known, "", inside)
 		m.Want(http.StatusServiceUnavailable, "", unknown, inside)
 		if got := inside.MustStatus().Upstream.Requests; got != 0 {
 			m.T.Errorf("the agent has sent the upstream %d requests; want none", got)
@@ -175,14 +175,14 @@ func TestWithoutServersAnAgentWithoutEgressServesWhatServersHaveToldIt(t *testin
 
 // The upstream fails before any host has asked for the tags (P3, P6).
 func TestAWarmedTagIsAsOpenAsItsManifest(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Push("latest", "")
 		public := testfarm.PutImage(m.T, m.Farm, 1, testfarm.OpenRepo, "latest", 3000)
 		for _, repo := range []string{testfarm.SecretRepo, testfarm.OpenRepo} {
 			testfarm.WarmAll(m.T, m.Farm, repo+":latest", testfarm.Hour)
 		}
 		time.Sleep(testfarm.MirrorTagTTL) // until then, nodes repeat the upstream's refusal
-		m.Fail(http.StatusTooManyRequests)
+		m.fail(http.StatusTooManyRequests)
 		for _, n := range m.Nodes {
 			if got := testfarm.StatusOf(m.T, n, http.MethodHead, testfarm.SecretRepo+"/"+testfarm.MirrorTag,
 				testfarm.AcceptAll...); got == http.StatusOK {

@@ -163,7 +163,7 @@ func TestASlowUpstreamIsNotAskedForAManifestByEveryHost(t *testing.T) {
 
 // P16.
 func TestTheStatusAdvisesEgressNoForAHostBehindAFirewall(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Network.Cut(m.Agent.Host, m.HubHost)
 		testfarm.PullAt(m.T, testfarm.AppRepo, testfarm.PutOwnedBy(m.T, m.Farm, m.Agent, 4745, mib), m.Nodes...)
 		m.Eventually("the advice", func() bool {
@@ -230,7 +230,7 @@ func TestAPullSurvivesANATGatewayThatForgetsItsConnections(t *testing.T) {
 
 // P16.
 func TestPullsWorkWhileTheFirstNameServerIsSilent(t *testing.T) {
-	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
+	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Network.SetLookupTime(5 * time.Second)
 		for seed := range uint64(2) { // a new tag, and one that has moved
 			want := testfarm.PutImage(m.T, m.Farm, 4780+seed, testfarm.Web, "1", mib)

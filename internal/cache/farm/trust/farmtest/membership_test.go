@@ -154,7 +154,8 @@ func TestANodeOfTheQuickStartJoinsAfterOneRestart(t *testing.T) {
 		server := f.Add(nil)
 		f.SettleCatalog(server)
 		n.Config.Trust.Token, n.Config.Catalog.Expect = f.ServerToken.Text(), 2
-		n.StartWithSeeds(server.GossipAddress())
+		n.Config.Gossip.Seeds = []string{server.GossipAddress()}
+		n.Start()
 		f.Nodes = append(f.Nodes, n)
 		f.Settle()
 		testfarm.RestoreCatalog(t, f,
