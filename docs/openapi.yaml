@@ -2391,7 +2391,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: The progress of a warm
+      summary: The progress of a warm-up job
   /v1/images/release:
     post:
       requestBody:

@@ -89,7 +89,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 // checkWarmupOptions returns imageapi.ErrInvalid for options that no warm-up job can have.
 func checkWarmupOptions(q imageapi.Request) error {
 	if q.Seconds <= 0 {
-		return fmt.Errorf("%w: a warm needs a duration", imageapi.ErrInvalid)
+		return fmt.Errorf("%w: a warm-up job needs a duration", imageapi.ErrInvalid)
 	}
 	return checkEngineOptions(q)
 }

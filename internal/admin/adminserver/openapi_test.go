@@ -70,7 +70,7 @@ var operations = []struct {
 	{"GET /v1/users/rights", "What users may do", nil, adminapi.Rights{}},
 	{"POST /v1/users/rights", "Replace the rights of users", "text/plain", adminapi.Rights{}},
 	{"POST /v1/images/warm", "Fetch images on hosts", imageapi.Request{}, adminapi.ImageResult{}},
-	{"POST /v1/images/progress", "The progress of a warm", imageapi.Request{}, adminapi.ImageResult{}},
+	{"POST /v1/images/progress", "The progress of a warm-up job", imageapi.Request{}, adminapi.ImageResult{}},
 	{
 		"POST /v1/images/release", "End the holds of a deployment that has failed",
 		imageapi.Request{},
