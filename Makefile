@@ -45,7 +45,7 @@ GO_TEST = $(GO) test -vet=off -ldflags=-w
 TEST_FLAGS = -timeout 30m
 
 .PHONY: test
-test: ## run the tests that need only Go; the same as go test ./...
+test: ## run the tests that need only Go; the same as go test ./...; CI=true adds the heavy farm tests
 	$(GO_TEST) $(TEST_FLAGS) ./...
 
 # All tests of these packages are system tests. go test starts packages in this order, so the slow ones come first.

@@ -3,6 +3,7 @@
 package testsize
 
 import (
+	"flag"
 	"os"
 	"testing"
 )
@@ -24,4 +25,15 @@ func SkipIfShort(t *testing.T) {
 	if testing.Short() {
 		t.Skip("skipped with -short")
 	}
+}
+
+// Heavy skips a test that costs much CPU time, so that a plain `make test` stays quick. The test runs with CI=true,
+// which .ci/run and GitHub Actions set, at full size, or when -run selects it.
+func Heavy(t *testing.T) {
+	t.Helper()
+	selected := flag.Lookup("test.run").Value.String() != ""
+	if selected || Long() || os.Getenv("CI") == "true" {
+		return
+	}
+	t.Skip("heavy test: set CI=true, or select it with -run")
 }

@@ -24,6 +24,7 @@ const (
 
 // The farm has never moved a byte, so no node knows what is fast (P3).
 func TestOthersTakeOverFromASlowOwnerInANewFarm(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for seed := range testsize.Pick[uint64](3, 100) {
 		ownerPulls := seed%2 == 1
@@ -52,6 +53,7 @@ func TestOthersTakeOverFromASlowOwnerInANewFarm(t *testing.T) {
 
 // P1, P3.
 func TestAHostThatSuddenlySendsSlowlyCostsLittleTimeAndFewBytes(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const large, small = 8 * mib, 3 * mib
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})
@@ -82,6 +84,7 @@ func TestAHostThatSuddenlySendsSlowlyCostsLittleTimeAndFewBytes(t *testing.T) {
 
 // The upstream is much faster than the holder, but only after a long silence (P3).
 func TestASlowHolderHardlyDelaysAPullFromAnUpstreamThatAnswersLate(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, leaves := range map[string]bool{"the holder stays": false, "the holder leaves": true} {
 		t.Run(name, func(t *testing.T) {
@@ -143,6 +146,7 @@ func TestANodeThatHasFinishedStaysASourceForThoseThatStartLater(t *testing.T) {
 
 // The successor may try the upstream for a few pieces, and finds it no faster (P1).
 func TestAnOwnerWithSlowReceiversIsNotReplaced(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 24 * mib
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
@@ -165,6 +169,7 @@ func TestAnOwnerWithSlowReceiversIsNotReplaced(t *testing.T) {
 
 // P1, P3.
 func TestASlowUpstreamIsReadOnceAndAsFastAsWithoutTheFarm(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	const count, size, rate = 6, 2 * mib, 4 * testfarm.Mbit
 	for _, parallel := range []int{3, count} {
@@ -184,6 +189,7 @@ func TestASlowUpstreamIsReadOnceAndAsFastAsWithoutTheFarm(t *testing.T) {
 
 // P3.
 func TestAnOwnerThatFallsSilentDelaysAPullByAFewSeconds(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, silence := range map[string]func(*testfarm.Farm, *testfarm.Node){
 		"power cut":    func(f *testfarm.Farm, n *testfarm.Node) { f.CutPower(n) },

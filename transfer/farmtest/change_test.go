@@ -10,9 +10,11 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 func TestNodesThatJoinLeaveAndRestartCostNoPullAndNoByteTwice(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 24 * mib
 		f := testfarm.Start(t, testfarm.Options{Servers: 5, Change: func(_ int, c *node.Config) {
@@ -67,6 +69,7 @@ func TestNodesThatJoinLeaveAndRestartCostNoPullAndNoByteTwice(t *testing.T) {
 }
 
 func TestAnOwnerThatStopsHalfWayIsTakenOverFrom(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 24 * mib
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})
@@ -181,6 +184,7 @@ func corruptByte(t *testing.T, path string, at int64) {
 }
 
 func TestRotInACachedBlobIsHealedWhileItIsServed(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
 		nodes    int

@@ -10,6 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // deleteBelow deletes files and directories in the data directory of a node.
@@ -32,6 +33,7 @@ func pullAndStore(t *testing.T, f *testfarm.Farm, n *testfarm.Node, repo string,
 
 // An operator may delete any part of the cache without stopping the node (P9).
 func TestANodeCachesAgainAfterItsDirectoriesAreDeleted(t *testing.T) {
+	testsize.Heavy(t)
 	for name, row := range map[string]struct {
 		deleted []string
 		left    float64 // blobs

@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // pullTogether pulls a blob of library/app through all nodes. The upstream pauses until each client has its first byte.
@@ -39,6 +40,7 @@ func pullTogether(t *testing.T, f *testfarm.Farm, d oci.Digest) {
 
 // P1.
 func TestHostsWithFullDisksShareWhatTheyPull(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: testfarm.FullDisk(128 * mib)})
 		const size = 40 * mib
@@ -56,6 +58,7 @@ func TestHostsWithFullDisksShareWhatTheyPull(t *testing.T) {
 }
 
 func TestALayerLargerThanTheCacheCrossesOnceForHostsThatPullTogether(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
 			c.Store.MaxBytes, c.Store.Floor = 8*mib, 16*mib
@@ -107,6 +110,7 @@ func TestAHostThatCanStoreNothingGetsBlobsFromTheirOwner(t *testing.T) {
 
 // P3.
 func TestAClientGetsItsBlobAlthoughTheDiskOfItsHostFails(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	const size, rate = 8 * mib, 4 * mib
 	for name, c := range map[string]struct {
@@ -132,6 +136,7 @@ func TestAClientGetsItsBlobAlthoughTheDiskOfItsHostFails(t *testing.T) {
 
 // P3.
 func TestOthersPullThroughTheOnlyNodeWithEgressAlthoughItIsImpaired(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, impair := range map[string]func(*testfarm.Node){
 		"full disk": func(n *testfarm.Node) { n.Disk.Fill() },

@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // putFile adds data to the upstream as the blob d. The digest does not have to match.
@@ -28,6 +29,7 @@ func putFile(t *testing.T, f *testfarm.Farm, repo string, d oci.Digest, path str
 }
 
 func TestAnUpstreamThatCutsInTheMiddleIsResumedByRange(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, at := range map[string]int64{
 		"in the middle": 5*mib + 123, "84 bytes before the end": 10*mib - 84, "before the first byte": 0,
@@ -70,6 +72,7 @@ func TestAnUpstreamThatCutsAndKnowsNoRangesIsReadAnew(t *testing.T) {
 }
 
 func TestWhatCannotBeResumedEndsWithoutAByteTooMuch(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, at := range map[string]int64{"in the middle": 5*mib + 123, "84 bytes before the end": 6*mib - 84} {
 		t.Run(name, func(t *testing.T) {
@@ -148,6 +151,7 @@ func TestAnExpiredRedirectIsAskedForAnew(t *testing.T) {
 }
 
 func TestWrongBytesFromUpstreamReachNoClientWhole(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
 		size  int

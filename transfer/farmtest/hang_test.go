@@ -9,10 +9,12 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // The host whose disk hangs owns blobs and tags, keeps replicas, and leads the catalog (P3).
 func TestAFarmWorksAroundADiskThatHangs(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 		bad := f.Nodes[0].Leader()
@@ -59,6 +61,7 @@ func TestAFarmWorksAroundADiskThatHangs(t *testing.T) {
 
 // P3.
 func TestAnOwnerWithASlowDiskIsReplaced(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})
 		const size = 32 * mib

@@ -113,6 +113,7 @@ func startTapped(t *testing.T, tap *wiretap, encrypts ...bool) *testfarm.Farm {
 }
 
 func TestLayersAreClearOnlyBetweenHostsThatBothAllowIt(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for _, c := range []struct {
 		encrypts []bool
@@ -168,6 +169,7 @@ func TestOnlyLargeBlobsOpenLanesAndIdleOnesClose(t *testing.T) {
 
 // P2, P3, P12.
 func TestSomebodyOnThePathOfAClearLaneSpoilsNoPullAndGetsNobodyBlamed(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	flip := func(isTarget func(size int) bool, at func(size int) int) func(data, _ []byte) []byte {
 		return func(data, _ []byte) []byte {
@@ -220,6 +222,7 @@ func TestSomebodyOnThePathOfAClearLaneSpoilsNoPullAndGetsNobodyBlamed(t *testing
 }
 
 func TestMorePiecesAreInFlightOnLinksWithDelay(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const delay = 50 * time.Millisecond
 		pieces := testsize.Pick(64, 256)

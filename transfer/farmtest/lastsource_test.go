@@ -9,6 +9,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // pause makes a host silent for a while.
@@ -62,6 +63,7 @@ func TestARepositoryThatFailsCostsNoPullOfTheSameBlobFromAnother(t *testing.T) {
 
 // P1, P3.
 func TestHostsWithoutEgressWaitForTheOnlyOneWithIt(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for _, isFull := range []bool{false, true} {
 		t.Run(fmt.Sprint("its disk is full: ", isFull), func(t *testing.T) {

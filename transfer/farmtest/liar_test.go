@@ -18,6 +18,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 	"github.com/pullonce/pullonce/transfer/piece"
 )
 
@@ -44,6 +45,7 @@ func TestAForgedPieceListIsCountedAndTheBlobIsReadOnceFromTheUpstream(t *testing
 
 // None of these lies lets a wrong byte reach the client, so its first request works (P2, P3).
 func TestAnOwnerThatTalksNonsenseCostsNoPull(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, change := range map[string]func(s *script, owner string){
 		"wrong pieces":        func(s *script, _ string) { s.data = forgedBytes(len(s.data)) },
@@ -76,6 +78,7 @@ func TestAnOwnerThatTalksNonsenseCostsNoPull(t *testing.T) {
 // The client has a forged first piece when the owner changes its story. The true pieces that follow must neither
 // complete the response, nor make a whole blob on disk (P2, P12).
 func TestPiecesOfTwoListsMakeNoWholeBlob(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, next := range map[string]func(forged *script, data []byte) *script{
 		"the true list with the same header": func(forged *script, data []byte) *script {
@@ -123,6 +126,7 @@ func TestPiecesOfTwoListsMakeNoWholeBlob(t *testing.T) {
 // The forger is gone, and a restarted node has some of its pieces. The first one is missing, so that no client gets a
 // wrong byte before the node notices (P2, P3).
 func TestAFalseListOnDiskCostsNoPull(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct{ victim, first int }{ // 0 is the successor of the forger
 		"on the successor, which pulls":    {0, 0},

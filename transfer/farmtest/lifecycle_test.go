@@ -14,6 +14,7 @@ import (
 
 // After a short partition, two nodes can be registered with each other. Neither may keep the other's swarm open (P4).
 func TestANodeWithTheWholeBlobKeepsNoSwarmAlive(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for seed := range uint64(testsize.Pick(3, 20)) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

@@ -10,6 +10,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // P1, P3, P10.
@@ -102,6 +103,7 @@ func TestMoreLayersThanAreReadAtOnceAllComeInTheEnd(t *testing.T) {
 
 // P3.
 func TestLayersWaitForASlotAtASlowUpstream(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const count = 60 // more than a node reads at once
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{Rate: 200_000}})

@@ -8,6 +8,7 @@ import (
 
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 func liveHeap() int64 {
@@ -21,6 +22,7 @@ func liveHeap() int64 {
 // The layers are several times larger than the limit, so a node that queued them for its disk or its clients would
 // exceed it (P4).
 func TestMemoryStaysBoundedWithManySwarmsSlowDisksAndStalledClients(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.TestAlone(t, func(t *testing.T) {
 		const layers, layerSize, limit = 6, 32 * mib, 96 * mib
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(_ int, c *node.Config) {

@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/mirror"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // askParts requests parts of a blob at once, and reports an error unless each of them comes, in the same order.
@@ -53,6 +54,7 @@ func askParts(t *testing.T, n *testfarm.Node, repo string, data []byte, wanted .
 }
 
 func TestSeveralRangesOfAnUncachedBlobCostTheUpstreamOnlyThese(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		const size = 40*mib + 77

@@ -9,6 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // P1.
@@ -25,6 +26,7 @@ func TestAFarmFetchesABlobOnce(t *testing.T) {
 }
 
 func TestAnUncachedBlobCrossesOnceHoweverItIsAskedFor(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 
 	t.Run("by many clients of every node", func(t *testing.T) {

@@ -6,10 +6,12 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // An agent may cut a response off, but cannot make it complete with wrong bytes (P12).
 func TestAnAgentCannotForgeAWholeBlob(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f, a := startForger(t)
 		seed, turn := uint64(120_000), 0

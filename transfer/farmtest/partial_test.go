@@ -12,6 +12,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // These tests show that the file of an interrupted download proves nothing (P2, P3).
@@ -91,6 +92,7 @@ func TestAWrongPartialFileLosesAgainstAHolder(t *testing.T) {
 }
 
 func TestWrongPartialFilesCostNoPull(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
 		withFile    int // hosts, beginning with the owner
@@ -187,6 +189,7 @@ func TestAPieceThatIsLostBeforeTheCommitIsFetchedAgain(t *testing.T) {
 
 // Each root in turn could continue the same wrong file.
 func TestWrongFilesOnManyIdleHostsCostOneResponse(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 5})
 		withFile := f.Nodes[1:5]

@@ -12,6 +12,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // rangePulls returns a function that reads a whole blob of appRepo in so many ranges at once.
@@ -31,6 +32,7 @@ func rangePulls(data []byte, count int) func(*testfarm.Node) error {
 
 // P1.
 func TestRangesThatCoverALayerFetchItOnceAndCacheIt(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size, rate = 10_000_000, mib
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Hub: hub.Config{Rate: rate}})
@@ -89,6 +91,7 @@ func TestARangeOfABlobThatNoNodeHasIsPassedThroughAndCounted(t *testing.T) {
 
 // P1.
 func TestARangeOfABlobThatAnotherNodeHasComesFromTheSwarm(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, ownerMissesIt := range map[string]bool{"the owner has it": false, "the owner knows who has it": true} {
 		t.Run(name, func(t *testing.T) {
@@ -144,6 +147,7 @@ func TestARangeAtANodeThatMayNotReadTheUpstreamComesFromTheSwarm(t *testing.T) {
 
 // The ranges are those of a resumed pull, and of a client that downloads a large layer part by part (P1).
 func TestLongRangesComeFromTheSwarm(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	const size = 40 * mib
 	for name, off := range map[string]int64{"the rest": 24 * mib, "a part": 8 * mib} {
@@ -229,6 +233,7 @@ func TestANodeAloneReadsARangeFromTheUpstreamOnlyIfItMay(t *testing.T) {
 }
 
 func TestARangeOfAnUpstreamWithoutRangesComesInOrder(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 48 * mib
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})

@@ -9,9 +9,11 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 func TestAHostOfARollingDeploymentReceivesEachPieceOnce(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, ownersForget := range map[string]bool{"owners are holders": false, "owners have evicted": true} {
 		t.Run(name, func(t *testing.T) {

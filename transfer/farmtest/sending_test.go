@@ -10,6 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // allAtOnce returns a function that pulls all blobs in parallel.
@@ -25,6 +26,7 @@ func allAtOnce(t *testing.T, blobs []oci.Digest) func(*testfarm.Node) error {
 
 // At the lowest rate, one piece takes longer than any node waits for a silent peer (P1, P3, P10).
 func TestASwarmUnderLowLimitsKeepsThemAndReadsTheUpstreamOnce(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
 		upload, download int64
@@ -69,6 +71,7 @@ func TestASwarmUnderLowLimitsKeepsThemAndReadsTheUpstreamOnce(t *testing.T) {
 
 // P1, P3.
 func TestReceiversThatLosePowerDelayTheOthersByAFewSeconds(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const count, size, usual = 3, 48 * mib, 1500 * time.Millisecond
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 5})

@@ -9,6 +9,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // stall returns a fault that freezes a disk for a while.
@@ -21,6 +22,7 @@ func stall(duration time.Duration) func(*baddisk.Disk) {
 
 // In a deployment all engines unpack at once, so all disks are slow at once (P1).
 func TestAFarmWhoseDisksAreAllBusyReadsTheUpstreamOnce(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
 		fault func(*baddisk.Disk)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // A node has half of a blob from before its restart, and the owner has lost its disk (P1).
@@ -70,6 +71,7 @@ func TestAnOwnerThatReturnsReadsOnlyWhatNobodyHas(t *testing.T) {
 
 // An owner serves 32 registrations, and delegates later ones to these nodes (P1, P3).
 func TestALargeSwarmOutlivesParentsAndThenItsRoot(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size, children = 2 * mib, 32
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: children + 4})

@@ -19,11 +19,13 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // Upstreams in these tests do what real ones have done.
 
 func TestAnUpstreamThatRefusesHeadRefusesNoPull(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for _, status := range []int{
 		http.StatusUnauthorized, http.StatusForbidden, http.StatusNotFound, http.StatusMethodNotAllowed,
@@ -163,6 +165,7 @@ func TestALoginPageIsNoContent(t *testing.T) {
 }
 
 func TestOnlyTheDigestDecidesTheSize(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
 		size   int64
@@ -492,6 +495,7 @@ func TestAStorageThatRefusesIsNotAskedAgainAndAgain(t *testing.T) {
 }
 
 func TestManyLargeBlobsOfASlowUpstreamAllStart(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const (
 			// Bytes a second: each blob would take minutes, and the first piece of all together takes 12 s.

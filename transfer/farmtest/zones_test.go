@@ -8,10 +8,12 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // P11.
 func TestWhatAZoneHasDoesNotCrossIntoItAgain(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size, zones = 48 * mib, 2
 		f := testfarm.Start(t, testfarm.Options{Servers: 6, Change: func(i int, c *node.Config) {

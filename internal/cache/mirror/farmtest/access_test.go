@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // With the farm's credential, an anonymous HEAD shows that the manifest is public, and the GET counts against the
@@ -131,6 +132,7 @@ func TestANodeWithoutEgressLetsAServerCheckItsClients(t *testing.T) {
 
 // What was public stays readable by digest and by a pinned tag, and nothing else does (P6).
 func TestARepositoryThatBecomesPrivateShowsOnlyWhatWasPublic(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
 		old := []string{m.Publish(m.Server), m.Push("pinned", "pinned"), m.PushBlob("old")}
 		for _, object := range old {

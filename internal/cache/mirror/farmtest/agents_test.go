@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 const mib = 1 << 20
@@ -49,6 +50,7 @@ func TestAgentsCostTheUpstreamNoSecondPull(t *testing.T) {
 }
 
 func TestAnAgentWithoutEgressPullsManyImagesThroughOneServer(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		agent := f.AddAgent(func(c *node.Config) { c.Egress = node.EgressNo })

@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // enginePatience is how long containerd's client, which Docker 29 uses, waits for the headers of a response.
@@ -173,6 +174,7 @@ func TestAHostWithOnlyTheAttestationDoesNotHaveTheImage(t *testing.T) {
 }
 
 func TestAnUnknownListOfReferrersIsEmptyOnlyDuringAnOutage(t *testing.T) {
+	testsize.Heavy(t)
 	inEachOutage(t, func(t *testing.T, outage hub.Fault) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 		a := pushAttested(t, f)

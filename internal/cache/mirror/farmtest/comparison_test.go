@@ -46,6 +46,7 @@ var reported = []string{
 
 // Each scenario makes the same pull with the farm and without it, during a fault and after it (P6, P15, P16, P17).
 func TestTheFarmAnswersAsTheRegistryWould(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	scenarios := allPairs()
 	scenarios = scenarios[:testsize.Pick(40, len(scenarios))]

@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 const kB = 1000
@@ -111,6 +112,7 @@ func wantAsQuiet(t *testing.T, f *testfarm.Farm, whenNew int64) {
 }
 
 func TestANewImageDisplacesTheLastCopiesOfOldOnes(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 3, Change: cachesOf(4000 * kB)})
 		for i := range 120 {

@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // These tests show when a large layer is read from the upstream in ranges, and when with one request.
@@ -61,6 +62,7 @@ func startWithPrivateRepo(t *testing.T, at hub.Config, change func(int, *node.Co
 
 // P1, P3.
 func TestAPrivateLayerOutlivesItsToken(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	const size = 40 * mib
 	for name, c := range map[string]struct {
@@ -97,6 +99,7 @@ func TestAPrivateLayerOutlivesItsToken(t *testing.T) {
 
 // P1.
 func TestASuccessorReadsOnlyTheRestOfAPrivateLayer(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size = 40 * mib
 		f := startWithPrivateRepo(t, hub.Config{NoRedirect: true}, nil)
@@ -112,6 +115,7 @@ func TestASuccessorReadsOnlyTheRestOfAPrivateLayer(t *testing.T) {
 }
 
 func TestALayerThatNeedsNoClientsLoginIsReadInParallel(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	const size, ratePerConnection = 48 * mib, mib
 	share := func(_ int, c *node.Config) {
@@ -144,6 +148,7 @@ func TestALayerThatNeedsNoClientsLoginIsReadInParallel(t *testing.T) {
 }
 
 func TestARegistryThatSkipsToARangeGetsFewRanges(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		const size, rate = 160 * mib, 8_000_000
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})

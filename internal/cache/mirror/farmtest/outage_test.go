@@ -19,6 +19,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // An outage is one way in which Docker Hub fails.
@@ -142,6 +143,7 @@ func fillFarm(t *testing.T, f *testfarm.Farm, at *testfarm.Node) map[string]*ima
 
 // P6, P15.
 func TestEveryImageThatTheFarmHasOutlastsEveryOutage(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, o := range outages {
 		t.Run(name, func(t *testing.T) {
@@ -182,6 +184,7 @@ func TestEveryImageThatTheFarmHasOutlastsEveryOutage(t *testing.T) {
 
 // P15.
 func TestTheRefusalOfEverythingIsAnOutageOnlyAtDockerHub(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.New(t, hub.Config{})
 		other := f.AddUpstream("registry.example", nil)
@@ -212,6 +215,7 @@ func TestTheRefusalOfEverythingIsAnOutageOnlyAtDockerHub(t *testing.T) {
 
 // P6, P15.
 func TestImagesOfADeletedRepositoryStayByDigestAndPinUntilTheyAreRemoved(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Change: onAMD64})
 		first, last := f.Nodes[1], f.Nodes[2]

@@ -12,10 +12,12 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // P17.
 func TestARefusalOfTheStorageReachesAllHostsWithoutAStorm(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 15})
 		d := testfarm.PutBlob(t, f, 1, 500*kB, testfarm.AppRepo)
@@ -195,6 +197,7 @@ func TestAPrivateTagThatWasRolledBackStaysSoInAnOutage(t *testing.T) {
 
 // Only public content stays readable by its digest (P6).
 func TestSharedContentClosesWhenTheRegistryRefusesIt(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
 		objects := []string{m.Push("latest", "first"), m.PushBlob("layer")}
 		for _, object := range objects {

@@ -15,6 +15,7 @@ import (
 	"github.com/pullonce/pullonce/test/attacker"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // A tap passes connections on to a node's peer port, and records what other nodes send there. It has the keys of all
@@ -93,6 +94,7 @@ func (p *tap) heard(text string) bool {
 
 // A client's login stays on its node, whatever the owners of the image's blobs record.
 func TestNoOtherNodeGetsTheLoginOfAClient(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, basic := range map[string]bool{"with a token service": false, "without one": true} {
 		t.Run(name, func(t *testing.T) {

@@ -10,6 +10,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // A privateCase is one request for content of a repository.
@@ -91,6 +92,7 @@ func askAll(t *testing.T, f *testfarm.Farm, n *testfarm.Node, i *images.Image) {
 
 // P6.
 func TestPrivateContentIsForThoseWhomTheUpstreamGivesIt(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, credentials := range map[string]bool{"the farm has credentials": true, "only clients have": false} {
 		t.Run(name, func(t *testing.T) {

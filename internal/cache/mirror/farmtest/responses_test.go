@@ -17,12 +17,14 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // These tests show what follows from a response of the upstream, where a single pull cannot show it.
 
 // P16.
 func TestACachedDigestEscapesANewPolicyForAnHour(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, user := range map[string]string{"public": "", "private": "alice"} {
 		t.Run(name, func(t *testing.T) {
@@ -50,6 +52,7 @@ func TestACachedDigestEscapesANewPolicyForAnHour(t *testing.T) {
 
 // P16.
 func TestAPinHoldsAgainstANewPolicy(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		s := parseScenario("412,everywhere,repository,pinned,containerd,other,anonymous-farm,same,lasting")
 		st := newStage(t, s, 1)
@@ -77,6 +80,7 @@ func TestOnlyTheMessageForAnAnonymousRequestIsPassedOn(t *testing.T) {
 
 // P1, P16.
 func TestAHostThatTheRegistryRefusesHarmsNobodyAndIsNamed(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for _, refused := range []int{1, 3} { // a server and an agent
 		t.Run(fmt.Sprint("node-", refused), func(t *testing.T) {
@@ -164,6 +168,7 @@ func TestListsAreAsFreshAsTags(t *testing.T) {
 
 // An engine that has a way of its own must get to use it (P16).
 func TestAnUpstreamThatNoNodeReachesFailsPullsAtOnce(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, fail := range map[string]func(*testfarm.Farm){
 		"no connection": func(f *testfarm.Farm) { f.HubHost.Disconnect() },

@@ -12,6 +12,7 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // In these tests one fault follows another, while each scenario of the comparison has only one.
@@ -20,6 +21,7 @@ var forbidden = hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.Statu
 
 // P16.
 func TestAnOutageBringsNoForbiddenImageBack(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for _, user := range []string{"", "alice"} {
 		for _, refusedName := range []string{"tag", "digest"} {
@@ -51,6 +53,7 @@ func TestAnOutageBringsNoForbiddenImageBack(t *testing.T) {
 
 // P16.
 func TestThePlatformOfAnIndexIsCheckedAgainToo(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
 		platform := m.Publish()
 		index := testfarm.ManifestOf(m.T, oci.MediaTypeOCIIndex, map[string]any{"manifests": []oci.Descriptor{{

@@ -13,10 +13,12 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // The tags have different owners, of which only one has waited for the upstream itself (P3).
 func TestCachedTagsAnswerQuicklyWhileTheUpstreamIsSilent(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 		agent, old := f.Agents()[0], map[string]string{}

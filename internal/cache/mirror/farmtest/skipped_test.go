@@ -10,6 +10,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // pullSkipping pulls r at all nodes, with engines that already have the given layers. It returns when the lookups in
@@ -28,6 +29,7 @@ func pullSkipping(t *testing.T, f *testfarm.Farm, r release, layers ...[]byte) {
 
 // P15.
 func TestALayerThatTheEngineSkippedIsServedInAnOutage(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	base, top := testfarm.RandomBytes(1, 1<<20), testfarm.RandomBytes(2, kB)
 	for name, c := range map[string]struct {
@@ -58,6 +60,7 @@ func TestALayerThatTheEngineSkippedIsServedInAnOutage(t *testing.T) {
 
 // P17.
 func TestAFailedLookupOfASkippedLayerHasNoConsequences(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for _, status := range []int{401, 403, 404, 429, 503} {
 		t.Run(strconv.Itoa(status), func(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // The server that answers for the tag is away while the tag moves, and later while it is deleted. Each time it comes
@@ -129,6 +130,7 @@ func TestAStaleAnswerOfAServerOpensNoLaterDigestOfATag(t *testing.T) {
 // After an hour, the upstream must confirm that content is still public. That must not cost a request or a timeout for
 // each layer (P3).
 func TestOldLayersAreServedWithoutWaitingForTheUpstream(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.InMirrorFarm(t, func(m testfarm.MirrorFarm) {
 		m.Publish(m.Agent)
 		named, unnamed := m.PushBlob("{}"), m.PushBlob("in no manifest")

@@ -9,6 +9,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 func TestATagWithinItsTTLCostsNoUpstreamRequestAndAfterItOneHead(t *testing.T) {
@@ -90,6 +91,7 @@ func TestATagThatMovesIsSeenAfterItsTTL(t *testing.T) {
 }
 
 func TestEightNodesPullingOneTagCostOneManifestGetForEachDigest(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 8, Hub: hub.Config{PullLimit: 100}})
 		single := testfarm.PutImage(t, f, 410, "library/single", "latest", mib, mib)

@@ -23,6 +23,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // These tests show that one host's bad path to an upstream is that host's problem.
@@ -70,6 +71,7 @@ var cutOffs = map[string]func(*testfarm.Farm, *testfarm.Node){
 
 // P16.
 func TestAnOwnerThatIsCutOffDelaysNobodyLong(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	const size, rate = 24 * mib, 8 * mib
 	for how, cutOff := range cutOffs {
@@ -97,6 +99,7 @@ func TestAnOwnerThatIsCutOffDelaysNobodyLong(t *testing.T) {
 
 // P16.
 func TestAServerThatIsCutOffDelaysNoManifestLong(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for how, cutOff := range cutOffs {
 		t.Run(how, func(t *testing.T) {
@@ -129,6 +132,7 @@ func TestAServerThatIsCutOffDelaysNoManifestLong(t *testing.T) {
 
 // P16.
 func TestAgentsPullWhenAllServersAreCutOff(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for how, cutOff := range cutOffs {
 		for pulling := range 2 {
@@ -175,6 +179,7 @@ func TestTheStatusAdvisesEgressNoForAHostBehindAFirewall(t *testing.T) {
 
 // P16.
 func TestASuccessorTakesOverFromAnOwnerThatDownloadsSlowly(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 4})
 		owner := f.Nodes[2]
@@ -189,6 +194,7 @@ func TestASuccessorTakesOverFromAnOwnerThatDownloadsSlowly(t *testing.T) {
 
 // P1.
 func TestADownloadThatIsSlowForEverybodyCrossesOnce(t *testing.T) {
+	testsize.Heavy(t)
 	t.Parallel()
 	for name, c := range map[string]struct {
 		link, limit int64
@@ -214,6 +220,7 @@ func TestADownloadThatIsSlowForEverybodyCrossesOnce(t *testing.T) {
 
 // P16.
 func TestAPullSurvivesANATGatewayThatForgetsItsConnections(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
 		for seed := range uint64(3) {

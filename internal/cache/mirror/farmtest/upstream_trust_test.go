@@ -20,6 +20,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
 )
 
 // An upstream that has no content, and confirms every digest, gets nothing that the farm hosts (P6).
@@ -116,6 +117,7 @@ func TestAHostThatNobodyHasListedCannotOpenPrivateContent(t *testing.T) {
 }
 
 func TestAHostedLayerIsAlsoPulledFromAnUpstreamThatHasIt(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2})
 		f.Settle()
