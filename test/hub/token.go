@@ -2,6 +2,7 @@ package hub
 
 import (
 	"crypto/hmac"
+	"crypto/rand"
 	"crypto/sha256"
 	"encoding/base64"
 	"encoding/json"
@@ -34,6 +35,7 @@ func (h *Hub) signToken(c claims) string {
 type claims struct {
 	Issuer   string   `json:"iss"`
 	User     string   `json:"sub"` // "": anonymous
+	ID       string   `json:"jti"` // makes two tokens of the same second differ
 	Audience string   `json:"aud"`
 	Issued   int64    `json:"iat"`
 	Expires  int64    `json:"exp"` // Unix time in seconds
@@ -118,7 +120,7 @@ func (h *Hub) authenticate(r *http.Request) (string, error) {
 func (h *Hub) issueToken(user string, scopes []string) tokenAnswer {
 	issued := time.Now().UTC()
 	c := claims{
-		Issuer: "auth.docker.io", User: user, Audience: h.cfg.Service,
+		Issuer: "auth.docker.io", User: user, ID: rand.Text(), Audience: h.cfg.Service,
 		Issued: issued.Unix(), Expires: issued.Add(h.cfg.TokenTTL).Unix(), Epoch: h.accounts.currentEpoch(),
 	}
 	for _, text := range scopes {

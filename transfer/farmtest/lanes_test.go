@@ -223,6 +223,7 @@ func TestSomebodyOnThePathOfAClearLaneSpoilsNoPullAndGetsNobodyBlamed(t *testing
 
 // P2.
 func TestAWrongPieceOnAClearLaneKeepsThePeerOnTLSForAMinute(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
 		var hasFlipped atomic.Bool
 		tap := &wiretap{tamper: func(data, _ []byte) []byte {
