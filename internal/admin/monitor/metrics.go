@@ -24,8 +24,8 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	s := m.Status()
 	gauge("p2pd_disk_size_bytes", "Size of the file system with the data directory.", float64(s.Store.DiskBytes),
 		nil)
-	gauge("p2pd_disk_free_bytes", "Free space of that file system; NaN when unknown.", orNaN(s.Store.FreeBytes),
-		nil)
+	gauge("p2pd_disk_free_bytes", "Free space on the data directory's disk; NaN when unknown.",
+		orNaN(s.Store.FreeBytes), nil)
 	gauge("p2pd_disk_min_free_bytes", "The value of cache.min_free.", float64(s.Store.MinFreeBytes), nil)
 	gauge("p2pd_cache_blobs", "Complete blobs in the cache.", float64(s.Store.Blobs), nil)
 	gauge("p2pd_cache_size_bytes", "Size of the complete blobs in the cache.", float64(s.Store.Bytes), nil)
