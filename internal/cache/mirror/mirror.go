@@ -116,7 +116,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 	return m
 }
 
-// AttachHosted gives m the backend of the names below Config.HostedPrefix. Call it before the first request.
+// AttachHosted makes m serve the names below Config.HostedPrefix. Call it before the first request.
 func (m *Mirror) AttachHosted(h Hosted) { m.hosted, m.names.hosted = h, h }
 
 // AttachPolicy makes m apply pins, imports and blocks. Call it before the first request.
