@@ -38,7 +38,7 @@ func newCheck(stdout io.Writer) *cobra.Command {
 				problems = append(problems, config.Problem{Source: "token file", Text: err.Error()})
 			}
 			if slices.Contains(args, "ports") && err == nil {
-				problems = append(problems, readForeignSockets().conflicts(loaded.Node)...)
+				problems = append(problems, readForeignSockets(loaded.Node).conflicts(loaded.Node)...)
 			}
 			problems = append(problems, loaded.Warnings...)
 			return json.NewEncoder(stdout).Encode(problems)

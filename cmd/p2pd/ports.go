@@ -1,11 +1,13 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"net/netip"
 	"os/user"
 	"slices"
 	"strconv"
+	"syscall"
 
 	"github.com/prometheus/procfs"
 
@@ -21,13 +23,14 @@ const tcpListen = 10
 // foreignSockets are the local addresses of other programs.
 type foreignSockets struct {
 	listening, udp []netip.AddrPort
-	// Connections, including closed ones in TIME_WAIT. They block only the registry, which sets no SO_REUSEADDR.
-	connected []netip.AddrPort
+	// Addresses of the registry that cannot be bound. Because it sets no SO_REUSEADDR, closed connections in TIME_WAIT
+	// block it too, unless they were the node's own.
+	blocked []netip.AddrPort
 }
 
 // readForeignSockets returns the sockets that do not belong to the package's user, or none without the package. It
 // reads the kernel's tables, because an attempt to listen would also fail on our own node and reservation.
-func readForeignSockets() (found foreignSockets) {
+func readForeignSockets(cfg node.Config) (found foreignSockets) {
 	service, err := user.Lookup("p2pd")
 	if err != nil {
 		return found
@@ -46,16 +49,30 @@ func readForeignSockets() (found foreignSockets) {
 			*list = append(*list, netip.AddrPortFrom(a.Unmap(), uint16(port)))
 		}
 	}
-	isNew := engineconfig.HasNeverReserved()
 	for _, s := range slices.Concat(tcp4, tcp6) {
 		if s.St == tcpListen {
 			add(&found.listening, s.LocalAddr, s.LocalPort, s.UID)
-		} else if isNew { // closed connections have no owner, so later they could be the node's
-			add(&found.connected, s.LocalAddr, s.LocalPort, s.UID)
 		}
 	}
 	for _, s := range slices.Concat(udp4, udp6) {
 		add(&found.udp, s.LocalAddr, s.LocalPort, s.UID)
+	}
+	if engineconfig.HasNeverReserved() {
+		found.blocked = unreservable(hostnet.WithLocalhost(cfg.Registry.Listen...))
+	}
+	return found
+}
+
+// unreservable returns the addresses whose reservation would fail because they are in use.
+func unreservable(addresses []string) (found []netip.AddrPort) {
+	for _, address := range addresses {
+		a := netip.MustParseAddrPort(address)
+		socket, err := bindReserved(a)
+		if err == nil {
+			_ = syscall.Close(socket)
+		} else if errors.Is(err, syscall.EADDRINUSE) {
+			found = append(found, a)
+		}
 	}
 	return found
 }
@@ -81,8 +98,8 @@ func (s foreignSockets) conflicts(cfg node.Config) (problems []config.Problem) {
 			problems = append(problems, config.Problem{Source: "ports", Text: text, IsWarning: c.isOptional})
 		}
 	}
-	if port := takenPort(registry, s.connected); port != 0 && takenPort(registry, s.listening) == 0 {
-		text := fmt.Sprintf("connections of another program still hold port %d: wait a minute, "+
+	if port := takenPort(registry, s.blocked); port != 0 && takenPort(registry, s.listening) == 0 {
+		text := fmt.Sprintf("another program holds port %d: wait a minute if it has just stopped, "+
 			"or choose another port with registry.listen", port)
 		problems = append(problems, config.Problem{Source: "ports", Text: text})
 	}

@@ -13,11 +13,11 @@ func TestOnlyOverlappingSocketsConflict(t *testing.T) {
 	cfg := node.Default(t.TempDir())
 	for want, cases := range map[string][]foreignSockets{
 		"stop it, or choose another port with registry.listen": {
-			{listening: at("0.0.0.0:5000"), connected: at("127.0.0.1:5000")},
+			{listening: at("0.0.0.0:5000"), blocked: at("127.0.0.1:5000")},
 			{listening: at("[::]:5000")},
 			{listening: at("[::1]:5000")},
 		},
-		"wait a minute": {{connected: at("127.0.0.1:5000")}},
+		"wait a minute": {{blocked: at("127.0.0.1:5000")}},
 		"gossip.listen": {{udp: at("10.0.0.5:5946")}},
 	} {
 		for _, sockets := range cases {
@@ -26,7 +26,7 @@ func TestOnlyOverlappingSocketsConflict(t *testing.T) {
 			}
 		}
 	}
-	harmless := foreignSockets{listening: at("10.0.0.5:5000"), udp: at("[::]:5000"), connected: at("10.0.0.5:5947")}
+	harmless := foreignSockets{listening: at("10.0.0.5:5000"), udp: at("[::]:5000")}
 	if got := harmless.conflicts(cfg); got != nil {
 		t.Errorf("conflicts of %v = %v; want none", harmless, got)
 	}
