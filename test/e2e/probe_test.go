@@ -72,7 +72,7 @@ func TestSetupOfTheClassicStoreWritesNoHostsFiles(t *testing.T) {
 	s := newSetupShell(t, "docker", docker26+"/dockerd")
 	s.startDocker(docker26)
 	s.run("p2pctl setup docker --reload-timeout 3m; test ! -e /etc/docker/certs.d", "^docker.io +public images only",
-		"and 10 more not at all")
+		"and 10 more +not at all")
 }
 
 func TestSetupFailsWhenContainerdIgnoresItsConfigPath(t *testing.T) {
