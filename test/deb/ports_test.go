@@ -92,8 +92,9 @@ func TestThePackageOnAHostWithOtherServices(t *testing.T) {
 		}},
 		{"a removal ends the reservation, and setup turns it on", func(*testing.T) {
 			h.run("apt-get remove -y pullonce && " + fmt.Sprintf(install, 2) + " && systemctl start p2pd-ports")
-			h.mustExit(0, join+" --dry-run")                               // the node's own closed connections are no conflict
-			h.until("", "! grep -q ':1388 ' /proc/net/tcp /proc/net/tcp6") // the node's closed connections on port 5000
+			// The node's closed connections on port 5000 (hex 1388) are no conflict for it, but block other programs.
+			h.mustExit(0, join+" --dry-run")
+			h.until("", "! grep -q ':1388 ' /proc/net/tcp /proc/net/tcp6")
 			h.mustBeFree(5000)
 			const setup = "p2pctl setup containerd --hosts-dir /mnt --mirror 127.0.0.1:5000 --upstreams docker.io"
 			h.whileTaken("127.0.0.1:5000", func() { h.mustExit(1, setup, "nothing has changed", "port 5000") })
