@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"golang.org/x/crypto/bcrypt"
+	"golang.org/x/sys/unix"
 
 	"github.com/pullonce/pullonce/internal/cache/auth"
 	"github.com/pullonce/pullonce/internal/cache/oci"
@@ -202,6 +203,16 @@ func TestUnknownUsersAreDelayedAsKnownOnes(t *testing.T) {
 	})
 }
 
+// cpuTime returns the CPU time of this process, which does not grow while a busy machine keeps it waiting.
+func cpuTime(t *testing.T) time.Duration {
+	t.Helper()
+	var now unix.Timespec
+	if err := unix.ClockGettime(unix.CLOCK_PROCESS_CPUTIME_ID, &now); err != nil {
+		t.Fatal(err)
+	}
+	return time.Duration(now.Nano())
+}
+
 // The cost of the hash is far above that of all other work.
 func TestAnUnknownUserCostsAsMuchAsAKnownOne(t *testing.T) {
 	hash, err := bcrypt.GenerateFromPassword([]byte("a"), 7)
@@ -212,11 +223,11 @@ func TestAnUnknownUserCostsAsMuchAsAKnownOne(t *testing.T) {
 	fastest := func(user string) time.Duration {
 		best := time.Hour
 		for i := range 4 {
-			begin := time.Now()
+			begin := cpuTime(t)
 			if g, err := a.Grant(t.Context(), "n1", basic(user, fmt.Sprint("wrong", i))); err != nil || !g.Wrong {
 				t.Fatalf("Grant = %+v, %v; want a wrong login", g, err)
 			}
-			best = min(best, time.Since(begin))
+			best = min(best, cpuTime(t)-begin)
 		}
 		return best
 	}
