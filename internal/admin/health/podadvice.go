@@ -6,6 +6,9 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
+const afterReinstall = "; if you have reinstalled the chart with fewer servers, " +
+	"`p2pctl catalog restore --empty` starts afresh"
+
 // podWording rewrites advice for the pods of the Helm chart, which have no systemd. The first phrase that matches
 // applies. Several phrases come from errors of other packages, which do not know where the node runs; a test checks
 // that each still occurs.
@@ -20,8 +23,8 @@ var podWording = strings.NewReplacer(
 	"start empty with `p2pctl catalog restore --empty`",
 	"start empty with `p2pctl catalog restore --empty`. "+
 		"Until then no server is ready, so the disruption budget blocks `kubectl drain`",
-	"run `p2pctl catalog`", "run `p2pctl catalog`; if you have reinstalled the chart with fewer servers, "+
-		"`p2pctl catalog restore --empty` starts afresh",
+	"run `p2pctl catalog`", "run `p2pctl catalog`"+afterReinstall,
+	"between them and this host", "between them and this host"+afterReinstall,
 	"restart p2pd", "delete the pod with kubectl",
 	"start p2pd", "use kubectl to bring back the pod",
 	"Start p2pd", "Use kubectl to bring back the pod",
