@@ -92,16 +92,17 @@ func (r *replica) start() error {
 		// down nor shut down.
 		MaxRPCsInFlight: 1,
 	})
-	conf := r.config()
-	r.raft, err = raft.NewRaft(conf, r.machine, r.store, retryingStable{r.store, r.layer.closed, r.log}, snapshots,
-		skippingTransport{r.transport})
-	if err == nil {
-		err = r.applyCommitted()
+	trimming := newTrimmingTransport(r.transport, r.store)
+	stable := retryingStable{r.store, r.layer.closed, r.log}
+	if r.raft, err = raft.NewRaft(r.config(), r.machine, r.store, stable, snapshots, trimming); err != nil {
+		return err
 	}
-	if err == nil {
-		r.electAtOnce()
+	r.spawn(func() { trimming.serve(r.ctx, r.raft) })
+	if err := r.applyCommitted(); err != nil {
+		return err
 	}
-	return err
+	r.electAtOnce()
+	return nil
 }
 
 // applyCommitted applies the log up to the index that saveApplied has stored. Raft itself applies the log only when

@@ -1,35 +1,110 @@
 package catalog
 
-import "github.com/hashicorp/raft"
+import (
+	"context"
+	"errors"
+	"io"
 
-// A skippingTransport works around a livelock in raft 1.8. A follower with a snapshot and some later entries cannot
-// check a request that begins right after the snapshot, because the previous entry is not in its log. The leader
-// resends such a request when the first reply was lost, and then reinstalls the same snapshot and repeats the request
-// forever.
-type skippingTransport struct{ *raft.NetworkTransport }
+	"github.com/hashicorp/raft"
+)
 
-// AppendEntries implements raft.Transport.
-func (t skippingTransport) AppendEntries(
-	id raft.ServerID, to raft.ServerAddress, q *raft.AppendEntriesRequest, reply *raft.AppendEntriesResponse,
-) error {
-	return appendOrSkip(t.NetworkTransport, id, to, q, reply)
+// raftTransport includes the optional interfaces that raft looks for, so that a wrapper does not hide them.
+type raftTransport interface {
+	raft.Transport
+	raft.WithPreVote
+	raft.WithClose
 }
 
-// appendOrSkip sends an AppendEntries request and, if the follower rejects it but may have its first entry, retries
-// without that entry. Success of the retry implies success of the whole request, because two logs that agree in one
-// entry agree in all earlier ones (Raft paper, section 5.3).
-func appendOrSkip(
-	t raft.Transport, id raft.ServerID, to raft.ServerAddress, q *raft.AppendEntriesRequest,
-	reply *raft.AppendEntriesResponse,
-) error {
-	if err := t.AppendEntries(id, to, q, reply); err != nil {
-		return err
+// A trimmingTransport removes from a leader's requests what this follower's snapshot already contains. That is safe,
+// because a snapshot has only committed entries, and every later leader has the same ones (Raft paper, section 5.4).
+//
+// Raft 1.8 lacks this rule. Its follower rejects a request whose previous entry is no longer in the log, so the leader
+// resends its snapshot forever. If that snapshot is older than the follower's, the follower goes back to it, and
+// panics when it misses the entries between the two.
+type trimmingTransport struct {
+	raftTransport
+	store   *logStore
+	trimmed chan raft.RPC
+}
+
+// newTrimmingTransport wraps network. Raft receives no requests until the caller runs serve.
+func newTrimmingTransport(network raftTransport, store *logStore) trimmingTransport {
+	return trimmingTransport{raftTransport: network, store: store, trimmed: make(chan raft.RPC)}
+}
+
+// Consumer implements raft.Transport.
+func (t trimmingTransport) Consumer() <-chan raft.RPC { return t.trimmed }
+
+// serve passes incoming requests to r until ctx ends. It waits for each response, so that it compares the next request
+// with the current state. Heartbeats bypass it.
+func (t trimmingTransport) serve(ctx context.Context, r *raft.Raft) {
+	for {
+		select {
+		case rpc := <-t.raftTransport.Consumer():
+			rpc.Respond(t.handle(ctx, r, rpc))
+		case <-ctx.Done():
+			return
+		}
 	}
-	if reply.Success || reply.Term > q.Term || len(q.Entries) == 0 || reply.LastLog < q.Entries[0].Index {
-		return nil
+}
+
+func (t trimmingTransport) handle(ctx context.Context, r *raft.Raft, rpc raft.RPC) (response any, err error) {
+	switch q := rpc.Command.(type) {
+	case *raft.AppendEntriesRequest:
+		compacted, err := t.compactedIndex(r)
+		if err != nil {
+			return nil, err
+		}
+		rpc.Command = trimEntries(*q, compacted)
+	case *raft.InstallSnapshotRequest:
+		if q.LastLogIndex < r.AppliedIndex() {
+			_, err := io.Copy(io.Discard, rpc.Reader)
+			term := r.CurrentTerm()
+			return &raft.InstallSnapshotResponse{Term: term, Success: q.Term >= term}, err
+		}
 	}
-	rest := *q
-	rest.PrevLogEntry, rest.PrevLogTerm, rest.Entries = q.Entries[0].Index, q.Entries[0].Term, q.Entries[1:]
-	*reply = raft.AppendEntriesResponse{}
-	return t.AppendEntries(id, to, &rest, reply)
+	return t.forward(ctx, rpc)
+}
+
+// forward passes a request to raft and returns its response.
+func (t trimmingTransport) forward(ctx context.Context, rpc raft.RPC) (response any, err error) {
+	replies := make(chan raft.RPCResponse, 1)
+	rpc.RespChan = replies
+	select {
+	case t.trimmed <- rpc:
+	case <-ctx.Done():
+		return nil, raft.ErrRaftShutdown
+	}
+	select {
+	case reply := <-replies:
+		return reply.Response, reply.Error
+	case <-ctx.Done():
+		return nil, raft.ErrRaftShutdown
+	}
+}
+
+// compactedIndex returns the index of the last entry that is in the snapshot but not in the log, or 0.
+func (t trimmingTransport) compactedIndex(r *raft.Raft) (uint64, error) {
+	applied := r.AppliedIndex()
+	first, firstErr := t.store.FirstIndex()
+	last, lastErr := t.store.LastIndex()
+	if err := errors.Join(firstErr, lastErr); err != nil {
+		return 0, err
+	}
+	if last == 0 || last < applied { // the log is empty, or a snapshot has overtaken it
+		return applied, nil
+	}
+	return min(first-1, applied), nil
+}
+
+// trimEntries returns the request without the entries up to the index compacted.
+func trimEntries(q raft.AppendEntriesRequest, compacted uint64) *raft.AppendEntriesRequest {
+	count := uint64(len(q.Entries))
+	// The follower's entries beyond this request may differ from the leader's (Raft paper, figure 2).
+	q.LeaderCommitIndex = min(q.LeaderCommitIndex, q.PrevLogEntry+count)
+	if q.PrevLogEntry <= compacted {
+		q.Entries = q.Entries[min(compacted-q.PrevLogEntry, count):]
+		q.PrevLogEntry, q.PrevLogTerm = 0, 0 // raft then checks no previous entry
+	}
+	return &q
 }

@@ -1,53 +1,160 @@
 package catalog
 
 import (
+	"bytes"
 	"io"
+	"path/filepath"
 	"testing"
+	"testing/synctest"
 
 	"github.com/hashicorp/raft"
 )
 
-func TestAFollowerTakesTheEntriesAfterItsSnapshotASecondTime(t *testing.T) {
-	followerAddress, followerEnd := raft.NewInmemTransport("follower")
-	_, leader := raft.NewInmemTransport("leader")
-	leader.Connect(followerAddress, followerEnd)
-	snapshots, store := raft.NewInmemSnapshotStore(), raft.NewInmemStore()
-	sink, err := snapshots.Create(1, 1, 1,
-		raft.Configuration{Servers: []raft.Server{{ID: "leader", Address: "leader"}}}, 1, followerEnd)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := sink.Close(); err != nil {
-		t.Fatal(err)
-	}
-	conf := raft.DefaultConfig()
-	conf.LocalID, conf.LogOutput, conf.NoSnapshotRestoreOnStart = "follower", io.Discard, true
-	follower, err := raft.NewRaft(conf, &raft.MockFSM{}, store, store, snapshots, followerEnd)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = follower.Shutdown().Error() }()
+// A follower is a real raft whose leader is the test. Its snapshots are of term 1.
+type follower struct {
+	*raft.Raft
+	t      *testing.T
+	store  *logStore
+	leader *raft.InmemTransport
+}
 
-	send := func(term uint64, last uint64) bool {
-		q := &raft.AppendEntriesRequest{
-			RPCHeader: raft.RPCHeader{
-				ProtocolVersion: conf.ProtocolVersion, ID: []byte("leader"), Addr: []byte("leader"),
-			},
-			Term: term, PrevLogEntry: 1, PrevLogTerm: 1,
-		}
-		for index := uint64(2); index <= last; index++ {
-			q.Entries = append(q.Entries, &raft.Log{Index: index, Term: term, Type: raft.LogNoop})
-		}
-		var reply raft.AppendEntriesResponse
-		if err := appendOrSkip(leader, "follower", followerAddress, q, &reply); err != nil {
+// emptyMachine accepts any snapshot.
+type emptyMachine struct{ raft.MockFSM }
+
+func (*emptyMachine) Restore(io.ReadCloser) error { return nil }
+
+func withFollower(t *testing.T, test func(*testing.T, follower)) {
+	synctest.Test(t, func(t *testing.T) {
+		f := follower{t: t, store: smallLog(t, filepath.Join(t.TempDir(), logFile))}
+		_, network := raft.NewInmemTransport("follower")
+		_, f.leader = raft.NewInmemTransport("leader")
+		f.leader.Connect("follower", network)
+		conf := raft.DefaultConfig()
+		conf.LocalID, conf.LogOutput = "follower", io.Discard
+		transport := newTrimmingTransport(network, f.store)
+		var err error
+		f.Raft, err = raft.NewRaft(conf, &emptyMachine{}, f.store, f.store, raft.NewInmemSnapshotStore(), transport)
+		if err != nil {
 			t.Fatal(err)
 		}
-		return reply.Success
+		defer func() { _ = f.Shutdown().Error() }()
+		go transport.serve(t.Context(), f.Raft)
+		test(t, f)
+	})
+}
+
+var leaderHeader = raft.RPCHeader{
+	ProtocolVersion: raft.ProtocolVersionMax, ID: []byte("leader"), Addr: []byte("leader"),
+}
+
+// install sends the snapshot up to index, as the leader of term.
+func (f follower) install(term, index uint64) (accepted bool) {
+	f.t.Helper()
+	voters := raft.Configuration{Servers: []raft.Server{{ID: "leader", Address: "leader"}}}
+	data := bytes.NewReader([]byte("state"))
+	q := &raft.InstallSnapshotRequest{
+		RPCHeader: leaderHeader, SnapshotVersion: 1, Term: term, LastLogIndex: index, LastLogTerm: 1,
+		Configuration: raft.EncodeConfiguration(voters), ConfigurationIndex: 1, Size: data.Size(),
 	}
-	if !send(2, 3) || !send(2, 5) || follower.LastIndex() != 5 {
-		t.Errorf("the follower's log ends at %d after a repeated request; want 5", follower.LastIndex())
+	var reply raft.InstallSnapshotResponse
+	if err := f.leader.InstallSnapshot("follower", "follower", q, &reply, data); err != nil {
+		f.t.Fatal(err)
 	}
-	if send(3, 6) && follower.LastIndex() != 6 {
-		t.Error("a request with other entries succeeded, although the follower has not taken them")
+	if data.Len() > 0 {
+		f.t.Errorf("the follower has left %d bytes of the snapshot in the stream", data.Len())
 	}
+	return reply.Success
+}
+
+// A batch is the entries from first to last, as the leader of term sends them. In that leader's log, the entries up to
+// index 10 are of term 1, and all later ones of its own.
+type batch struct{ term, first, last, commit uint64 }
+
+func (b batch) termOf(index uint64) uint64 {
+	if index <= 10 {
+		return 1
+	}
+	return b.term
+}
+
+func (f follower) send(b batch) (accepted bool) {
+	f.t.Helper()
+	q := &raft.AppendEntriesRequest{
+		RPCHeader: leaderHeader, Term: b.term, LeaderCommitIndex: b.commit,
+		PrevLogEntry: b.first - 1, PrevLogTerm: b.termOf(b.first - 1),
+	}
+	for index := b.first; index <= b.last; index++ {
+		q.Entries = append(q.Entries, &raft.Log{Index: index, Term: b.termOf(index), Type: raft.LogNoop})
+	}
+	var reply raft.AppendEntriesResponse
+	if err := f.leader.AppendEntries("follower", "follower", q, &reply); err != nil {
+		f.t.Fatal(err)
+	}
+	return reply.Success
+}
+
+func TestAFollowerChecksOnlyTheEntriesAfterItsSnapshot(t *testing.T) {
+	type result struct {
+		accepted                bool
+		last, lastTerm, applied uint64
+	}
+	// The follower has a snapshot up to 10, and the entries 11 and 12 of term 2, which are not committed.
+	unchanged := func(accepted bool) result { return result{accepted, 12, 2, 10} }
+	for name, c := range map[string]struct {
+		batch batch
+		want  result
+	}{
+		"a repeated request":        {batch{term: 2, first: 11, last: 14, commit: 12}, result{true, 14, 2, 12}},
+		"a new leader's entries":    {batch{term: 3, first: 11, last: 11, commit: 11}, result{true, 11, 3, 11}},
+		"partly in the snapshot":    {batch{term: 3, first: 6, last: 14, commit: 13}, result{true, 14, 3, 13}},
+		"all in the snapshot":       {batch{term: 3, first: 6, last: 8, commit: 14}, unchanged(true)},
+		"after a conflict":          {batch{term: 3, first: 12, last: 14, commit: 14}, unchanged(false)},
+		"after a gap":               {batch{term: 2, first: 14, last: 14, commit: 14}, unchanged(false)},
+		"a former leader's entries": {batch{term: 1, first: 11, last: 14, commit: 14}, unchanged(false)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withFollower(t, func(t *testing.T, f follower) {
+				f.install(2, 10)
+				f.send(batch{term: 2, first: 11, last: 12})
+				accepted := f.send(c.batch)
+				var last raft.Log
+				if err := f.store.GetLog(f.LastIndex(), &last); err != nil {
+					t.Fatal(err)
+				}
+				if got := (result{accepted, last.Index, last.Term, f.AppliedIndex()}); got != c.want {
+					t.Errorf("send(%+v) = %+v; want %+v", c.batch, got, c.want)
+				}
+			})
+		})
+	}
+}
+
+func TestAFollowerDoesNotGoBackToAnOlderSnapshot(t *testing.T) {
+	withFollower(t, func(t *testing.T, f follower) {
+		f.install(2, 10)
+		f.send(batch{term: 2, first: 11, last: 12, commit: 11})
+		if !f.install(2, 5) {
+			t.Error("the follower rejects an older snapshot, so the leader would send it forever")
+		}
+		if f.install(1, 5) {
+			t.Error("the follower accepts the snapshot of a former leader")
+		}
+		f.send(batch{term: 2, first: 13, last: 13, commit: 13})
+		if got := f.AppliedIndex(); got != 13 {
+			t.Errorf("AppliedIndex = %d; want 13", got)
+		}
+	})
+}
+
+func TestAFollowerWhoseLogEndsBeforeItsSnapshotCatchesUp(t *testing.T) {
+	withFollower(t, func(t *testing.T, f follower) {
+		f.send(batch{term: 2, first: 1, last: 3})
+		f.install(2, 10)
+		if !f.send(batch{term: 3, first: 6, last: 12, commit: 12}) {
+			t.Fatal("the follower rejects entries that begin in its snapshot")
+		}
+		if got := f.AppliedIndex(); got != 12 {
+			t.Errorf("AppliedIndex = %d; want 12", got)
+		}
+	})
 }
