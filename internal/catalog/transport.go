@@ -57,13 +57,40 @@ func (t trimmingTransport) handle(ctx context.Context, r *raft.Raft, rpc raft.RP
 		}
 		rpc.Command = trimEntries(*q, compacted)
 	case *raft.InstallSnapshotRequest:
-		if q.LastLogIndex < r.AppliedIndex() {
-			_, err := io.Copy(io.Discard, rpc.Reader)
-			term := r.CurrentTerm()
-			return &raft.InstallSnapshotResponse{Term: term, Success: q.Term >= term}, err
-		}
+		return t.install(ctx, r, rpc, q)
 	}
 	return t.forward(ctx, rpc)
+}
+
+// install lets raft install a snapshot, unless this follower has applied all of it.
+func (t trimmingTransport) install(
+	ctx context.Context, r *raft.Raft, rpc raft.RPC, q *raft.InstallSnapshotRequest,
+) (response any, err error) {
+	term := r.CurrentTerm()
+	if q.LastLogIndex > r.AppliedIndex() {
+		response, err = t.forward(ctx, rpc)
+	} else {
+		response = &raft.InstallSnapshotResponse{Term: term, Success: q.Term >= term}
+		_, err = io.Copy(io.Discard, rpc.Reader)
+	}
+	if err != nil || q.LastLogIndex > r.AppliedIndex() { // raft has rejected it
+		return response, err
+	}
+	return response, t.deleteConflicts(q.LastLogIndex, q.LastLogTerm)
+}
+
+// deleteConflicts deletes the log up to a snapshot's last entry, if the log has another entry there (Raft paper,
+// figure 13). Raft would keep it, and then reject all that follows the snapshot. It replaces later entries itself.
+func (t trimmingTransport) deleteConflicts(index, term uint64) error {
+	var entry raft.Log
+	err := t.store.GetLog(index, &entry)
+	if errors.Is(err, raft.ErrLogNotFound) {
+		return nil
+	}
+	if err != nil || entry.Term == term {
+		return err
+	}
+	return t.store.DeleteRange(0, index)
 }
 
 // forward passes a request to raft and returns its response.
@@ -83,13 +110,20 @@ func (t trimmingTransport) forward(ctx context.Context, rpc raft.RPC) (response 
 	}
 }
 
+// errLogTruncated means that raft has deleted conflicting entries, and then failed to store the leader's. It still
+// counts the deleted ones, so it would acknowledge entries that follow a gap.
+var errLogTruncated = errors.New("a write to this server's raft log has failed; restart p2pd")
+
 // compactedIndex returns the index of the last entry that is in the snapshot but not in the log, or 0.
 func (t trimmingTransport) compactedIndex(r *raft.Raft) (uint64, error) {
-	applied := r.AppliedIndex()
+	counted, applied := r.LastIndex(), r.AppliedIndex()
 	first, firstErr := t.store.FirstIndex()
 	last, lastErr := t.store.LastIndex()
 	if err := errors.Join(firstErr, lastErr); err != nil {
 		return 0, err
+	}
+	if counted > max(last, applied) {
+		return 0, errLogTruncated
 	}
 	if last == 0 || last < applied { // the log is empty, or a snapshot has overtaken it
 		return applied, nil

@@ -2,15 +2,17 @@ package catalog
 
 import (
 	"bytes"
+	"errors"
 	"io"
 	"path/filepath"
+	"syscall"
 	"testing"
 	"testing/synctest"
 
 	"github.com/hashicorp/raft"
 )
 
-// A follower is a real raft whose leader is the test. Its snapshots are of term 1.
+// A follower is a real raft whose leader is the test.
 type follower struct {
 	*raft.Raft
 	t      *testing.T
@@ -53,7 +55,7 @@ func (f follower) install(term, index uint64) (accepted bool) {
 	voters := raft.Configuration{Servers: []raft.Server{{ID: "leader", Address: "leader"}}}
 	data := bytes.NewReader([]byte("state"))
 	q := &raft.InstallSnapshotRequest{
-		RPCHeader: leaderHeader, SnapshotVersion: 1, Term: term, LastLogIndex: index, LastLogTerm: 1,
+		RPCHeader: leaderHeader, SnapshotVersion: 1, Term: term, LastLogIndex: index, LastLogTerm: termAt(index, term),
 		Configuration: raft.EncodeConfiguration(voters), ConfigurationIndex: 1, Size: data.Size(),
 	}
 	var reply raft.InstallSnapshotResponse
@@ -66,25 +68,26 @@ func (f follower) install(term, index uint64) (accepted bool) {
 	return reply.Success
 }
 
-// A batch is the entries from first to last, as the leader of term sends them. In that leader's log, the entries up to
-// index 10 are of term 1, and all later ones of its own.
-type batch struct{ term, first, last, commit uint64 }
-
-func (b batch) termOf(index uint64) uint64 {
+// termAt returns the term of an entry in a leader's log. All leaders agree on the entries up to 10, and each has
+// written the later ones itself.
+func termAt(index, leaderTerm uint64) uint64 {
 	if index <= 10 {
 		return 1
 	}
-	return b.term
+	return leaderTerm
 }
+
+// A batch is the entries from first to last, as the leader of term sends them.
+type batch struct{ term, first, last, commit uint64 }
 
 func (f follower) send(b batch) (accepted bool) {
 	f.t.Helper()
 	q := &raft.AppendEntriesRequest{
 		RPCHeader: leaderHeader, Term: b.term, LeaderCommitIndex: b.commit,
-		PrevLogEntry: b.first - 1, PrevLogTerm: b.termOf(b.first - 1),
+		PrevLogEntry: b.first - 1, PrevLogTerm: termAt(b.first-1, b.term),
 	}
 	for index := b.first; index <= b.last; index++ {
-		q.Entries = append(q.Entries, &raft.Log{Index: index, Term: b.termOf(index), Type: raft.LogNoop})
+		q.Entries = append(q.Entries, &raft.Log{Index: index, Term: termAt(index, b.term), Type: raft.LogNoop})
 	}
 	var reply raft.AppendEntriesResponse
 	if err := f.leader.AppendEntries("follower", "follower", q, &reply); err != nil {
@@ -155,6 +158,44 @@ func TestAFollowerWhoseLogEndsBeforeItsSnapshotCatchesUp(t *testing.T) {
 		}
 		if got := f.AppliedIndex(); got != 12 {
 			t.Errorf("AppliedIndex = %d; want 12", got)
+		}
+	})
+}
+
+func TestASnapshotReplacesTheEntriesThatConflictWithIt(t *testing.T) {
+	for _, last := range []uint64{15, 18} {
+		withFollower(t, func(t *testing.T, f follower) {
+			f.send(batch{term: 2, first: 1, last: last})
+			f.install(3, 15)
+			if !f.send(batch{term: 3, first: 16, last: 16, commit: 16}) {
+				t.Fatalf("with a log up to %d, the follower rejects the entry after the snapshot", last)
+			}
+			// As a leader, it would pass on any entry of term 2 that is left.
+			if first, err := f.store.FirstIndex(); first != 16 || f.LastIndex() != 16 {
+				t.Errorf("the log has the entries %d to %d, %v; want only 16", first, f.LastIndex(), err)
+			}
+		})
+	}
+}
+
+func TestAFollowerKeepsItsLogWhenAWriteFailsAfterAConflict(t *testing.T) {
+	withFollower(t, func(t *testing.T, f follower) {
+		f.send(batch{term: 2, first: 1, last: 12, commit: 10})
+		f.store.beforeWrite, f.store.rpc = func() error { return syscall.ENOSPC }, 0
+		f.send(batch{term: 3, first: 11, last: 11})
+		f.store.beforeWrite = nil
+
+		// The first leader is elected again, and continues after the entries that the follower has deleted.
+		q := &raft.AppendEntriesRequest{
+			RPCHeader: leaderHeader, Term: 4, PrevLogEntry: 12, PrevLogTerm: 2,
+			Entries: []*raft.Log{{Index: 13, Term: 4, Type: raft.LogNoop}},
+		}
+		err := f.leader.AppendEntries("follower", "follower", q, &raft.AppendEntriesResponse{})
+		if !errors.Is(err, errLogTruncated) {
+			t.Errorf("AppendEntries = %v; want %v", err, errLogTruncated)
+		}
+		if first, err := f.store.FirstIndex(); first != 1 {
+			t.Errorf("FirstIndex = %d, %v; want 1", first, err)
 		}
 	})
 }
