@@ -135,8 +135,8 @@ func TestANodeThatHasFinishedStaysASourceForThoseThatStartLater(t *testing.T) {
 		first := f.Others(owner)[0]
 		testfarm.PullAt(t, testfarm.AppRepo, d, first)
 		time.Sleep(100 * time.Millisecond)
-		// Between two equally fast sources, chance would decide.
-		owner.Host.SetNetworkLink(simnet.NetworkLink{Up: 100 * testfarm.Mbit})
+		// Chance spreads the first requests over both sources. On this link, those to the owner become overdue.
+		owner.Host.SetNetworkLink(simnet.NetworkLink{Up: 10 * testfarm.Mbit})
 		testfarm.PullAt(t, testfarm.AppRepo, d, f.Others(owner, first)...)
 		if sent := first.MustStatus().Peers.BytesSent; sent < size/2 {
 			t.Errorf("the node that finished first has sent %d bytes of a blob of %d; want at least half", sent, size)
