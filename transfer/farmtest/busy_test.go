@@ -127,17 +127,24 @@ func TestASlowHolderServesWhileTheUpstreamFails(t *testing.T) {
 }
 
 func TestANodeThatHasFinishedStaysASourceForThoseThatStartLater(t *testing.T) {
+	testsize.Heavy(t)
 	testfarm.Test(t, func(t *testing.T) {
-		const size = 16 * mib
+		// Chance spreads the first requests over both sources, so the blob must be large. A much slower owner would
+		// cause a failover, which this test must not rely on.
+		const size, ownerRate = 48 * mib, 100 * testfarm.Mbit
 		f := testfarm.Start(t, testfarm.Options{Servers: 4})
 		d := testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
 		owner := f.Owner(d)
 		first := f.Others(owner)[0]
 		testfarm.PullAt(t, testfarm.AppRepo, d, first)
 		time.Sleep(100 * time.Millisecond)
-		// Chance spreads the first requests over both sources. On this link, those to the owner become overdue.
-		owner.Host.SetNetworkLink(simnet.NetworkLink{Up: 10 * testfarm.Mbit})
+		owner.Host.SetNetworkLink(simnet.NetworkLink{Up: ownerRate})
+		start := time.Now()
 		testfarm.PullAt(t, testfarm.AppRepo, d, f.Others(owner, first)...)
+		const oneCopy = time.Second * size / ownerRate
+		if took := time.Since(start); took >= oneCopy {
+			t.Errorf("the pulls took %v; want less than the %v that the owner needs for one copy", took, oneCopy)
+		}
 		if sent := first.MustStatus().Peers.BytesSent; sent < size/2 {
 			t.Errorf("the node that finished first has sent %d bytes of a blob of %d; want at least half", sent, size)
 		}
