@@ -217,9 +217,10 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 func (r *Replicator) neededBlobs() []oci.Digest {
 	content, since := r.catalog.Local(), time.Now().Add(-r.cfg.Grace)
 	isForeign := r.catalog.CheckOwner() != nil
+	isUnknown := content.Index() <= 1 // this server's replica of the catalog has failed, or is still empty
 	var needed []oci.Digest
 	r.local.store.EachHosted(func(d oci.Digest, _ int64) bool {
-		if isForeign || content.Holds(d) || r.local.usedAfter(d, since) {
+		if isForeign || isUnknown || content.Holds(d) || r.local.usedAfter(d, since) {
 			needed = append(needed, d)
 		}
 		return true

@@ -345,3 +345,19 @@ func BenchmarkPlan(b *testing.B) {
 		newPlanner(Default("0"), servers, nil, true).plan(c)
 	}
 }
+
+// P18.
+func TestAServerWithoutItsCatalogHandsOverAllBlobs(t *testing.T) {
+	inFarm(t, 1, func(c *Config) { c.Grace = 10 * time.Minute }, func(t *testing.T, f *farm) {
+		n := f.node("s1")
+		d := n.push(1, 100)
+		f.change(func() { f.content = content{index: 1} })
+		time.Sleep(11 * time.Minute)
+		f.add("s2")
+		f.add("s3")
+		n.announce(member.Draining)
+		if err := n.HandOver(t.Context()); err != nil || f.holders(d) != 3 {
+			t.Errorf("HandOver = %v, and %d servers have the blob; want nil and 3", err, f.holders(d))
+		}
+	})
+}
