@@ -951,6 +951,8 @@ components:
       properties:
         catalog:
           $ref: '#/components/schemas/NodeCatalog'
+        damage:
+          type: string
         last_change:
           format: date-time
           type: string
@@ -961,6 +963,8 @@ components:
             type: string
           type: array
         schema_version:
+          type: integer
+        skipped:
           type: integer
         source:
           type: string

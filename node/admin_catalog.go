@@ -54,7 +54,9 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, how adminapi.Restore) 
 		return adminapi.RestoreReport{}, adminError(err)
 	}
 	content := restored.Content
-	report := adminapi.RestoreReport{Source: restored.Source, LastChange: content.Time().UTC()}
+	report := adminapi.RestoreReport{
+		Source: restored.Source, LastChange: content.Time().UTC(), Damage: restored.Damage, Skipped: restored.Skipped,
+	}
 	report.Tags, report.Manifests, _ = content.Counts()
 	for user := range content.Settings(access.UserKeys, "") {
 		report.Users = append(report.Users, strings.TrimPrefix(user.Key, access.UserKeys))

@@ -109,7 +109,7 @@ func catalogWarnings(s adminapi.CatalogStatus) []string {
 		if !v.Alive {
 			out = append(out, fmt.Sprintf("voter %s is not responding", v.Label()))
 		} else if v.Problem != "" {
-			out = append(out, fmt.Sprintf("voter %s cannot write to its disk: %s", v.Label(), v.Problem))
+			out = append(out, fmt.Sprintf("voter %s cannot write the catalog: %s", v.Label(), v.Problem))
 		}
 	}
 	if s.Trouble != "" && !strings.HasPrefix(s.Trouble, s.State) {

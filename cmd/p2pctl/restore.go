@@ -77,6 +77,11 @@ func restoreText(r adminapi.RestoreReport) string {
 	if !r.LastChange.IsZero() {
 		fmt.Fprintf(&out, "its last change was at %s\n", r.LastChange.Format(time.RFC3339))
 	}
+	if r.Damage != "" {
+		fmt.Fprintf(&out, "warning: %s\n", printable(r.Damage))
+		fmt.Fprintf(&out, "unreadable log entries skipped: %d\n", r.Skipped)
+		out.WriteString("Changes may be missing, so check the users, their rights and the pins.\n")
+	}
 	if len(r.Users)+len(r.Pins) == 0 {
 		return out.String() + "it has no users and no pins\n"
 	}

@@ -3,12 +3,12 @@ package catalog
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
-	"log/slog"
 	"math"
 	"os"
 	"path/filepath"
@@ -96,16 +96,16 @@ func SetAside(dir string) error {
 	if _, err := os.Stat(dir); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	id, err := loadIdentity(dir, true)
+	id, err := loadIdentity(dir)
 	if err != nil {
 		return err
 	}
-	view, err := readClosedReplica(dir)
+	catalog, view, err := readClosedReplica(dir, id)
 	if err != nil {
 		return fmt.Errorf("set the catalog aside: %w; move the directory %s away to continue without it", err, dir)
 	}
-	if id.Catalog != "" && view.Written() {
-		err = writeSetAside(dir, id.Catalog, view)
+	if view.Written() {
+		err = writeSetAside(dir, catalog, view)
 	} else if id.Written { // the stolen server may have been the only one
 		err = atomicfile.Write(filepath.Join(dir, setAsideNote), nil, 0o600)
 	}
@@ -134,35 +134,22 @@ func replacedPath(dir, catalog string) string {
 	return filepath.Join(dir, "replaced-"+catalog+".backup")
 }
 
-// readClosedReplica rebuilds the content of the stopped replica in dir from its last snapshot and its whole log.
-func readClosedReplica(dir string) (state.View, error) {
-	machine := state.NewMachine()
-	snapshots, err := openSnapshots(dir, slog.New(slog.DiscardHandler))
+// readClosedReplica returns the catalog ID and the content of the stopped replica in dir. The content is empty if the
+// node has no replica.
+func readClosedReplica(dir string, id identity) (catalog string, content state.View, err error) {
+	if !id.hasCatalog() || len(stateFiles(dir)) == 0 {
+		return "", state.NewView(), nil
+	}
+	in, err := inspect(dir)
 	if err != nil {
-		return state.View{}, err
+		return "", state.View{}, err
 	}
-	newestFirst, err := snapshots.List()
-	if err != nil || len(newestFirst) == 0 {
-		return machine.View(), err
-	}
-	_, snapshot, err := snapshots.Open(newestFirst[0].ID)
-	if err != nil {
-		return state.View{}, err
-	}
-	if err := machine.Restore(snapshot); err != nil {
-		return state.View{}, err
-	}
-	store, err := openLogStore(filepath.Join(dir, logFile), Default())
-	if err != nil {
-		return state.View{}, err
-	}
-	err = applyLog(machine, store, math.MaxUint64)
-	return machine.View(), errors.Join(err, store.Close())
+	return cmp.Or(id.Catalog, in.catalog()), in.content(), in.damage
 }
 
 // lastState returns a backup of this server's replica or, if setAside is true, of the catalog that it has set aside.
-// The backup includes the tail of the log, which may have been committed without this replica's knowledge. It returns
-// ErrNothingToRestore if the server has no such catalog.
+// The backup includes the tail of the log, which may have been committed without this replica's knowledge. Of a
+// damaged replica, it has what is readable. It returns ErrNothingToRestore if the server has no such catalog.
 func (c *Catalog) lastState(setAside bool) (state.View, error) {
 	if setAside {
 		raw, err := os.ReadFile(filepath.Join(c.cfg.Dir, setAsideFile))
@@ -173,6 +160,13 @@ func (c *Catalog) lastState(setAside bool) (state.View, error) {
 			return state.View{}, err
 		}
 		return state.ReadSnapshot(bytes.NewReader(raw))
+	}
+	if c.local.failure().isDamage() {
+		in, err := inspect(c.cfg.Dir)
+		if err != nil {
+			return state.View{}, err
+		}
+		return in.content().BackupOf(c.ID(), nil), nil
 	}
 	r := c.local.current()
 	if r == nil || r.isEmpty() {

@@ -6,12 +6,9 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
-	"slices"
 	"sync/atomic"
-	"syscall"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 
@@ -63,7 +60,7 @@ var (
 	errNotLeader = errors.New("not the leader")
 )
 
-// Open reads the node's identity from cfg.Dir, creating both if they are missing. It starts nothing; the caller must
+// Open reads the node's identity from cfg.Dir, which it creates if necessary. It starts nothing; the caller must
 // call Run or Close.
 func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	if err := cfg.Validate(); err != nil {
@@ -72,7 +69,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
 		return nil, fmt.Errorf("open catalog: %w", err)
 	}
-	id, err := loadIdentity(cfg.Dir, !cfg.NoSync)
+	id, err := loadIdentity(cfg.Dir)
 	if err != nil {
 		return nil, fmt.Errorf("open catalog: %w", err)
 	}
@@ -107,19 +104,18 @@ func (c *Catalog) Register(s grpc.ServiceRegistrar) {
 
 // Run starts the replica in Config.Dir, or joins or founds a catalog, and serves until ctx ends. It closes the Catalog
 // before it returns. Call it once. observer, which may be nil, is notified of pushes and pulls while this node is the
-// leader.
+// leader. A replica that cannot start does not end Run, because the node can still serve pulls.
 func (c *Catalog) Run(ctx context.Context, observer Observer) error {
 	c.observer = observer
 	defer time.AfterFunc(startPatience, func() { c.starting.Store(false) }).Stop()
-	if err := c.resumeWhenWritable(ctx); err != nil {
-		return errors.Join(fmt.Errorf("run the catalog in %s: %w", c.cfg.Dir, err), c.Close())
-	}
+	c.local.resume(ctx)
 	<-c.local.changing
 	group, ctx := errgroup.WithContext(ctx)
 	group.Go(func() error { return c.serveStreams(ctx) })
 	group.Go(func() error { return c.poll(ctx) })
 	group.Go(func() error { return c.maintain(ctx) })
 	if c.cfg.Server {
+		group.Go(func() error { return c.supervise(ctx) })
 		group.Go(func() error { return c.voters.run(ctx) })
 		group.Go(func() error { return c.becomeReady(ctx) })
 		group.Go(func() error { return c.announce(ctx) })
@@ -130,31 +126,6 @@ func (c *Catalog) Run(ctx context.Context, observer Observer) error {
 		err = errors.Join(err, r.close(true)) // close its streams last, because raft transfers the leadership over them
 	}
 	return err
-}
-
-// resumeWhenWritable starts the replica, and retries while the disk is full, read-only or failing. Such an error must
-// not end Run, because that would stop a node that can still serve pulls.
-func (c *Catalog) resumeWhenWritable(ctx context.Context) error {
-	resume := func() (struct{}, error) {
-		err := c.local.resume()
-		if err != nil && !isDiskFailure(err) {
-			return struct{}{}, backoff.Permanent(err)
-		}
-		return struct{}{}, err
-	}
-	warn := func(err error, _ time.Duration) {
-		c.log.LogAttrs(ctx, slog.LevelWarn, "catalog is waiting for its disk", slog.Any("error", err))
-	}
-	_, err := backoff.Retry(ctx, resume, backoff.WithMaxElapsedTime(0), backoff.WithNotify(warn))
-	if ctx.Err() != nil && err != nil {
-		return ctx.Err()
-	}
-	return err
-}
-
-func isDiskFailure(err error) bool {
-	errno, _ := errors.AsType[syscall.Errno](err)
-	return slices.Contains([]syscall.Errno{syscall.ENOSPC, syscall.EDQUOT, syscall.EROFS, syscall.EIO}, errno)
 }
 
 // Close makes later changes of this node's identity or replica fail, such as Restore. It does not stop Run. It always

@@ -11,6 +11,7 @@
 //     while nodes remember one with content.
 //   - leader.go and query.go forward writes and reads to the leader. grant.go checks logins.
 //   - voters.go changes Raft's configuration as plan.go decides. quorum.go decides when a server may be stopped.
+//   - inspect.go verifies a replica's files before raft sees them. heal.go restarts or replaces a broken replica.
 //   - backup.go and restore.go back up and replace a catalog.
 //
 // The catalog stores digests and names, not the bytes of blobs and manifests. Package hosted ensures that a blob has

@@ -19,6 +19,9 @@ import (
 func (c *Catalog) chooseCatalog(ctx context.Context) error {
 	return c.local.change(ctx, func() error {
 		c.updateLost(ctx) // first, so that a new catalog is disabled from the start
+		if c.local.failure() != nil {
+			return nil // only replaceFailed and Restore may give up its files
+		}
 		return errors.Join(c.moveOrFound(ctx), c.rememberWritten())
 	})
 }
@@ -105,17 +108,19 @@ func (c *Catalog) moveTo(ctx context.Context, catalog string) error {
 	if old := c.local.detach(); old != nil {
 		closeErr := old.close(false)
 		if old.machine.View().Written() && !isReplaced { // the first write arrived after the decision
-			return errors.Join(closeErr, c.local.resume())
+			c.local.resume(ctx)
+			return closeErr
 		}
 		if err := errors.Join(closeErr, c.local.keepBackup(ctx, old)); err != nil {
-			return errors.Join(err, c.local.resume())
+			c.local.resume(ctx)
+			return err
 		}
 	}
 	if err := c.local.reset(); err != nil {
 		return err
 	}
 	c.log.LogAttrs(ctx, slog.LevelInfo, "joining a catalog", slog.String("catalog", catalog))
-	return c.local.join(identity{Raft: newName(), Catalog: catalog})
+	return c.local.join(ctx, identity{Raft: newName(), Catalog: catalog})
 }
 
 // mayFound returns nil if this server should found the catalog now, or else an error that says what it is waiting for.
@@ -142,6 +147,9 @@ func (c *Catalog) mayFound() error {
 		if reply == nil {
 			return fmt.Errorf("server %s is not responding, and may have one", c.members.nameOf(id))
 		}
+		if reply.GetProblem() != "" {
+			return fmt.Errorf("server %s has a replica that does not work", c.members.nameOf(id))
+		}
 		if reply.GetFounder() != c.cfg.Node && !foundsAlone {
 			return fmt.Errorf("server %s sees a different set of servers", c.members.nameOf(id))
 		}
@@ -161,6 +169,11 @@ func (c *Catalog) found(ctx context.Context, content state.View) error {
 			return err
 		}
 	}
+	if c.local.failure() != nil {
+		if err := c.local.moveReplicaAside(ctx); err != nil {
+			return err
+		}
+	}
 	if err := c.local.reset(); err != nil {
 		return err
 	}
@@ -168,8 +181,8 @@ func (c *Catalog) found(ctx context.Context, content state.View) error {
 	if err := writeFirstSnapshot(c.cfg, id, content); err != nil {
 		return fmt.Errorf("found catalog: %w", err)
 	}
-	// Write the identity last. After an earlier crash the node has no catalog, and Run deletes the snapshot.
-	if err := c.local.join(id); err != nil {
+	// Write the identity last. After an earlier crash the node has no catalog, and reset deletes the snapshot.
+	if err := c.local.join(ctx, id); err != nil {
 		return fmt.Errorf("found catalog: %w", err)
 	}
 	c.log.LogAttrs(ctx, slog.LevelInfo, "catalog founded", slog.String("catalog", id.Catalog))

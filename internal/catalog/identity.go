@@ -1,12 +1,13 @@
 package catalog
 
 import (
+	"bytes"
 	"crypto/rand"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
+	"hash/crc32"
 	"os"
 	"path/filepath"
 	"time"
@@ -24,6 +25,18 @@ type identity struct {
 	// Written is true once users have written to the catalog. From then on the node moves only to a catalog that
 	// replaces it.
 	Written bool `json:"written,omitempty"`
+	// Checksum covers the three fields above, and no field that is added later. Older programs omit it.
+	Checksum string `json:"checksum,omitempty"`
+
+	// damage is set if a replica has lost its identity file. Raft is then empty, and the identity must not be saved.
+	damage error
+}
+
+// hasCatalog reports whether the node belongs to a catalog, even if it has lost the ID.
+func (id identity) hasCatalog() bool { return id.Catalog != "" || id.damage != nil }
+
+func (id identity) checksum() string {
+	return fmt.Sprintf("%08x", crc32.ChecksumIEEE(fmt.Appendln(nil, id.Raft, id.Catalog, id.Written)))
 }
 
 const identityFile = "catalog.json"
@@ -44,29 +57,44 @@ func isCatalogID(text string) bool {
 	return err == nil && len(raw) == 12
 }
 
-// loadIdentity reads the identity from dir. A new directory gets an identity with a new replica name.
-func loadIdentity(dir string, sync bool) (identity, error) {
-	raw, err := os.ReadFile(filepath.Join(dir, identityFile))
-	if errors.Is(err, fs.ErrNotExist) {
-		id := identity{Raft: newName()}
-		return id, id.save(dir, sync)
+// loadIdentity reads the identity from dir. A wrong file counts as a missing one: the node gets a new identity, unless
+// dir has a replica, which is then damaged. It returns an error only if the file exists but cannot be read.
+func loadIdentity(dir string) (identity, error) {
+	path := filepath.Join(dir, identityFile)
+	id, err := readIdentity(path)
+	if err = classify(path, err); !errors.Is(err, errDamaged) {
+		return id, err
 	}
+	if len(stateFiles(dir)) > 0 {
+		return identity{damage: err}, nil
+	}
+	return identity{Raft: newName()}, nil
+}
+
+func readIdentity(path string) (id identity, err error) {
+	raw, err := os.ReadFile(path)
 	if err != nil {
-		return identity{}, fmt.Errorf("read the replica's identity: %w", err)
+		return id, err
 	}
-	var id identity
-	if err = json.Unmarshal(raw, &id); err == nil && id.Raft == "" {
-		err = errors.New("it names no replica")
+	if err := json.Unmarshal(raw, &id); err != nil {
+		return id, err
 	}
-	if err != nil {
-		return identity{}, fmt.Errorf("%s is damaged; remove the directory %s, and the node rejoins the catalog: %w",
-			identityFile, dir, err)
+	switch {
+	case id.Checksum == id.checksum():
+		return id, nil
+	case id.Checksum != "":
+		return id, errors.New("wrong checksum")
+	case id.Raft == "":
+		return id, errors.New("it names no replica")
 	}
-	return id, nil
+	strict := json.NewDecoder(bytes.NewReader(raw))
+	strict.DisallowUnknownFields() // without a checksum, an unknown key is a damaged one
+	return id, strict.Decode(&identity{})
 }
 
 // save atomically replaces the identity file in dir. Tests set sync to false for a plain write without fsync.
 func (id identity) save(dir string, sync bool) error {
+	id.Checksum = id.checksum()
 	raw, err := json.MarshalIndent(id, "", "  ")
 	if err != nil {
 		return err

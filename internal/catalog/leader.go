@@ -78,7 +78,7 @@ func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCa
 		return fmt.Errorf("%w: a majority of the voters is unreachable", ErrNoQuorum)
 	}
 	ctx, cancel := c.parts.Latency.CancelWhen(ctx, func(ran time.Duration) bool {
-		if c.isSilent(ran, c.members.majorityRepliedAt(c.route())) {
+		if c.isSilent(ran, c.members.majorityRepliedAt(c.route(), c.local.current() != nil)) {
 			c.outage.begin()
 			return true
 		}
@@ -101,7 +101,7 @@ func (c *Catalog) isSilent(ran time.Duration, replied time.Time) bool {
 // continues.
 func (c *Catalog) updateOutage() bool {
 	rt := c.route()
-	c.outage.update(rt, c.members.majorityRepliedAt(rt))
+	c.outage.update(rt, c.members.majorityRepliedAt(rt, c.local.current() != nil))
 	return c.outage.ongoing()
 }
 

@@ -1,17 +1,17 @@
 package catalog
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
-
-	"github.com/hashicorp/raft"
-
-	"github.com/pullonce/pullonce/internal/catalog/state"
+	"time"
 )
 
 // A localReplica owns this node's identity and its replica, if it has one, both on disk and in memory.
@@ -29,7 +29,8 @@ type localReplica struct {
 
 	mu      sync.Mutex
 	id      identity
-	replica *replica // nil on an agent, and on a server without a catalog
+	replica *replica // nil on an agent, on a server without a catalog, and while failed is set
+	failed  *failure // of the last start, or nil
 }
 
 func newLocalReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm confirmer) *localReplica {
@@ -86,32 +87,98 @@ func (l *localReplica) change(ctx context.Context, f func() error) error {
 	}
 }
 
-// resume starts a server's replica from its files. Without a catalog, it deletes the files that a crash may have left.
-func (l *localReplica) resume() error {
-	id := l.identity()
-	if id.Catalog == "" {
-		return removeState(l.cfg.Dir)
-	}
-	if !l.cfg.Server {
-		return nil
-	}
-	r, err := openReplica(l.cfg, l.parts, l.log, id, l.confirm)
-	if err != nil {
-		return err
-	}
+// failure returns why this server's replica cannot start, or nil.
+func (l *localReplica) failure() *failure {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.replica = r
-	return nil
+	return l.failed
 }
 
-// join makes id the identity of a node that has no replica, and starts one if the node is a server.
-func (l *localReplica) join(id identity) error {
+// resume starts a server's replica from its files, unless it is running. It records a failure, so that
+// Catalog.supervise retries.
+func (l *localReplica) resume(ctx context.Context) {
+	id, running := l.state()
+	if !l.cfg.Server || !id.hasCatalog() || running != nil {
+		return
+	}
+	r, failed := l.start(ctx, id)
+	l.mu.Lock()
+	previous := l.failed
+	l.replica, l.failed = r, failed
+	l.mu.Unlock()
+	if failed != nil {
+		l.log.LogAttrs(ctx, slog.LevelError, "catalog's replica cannot start", slog.Any("error", failed.err))
+	} else if previous != nil {
+		l.log.LogAttrs(ctx, slog.LevelInfo, "catalog's replica runs again")
+	}
+}
+
+// start verifies the replica's files before raft sees them, because raft and bbolt panic on damage.
+func (l *localReplica) start(ctx context.Context, id identity) (*replica, *failure) {
+	in, err := inspect(l.cfg.Dir)
+	if err != nil {
+		return nil, &failure{err: err}
+	}
+	if id.damage != nil {
+		l.mu.Lock()
+		l.id.Catalog = in.catalog()
+		l.mu.Unlock()
+	}
+	if damage := cmp.Or(id.damage, in.damage); damage != nil {
+		return nil, &failure{damage, in.content().Written(), in.intactUpTo(), in.skipped()}
+	}
+	if err := l.dropCoveredDamage(ctx, in); err != nil {
+		return nil, &failure{err: err}
+	}
+	r, err := openReplica(l.cfg, l.parts, l.log, id, l.confirm) //nolint:contextcheck // the replica outlives ctx
+	if err != nil {
+		return nil, &failure{err: err}
+	}
+	return r, nil
+}
+
+// dropCoveredDamage removes the damaged snapshots and entries of a replica that is complete without them.
+func (l *localReplica) dropCoveredDamage(ctx context.Context, in *inspection) error {
+	if err := l.moveAside(ctx, in.snapshots.damaged); err != nil {
+		return err
+	}
+	if in.badEntries == nil {
+		return nil
+	}
+	l.log.LogAttrs(ctx, slog.LevelWarn, "dropping damaged log entries that a snapshot covers",
+		slog.Any("error", in.badEntries))
+	return in.dropBadEntries(l.cfg)
+}
+
+// restart closes the broken replica r, and starts it again under the same name. After damage it first saves the state
+// from memory as a snapshot, which makes older files unnecessary.
+func (l *localReplica) restart(ctx context.Context, r *replica, cause error) error {
+	if l.current() != r {
+		return nil
+	}
+	l.log.LogAttrs(ctx, slog.LevelWarn, "restarting the catalog's replica", slog.Any("error", cause))
+	if errors.Is(cause, errDamaged) {
+		r.trySnapshot(ctx)
+	}
+	err := l.detach().close(false)
+	l.resume(ctx)
+	return err
+}
+
+// join makes id the identity of a node that has no replica, and starts one if the node is a server. It creates the log
+// first, because a missing log is damage once the identity names a catalog.
+func (l *localReplica) join(ctx context.Context, id identity) error {
+	if l.cfg.Server {
+		if err := createLog(l.cfg); err != nil {
+			return err
+		}
+	}
 	if err := l.setIdentity(id); err != nil {
 		return err
 	}
-	if err := l.resume(); err != nil {
-		return errors.Join(err, l.reset()) // so that the next poll retries
+	l.resume(ctx)
+	if failed := l.failure(); failed != nil {
+		return failed.err
 	}
 	return nil
 }
@@ -135,6 +202,9 @@ func (l *localReplica) reset() error {
 	if saveErr := l.setIdentity(identity{Raft: newName()}); saveErr != nil {
 		return errors.Join(err, saveErr)
 	}
+	l.mu.Lock()
+	l.failed = nil
+	l.mu.Unlock()
 	return errors.Join(err, removeState(l.cfg.Dir))
 }
 
@@ -164,30 +234,37 @@ func (l *localReplica) keepBackup(ctx context.Context, r *replica) error {
 	return nil
 }
 
-// writeFirstSnapshot writes the content as a raft snapshot in cfg.Dir. The replica that starts from it is the only
-// voter.
-func writeFirstSnapshot(cfg Config, id identity, content state.View) error {
-	store, err := openSnapshots(cfg.Dir, slog.New(slog.DiscardHandler))
-	if err != nil {
-		return err
-	}
-	address := replicaAddress(id.Raft, cfg.Node)
-	_, transport := raft.NewInmemTransport(address) // only to encode the address
-	alone := raft.Configuration{Servers: []raft.Server{{ID: raft.ServerID(id.Raft), Address: address}}}
-	sink, err := store.Create(1, content.Index(), 1, alone, content.Index(), transport)
-	if err != nil {
-		return err
-	}
-	return content.Persist(sink)
+// moveReplicaAside keeps the files of a replica that cannot start, before a new one takes its place.
+func (l *localReplica) moveReplicaAside(ctx context.Context) error {
+	return l.moveAside(ctx, stateFiles(l.cfg.Dir))
 }
 
-// openSnapshots opens the snapshots of the replica in dir.
-func openSnapshots(dir string, log *slog.Logger) (*raft.FileSnapshotStore, error) {
-	dir = filepath.Join(dir, snapshotDir)
-	if err := os.MkdirAll(dir, 0o700); err != nil { // raft would make it world-readable
-		return nil, err
+// moveAside moves files to a new directory below Config.Dir.
+func (l *localReplica) moveAside(ctx context.Context, paths []string) error {
+	if len(paths) == 0 {
+		return nil
 	}
-	return raft.NewFileSnapshotStoreWithLogger(dir, 2, newRaftLog(log))
+	aside, err := os.MkdirTemp(l.cfg.Dir, "damaged-"+time.Now().UTC().Format("20060102-150405-"))
+	if err != nil {
+		return err
+	}
+	for _, path := range paths {
+		if err := os.Rename(path, filepath.Join(aside, filepath.Base(path))); err != nil {
+			_ = os.Remove(aside) // only if it is empty
+			return err
+		}
+	}
+	l.log.LogAttrs(ctx, slog.LevelWarn, "damaged files of the catalog moved aside", slog.String("directory", aside))
+	return errors.Join(syncDir(aside), syncDir(l.cfg.Dir))
+}
+
+// stateFiles returns the paths of the log and the snapshots in dir, as far as they exist.
+func stateFiles(dir string) []string {
+	paths := []string{filepath.Join(dir, logFile), filepath.Join(dir, snapshotDir)}
+	return slices.DeleteFunc(paths, func(path string) bool {
+		_, err := os.Stat(path)
+		return errors.Is(err, fs.ErrNotExist)
+	})
 }
 
 // removeState deletes the log and the snapshots of a replica that was given up.

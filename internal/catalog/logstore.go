@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"path/filepath"
 	"sync/atomic"
 	"time"
@@ -13,36 +14,49 @@ import (
 	"golang.org/x/sys/unix"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/pullonce/pullonce/internal/support/boltcheck"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// The buckets of a log store. A change of their format changes the name.
+// The buckets of a log store. Never rename them: an older program would see an empty log, and start from it.
 var (
 	logBucket    = []byte("log.2")    // index, 8 bytes big-endian -> LogEntry
-	stableBucket = []byte("stable.1") // raft's term and vote, and appliedKey
+	stableBucket = []byte("stable.1") // raft's term and vote, and the keys below
 )
 
-// appliedKey is the key of the last applied index in the stable bucket.
-var appliedKey = []byte("applied")
+// Our own keys in the stable bucket.
+var (
+	appliedKey = []byte("applied") // the last applied index
+	catalogKey = []byte("catalog") // the catalog's ID, in case the identity file is lost
+)
+
+// termKey is raft's key for the current term.
+const termKey = "CurrentTerm"
 
 // A logStore keeps raft's log, term and vote in a bbolt file. It implements raft.LogStore and raft.StableStore. A write
 // is durable when it returns nil. A logStore is safe for concurrent use.
 type logStore struct {
 	db          *bolt.DB
-	dir         string        // of the file; db.Path is not safe beside Close
+	path        string        // db.Path is not safe beside Close
 	beforeWrite func() error  // called before entries are written; nil outside of tests
 	rpc         time.Duration // how long a leader waits for a response
 	disk        Disk
 	failed      atomic.Pointer[error] // of the last write; nil after a success
+	broken      chan error            // receives the reason why the replica must restart
 }
 
-// openLogStore opens the store at path, or creates it. The caller closes the store.
-func openLogStore(path string, cfg Config) (s *logStore, err error) {
-	defer func() {
-		if r := recover(); r != nil { // bbolt panics when it finds a damaged page
-			err = fmt.Errorf("open raft log: %s is damaged: %v", filepath.Base(path), r)
-		}
-	}()
+// createLog creates an empty log in cfg.Dir.
+func createLog(cfg Config) error {
+	store, err := openLogStore(filepath.Join(cfg.Dir, logFile), cfg)
+	if err != nil {
+		return err
+	}
+	return errors.Join(store.Close(), syncDir(cfg.Dir))
+}
+
+// openLogStore opens the store at path, or creates it. An existing file must have passed inspect. The caller closes the
+// store.
+func openLogStore(path string, cfg Config) (*logStore, error) {
 	db, err := bolt.Open(path, 0o600, &bolt.Options{
 		Timeout: time.Second, FreelistType: bolt.FreelistMapType, NoFreelistSync: true, NoSync: cfg.NoSync,
 	})
@@ -58,15 +72,57 @@ func openLogStore(path string, cfg Config) (s *logStore, err error) {
 		return nil, errors.Join(fmt.Errorf("open raft log: %w", err), db.Close())
 	}
 	return &logStore{
-		db: db, dir: filepath.Dir(path), beforeWrite: cfg.BeforeSync, rpc: cfg.RPC, disk: unwatchedDisk{},
+		db: db, path: path, beforeWrite: cfg.BeforeSync, rpc: cfg.RPC, disk: unwatchedDisk{},
+		broken: make(chan error, 1),
 	}, nil
 }
+
+// requestRestart asks Catalog.supervise to restart the replica. It does not block.
+func (s *logStore) requestRestart(cause error) {
+	select {
+	case s.broken <- cause:
+	default:
+	}
+}
+
+// noteDamage requests a restart if err matches errDamaged, and returns err.
+func (s *logStore) noteDamage(err error) error {
+	if errors.Is(err, errDamaged) {
+		s.requestRestart(err)
+	}
+	return err
+}
+
+// transact runs use in a transaction, and returns errDamaged if that finds damage. It avoids DB.Update, whose rollback
+// after a panic reads the damaged page again in another goroutine.
+func (s *logStore) transact(writable bool, use func(*bolt.Tx) error) error {
+	if err := classify(s.path, boltcheck.CheckSize(s.path)); errors.Is(err, errDamaged) {
+		return s.noteDamage(err)
+	}
+	tx, err := s.db.Begin(writable)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = tx.Rollback() }() // it does nothing after Commit
+	err = boltcheck.Guard(func() error {
+		if err := use(tx); err != nil || !writable {
+			return err
+		}
+		return tx.Commit()
+	})
+	if errors.Is(err, boltcheck.ErrDamaged) || errors.Is(err, errBadEntry) {
+		return s.noteDamage(classify(s.path, err))
+	}
+	return err
+}
+
+func (s *logStore) view(read func(*bolt.Tx) error) error { return s.transact(false, read) }
 
 // update runs change in one write transaction and returns its error. After an error it blocks for a while; see
 // noteWrite.
 func (s *logStore) update(change func(*bolt.Tx) error) error {
 	done := s.disk.WatchDisk()
-	err := s.db.Update(change)
+	err := s.transact(true, change)
 	done()
 	return s.noteWrite(err)
 }
@@ -90,7 +146,7 @@ func (s *logStore) problem() string {
 	if failed := s.failed.Load(); failed != nil {
 		return (*failed).Error()
 	}
-	if err := unix.Access(s.dir, unix.W_OK); errors.Is(err, unix.EROFS) {
+	if err := unix.Access(filepath.Dir(s.path), unix.W_OK); errors.Is(err, unix.EROFS) {
 		return err.Error()
 	}
 	return ""
@@ -107,7 +163,7 @@ func (s *logStore) LastIndex() (uint64, error) { return s.bound((*bolt.Cursor).L
 
 // bound returns the index of the entry to which move sets a cursor, or 0 when the log is empty.
 func (s *logStore) bound(move func(*bolt.Cursor) (key, value []byte)) (index uint64, err error) {
-	err = s.db.View(func(tx *bolt.Tx) error {
+	err = s.view(func(tx *bolt.Tx) error {
 		key, _ := move(tx.Bucket(logBucket).Cursor())
 		index = keyIndex(key)
 		return nil
@@ -115,23 +171,69 @@ func (s *logStore) bound(move func(*bolt.Cursor) (key, value []byte)) (index uin
 	return index, err
 }
 
-// GetLog reads the entry with that index into l. The error is raft.ErrLogNotFound when the log does not have the entry.
+// GetLog reads the entry with that index into l. It returns raft.ErrLogNotFound if the index is outside the log, and
+// errDamaged if the entry is wrong.
 func (s *logStore) GetLog(index uint64, l *raft.Log) error {
-	return s.db.View(func(tx *bolt.Tx) error {
-		raw := tx.Bucket(logBucket).Get(indexKey(index))
-		if raw == nil {
+	return s.view(func(tx *bolt.Tx) error {
+		bucket := tx.Bucket(logBucket)
+		raw := bucket.Get(indexKey(index))
+		if raw == nil && !spans(bucket, index) {
 			return raft.ErrLogNotFound
 		}
-		var e catalogpb.LogEntry
-		if err := proto.Unmarshal(raw, &e); err != nil {
-			return fmt.Errorf("read raft log entry %d: %w", index, err)
+		entry, err := decodeEntry(index, raw)
+		if err == nil {
+			*l = *entry
 		}
-		*l = raft.Log{
-			Index: index, Term: e.GetTerm(), Type: raft.LogType(e.GetType()), Data: e.GetData(),
-			Extensions: e.GetExtensions(),
-		}
-		return nil
+		return err
 	})
+}
+
+// spans reports whether the log has entries both before and after index.
+func spans(bucket *bolt.Bucket, index uint64) bool {
+	first, _ := bucket.Cursor().First()
+	last, _ := bucket.Cursor().Last()
+	return keyIndex(first) < index && index < keyIndex(last)
+}
+
+var errBadEntry = errors.New("bad entry")
+
+// checksumFieldSize is the encoded size of LogEntry.checksum, in bytes.
+const checksumFieldSize = 5
+
+// encodeEntry returns l as a LogEntry. The checksum comes first, where a damaged length of another field cannot hide
+// it.
+func encodeEntry(l *raft.Log) ([]byte, error) {
+	rest, err := proto.Marshal(&catalogpb.LogEntry{
+		Term: l.Term, Type: uint32(l.Type), Data: l.Data, Extensions: l.Extensions,
+	})
+	if err != nil {
+		return nil, err
+	}
+	checksum, err := proto.Marshal(&catalogpb.LogEntry{Checksum: new(entryChecksum(l.Index, rest))})
+	return append(checksum, rest...), err
+}
+
+// decodeEntry verifies and decodes a LogEntry, or returns errBadEntry. Older programs write no checksum. They write no
+// unknown field either, so that must be a damaged one.
+func decodeEntry(index uint64, raw []byte) (*raft.Log, error) {
+	var e catalogpb.LogEntry
+	if len(raw) == 0 || proto.Unmarshal(raw, &e) != nil {
+		return nil, fmt.Errorf("%w %d: unreadable", errBadEntry, index)
+	}
+	if e.Checksum == nil && len(e.ProtoReflect().GetUnknown()) > 0 {
+		return nil, fmt.Errorf("%w %d: unknown field", errBadEntry, index)
+	}
+	if e.Checksum != nil && e.GetChecksum() != entryChecksum(index, raw[checksumFieldSize:]) {
+		return nil, fmt.Errorf("%w %d: wrong checksum", errBadEntry, index)
+	}
+	return &raft.Log{
+		Index: index, Term: e.GetTerm(), Type: raft.LogType(e.GetType()), Data: e.GetData(),
+		Extensions: e.GetExtensions(),
+	}, nil
+}
+
+func entryChecksum(index uint64, fields []byte) uint32 {
+	return crc32.Update(crc32.ChecksumIEEE(indexKey(index)), crc32.IEEETable, fields)
 }
 
 // StoreLog stores one entry.
@@ -161,9 +263,7 @@ func (s *logStore) StoreLogs(entries []*raft.Log) error {
 		}
 		bucket.FillPercent = 0.9 // entries are appended
 		for _, l := range entries {
-			raw, err := proto.Marshal(&catalogpb.LogEntry{
-				Term: l.Term, Type: uint32(l.Type), Data: l.Data, Extensions: l.Extensions,
-			})
+			raw, err := encodeEntry(l)
 			if err != nil {
 				return err
 			}
@@ -243,7 +343,7 @@ func (s *logStore) Set(name, value []byte) error {
 
 // Get returns a value that Set has stored, or nil when there is none.
 func (s *logStore) Get(name []byte) (value []byte, err error) {
-	err = s.db.View(func(tx *bolt.Tx) error {
+	err = s.view(func(tx *bolt.Tx) error {
 		value = append([]byte(nil), tx.Bucket(stableBucket).Get(name)...)
 		return nil
 	})

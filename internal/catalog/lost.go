@@ -63,6 +63,9 @@ func (c *Catalog) isLost() bool {
 	if !c.cfg.Server && len(c.sightings()) == 0 {
 		return false // an ordinary outage
 	}
+	if c.local.failure() != nil {
+		return false // this server may still have it
+	}
 	if c.ID() == "" && c.silentHolder() != "" {
 		return false // this server founds nothing while another one is unreachable
 	}

@@ -178,16 +178,16 @@ func (ms *members) repliedAt(node string) time.Time {
 }
 
 // majorityRepliedAt returns the latest time since which a majority of the voters in rt has replied, or the zero time if
-// no majority has. This node counts as replying now. Voters that have lost their replica or cannot write to it do not
-// count.
-func (ms *members) majorityRepliedAt(rt route) time.Time {
+// no majority has. This node counts as replying now if it has a running replica. Voters that have lost their replica or
+// cannot write to it do not count.
+func (ms *members) majorityRepliedAt(rt route, hasReplica bool) time.Time {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	var times []time.Time
 	for _, s := range rt.servers {
 		switch cached := ms.replies[s.GetNode()]; {
 		case !s.GetVoter():
-		case s.GetNode() == ms.cfg.Node:
+		case s.GetNode() == ms.cfg.Node && hasReplica:
 			times = append(times, time.Now())
 		case keeps(cached.reply, s) && cached.reply.GetProblem() == "":
 			times = append(times, cached.at)

@@ -91,6 +91,7 @@ func stateDesc() *prometheus.Desc {
 func stateNames() []string {
 	return []string{
 		string(WaitingForCatalog), string(Voter), string(NonVoter), string(Agent), string(NoQuorum), string(Lost),
+		string(Failed),
 	}
 }
 

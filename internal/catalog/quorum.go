@@ -43,6 +43,9 @@ func (c *Catalog) becomeReady(ctx context.Context) error {
 // checkReady returns nil if the conditions of Ready hold now, or else the one that does not. It calls all servers,
 // because gossip and cached replies still count a server that was killed a moment ago.
 func (c *Catalog) checkReady(ctx context.Context) error {
+	if failed := c.local.failure(); failed != nil {
+		return fmt.Errorf("%s: %w", Failed, failed.err)
+	}
 	r := c.local.current()
 	if r == nil || r.isEmpty() {
 		return fmt.Errorf("%s: %s", WaitingForCatalog, c.waitingFor())

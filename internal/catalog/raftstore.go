@@ -2,9 +2,12 @@ package catalog
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"log/slog"
+	"runtime"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -34,6 +37,23 @@ func (s retryingStable) SetUint64(key []byte, value uint64) error {
 		case <-time.After(time.Second):
 		}
 	}
+}
+
+// A guardedLog is the log store as raft sees it. Raft panics if it cannot read a committed entry, so it must never get
+// errDamaged.
+type guardedLog struct {
+	*logStore
+	started *atomic.Bool // until it is set, raft reads in the goroutine that starts it
+}
+
+// GetLog ends the calling goroutine of raft if the entry is damaged. Raft can still shut down then, and the store has
+// requested a restart.
+func (g guardedLog) GetLog(index uint64, l *raft.Log) error {
+	err := g.logStore.GetLog(index, l)
+	if errors.Is(err, errDamaged) && g.started.Load() {
+		runtime.Goexit()
+	}
+	return err
 }
 
 // A raftLog writes raft's log messages to the node's log at lower levels: errors as Info, all others as Debug or below.

@@ -18,6 +18,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/latency"
 	"github.com/pullonce/pullonce/internal/catalog/state"
 	"github.com/pullonce/pullonce/internal/support/iolock"
+	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
 const (
@@ -40,6 +41,7 @@ type replica struct {
 	latency       *latency.Meter
 	clocks        *clocks
 
+	started atomic.Bool   // raft is set
 	ready   atomic.Uint64 // last term in which this replica, as leader, has committed an entry
 	applied atomic.Uint64 // a log index up to which the machine has applied all commands; it may have more
 	saved   uint64        // the index that saveApplied stored last
@@ -57,7 +59,7 @@ type replica struct {
 // A confirmer reports whether a majority of the voters has seen no term later than the given one.
 type confirmer func(ctx context.Context, r *replica, term uint64) bool
 
-// openReplica starts the replica that id names from the files in cfg.Dir. Without files, the replica is empty and waits
+// openReplica starts the replica that id names from the files in cfg.Dir. With an empty log and no snapshot, it waits
 // until a leader sends it the log. The caller closes the replica.
 func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm confirmer) (*replica, error) {
 	r := &replica{
@@ -72,7 +74,7 @@ func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm
 	return r, nil
 }
 
-// start opens or creates the log and the snapshots, starts raft, and applies the entries known to be committed. A sole
+// start opens the log and the snapshots, starts raft, and applies the entries known to be committed. A sole
 // voter starts an election immediately. After an error the caller must call close.
 func (r *replica) start() error {
 	log := newRaftLog(r.log)
@@ -81,6 +83,9 @@ func (r *replica) start() error {
 		return err
 	}
 	r.store.disk = r.layer.disk
+	if err := r.store.Set(catalogKey, []byte(r.catalog)); err != nil {
+		return err
+	}
 	snapshots, err := openSnapshots(r.cfg.Dir, r.log)
 	if err != nil {
 		return err
@@ -94,9 +99,12 @@ func (r *replica) start() error {
 	})
 	trimming := newTrimmingTransport(r.transport, r.store)
 	stable := retryingStable{r.store, r.layer.closed, r.log}
-	if r.raft, err = raft.NewRaft(r.config(), r.machine, r.store, stable, snapshots, trimming); err != nil {
+	entries := guardedLog{r.store, &r.started}
+	r.raft, err = raft.NewRaft(r.config(), r.machine, entries, stable, watchedSnapshots{snapshots, r}, trimming)
+	if err != nil {
 		return err
 	}
+	r.started.Store(true)
 	r.spawn(func() { trimming.serve(r.ctx, r.raft) })
 	if err := r.applyCommitted(); err != nil {
 		return err
@@ -152,10 +160,27 @@ func (r *replica) progress() uint64 {
 
 // lastTerm returns the term of the last entry of the log, or of the snapshot that has replaced it.
 func (r *replica) lastTerm() uint64 {
-	stats := r.raft.Stats()
-	inLog, _ := strconv.ParseUint(stats["last_log_term"], 10, 64)
-	inSnapshot, _ := strconv.ParseUint(stats["last_snapshot_term"], 10, 64)
-	return max(inLog, inSnapshot)
+	return max(r.stat("last_log_term"), r.stat("last_snapshot_term"))
+}
+
+// stat returns a number that raft exposes only in its Stats.
+func (r *replica) stat(name string) uint64 {
+	n, _ := strconv.ParseUint(r.raft.Stats()[name], 10, 64)
+	return n
+}
+
+// trySnapshot asks raft for a snapshot now, for at most Config.RPC. It retries, because raft refuses while the voters
+// are changing. A snapshot that has begun completes before close returns.
+func (r *replica) trySnapshot(ctx context.Context) {
+	ctx, cancel := r.latency.WithTimeout(ctx, r.cfg.RPC)
+	defer cancel()
+	r.spawn(func() { // Snapshot itself can block until raft shuts down
+		defer cancel()
+		for ctx.Err() == nil && futureError(ctx, r.raft.Snapshot()) != nil {
+			_ = sleep.For(ctx, retryPause)
+		}
+	})
+	<-ctx.Done()
 }
 
 // saveApplied stores the index up to which this replica has applied the log, if it has changed. One goroutine calls it

@@ -41,6 +41,8 @@ type RestoreOptions struct {
 type Restored struct {
 	Source  string // where the content came from, for the operator
 	Content View
+	Damage  string // what was wrong with the source, or ""
+	Skipped uint64 // unreadable log entries; more may be lost if the end of the log was unreadable
 }
 
 // Restore founds a new catalog on this server, and blocks until the server is its leader. The new catalog replaces
@@ -98,8 +100,9 @@ func (c *Catalog) hasQuorum(ctx context.Context, leader *catalogpb.HelloReply) b
 	replies := c.probe(ctx, leader.GetServers())
 	voters, responsive := 0, 0
 	for _, s := range leader.GetServers() {
+		reply := replies[s.GetNode()]
 		voters += b2i(s.GetVoter())
-		responsive += b2i(s.GetVoter() && keeps(replies[s.GetNode()], s))
+		responsive += b2i(s.GetVoter() && keeps(reply, s) && reply.GetApplied() > 0)
 	}
 	return responsive >= quorumOf(voters)
 }
@@ -110,11 +113,11 @@ func (c *Catalog) contentFor(
 	ctx context.Context, o RestoreOptions, replies map[string]*catalogpb.HelloReply,
 ) (Restored, error) {
 	if o.Empty {
-		return Restored{"an empty catalog", state.NewView()}, nil
+		return Restored{Source: "an empty catalog", Content: state.NewView()}, nil
 	}
 	if o.Backup != nil {
 		content, err := state.ReadSnapshot(o.Backup)
-		return Restored{"the backup", content}, err
+		return Restored{Source: "the backup", Content: content}, err
 	}
 	newest := newestReplica(bestCatalog(c.sightings()), replies)
 	if o.SetAside || !newest.GetWritten() {
@@ -128,19 +131,34 @@ func (c *Catalog) contentFor(
 		}
 	}
 	content, err := c.lastStateOf(ctx, newest.GetNode(), false)
-	return Restored{"the replica of server " + c.members.nameOf(newest.GetNode()), content}, err
+	from := Restored{Source: "the replica of server " + c.members.nameOf(newest.GetNode()), Content: content}
+	if isSalvageable(newest) {
+		from.Damage, from.Skipped = newest.GetProblem(), newest.GetSkipped()
+	}
+	return from, err
 }
 
-// newestReplica returns the reply of the server with the most up-to-date log of the given catalog, or nil.
+// isSalvageable reports whether a reply describes a damaged replica in which users' content is readable.
+func isSalvageable(reply *catalogpb.HelloReply) bool {
+	return reply.GetApplied() == 0 && reply.GetWritten()
+}
+
+// newestReplica returns the reply of the server with the most up-to-date log of the given catalog, or nil. With catalog
+// "", any catalog will do. A damaged log counts only up to its first gap.
 func newestReplica(catalog string, replies map[string]*catalogpb.HelloReply) *catalogpb.HelloReply {
 	var newest *catalogpb.HelloReply
 	for _, reply := range replies {
-		if reply.GetCatalog() != catalog || reply.GetApplied() == 0 {
+		isWanted := catalog == "" || reply.GetCatalog() == catalog
+		hasContent := reply.GetApplied() > 0 || isSalvageable(reply)
+		if !isWanted || !hasContent {
 			continue
 		}
 		// This is the order of Raft's elections: a former leader may have a long log that was never committed.
-		order := cmp.Or(cmp.Compare(reply.GetLastTerm(), newest.GetLastTerm()),
-			cmp.Compare(reply.GetLast(), newest.GetLast()))
+		order := cmp.Or(
+			cmp.Compare(reply.GetLastTerm(), newest.GetLastTerm()),
+			cmp.Compare(reply.GetLast(), newest.GetLast()),
+			cmp.Compare(reply.GetApplied(), newest.GetApplied()), // a running replica wins a tie
+		)
 		if newest == nil || order > 0 {
 			newest = reply
 		}
@@ -160,7 +178,8 @@ func (c *Catalog) newestSetAside(ctx context.Context, servers []string) (Restore
 			return Restored{}, fmt.Errorf("call server %s: %w", c.members.nameOf(node), err)
 		}
 		if newest.Source == "" || content.Time().After(newest.Content.Time()) {
-			newest = Restored{"the catalog that server " + c.members.nameOf(node) + " has set aside", content}
+			newest.Source = "the catalog that server " + c.members.nameOf(node) + " has set aside"
+			newest.Content = content
 		}
 	}
 	if newest.Source == "" {

@@ -3,6 +3,7 @@ package catalog
 import (
 	"context"
 	"errors"
+	"strings"
 
 	"github.com/hashicorp/raft"
 	"google.golang.org/grpc/codes"
@@ -34,6 +35,12 @@ func (c *Catalog) hello() *catalogpb.HelloReply {
 	}
 	if r == nil || r.isEmpty() {
 		reply.Founder = c.founder()
+	}
+	if failed := c.local.failure(); failed != nil {
+		reply.Raft, reply.Problem = id.Raft, strings.ToValidUTF8(failed.err.Error(), "?")
+		reply.Written, reply.Skipped = failed.written, failed.skipped
+		reply.LastTerm, reply.Last = failed.intactUpTo.term, failed.intactUpTo.index
+		return reply
 	}
 	if r == nil {
 		return reply

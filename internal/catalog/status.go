@@ -18,7 +18,8 @@ const (
 	NonVoter          State = "non-voter" // a server with a replica and without a vote
 	Agent             State = "agent"
 	NoQuorum          State = "no quorum"
-	Lost              State = "catalog lost" // see ErrLost
+	Lost              State = "catalog lost"   // see ErrLost
+	Failed            State = "replica failed" // this server's replica cannot start
 )
 
 // A Status describes the catalog as this node knows it.
@@ -61,7 +62,7 @@ type VoterStatus struct {
 	Leader, Alive             bool
 	// Trails is how many commands the voter lagged behind the leader in its last reply, or -1 without a recent reply.
 	Trails int64
-	// Problem says why the voter cannot write to its disk, or is "". Such a voter acknowledges no commands.
+	// Problem says why the voter cannot write to its replica, or is "". Such a voter acknowledges no commands.
 	Problem string
 }
 
@@ -87,6 +88,9 @@ func (c *Catalog) Status() Status {
 	}
 	s.Tolerance = max(0, working-quorumOf(len(s.Voters)))
 	s.Trouble = c.trouble(r, s, working)
+	if failed := c.local.failure(); failed != nil {
+		s.State, s.Trouble = Failed, c.failureTrouble(failed, c.follows(rt))
+	}
 	return s
 }
 

@@ -1,9 +1,7 @@
 package farmtest
 
 import (
-	"context"
 	"io"
-	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
@@ -12,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
@@ -106,30 +105,28 @@ func TestANewAgentAsksOneLiveSeedForItsCertificate(t *testing.T) {
 	})
 }
 
-func TestANodeStopsWhenItsCatalogFails(t *testing.T) {
+// P18.
+func TestANodeServesPullsWhenItsCatalogFails(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		f.SettleCatalog()
 		n := f.Nodes[0]
+		h := testfarm.HostedAt(t, n, "team/app")
+		h.PushImage("1", 1, 5000)
 		n.Stop()
-		if err := os.WriteFile(filepath.Join(n.Config.DataDir, "catalog", "raft.db"), []byte("damaged"),
-			0o600); err != nil {
-			t.Fatal(err)
+		testfarm.NoError(t, os.Remove(filepath.Join(n.Config.DataDir, "catalog", "catalog.json")))
+		n.Start()
+		f.Settle()
+		testfarm.PutImage(t, f, 2, "library/app", "1", 5000)
+		testfarm.NoError(t, testfarm.PullImage(t.Context(), n, "library/app", "1"))
+
+		s, _ := testfarm.StatusAt(t, f.Agents()[0], n.ID())
+		for _, want := range []string{n.Name(), "catalog.json is damaged", "p2pctl catalog restore"} {
+			if !strings.Contains(s.Summary, want) {
+				t.Errorf("summary = %q; want %q in it", s.Summary, want)
+			}
 		}
-		cfg := n.Config
-		cfg.Network, cfg.Store.Syscalls = n.Host.NewProcess(), n.Disk
-		opened, err := node.Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
-		if err != nil {
-			t.Fatal(err)
-		}
-		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		defer cancel()
-		err = opened.Run(ctx)
-		if ctx.Err() != nil {
-			t.Error("the node ran on without its catalog")
-		}
-		if err == nil || !strings.Contains(err.Error(), "open raft log") {
-			t.Errorf("Run = %v; want the error of the catalog", err)
-		}
+		testfarm.RestoreCatalog(t, f, adminapi.Restore{})
+		testfarm.NoError(t, h.Pull("1"))
 	})
 }

@@ -24,11 +24,11 @@ groups:
           summary: "{{ $labels.instance }} reports a problem: run p2pctl status"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#alarm
       - alert: PullonceNoQuorum
-        expr: p2pd_catalog_state{state=~"no quorum|catalog lost"} == 1
+        expr: p2pd_catalog_state{state=~"no quorum|catalog lost|replica failed"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} reaches no quorum of the catalog"
+          summary: "{{ $labels.instance }} reaches no quorum of the catalog, or its replica has failed"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#catalog
       - alert: PullonceQuorumAtRisk
         expr: p2pd_catalog_failure_tolerance == 0 and p2pd_catalog_voters >= 3 and p2pd_catalog_leader == 1

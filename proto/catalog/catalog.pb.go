@@ -375,7 +375,9 @@ type HelloReply struct {
 	LastTerm uint64    `protobuf:"varint,13,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"` // term of that entry
 	Written  bool      `protobuf:"varint,14,opt,name=written,proto3" json:"written,omitempty"`                   // a user has written to the catalog
 	Replaced []string  `protobuf:"bytes,15,rep,name=replaced,proto3" json:"replaced,omitempty"`                  // catalogs that an operator has replaced by this one
-	Problem  string    `protobuf:"bytes,16,opt,name=problem,proto3" json:"problem,omitempty"`                    // why it cannot write to its disk; empty: it can
+	Problem  string    `protobuf:"bytes,16,opt,name=problem,proto3" json:"problem,omitempty"`                    // why it cannot start, or write to its disk; empty: it can
+	// How many entries of a damaged replica are unreadable. Its applied is 0, and last is the entry before the first gap.
+	Skipped uint64 `protobuf:"varint,20,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	// A hash of this reply without the positions in the log. The server announces it in gossip too. 0: it does not.
 	Version       uint64 `protobuf:"fixed64,17,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -536,6 +538,13 @@ func (x *HelloReply) GetProblem() string {
 		return x.Problem
 	}
 	return ""
+}
+
+func (x *HelloReply) GetSkipped() uint64 {
+	if x != nil {
+		return x.Skipped
+	}
+	return 0
 }
 
 func (x *HelloReply) GetVersion() uint64 {
@@ -1436,7 +1445,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\x05voter\x18\x03 \x01(\bR\x05voter\x12\x18\n" +
 	"\aproblem\x18\x04 \x01(\tR\aproblem\x12\x16\n" +
 	"\x06silent\x18\x05 \x01(\bR\x06silent\"\x0e\n" +
-	"\fHelloRequest\"\xf5\x03\n" +
+	"\fHelloRequest\"\x8f\x04\n" +
 	"\n" +
 	"HelloReply\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x1a\n" +
@@ -1458,6 +1467,7 @@ const file_proto_catalog_catalog_proto_rawDesc = "" +
 	"\awritten\x18\x0e \x01(\bR\awritten\x12\x1a\n" +
 	"\breplaced\x18\x0f \x03(\tR\breplaced\x12\x18\n" +
 	"\aproblem\x18\x10 \x01(\tR\aproblem\x12\x18\n" +
+	"\askipped\x18\x14 \x01(\x04R\askipped\x12\x18\n" +
 	"\aversion\x18\x11 \x01(\x06R\aversion\">\n" +
 	"\x0eConfirmRequest\x12\x18\n" +
 	"\acatalog\x18\x01 \x01(\tR\acatalog\x12\x12\n" +

@@ -1560,11 +1560,13 @@ func (x *Setting) GetIndex() uint64 {
 
 // LogEntry is one entry of raft's log as the log store writes it to disk. Its key is the entry's index.
 type LogEntry struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Term          uint64                 `protobuf:"varint,1,opt,name=term,proto3" json:"term,omitempty"`
-	Type          uint32                 `protobuf:"varint,2,opt,name=type,proto3" json:"type,omitempty"` // raft.LogType
-	Data          []byte                 `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
-	Extensions    []byte                 `protobuf:"bytes,4,opt,name=extensions,proto3" json:"extensions,omitempty"`
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Term       uint64                 `protobuf:"varint,1,opt,name=term,proto3" json:"term,omitempty"`
+	Type       uint32                 `protobuf:"varint,2,opt,name=type,proto3" json:"type,omitempty"` // raft.LogType
+	Data       []byte                 `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
+	Extensions []byte                 `protobuf:"bytes,4,opt,name=extensions,proto3" json:"extensions,omitempty"`
+	// CRC-32 (IEEE) of the key and of all bytes after this field, which is written first. Older programs omit it.
+	Checksum      *uint32 `protobuf:"fixed32,5,opt,name=checksum,proto3,oneof" json:"checksum,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1625,6 +1627,13 @@ func (x *LogEntry) GetExtensions() []byte {
 		return x.Extensions
 	}
 	return nil
+}
+
+func (x *LogEntry) GetChecksum() uint32 {
+	if x != nil && x.Checksum != nil {
+		return *x.Checksum
+	}
+	return 0
 }
 
 var File_proto_catalog_command_proto protoreflect.FileDescriptor
@@ -1755,14 +1764,16 @@ const file_proto_catalog_command_proto_rawDesc = "" +
 	"\aSetting\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\x14\n" +
-	"\x05index\x18\x03 \x01(\x04R\x05index\"f\n" +
+	"\x05index\x18\x03 \x01(\x04R\x05index\"\x94\x01\n" +
 	"\bLogEntry\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\rR\x04type\x12\x12\n" +
 	"\x04data\x18\x03 \x01(\fR\x04data\x12\x1e\n" +
 	"\n" +
 	"extensions\x18\x04 \x01(\fR\n" +
-	"extensions*\xd4\x01\n" +
+	"extensions\x12\x1f\n" +
+	"\bchecksum\x18\x05 \x01(\aH\x00R\bchecksum\x88\x01\x01B\v\n" +
+	"\t_checksum*\xd4\x01\n" +
 	"\aFailure\x12\x17\n" +
 	"\x13FAILURE_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rFAILURE_OTHER\x10\x01\x12\x15\n" +
@@ -1867,6 +1878,7 @@ func file_proto_catalog_command_proto_init() {
 		(*Record_Setting)(nil),
 		(*Record_Attachment)(nil),
 	}
+	file_proto_catalog_command_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -18,6 +18,7 @@ const (
 	CatalogNoQuorum = "no quorum"
 	CatalogLost     = "catalog lost"          // hosts remember a catalog with content, and no server has it
 	CatalogWaiting  = "waiting for a catalog" // NodeCatalog.Trouble says why
+	CatalogFailed   = "replica failed"        // this server's replica cannot start; NodeCatalog.Trouble says why
 )
 
 // Usable reports whether the node can use the catalog.
@@ -64,6 +65,9 @@ type RestoreReport struct {
 	Users      List[string] `json:"users"`
 	Pins       List[string] `json:"pins"` // as name@digest
 	Catalog    NodeCatalog  `json:"catalog"`
+	// Damage says what was wrong with the source, if anything. At least Skipped of its log entries were unreadable.
+	Damage  string `json:"damage,omitempty"`
+	Skipped uint64 `json:"skipped,omitempty"`
 }
 
 // GarbageReport describes what a garbage collection removed, or would remove if it was a dry run.

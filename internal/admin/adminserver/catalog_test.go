@@ -269,7 +269,7 @@ func TestCatalogStatusAdvisesTheOperator(t *testing.T) {
 		{adminapi.CatalogNonVoter, "", nil, false, ""},
 		{adminapi.CatalogVoter, "disk full", []adminapi.Voter{alive}, true, ""},
 		{adminapi.CatalogVoter, "", []adminapi.Voter{alive, gone}, true, "b cannot be reached"},
-		{adminapi.CatalogVoter, "", []adminapi.Voter{alive, failing}, true, "The disk of c is not writable"},
+		{adminapi.CatalogVoter, "", []adminapi.Voter{alive, failing}, true, "The replica of c is not writable"},
 		{
 			adminapi.CatalogNoQuorum, "",
 			[]adminapi.Voter{alive, gone},

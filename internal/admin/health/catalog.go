@@ -64,6 +64,7 @@ func (s *assessment) catalogIDs() map[string]int {
 // checkCatalog adds a warning to s when members know different catalogs, cannot use the catalog, or report a problem
 // with it. Members with the same problem share one warning.
 func (s *assessment) checkCatalog() {
+	hasFailed := s.checkReplicas()
 	for n := range s.statuses() {
 		if n.Catalog != nil && n.Catalog.State == adminapi.CatalogLost {
 			s.warn(adminapi.WarnRestore, "", n.Catalog.Trouble)
@@ -79,7 +80,7 @@ func (s *assessment) checkCatalog() {
 			fmt.Sprintf("it has more than %d servers: give the server token to 3 or 5 hosts, "+
 				"and an agent token to the others", manyServers))
 	}
-	lacksQuorum := s.checkQuorum()
+	lacksQuorum := hasFailed || s.checkQuorum()
 	members := map[string][]string{} // member ids by problem
 	for n := range s.statuses() {
 		isDiskProblem := n.Store.IsFull() && n.Catalog != nil && n.Catalog.Usable()
@@ -96,6 +97,17 @@ func (s *assessment) checkCatalog() {
 				fmt.Sprintf("%s, on %d of %d members", problem, len(ids), s.Totals.Members))
 		}
 	}
+}
+
+// checkReplicas warns about each server whose replica cannot start, and reports whether there is one.
+func (s *assessment) checkReplicas() (hasFailed bool) {
+	for n := range s.statuses() {
+		if n.Catalog != nil && n.Catalog.State == adminapi.CatalogFailed {
+			s.warn(adminapi.WarnCatalog, "", n.Catalog.Trouble) // which names the server
+			hasFailed = true
+		}
+	}
+	return hasFailed
 }
 
 // checkQuorum warns and returns true if servers are missing, and the others have no quorum without them. With no server
@@ -131,7 +143,7 @@ func (s *assessment) checkQuorum() bool {
 // problem, or if the node has just started and is still searching for the catalog.
 func catalogProblem(n *adminapi.NodeStatus) string {
 	switch {
-	case n.Catalog == nil:
+	case n.Catalog == nil, n.Catalog.State == adminapi.CatalogFailed: // see checkReplicas
 		return ""
 	case n.Catalog.Usable(), strings.HasPrefix(n.Catalog.Trouble, n.Catalog.State):
 		return n.Catalog.Trouble
@@ -172,6 +184,11 @@ func catalogAdvice(s *adminapi.CatalogStatus, silent, failing []string) string {
 	switch {
 	case s.State == adminapi.CatalogWaiting:
 		return "Servers create the catalog automatically when catalog.expect of them see each other. " + withoutCatalog
+	case s.State == adminapi.CatalogFailed:
+		return s.Trouble + "."
+	case s.State == adminapi.CatalogNoQuorum && len(failing) > 0:
+		return fmt.Sprintf("The replica of %s does not work, and the other voters have no quorum without it. "+
+			"p2pctl status says what to do. %s", strings.Join(failing, ", "), withoutQuorum)
 	case s.State == adminapi.CatalogLost:
 		return "If a server still has its data, start it. After new tokens, run p2pctl catalog restore on a server. " +
 			"Otherwise run p2pctl catalog restore FILE with a backup, " +
@@ -188,8 +205,8 @@ func catalogAdvice(s *adminapi.CatalogStatus, silent, failing []string) string {
 			"Within seconds another server becomes a voter in its place, if there is one; "+
 			"otherwise start p2pd on that host.", strings.Join(silent, ", "), spare)
 	case len(failing) > 0:
-		return fmt.Sprintf("The disk of %s is not writable. The catalog still works, but %s. "+
-			"Repair the disk, or stop p2pd on that host: "+
+		return fmt.Sprintf("The replica of %s is not writable. The catalog still works, but %s. "+
+			"Remove the cause, or stop p2pd on that host: "+
 			"then another server becomes a voter in its place, if there is one.", strings.Join(failing, ", "), spare)
 	}
 	return ""

@@ -1,0 +1,158 @@
+package catalog
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/cenkalti/backoff/v5"
+
+	"github.com/pullonce/pullonce/internal/support/sleep"
+	catalogpb "github.com/pullonce/pullonce/proto/catalog"
+)
+
+// A failure says why a server's replica cannot start. The server then reads from the other servers, like an agent.
+type failure struct {
+	err error
+	// What a restore would get from a damaged replica:
+	written    bool
+	intactUpTo position
+	skipped    uint64
+}
+
+func (f *failure) isDamage() bool { return f != nil && errors.Is(f.err, errDamaged) }
+
+// supervise keeps this server's replica running until ctx ends. It restarts a replica that breaks, retries one that
+// cannot start, and replaces a damaged one as soon as that is safe (ADR 8).
+func (c *Catalog) supervise(ctx context.Context) error {
+	pauses := backoff.NewExponentialBackOff()
+	var nextStart time.Time
+	for {
+		var broken <-chan error
+		r := c.local.current()
+		if r != nil {
+			broken = r.store.broken
+			pauses.Reset()
+		}
+		var err error
+		select {
+		case <-ctx.Done():
+			return nil
+		case cause := <-broken:
+			err = c.local.change(ctx, func() error { return c.local.restart(ctx, r, cause) })
+		case <-time.After(c.cfg.Poll):
+			if c.local.failure() != nil && time.Now().After(nextStart) {
+				c.retryStart(ctx)
+				nextStart = time.Now().Add(pauses.NextBackOff())
+			}
+			err = c.replaceFailed(ctx)
+		}
+		if err != nil && ctx.Err() == nil {
+			c.log.LogAttrs(ctx, slog.LevelError, "cannot repair the catalog's replica", slog.Any("error", err))
+		}
+	}
+}
+
+func (c *Catalog) retryStart(ctx context.Context) {
+	_ = c.local.change(ctx, func() error { // it fails only while the node stops
+		c.local.resume(ctx)
+		return nil
+	})
+}
+
+// replaceFailed gives up a replica that is damaged, or whose catalog an operator has replaced, if other servers have
+// all that it may have acknowledged. The new replica starts empty, and the leader fills it.
+func (c *Catalog) replaceFailed(ctx context.Context) error {
+	id, failed := c.local.identity(), c.local.failure()
+	if failed == nil {
+		return nil
+	}
+	isReplaced := c.isReplaced()
+	if !failed.isDamage() && !isReplaced {
+		return nil
+	}
+	next := identity{Raft: newName(), Catalog: id.Catalog, Written: id.Written || failed.written}
+	if isReplaced || id.Catalog == "" || !next.Written {
+		next.Catalog = bestCatalog(c.sightings())
+	}
+	if !c.othersHaveAll(ctx, next) {
+		return nil
+	}
+	return c.local.change(ctx, func() error {
+		if c.local.failure() != failed { // a restore came first
+			return nil
+		}
+		if err := c.local.moveReplicaAside(ctx); err != nil {
+			return err
+		}
+		// Save the name before join creates the log. With its old name and an empty log, the replica could vote twice.
+		if err := c.local.setIdentity(next); err != nil {
+			return err
+		}
+		return c.local.join(ctx, next)
+	})
+}
+
+// othersHaveAll reports whether a quorum of the voters of id's catalog, without this server, can write and has applied
+// the leader's whole log. It waits briefly, because followers apply an entry only with the leader's next message.
+func (c *Catalog) othersHaveAll(ctx context.Context, id identity) bool {
+	leader := c.helloLeader(ctx, id.Catalog)
+	lacksContent := id.Written && !leader.GetWritten()
+	if leader == nil || lacksContent {
+		return false
+	}
+	for began := time.Now(); time.Since(began) < c.cfg.Heartbeat; {
+		replies := c.probe(ctx, leader.GetServers())
+		delete(replies, c.cfg.Node)
+		if quorumHasApplied(leader, replies) {
+			return true
+		}
+		if sleep.For(ctx, c.cfg.Poll/2) != nil {
+			break
+		}
+	}
+	return false
+}
+
+// helloLeader returns a fresh reply from the leader of a catalog, or nil.
+func (c *Catalog) helloLeader(ctx context.Context, catalog string) *catalogpb.HelloReply {
+	for node, cached := range c.members.recentReplies() {
+		if cached.GetLeader() != node {
+			continue
+		}
+		if reply := c.members.helloOne(ctx, node); reply.GetLeader() == node && reply.GetCatalog() == catalog {
+			return reply
+		}
+	}
+	return nil
+}
+
+// quorumHasApplied reports whether the replies, by node ID, show a quorum of working voters that have applied the log
+// which the leader has reported.
+func quorumHasApplied(leader *catalogpb.HelloReply, replies map[string]*catalogpb.HelloReply) bool {
+	voters, complete := 0, 0
+	for _, s := range leader.GetServers() {
+		if !s.GetVoter() {
+			continue
+		}
+		reply := replies[s.GetNode()]
+		hasApplied := reply.GetTerm() == leader.GetTerm() && reply.GetApplied() >= leader.GetLast()
+		voters++
+		complete += b2i(works(reply, s) && hasApplied)
+	}
+	return complete >= quorumOf(voters)
+}
+
+// failureTrouble returns Status.Trouble for the state Failed: the server, the file and the next step.
+func (c *Catalog) failureTrouble(f *failure, hasLeader bool) string {
+	next := "Start any missing servers. If none can come back, run `p2pctl catalog restore`"
+	switch {
+	case !f.isDamage():
+		next = "Remove the cause and keep the files: the server retries every minute"
+	case hasLeader:
+		next = "Keep the other servers running: it gets a new replica when they have caught up"
+	}
+	return fmt.Sprintf("%s on server %s: %v. %s", Failed, c.members.nameOf(c.cfg.Node), f.err, next)
+}

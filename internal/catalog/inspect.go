@@ -1,0 +1,206 @@
+package catalog
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"syscall"
+
+	"github.com/hashicorp/raft"
+	bolt "go.etcd.io/bbolt"
+	bolterrors "go.etcd.io/bbolt/errors"
+
+	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/catalog/state"
+	"github.com/pullonce/pullonce/internal/support/boltcheck"
+)
+
+// errDamaged means that a file of the replica is missing or has wrong content.
+var errDamaged = errors.New("is damaged")
+
+// classify adds the path to an error from reading that file. The result matches errDamaged, unless the cause is in the
+// environment: a lock, a permission, a lack of resources, or the format of a later release. It returns nil for nil.
+func classify(path string, err error) error {
+	if err == nil {
+		return nil
+	}
+	errno, isErrno := errors.AsType[syscall.Errno](err)
+	if errno == syscall.ENOENT {
+		return fmt.Errorf("%s %w (a file is missing)", path, errDamaged)
+	}
+	isLaterFormat := errors.Is(err, oci.ErrUnsupported) || errors.Is(err, bolterrors.ErrVersionMismatch)
+	if isErrno || isLaterFormat || errors.Is(err, bolterrors.ErrTimeout) {
+		return fmt.Errorf("read %s: %w", path, err)
+	}
+	return fmt.Errorf("%s %w (%w)", path, errDamaged, err)
+}
+
+// A position identifies a log entry.
+type position struct{ term, index uint64 }
+
+// An inspection holds everything that is readable in the files of a stopped replica.
+type inspection struct {
+	dir       string
+	snapshots snapshotFiles
+	entries   []*raft.Log       // the readable entries after the snapshot
+	end       uint64            // the last index that the log is known to have had, at least that of the snapshot
+	stable    map[string][]byte // the content of stableBucket
+
+	damage     error // why raft must not start from these files, or nil
+	badEntries error // the first damage among the entries, including those that the snapshot covers
+}
+
+// inspect reads and verifies the replica in dir without changing it. It returns only errors of the environment, and
+// reports damage in the result.
+func inspect(dir string) (*inspection, error) {
+	snapshots, err := readSnapshots(dir)
+	if err != nil {
+		return nil, err
+	}
+	in := &inspection{dir: dir, snapshots: snapshots, end: snapshots.last.index, stable: map[string][]byte{}}
+	path := filepath.Join(dir, logFile)
+	in.damage = classify(path, boltcheck.View(path, in.readLog))
+	if in.damage != nil && !errors.Is(in.damage, errDamaged) {
+		return nil, in.damage
+	}
+	if in.damage == nil {
+		in.damage = in.checkComplete()
+	}
+	return in, nil
+}
+
+// readLog reads as much of the log as it can, and returns any damage that no snapshot can make up for.
+func (in *inspection) readLog(tx *bolt.Tx) error {
+	stableErr := boltcheck.Walk(tx.Bucket(stableBucket), func(key, value []byte) error {
+		in.stable[string(key)] = bytes.Clone(value)
+		return nil
+	})
+	bucket := tx.Bucket(logBucket)
+	var first uint64
+	in.badEntries = boltcheck.Walk(bucket, func(key, value []byte) error {
+		_, err := decodeEntry(keyIndex(key), value)
+		if err == nil && first == 0 {
+			first = keyIndex(key)
+		}
+		return err
+	})
+	if bucket == nil {
+		return in.badEntries
+	}
+	entriesErr := in.readEntries(bucket, max(first, in.end+1))
+	return cmp.Or(stableErr, entriesErr, boltcheck.CheckMetaPages(tx.DB()))
+}
+
+// maxGap is the longest run of unreadable entries that readEntries looks beyond. It exceeds the usual length of a log.
+const maxGap = 1 << 15
+
+// readEntries looks up the entries from an index on, and returns an error if the end of the log is uncertain. It uses
+// no cursor, because a cursor cannot pass a damaged page.
+func (in *inspection) readEntries(bucket *bolt.Bucket, from uint64) error {
+	var last uint64
+	lastErr := boltcheck.Guard(func() error {
+		key, _ := bucket.Cursor().Last()
+		last = keyIndex(key)
+		return nil
+	})
+	for index, gap := from, 0; gap < maxGap; index++ {
+		if in.badEntries == nil && index > last {
+			break
+		}
+		var entry *raft.Log
+		err := boltcheck.Guard(func() (err error) {
+			entry, err = decodeEntry(index, bucket.Get(indexKey(index)))
+			return err
+		})
+		gap++
+		if err == nil {
+			in.entries = append(in.entries, entry)
+			gap = 0
+		}
+		if err == nil || index == last || index == in.applied() {
+			in.end = index
+		}
+	}
+	if lastErr == nil && in.end != max(last, in.snapshots.last.index) {
+		return errors.New("its last entry is missing")
+	}
+	return lastErr
+}
+
+// checkComplete returns errDamaged unless the snapshot and the log together have all that the replica ever had.
+func (in *inspection) checkComplete() error {
+	logPath := filepath.Join(in.dir, logFile)
+	if in.badEntries != nil && in.skipped() > 0 {
+		return classify(logPath, in.badEntries)
+	}
+	isNew := len(in.entries) == 0 && in.applied() == 0 && in.snapshots.damage == nil
+	lacksSnapshot := !in.snapshots.found && !isNew
+	if lacksSnapshot || in.skipped() > 0 || in.end < in.snapshots.newestIndex {
+		return cmp.Or(in.snapshots.damage, classify(filepath.Join(in.dir, snapshotDir), syscall.ENOENT))
+	}
+	if in.applied() > in.end {
+		return classify(logPath, fmt.Errorf("it ends before the applied entry %d", in.applied()))
+	}
+	if len(in.entries) > 0 && keyIndex(in.stable[termKey]) < in.intactUpTo().term {
+		return classify(logPath, errors.New("its term is older than its last entry"))
+	}
+	return nil
+}
+
+func (in *inspection) applied() uint64 { return keyIndex(in.stable[string(appliedKey)]) }
+
+// catalog returns the catalog ID that the log records, or "".
+func (in *inspection) catalog() string { return string(in.stable[string(catalogKey)]) }
+
+// skipped returns how many entries after the snapshot are known to be unreadable.
+func (in *inspection) skipped() uint64 {
+	return in.end - in.snapshots.last.index - uint64(len(in.entries))
+}
+
+// intactUpTo returns the position before the first unreadable entry.
+func (in *inspection) intactUpTo() position {
+	last := in.snapshots.last
+	for _, entry := range in.entries {
+		if entry.Index != last.index+1 {
+			break
+		}
+		last = position{entry.Term, entry.Index}
+	}
+	return last
+}
+
+// content returns the snapshot with all readable entries applied, committed or not.
+func (in *inspection) content() state.View {
+	in.snapshots.machine.ApplyBatch(in.entries)
+	return in.snapshots.machine.View()
+}
+
+// dropBadEntries replaces the log by one with only the entries after the snapshot. It writes a new file, because bbolt
+// cannot delete from a damaged page.
+func (in *inspection) dropBadEntries(cfg Config) error {
+	path := filepath.Join(in.dir, logFile)
+	temporary := path + ".new"
+	if err := os.RemoveAll(temporary); err != nil {
+		return err
+	}
+	store, err := openLogStore(temporary, cfg)
+	if err != nil {
+		return err
+	}
+	err = store.StoreLogs(in.entries)
+	for key, value := range in.stable {
+		if err == nil {
+			err = store.Set([]byte(key), value)
+		}
+	}
+	if err := errors.Join(err, store.Close()); err != nil {
+		return err
+	}
+	if err := os.Rename(temporary, path); err != nil {
+		return err
+	}
+	return syncDir(in.dir)
+}

@@ -1,0 +1,175 @@
+package catalog
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/pullonce/pullonce/internal/catalog/state"
+)
+
+// A snapshotStore adds checks of the metadata to raft's store, which verifies only a snapshot's content.
+type snapshotStore struct {
+	*raft.FileSnapshotStore
+	dir string // has a directory for each snapshot, named by its ID
+}
+
+// openSnapshots opens the snapshots of the replica in dir.
+func openSnapshots(dir string, log *slog.Logger) (snapshotStore, error) {
+	dir = filepath.Join(dir, snapshotDir)
+	if err := os.MkdirAll(dir, 0o700); err != nil { // raft would make it world-readable
+		return snapshotStore{}, err
+	}
+	store, err := raft.NewFileSnapshotStoreWithLogger(dir, 2, newRaftLog(log))
+	return snapshotStore{store, filepath.Join(dir, "snapshots")}, err
+}
+
+// Open implements raft.SnapshotStore. It returns errDamaged for a snapshot that is missing or wrong.
+func (s snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
+	path := filepath.Join(s.dir, id)
+	meta, content, err := s.FileSnapshotStore.Open(id)
+	if err != nil {
+		return nil, nil, classify(path, err)
+	}
+	info, err := os.Stat(filepath.Join(path, "state.bin"))
+	if err == nil && !isConsistent(meta, id, info.Size()) {
+		err = errors.New("meta.json is inconsistent")
+	}
+	if err != nil {
+		_ = content.Close()
+		return nil, nil, classify(path, err)
+	}
+	return meta, content, nil
+}
+
+// isConsistent reports whether the metadata of a snapshot agrees with itself, and with the snapshot's ID and size. It
+// has no checksum, but nearly every value is stored twice.
+func isConsistent(meta *raft.SnapshotMeta, id string, size int64) bool {
+	if meta.ID != id || positionOf(id) != (position{meta.Term, meta.Index}) || meta.Size != size {
+		return false
+	}
+	if meta.Version != raft.SnapshotVersionMax || meta.ConfigurationIndex > meta.Index {
+		return false
+	}
+	for _, server := range meta.Configuration.Servers {
+		name, _ := parseReplicaAddress(server.Address)
+		suffrage := raft.Nonvoter
+		if bytes.Contains(meta.Peers, []byte(server.Address)) { //nolint:staticcheck // raft still lists the voters there
+			suffrage = raft.Voter
+		}
+		if server.ID != raft.ServerID(name) || server.Suffrage != suffrage {
+			return false
+		}
+	}
+	return len(meta.Configuration.Servers) > 0
+}
+
+// positionOf returns the position with which a snapshot's ID begins, or zero for any other name.
+func positionOf(id string) (p position) {
+	_, _ = fmt.Sscanf(id, "%d-%d-", &p.term, &p.index)
+	return p
+}
+
+// A watchedSnapshots is the snapshot store of a running replica. It reports damage, because raft would retry forever.
+type watchedSnapshots struct {
+	snapshotStore
+	replica *replica
+}
+
+// List implements raft.SnapshotStore. Raft's own store silently omits a snapshot whose metadata it cannot read.
+func (s watchedSnapshots) List() ([]*raft.SnapshotMeta, error) {
+	if !s.replica.started.Load() {
+		return s.snapshotStore.List()
+	}
+	want := s.replica.stat("last_snapshot_index")
+	newestFirst, err := s.snapshotStore.List()
+	if len(newestFirst) > 0 && newestFirst[0].Index >= want {
+		return newestFirst, nil
+	}
+	return nil, s.replica.store.noteDamage(classify(s.dir, cmp.Or[error](err, syscall.ENOENT)))
+}
+
+// Open implements raft.SnapshotStore.
+func (s watchedSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
+	meta, content, err := s.snapshotStore.Open(id)
+	return meta, content, s.replica.store.noteDamage(err)
+}
+
+// snapshotFiles describes the snapshots of a stopped replica.
+type snapshotFiles struct {
+	found   bool           // there is a good snapshot
+	machine *state.Machine // has the content of the newest good one
+	last    position       // of its last entry; without one, the index at which a new catalog begins
+
+	newestIndex uint64   // of any snapshot, good or damaged
+	damaged     []string // paths
+	damage      error    // of one of them
+}
+
+// readSnapshots verifies all snapshots of the replica in dir, and loads the newest good one. It returns only errors of
+// the environment.
+func readSnapshots(dir string) (snapshotFiles, error) {
+	files := snapshotFiles{machine: state.NewMachine(), last: position{index: state.NewView().Index()}}
+	store, err := openSnapshots(dir, slog.New(slog.DiscardHandler))
+	if err != nil {
+		return files, err
+	}
+	entries, err := os.ReadDir(store.dir)
+	if err != nil {
+		return files, err
+	}
+	for _, entry := range entries {
+		id := entry.Name()
+		last := positionOf(id)
+		if last.index == 0 || strings.HasSuffix(id, ".tmp") { // raft has not finished it
+			continue
+		}
+		files.newestIndex = max(files.newestIndex, last.index)
+		machine, err := store.load(id)
+		switch {
+		case errors.Is(err, errDamaged):
+			files.damaged = append(files.damaged, filepath.Join(store.dir, id))
+			files.damage = err
+		case err != nil:
+			return files, err
+		case last.index >= files.last.index:
+			files.found, files.machine, files.last = true, machine, last
+		}
+	}
+	return files, nil
+}
+
+func (s snapshotStore) load(id string) (*state.Machine, error) {
+	_, content, err := s.Open(id)
+	if err != nil {
+		return nil, err
+	}
+	machine := state.NewMachine()
+	return machine, classify(filepath.Join(s.dir, id), machine.Restore(content))
+}
+
+// writeFirstSnapshot writes the content as a raft snapshot in cfg.Dir. The replica that starts from it is the only
+// voter.
+func writeFirstSnapshot(cfg Config, id identity, content state.View) error {
+	store, err := openSnapshots(cfg.Dir, slog.New(slog.DiscardHandler))
+	if err != nil {
+		return err
+	}
+	address := replicaAddress(id.Raft, cfg.Node)
+	_, transport := raft.NewInmemTransport(address) // only to encode the address
+	alone := raft.Configuration{Servers: []raft.Server{{ID: raft.ServerID(id.Raft), Address: address}}}
+	sink, err := store.Create(1, content.Index(), 1, alone, content.Index(), transport)
+	if err != nil {
+		return err
+	}
+	return content.Persist(sink)
+}

@@ -1,0 +1,99 @@
+// Package boltcheck reads bbolt files that may be damaged, without ending the process.
+//
+// bbolt panics on a damaged page. It does so in a goroutine of its own during Tx.Check, and when it opens a file for
+// writing, where no caller can recover. So open a file read-only first, and read it with this package.
+package boltcheck
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash/fnv"
+	"os"
+	"runtime/debug"
+	"time"
+
+	bolt "go.etcd.io/bbolt"
+)
+
+// ErrDamaged means that the structure of a file is wrong.
+var ErrDamaged = errors.New("bad page")
+
+// Guard calls use, and converts a panic or a fault on mapped memory to ErrDamaged.
+func Guard(use func() error) (err error) {
+	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
+	defer func() {
+		if r := recover(); r != nil {
+			err = fmt.Errorf("%w: %v", ErrDamaged, r)
+		}
+	}()
+	return use()
+}
+
+// View opens the file at path read-only, and calls read under Guard. It waits up to a second for a writer's lock.
+func View(path string, read func(*bolt.Tx) error) error {
+	if err := CheckSize(path); err != nil {
+		return err
+	}
+	return Guard(func() error {
+		db, err := bolt.Open(path, 0, &bolt.Options{ReadOnly: true, Timeout: time.Second})
+		if err != nil {
+			return err
+		}
+		defer func() { _ = db.Close() }()
+		return db.View(read)
+	})
+}
+
+// CheckSize returns ErrDamaged if the file is too short for its two meta pages. Guard cannot help then, because bbolt
+// reads them while it holds a lock.
+func CheckSize(path string) error {
+	const minPageSize = 4096
+	info, err := os.Stat(path)
+	if err == nil && info.Size() < 2*minPageSize {
+		return fmt.Errorf("%w: the file has only %d bytes", ErrDamaged, info.Size())
+	}
+	return err
+}
+
+// CheckMetaPages returns ErrDamaged unless both meta pages match their checksums. With only one, bbolt may silently
+// lose the last transaction. No writer may have the file open.
+func CheckMetaPages(db *bolt.DB) error {
+	const pageHeaderSize, metaSize, checksumSize = 16, 56, 8 // in version 2 of the file format
+	file, err := os.Open(db.Path())
+	if err != nil {
+		return err
+	}
+	defer func() { _ = file.Close() }()
+	for page := range 2 {
+		meta := make([]byte, metaSize+checksumSize)
+		if _, err := file.ReadAt(meta, int64(page*db.Info().PageSize+pageHeaderSize)); err != nil {
+			return err
+		}
+		sum := fnv.New64a()
+		_, _ = sum.Write(meta[:metaSize])
+		if sum.Sum64() != binary.NativeEndian.Uint64(meta[metaSize:]) {
+			return fmt.Errorf("%w: meta page %d has a wrong checksum", ErrDamaged, page)
+		}
+	}
+	return nil
+}
+
+// Walk calls visit with each key and value of a bucket, under Guard. It returns ErrDamaged if the bucket is nil, or if
+// a key is out of order or cannot be looked up.
+func Walk(bucket *bolt.Bucket, visit func(key, value []byte) error) error {
+	if bucket == nil {
+		return fmt.Errorf("%w: a bucket is missing", ErrDamaged)
+	}
+	var previous []byte
+	return Guard(func() error {
+		return bucket.ForEach(func(key, value []byte) error {
+			if bytes.Compare(previous, key) >= 0 || bucket.Get(key) == nil {
+				return fmt.Errorf("%w: a key is out of order", ErrDamaged)
+			}
+			previous = key
+			return visit(key, value)
+		})
+	})
+}
