@@ -69,6 +69,7 @@ func newFollower(cfg Config, read func(context.Context, []byte) (catalog.Plan, e
 	if raw, err := os.ReadFile(cfg.File); err != nil || json.Unmarshal(raw, stored) != nil {
 		stored = &imagePlan{}
 	}
+	stored.Hash = nil // the file has no checksum, so the first read must replace it even if the plan has not changed
 	return &follower{
 		cfg: cfg, read: read, wanted: make(chan struct{}, 1), renewed: make(chan struct{}, 1),
 		saved: stored, hasPlan: !stored.isEmpty(), patientUntil: time.Now().Add(cfg.Patience),

@@ -3,6 +3,7 @@ package rollout
 import (
 	"bytes"
 	"context"
+	"os"
 	"path/filepath"
 	"sync"
 	"sync/atomic"
@@ -187,6 +188,33 @@ func TestANewNodeWaitsLongerForItsFirstPlanButOnlyOnce(t *testing.T) {
 		}
 		if time.Since(start) != timing.FirstPlanWait {
 			t.Errorf("three requests without a leader took %v; want %v", time.Since(start), timing.FirstPlanWait)
+		}
+	})
+}
+
+// P18.
+func TestTheFirstReadReplacesADamagedPlanFile(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l, dir := &fakeLeader{digest: v1}, t.TempDir()
+		readAndSave := func() []byte {
+			f := follow(t, l, dir)
+			wantPin(t, f, v1, time.Millisecond)
+			if err := f.save(); err != nil {
+				t.Fatal(err)
+			}
+			raw, err := os.ReadFile(f.cfg.File)
+			if err != nil {
+				t.Fatal(err)
+			}
+			return raw
+		}
+		intact := readAndSave()
+		damaged := bytes.Replace(intact, []byte("stable"), []byte("rtable"), 1)
+		if err := os.WriteFile(filepath.Join(dir, "plan"), damaged, 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if got := readAndSave(); !bytes.Equal(got, intact) {
+			t.Errorf("the file after the first read = %s; want %s", got, intact)
 		}
 	})
 }

@@ -18,7 +18,7 @@ import (
 // An imagePlan is the desired state of the farm's images: pins, warm-up jobs and blocks. It is immutable. Config.File
 // stores it as JSON.
 type imagePlan struct {
-	Hash       []byte                     `json:"hash"` // from the catalog; nil after the removal of expired entries
+	Hash       []byte                     `json:"hash"` // from the catalog; nil if the content may differ from it
 	Pins       map[oci.Image]imageapi.Pin `json:"pins"` // by name without digest
 	WarmupJobs []warmupJob                `json:"warms"`
 	// Imports are the paths of the hosted repositories that keep imported images, sorted.
