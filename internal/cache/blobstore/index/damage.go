@@ -1,9 +1,11 @@
 package index
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"os"
 	"runtime/debug"
 
@@ -44,12 +46,25 @@ func checkSize(path string) error {
 	return nil
 }
 
-// checkPages reads every page of the database and returns the first inconsistency.
-func checkPages(db *bolt.DB) error {
-	return db.View(func(tx *bolt.Tx) error {
-		for err := range tx.Check() {
-			return err
+// readAll reads every key and value to find damage. It avoids bbolt's Tx.Check, which runs in its own goroutine, where
+// a memory fault would kill the process.
+func readAll(db *bolt.DB) error {
+	return catchDamage(func() error {
+		return db.View(func(tx *bolt.Tx) error { return tx.ForEach(readBucket) })
+	})
+}
+
+func readBucket(_ []byte, b *bolt.Bucket) error {
+	if b == nil {
+		return errors.New("index has an invalid bucket")
+	}
+	var previous []byte
+	return b.ForEach(func(key, value []byte) error {
+		if len(key) > MaxKeyBytes || bytes.Compare(previous, key) >= 0 {
+			return errors.New("index has an invalid or unsorted key")
 		}
+		previous = bytes.Clone(key)
+		_ = crc32.ChecksumIEEE(value) // only reads the bytes: a wrong value is no reason to drop all the others
 		return nil
 	})
 }

@@ -65,7 +65,7 @@ func Open(path string, log *slog.Logger, full func()) (*Index, error) {
 	return x, x.replace()
 }
 
-// open opens or creates the index file, and reads all of its pages to find damage.
+// open opens or creates the index file, and reads all of it to find damage.
 func (x *Index) open() error {
 	if err := checkSize(x.path); err != nil {
 		return err
@@ -76,7 +76,7 @@ func (x *Index) open() error {
 		if err != nil {
 			return err
 		}
-		if err := checkPages(db); err != nil {
+		if err := readAll(db); err != nil {
 			return errors.Join(err, db.Close())
 		}
 		x.db.Store(db)
