@@ -46,6 +46,7 @@ type blobs struct {
 	hostedBytes   int64                    // of hosted
 	oversizeBytes int64                    // of the other entries that are larger than the cache
 	hardLinked    map[oci.Digest]time.Time // when ExpectHardLink was called; zero for a hard link found by load
+	denied        map[oci.Digest]*entry    // removed from entries while their files may not be opened
 
 	pendingMu sync.Mutex
 	pending   map[*entry]struct{} // entries whose last use or metadata is not in the index yet
@@ -162,14 +163,18 @@ func (b *blobs) HostedChanges() uint64 {
 	return b.hostedChanges
 }
 
-// Open opens a whole blob for reading and counts that as a use. It returns oci.ErrNotFound when there is no such blob.
-// The caller must close the Blob.
+// Open opens a whole blob for reading and counts that as a use. It returns oci.ErrNotFound when there is no such blob,
+// or access to its file is denied. The caller must close the Blob.
 func (b *blobs) Open(d oci.Digest) (*Blob, error) {
 	e, err := b.find(d)
 	if err != nil {
 		return nil, err
 	}
 	f, err := b.dir.Open(blobPath(d), os.O_RDONLY)
+	if errors.Is(err, fs.ErrPermission) {
+		b.hideDenied(e, err)
+		err = oci.ErrNotFound
+	}
 	if errors.Is(err, fs.ErrNotExist) { // deleted since find, and perhaps stored again
 		e, f, err = b.openLocked(d)
 	}

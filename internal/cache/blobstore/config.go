@@ -50,7 +50,7 @@ type Config struct {
 	// OnEvict is called after a whole blob was evicted, or found deleted. It must not block. No lock is held.
 	OnEvict func(oci.Digest)
 	// OnSpare is like OnEvict, but for a blob that MayEvict approved and that is kept anyway, because it was pinned or
-	// stored again in the meantime.
+	// stored again in the meantime. It is also called when access to a blob is no longer denied.
 	OnSpare func(oci.Digest)
 	// OnCorrupt is called after a corrupt piece was found on disk, which leaves a partial blob without that piece.
 	// piece is -1 if the whole blob was deleted. No lock is held, so it may call the store.

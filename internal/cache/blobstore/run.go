@@ -94,6 +94,7 @@ func (s *Store) cleanUp(ctx context.Context) {
 	s.partials.expire()
 	s.uploads.Expire()
 	s.blobs.forgetDeleted()
+	s.blobs.retryDenied()
 	s.blobs.refreshHardLinks()
 	s.space.Evict(ctx)
 	if s.alarm.message() != "" && s.diskWorks() {

@@ -3,6 +3,7 @@ package blobstore
 import (
 	"context"
 	"errors"
+	"io/fs"
 	"log/slog"
 	"os"
 	"sync/atomic"
@@ -49,6 +50,9 @@ func (s *scrubber) run(ctx context.Context) error {
 // scrub verifies all pieces of one blob, and sleeps after each piece to limit the rate.
 func (s *scrubber) scrub(ctx context.Context, e *entry) error {
 	f, err := s.blobs.dir.Open(blobPath(e.digest), os.O_RDONLY)
+	if errors.Is(err, fs.ErrPermission) {
+		s.blobs.hideDenied(e, err)
+	}
 	if err != nil { // deleted meanwhile; if it was stored again, it is verified already
 		return err
 	}

@@ -89,6 +89,7 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 		entries:    make(map[oci.Digest]*entry),
 		hosted:     make(map[oci.Digest]*entry),
 		hardLinked: make(map[oci.Digest]time.Time),
+		denied:     make(map[oci.Digest]*entry),
 		pending:    make(map[*entry]struct{}),
 	}
 	s.scrubber = &scrubber{blobs: s.blobs, rate: cfg.ScrubRate, log: log}

@@ -1,0 +1,53 @@
+package blobstore
+
+import (
+	"errors"
+	"io/fs"
+	"log/slog"
+	"os"
+)
+
+// hideDenied treats a blob whose file may not be opened as missing, so that it is fetched again. The file may be the
+// only copy, so it stays on disk until a verified one replaces it.
+func (b *blobs) hideDenied(e *entry, cause error) {
+	defer b.locks.lock(e.digest)()
+	if current, err := b.find(e.digest); err != nil || current != e {
+		return
+	}
+	b.log.Warn("cannot open a stored blob, treating it as missing", slog.String("digest", e.digest.String()),
+		slog.Any("error", cause))
+	b.forget(e.digest)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.denied[e.digest] = e
+}
+
+// retryDenied brings hidden blobs back once an operator has corrected their permissions.
+func (b *blobs) retryDenied() {
+	for _, e := range b.list(b.denied) {
+		if b.unhide(e) && b.cfg.OnSpare != nil {
+			b.cfg.OnSpare(e.digest)
+		}
+	}
+}
+
+// unhide reports whether it has brought e back. It stops tracking a blob that was deleted or fetched again.
+func (b *blobs) unhide(e *entry) bool {
+	defer b.locks.lock(e.digest)()
+	f, err := b.dir.Open(blobPath(e.digest), os.O_RDONLY)
+	deleted := errors.Is(err, fs.ErrNotExist)
+	if err == nil {
+		_ = f.Close()
+	} else if !deleted {
+		return false
+	}
+	b.mu.Lock()
+	delete(b.denied, e.digest)
+	_, replaced := b.entries[e.digest]
+	b.mu.Unlock()
+	if deleted || replaced {
+		return false
+	}
+	b.add(e)
+	return true
+}
