@@ -305,3 +305,17 @@ func TestOnCorruptMayCallTheStore(t *testing.T) {
 		t.Errorf("read of the healed blob: %d bytes, %v; want all", len(got), err)
 	}
 }
+
+// P18.
+func TestADamagedMediaTypeIsDerivedFromTheManifest(t *testing.T) {
+	s := openStore(t, nil)
+	raw := []byte(`{"schemaVersion":2,"config":{}}`)
+	d := blobstoretest.Digest(raw)
+	damaged := blobstore.Origin{MediaType: "application/vnd.nci.image.manifest.v1+json"}
+	if err := s.Put(t.Context(), d, raw, damaged); err != nil {
+		t.Fatal(err)
+	}
+	if got, _, err := s.Manifest(d); err != nil || got != oci.MediaTypeOCIManifest {
+		t.Errorf("Manifest = %s, %v; want %s", got, err, oci.MediaTypeOCIManifest)
+	}
+}

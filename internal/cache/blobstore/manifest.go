@@ -8,6 +8,7 @@ import (
 	"io"
 	"log/slog"
 	"math"
+	"slices"
 	"sync"
 
 	"github.com/hashicorp/golang-lru/v2/simplelru"
@@ -41,7 +42,7 @@ func (s *Store) FlushManifest(d oci.Digest) error {
 }
 
 // Manifest returns the media type and the bytes of a stored manifest, from memory if it was used recently. The caller
-// must not change the bytes. When no media type was stored, Manifest derives it from the bytes.
+// must not change the bytes. When no known media type was stored, Manifest derives it from the bytes.
 //
 // The error is oci.ErrNotFound if the manifest is missing or corrupt, in which case it is deleted, and oci.ErrTooLarge
 // if the blob is too large for a manifest.
@@ -69,7 +70,7 @@ func (s *Store) Manifest(d oci.Digest) (mediaType string, raw []byte, err error)
 		_, err := s.blobs.removeVersion(b.entry)
 		return "", nil, errors.Join(fmt.Errorf("manifest %s: %w", d, oci.ErrNotFound), err)
 	}
-	m := &manifest{digest: d, mediaType: cmp.Or(b.entry.snapshot().MediaType, oci.DetectManifestType(raw)), raw: raw}
+	m := &manifest{digest: d, mediaType: manifestType(b.entry.snapshot().MediaType, raw), raw: raw}
 	s.cacheManifest(m, b.entry)
 	return m.mediaType, raw, nil
 }
@@ -82,10 +83,15 @@ func (s *Store) PeekManifest(d oci.Digest) (mediaType string, raw []byte, err er
 		return "", nil, fmt.Errorf("manifest %s: %w", d, oci.ErrNotFound)
 	}
 	raw, err = s.dir.ReadFile(blobPath(d), oci.MaxManifestBytes)
-	if m.MediaType == "" {
-		return oci.DetectManifestType(raw), raw, err
+	return manifestType(m.MediaType, raw), raw, err
+}
+
+// manifestType prefers the manifest's content to an unknown stored type, because metadata files have no checksum.
+func manifestType(stored string, raw []byte) string {
+	if slices.Contains(oci.ManifestTypes(), stored) {
+		return stored
 	}
-	return m.MediaType, raw, err
+	return cmp.Or(oci.DetectManifestType(raw), stored)
 }
 
 // cacheManifest keeps m in memory unless its blob e was deleted or replaced meanwhile.
