@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -43,21 +44,31 @@ type identity struct {
 	GossipKey   []byte `json:"gossip_key,omitempty"`
 }
 
+// A storedIdentity adds an optional checksum for the gossip key, which no signature or fingerprint covers.
+type storedIdentity struct {
+	identity
+
+	GossipKeyCRC uint32 `json:"gossip_key_crc,omitempty"`
+}
+
 // readIdentity reads the identity from the data directory. Before the first start it returns the zero identity.
 func readIdentity(dataDir string) (identity, error) {
-	var i identity
 	raw, err := readState(dataDir, identityFile)
 	if err != nil || raw == nil {
-		return i, err
+		return identity{}, err
 	}
-	if err := json.Unmarshal(raw, &i); err != nil {
-		return i, damaged(dataDir, identityFile, err)
+	var stored storedIdentity
+	if err := json.Unmarshal(raw, &stored); err != nil {
+		return identity{}, damaged(dataDir, identityFile, err)
 	}
-	return i, nil
+	if stored.GossipKeyCRC != 0 && stored.GossipKeyCRC != crc32.ChecksumIEEE(stored.GossipKey) {
+		return identity{}, damaged(dataDir, identityFile, errors.New("wrong checksum of the gossip key"))
+	}
+	return stored.identity, nil
 }
 
 func (i identity) write(dataDir string) error {
-	raw, err := json.Marshal(i)
+	raw, err := json.Marshal(storedIdentity{identity: i, GossipKeyCRC: crc32.ChecksumIEEE(i.GossipKey)})
 	if err != nil {
 		return err
 	}

@@ -197,3 +197,19 @@ func TestADamagedIdentityIsNotReplacedSilently(t *testing.T) {
 		t.Errorf("Open() = %v; want an error that names %s", err, file)
 	}
 }
+
+// With a wrong key the agent would start, but never find its farm (P18).
+func TestAnAgentNoticesADamagedGossipKey(t *testing.T) {
+	_, address, secret := newFarm(t)
+	h := newHost(t, endless(secret), address)
+	wrong := bytes.Clone(h.GossipKey())
+	wrong[0] ^= 1
+	encode := base64.StdEncoding.EncodeToString
+	damaged := strings.Replace(h.storedIdentity(), encode(h.GossipKey()), encode(wrong), 1)
+	file := filepath.Join(h.cfg.Dir, "trust", "identity.json")
+	must(t, os.WriteFile(file, []byte(damaged), 0o600))
+	_, err := trust.Open(h.cfg, h.parts(), slog.New(slog.DiscardHandler))
+	if !errors.Is(err, trust.ErrSetup) || !strings.Contains(err.Error(), file) {
+		t.Errorf("Open() = %v; want an error that names %s", err, file)
+	}
+}
