@@ -32,6 +32,7 @@ var promises = []string{
 	"Outlasts: while an upstream fails, every whole image that needs no check there can be pulled by its name",
 	"No harm: a pull that works without Pullonce works with it, gets the same digest, and is not much slower",
 	"Polite: a fault of an upstream causes a bounded number of requests, which end when the clients have left",
+	"Isolated: with three servers, one damaged file on one node spreads no wrong data, and loses no image, pin or user",
 }
 
 const promisesHeader = `# Promises and their tests

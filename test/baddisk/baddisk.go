@@ -90,9 +90,12 @@ func (d *Disk) AwaitThaw() {
 	}
 }
 
-// Open implements disk.Syscalls.
+// Open implements disk.Syscalls. It denies access to a file with mode 0, even when the test runs as root.
 func (d *Disk) Open(root *os.Root, name string, flag int) (*os.File, error) {
 	if flag&os.O_CREATE == 0 {
+		if info, err := root.Stat(name); err == nil && info.Mode() == 0 {
+			return nil, &os.PathError{Op: "openat", Path: name, Err: syscall.EACCES}
+		}
 		return d.Kernel.Open(root, name, flag)
 	}
 	d.AwaitThaw()
