@@ -53,7 +53,7 @@ type Config struct {
 	// stored again in the meantime. It is also called when access to a blob is no longer denied.
 	OnSpare func(oci.Digest)
 	// OnCorrupt is called after a corrupt piece was found on disk, which leaves a partial blob without that piece.
-	// piece is -1 if the whole blob was deleted. No lock is held, so it may call the store.
+	// piece is -1 if the whole blob was deleted, or may not be opened. No lock is held, so it may call the store.
 	OnCorrupt func(d oci.Digest, piece int)
 }
 

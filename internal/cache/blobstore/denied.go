@@ -10,16 +10,27 @@ import (
 // hideDenied treats a blob whose file may not be opened as missing, so that it is fetched again. The file may be the
 // only copy, so it stays on disk until a verified one replaces it.
 func (b *blobs) hideDenied(e *entry, cause error) {
-	defer b.locks.lock(e.digest)()
-	if current, err := b.find(e.digest); err != nil || current != e {
+	if !b.hide(e) {
 		return
 	}
 	b.log.Warn("cannot open a stored blob, treating it as missing", slog.String("digest", e.digest.String()),
 		slog.Any("error", cause))
+	if b.cfg.OnCorrupt != nil {
+		b.cfg.OnCorrupt(e.digest, -1)
+	}
+}
+
+// hide reports false when the blob was deleted or replaced since the caller got e.
+func (b *blobs) hide(e *entry) bool {
+	defer b.locks.lock(e.digest)()
+	if current, err := b.find(e.digest); err != nil || current != e {
+		return false
+	}
 	b.forget(e.digest)
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.denied[e.digest] = e
+	return true
 }
 
 // retryDenied brings hidden blobs back once an operator has corrected their permissions.
