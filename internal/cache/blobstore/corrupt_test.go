@@ -208,7 +208,7 @@ func TestManyReadersReportACorruptPieceOnce(t *testing.T) {
 }
 
 func TestACorruptManifestIsNotServed(t *testing.T) {
-	raw := []byte(`{"schemaVersion":2,"config":{}}`)
+	raw := []byte(`{"schemaVersion":2,"mediaType":"` + oci.MediaTypeOCIManifest + `","config":{}}`)
 	d := blobstoretest.Digest(raw)
 	s, _ := stored(t, raw, func(dir string) { flipBit(t, blobFile(dir, d), 3) }, nil)
 	if _, _, err := s.Manifest(d); !errors.Is(err, oci.ErrNotFound) {

@@ -1,8 +1,8 @@
 package blobstore
 
 import (
-	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -42,7 +42,7 @@ func (s *Store) FlushManifest(d oci.Digest) error {
 }
 
 // Manifest returns the media type and the bytes of a stored manifest, from memory if it was used recently. The caller
-// must not change the bytes. When no known media type was stored, Manifest derives it from the bytes.
+// must not change the bytes. When no media type was stored, Manifest derives it from the bytes.
 //
 // The error is oci.ErrNotFound if the manifest is missing or corrupt, in which case it is deleted, and oci.ErrTooLarge
 // if the blob is too large for a manifest.
@@ -86,12 +86,19 @@ func (s *Store) PeekManifest(d oci.Digest) (mediaType string, raw []byte, err er
 	return manifestType(m.MediaType, raw), raw, err
 }
 
-// manifestType prefers the manifest's content to an unknown stored type, because metadata files have no checksum.
+// manifestType prefers the manifest's own field to an unknown stored type, because metadata files have no checksum.
 func manifestType(stored string, raw []byte) string {
+	if stored == "" {
+		return oci.DetectManifestType(raw)
+	}
 	if slices.Contains(oci.ManifestTypes(), stored) {
 		return stored
 	}
-	return cmp.Or(oci.DetectManifestType(raw), stored)
+	var own struct{ MediaType string }
+	if json.Unmarshal(raw, &own) == nil && slices.Contains(oci.ManifestTypes(), own.MediaType) {
+		return own.MediaType
+	}
+	return stored
 }
 
 // cacheManifest keeps m in memory unless its blob e was deleted or replaced meanwhile.

@@ -1,7 +1,7 @@
 // Package boltcheck reads bbolt files that may be damaged, without ending the process.
 //
-// bbolt panics on a damaged page. It does so in a goroutine of its own during Tx.Check, and when it opens a file for
-// writing, where no caller can recover. So open a file read-only first, and read it with this package.
+// bbolt panics on a damaged page. It does so in a goroutine of its own during Tx.Check, and when it opens a file
+// without a stored freelist for writing. No caller can recover from that, so read such a file with View first.
 package boltcheck
 
 import (
@@ -89,7 +89,7 @@ func Walk(bucket *bolt.Bucket, visit func(key, value []byte) error) error {
 	var previous []byte
 	return Guard(func() error {
 		return bucket.ForEach(func(key, value []byte) error {
-			if bytes.Compare(previous, key) >= 0 || bucket.Get(key) == nil {
+			if len(key) > bolt.MaxKeySize || bytes.Compare(previous, key) >= 0 || bucket.Get(key) == nil {
 				return fmt.Errorf("%w: a key is out of order", ErrDamaged)
 			}
 			previous = key

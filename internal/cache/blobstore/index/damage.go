@@ -1,15 +1,15 @@
 package index
 
 import (
-	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"hash/crc32"
 	"os"
-	"runtime/debug"
 
 	bolt "go.etcd.io/bbolt"
+
+	"github.com/pullonce/pullonce/internal/support/boltcheck"
 )
 
 // checkSize returns an error when the file at path is shorter than its header says, or its header is invalid. bbolt
@@ -46,43 +46,15 @@ func checkSize(path string) error {
 	return nil
 }
 
-// readAll reads every key and value to find damage. It avoids bbolt's Tx.Check, which runs in its own goroutine, where
-// a memory fault would kill the process.
+// readAll reads every key and value to find damage.
 func readAll(db *bolt.DB) error {
-	return catchDamage(func() error {
-		return db.View(func(tx *bolt.Tx) error { return tx.ForEach(readBucket) })
-	})
-}
-
-func readBucket(_ []byte, b *bolt.Bucket) error {
-	if b == nil {
-		return errors.New("index has an invalid bucket")
-	}
-	var previous []byte
-	return b.ForEach(func(key, value []byte) error {
-		if len(key) > MaxKeyBytes || bytes.Compare(previous, key) >= 0 {
-			return errors.New("index has an invalid or unsorted key")
-		}
-		previous = bytes.Clone(key)
+	read := func(_, value []byte) error {
 		_ = crc32.ChecksumIEEE(value) // only reads the bytes: a wrong value is no reason to drop all the others
 		return nil
+	}
+	return db.View(func(tx *bolt.Tx) error {
+		return boltcheck.Guard(func() error {
+			return tx.ForEach(func(_ []byte, b *bolt.Bucket) error { return boltcheck.Walk(b, read) })
+		})
 	})
-}
-
-// A damageError reports that bbolt panicked or faulted on the file.
-type damageError struct{ cause any }
-
-func (e *damageError) Error() string { return fmt.Sprintf("index damaged: %v", e.cause) }
-
-// catchDamage runs f and returns its error. When f panics, or reads mapped memory that a damaged file no longer has, it
-// returns a *damageError instead of ending the process.
-func catchDamage(f func() error) (err error) {
-	old := debug.SetPanicOnFault(true)
-	defer debug.SetPanicOnFault(old)
-	defer func() {
-		if p := recover(); p != nil {
-			err = &damageError{p}
-		}
-	}()
-	return f()
 }

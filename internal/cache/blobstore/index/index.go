@@ -18,6 +18,7 @@ import (
 	bolt "go.etcd.io/bbolt"
 
 	"github.com/pullonce/pullonce/internal/cache/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/support/boltcheck"
 )
 
 // maxQueuedBytes is how many bytes of changes wait in memory before they are written early.
@@ -71,7 +72,7 @@ func (x *Index) open() error {
 		return err
 	}
 	options := &bolt.Options{Timeout: time.Second, FreelistType: bolt.FreelistMapType}
-	return catchDamage(func() error {
+	return boltcheck.Guard(func() error {
 		db, err := bolt.Open(x.path, 0o600, options)
 		if err != nil {
 			return err
@@ -169,8 +170,8 @@ func (x *Index) withDB(f func(*bolt.DB) error) error {
 	if db == nil {
 		return ErrUnavailable
 	}
-	err := catchDamage(func() error { return f(db) })
-	if _, damaged := errors.AsType[*damageError](err); damaged && x.db.CompareAndSwap(db, nil) {
+	err := boltcheck.Guard(func() error { return f(db) })
+	if errors.Is(err, boltcheck.ErrDamaged) && x.db.CompareAndSwap(db, nil) {
 		x.log.Warn("index is corrupt and will be rebuilt", slog.Any("error", err))
 		x.damaged.Store(true)
 	}
@@ -275,5 +276,5 @@ func (x *Index) Close() error {
 	if db == nil {
 		return nil
 	}
-	return catchDamage(db.Close)
+	return boltcheck.Guard(db.Close)
 }
