@@ -80,8 +80,8 @@ func adminError(err error) error {
 		return fmt.Errorf("%w: %w", adminapi.ErrBadBackup, err)
 	case errors.Is(err, oci.ErrDenied):
 		return adminapi.ErrNotServer
-	case errors.Is(err, oci.ErrTooLarge), errors.Is(err, catalog.ErrNothingToRestore), errors.Is(err,
-		catalog.ErrSilentHolder):
+	case errors.Is(err, oci.ErrTooLarge), errors.Is(err, catalog.ErrNothingToRestore),
+		errors.Is(err, catalog.ErrSilentHolder), errors.Is(err, catalog.ErrUnreadableReplica):
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
 	}
 	return err

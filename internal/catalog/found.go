@@ -111,7 +111,7 @@ func (c *Catalog) moveTo(ctx context.Context, catalog string) error {
 			c.local.resume(ctx)
 			return closeErr
 		}
-		if err := errors.Join(closeErr, c.local.keepBackup(ctx, old)); err != nil {
+		if err := errors.Join(closeErr, c.local.keepBackup(ctx, old.machine.View())); err != nil {
 			c.local.resume(ctx)
 			return err
 		}
@@ -164,15 +164,8 @@ func (c *Catalog) founder() string { return slices.Min(append(c.members.liveServ
 // localReplica.change.
 func (c *Catalog) found(ctx context.Context, content state.View) error {
 	defer c.updateLost(ctx)
-	if old := c.local.current(); old != nil {
-		if err := c.local.keepBackup(ctx, old); err != nil {
-			return err
-		}
-	}
-	if c.local.failure() != nil {
-		if err := c.local.moveReplicaAside(ctx); err != nil {
-			return err
-		}
+	if err := c.local.preserve(ctx); err != nil {
+		return err
 	}
 	if err := c.local.reset(); err != nil {
 		return err

@@ -17,9 +17,9 @@ import (
 type failure struct {
 	err error
 	// What a restore would get from a damaged replica:
-	written    bool
-	intactUpTo position
-	skipped    uint64
+	written bool
+	last    position
+	skipped uint64
 }
 
 func (f *failure) isDamage() bool { return f != nil && errors.Is(f.err, errDamaged) }
@@ -51,6 +51,7 @@ func (c *Catalog) supervise(ctx context.Context) error {
 		}
 		if err != nil && ctx.Err() == nil {
 			c.log.LogAttrs(ctx, slog.LevelError, "cannot repair the catalog's replica", slog.Any("error", err))
+			_ = sleep.For(ctx, pauses.NextBackOff())
 		}
 	}
 }
@@ -150,9 +151,9 @@ func (c *Catalog) failureTrouble(f *failure, hasLeader bool) string {
 	next := "Start any missing servers. If none can come back, run `p2pctl catalog restore`"
 	switch {
 	case !f.isDamage():
-		next = "Remove the cause and keep the files: the server retries every minute"
+		next = "Remove the cause: the server retries every minute"
 	case hasLeader:
-		next = "Keep the other servers running: it gets a new replica when they have caught up"
+		next = "It gets a new replica when the other voters have caught up"
 	}
 	return fmt.Sprintf("%s on server %s: %v. %s", Failed, c.members.nameOf(c.cfg.Node), f.err, next)
 }

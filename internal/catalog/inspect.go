@@ -29,7 +29,7 @@ func classify(path string, err error) error {
 	}
 	errno, isErrno := errors.AsType[syscall.Errno](err)
 	if errno == syscall.ENOENT {
-		return fmt.Errorf("%s %w (a file is missing)", path, errDamaged)
+		return fmt.Errorf("%s %w or missing", path, errDamaged)
 	}
 	isLaterFormat := errors.Is(err, oci.ErrUnsupported) || errors.Is(err, bolterrors.ErrVersionMismatch)
 	if isErrno || isLaterFormat || errors.Is(err, bolterrors.ErrTimeout) {
@@ -79,13 +79,17 @@ func (in *inspection) readLog(tx *bolt.Tx) error {
 		return nil
 	})
 	bucket := tx.Bucket(logBucket)
-	var first uint64
+	var first, previous uint64
 	in.badEntries = boltcheck.Walk(bucket, func(key, value []byte) error {
-		_, err := decodeEntry(keyIndex(key), value)
-		if err == nil && first == 0 {
-			first = keyIndex(key)
+		index := keyIndex(key)
+		if _, err := decodeEntry(index, value); err != nil {
+			return err
 		}
-		return err
+		if previous != 0 && index != previous+1 {
+			return fmt.Errorf("%w %d: missing", errBadEntry, previous+1)
+		}
+		first, previous = cmp.Or(first, index), index
+		return nil
 	})
 	if bucket == nil {
 		return in.badEntries
@@ -100,12 +104,7 @@ const maxGap = 1 << 15
 // readEntries looks up the entries from an index on, and returns an error if the end of the log is uncertain. It uses
 // no cursor, because a cursor cannot pass a damaged page.
 func (in *inspection) readEntries(bucket *bolt.Bucket, from uint64) error {
-	var last uint64
-	lastErr := boltcheck.Guard(func() error {
-		key, _ := bucket.Cursor().Last()
-		last = keyIndex(key)
-		return nil
-	})
+	last, lastErr := lastIndexOf(bucket)
 	for index, gap := from, 0; gap < maxGap; index++ {
 		if in.badEntries == nil && index > last {
 			break
@@ -130,6 +129,24 @@ func (in *inspection) readEntries(bucket *bolt.Bucket, from uint64) error {
 	return lastErr
 }
 
+// lastIndexOf returns the last index of a log, and an error unless the checksum or the previous key confirms it.
+func lastIndexOf(bucket *bolt.Bucket) (last uint64, err error) {
+	err = boltcheck.Guard(func() error {
+		cursor := bucket.Cursor()
+		key, value := cursor.Last()
+		last = keyIndex(key)
+		_, err := decodeEntry(last, value)
+		if key == nil || err == nil {
+			return nil
+		}
+		if previous, _ := cursor.Prev(); keyIndex(previous) == last-1 {
+			return nil
+		}
+		return err
+	})
+	return last, err
+}
+
 // checkComplete returns errDamaged unless the snapshot and the log together have all that the replica ever had.
 func (in *inspection) checkComplete() error {
 	logPath := filepath.Join(in.dir, logFile)
@@ -144,7 +161,7 @@ func (in *inspection) checkComplete() error {
 	if in.applied() > in.end {
 		return classify(logPath, fmt.Errorf("it ends before the applied entry %d", in.applied()))
 	}
-	if len(in.entries) > 0 && keyIndex(in.stable[termKey]) < in.intactUpTo().term {
+	if len(in.entries) > 0 && keyIndex(in.stable[termKey]) < in.lastTerm() {
 		return classify(logPath, errors.New("its term is older than its last entry"))
 	}
 	return nil
@@ -160,16 +177,12 @@ func (in *inspection) skipped() uint64 {
 	return in.end - in.snapshots.last.index - uint64(len(in.entries))
 }
 
-// intactUpTo returns the position before the first unreadable entry.
-func (in *inspection) intactUpTo() position {
-	last := in.snapshots.last
-	for _, entry := range in.entries {
-		if entry.Index != last.index+1 {
-			break
-		}
-		last = position{entry.Term, entry.Index}
+// lastTerm returns the term of the last readable entry.
+func (in *inspection) lastTerm() uint64 {
+	if len(in.entries) == 0 {
+		return in.snapshots.last.term
 	}
-	return last
+	return in.entries[len(in.entries)-1].Term
 }
 
 // content returns the snapshot with all readable entries applied, committed or not.

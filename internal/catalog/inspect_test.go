@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+	bolt "go.etcd.io/bbolt"
 	"google.golang.org/protobuf/proto"
 
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
@@ -104,11 +105,11 @@ func TestARestoreTakesTheReadableEntriesOfTheNewestReplica(t *testing.T) {
 	}, func(t *testing.T, n *fakeNetwork, d fault) {
 		all := n.startServers(3)
 		damaged, stale := all[1], all[2]
-		stale.crash()
-		for range 8 {
-			must(t, all[0].set("before", strings.Repeat("x", os.Getpagesize()/4)))
-		}
 		all[0].fill()
+		stale.crash()
+		for range 10 {
+			all[0].mustPush("y")
+		}
 		all[0].crash()
 		damaged.crash()
 		d.strike(damaged)
@@ -117,14 +118,14 @@ func TestARestoreTakesTheReadableEntriesOfTheNewestReplica(t *testing.T) {
 		time.Sleep(10 * time.Second)
 
 		got := stale.restore(RestoreOptions{})
-		if got.Skipped < 1 || got.Skipped > 5 || !strings.Contains(got.Damage, logFile) {
+		if got.Skipped < 1 || got.Skipped > 12 || !strings.Contains(got.Damage, logFile) {
 			t.Errorf("Restore = %+v; want the damaged log, and at most one page of entries skipped", got)
 		}
 		if value := got.Content.Setting("rights"); value != nil {
 			t.Errorf("the damaged setting = %q; want none", value)
 		}
 		n.votersAre(time.Minute, 2)
-		n.reads("r", "t", "x")
+		n.reads("r", "t", "y")
 	})
 }
 
@@ -154,4 +155,54 @@ func TestAnIdentityThatCannotBeOpenedStopsTheNode(t *testing.T) {
 	if _, err := Open(cfg, Parts{}, slog.New(slog.DiscardHandler)); !errors.Is(err, syscall.ELOOP) {
 		t.Errorf("Open = %v; want %v", err, syscall.ELOOP)
 	}
+}
+
+func TestARestoreChangesNothingWhileTheEnvironmentFails(t *testing.T) {
+	bubble(t, 1, func(t *testing.T, n *fakeNetwork) {
+		a := n.startServers(1)[0]
+		a.fill()
+		backup := replacedPath(a.dir(), a.catalog.ID())
+		a.crash()
+		fault{identityFile, nil}.strike(a)
+		lock, err := bolt.Open(filepath.Join(a.dir(), logFile), 0, nil)
+		must(t, err)
+		a.start()
+		time.Sleep(10 * time.Second)
+		if _, err := a.catalog.Restore(t.Context(), RestoreOptions{}); !errors.Is(err, ErrUnreadableReplica) {
+			t.Errorf("Restore with a locked log = %v; want ErrUnreadableReplica", err)
+		}
+
+		must(t, errors.Join(lock.Close(), os.Mkdir(backup, 0o700)))
+		time.Sleep(time.Minute)
+		if _, err := a.catalog.Restore(t.Context(), RestoreOptions{}); err == nil || len(a.movedAside()) > 0 {
+			t.Errorf("Restore that cannot write = %v, and has moved %v; want only an error", err, a.movedAside())
+		}
+		must(t, os.Remove(backup))
+		a.restore(RestoreOptions{})
+		n.isFilled(a)
+	})
+}
+
+func TestAGapBelowTheSnapshotIsDroppedButAWrongLastKeyIsDamage(t *testing.T) {
+	bubble(t, 1, func(t *testing.T, n *fakeNetwork) {
+		a := n.startServers(1)[0]
+		a.fill()
+		r := a.catalog.local.current()
+		must(t, errors.Join(r.raft.Snapshot().Error(), a.set("last", "value")))
+		last := r.raft.LastIndex()
+		a.crash()
+		store := smallLog(t, filepath.Join(a.dir(), logFile))
+		must(t, errors.Join(store.DeleteRange(5, 5), store.SetUint64(appliedKey, 0), store.Close()))
+		if in, err := inspect(a.dir()); err != nil || in.badEntries == nil || in.damage != nil {
+			t.Errorf("inspect with a gap = %+v, %v; want only bad entries", in, err)
+		}
+		const checksumTag = 0x2d // the first byte after a key
+		lowerKey := func(content []byte) []byte {
+			return bytes.ReplaceAll(content, append(indexKey(last), checksumTag), append(indexKey(3), checksumTag))
+		}
+		fault{logFile, lowerKey}.strike(a)
+		if in, err := inspect(a.dir()); err != nil || in.damage == nil {
+			t.Errorf("inspect with a wrong last key = %+v, %v; want damage", in, err)
+		}
+	})
 }

@@ -12,6 +12,8 @@ import (
 	"slices"
 	"sync"
 	"time"
+
+	"github.com/pullonce/pullonce/internal/catalog/state"
 )
 
 // A localReplica owns this node's identity and its replica, if it has one, both on disk and in memory.
@@ -125,7 +127,9 @@ func (l *localReplica) start(ctx context.Context, id identity) (*replica, *failu
 		l.mu.Unlock()
 	}
 	if damage := cmp.Or(id.damage, in.damage); damage != nil {
-		return nil, &failure{damage, in.content().Written(), in.intactUpTo(), in.skipped()}
+		return nil, &failure{
+			err: damage, written: in.content().Written(), last: position{in.lastTerm(), in.end}, skipped: in.skipped(),
+		}
 	}
 	if err := l.dropCoveredDamage(ctx, in); err != nil {
 		return nil, &failure{err: err}
@@ -220,18 +224,35 @@ func (l *localReplica) setIdentity(id identity) error {
 }
 
 // keepBackup saves the content of a replica that is about to be replaced, in case the operator has made a mistake.
-func (l *localReplica) keepBackup(ctx context.Context, r *replica) error {
-	view := r.machine.View()
+func (l *localReplica) keepBackup(ctx context.Context, view state.View) error {
 	if !view.Written() {
 		return nil
 	}
-	path := replacedPath(l.cfg.Dir, r.catalog)
-	if err := writeBackup(path, view.BackupOf(r.catalog, nil)); err != nil {
+	catalog := l.identity().Catalog
+	path := replacedPath(l.cfg.Dir, catalog)
+	if err := writeBackup(path, view.BackupOf(catalog, nil)); err != nil {
 		return fmt.Errorf("back up the replaced catalog: %w", err)
 	}
 	l.log.LogAttrs(ctx, slog.LevelWarn, "catalog is replaced by an operator, its last state is kept in a backup",
 		slog.String("file", path))
 	return nil
+}
+
+// preserve keeps what this server has of a catalog that it is about to replace: a backup of all that is readable, and
+// the files of a failed replica. The backup comes first, so that a full disk changes nothing.
+func (l *localReplica) preserve(ctx context.Context) error {
+	if r := l.current(); r != nil {
+		return l.keepBackup(ctx, r.machine.View())
+	}
+	if l.failure() == nil {
+		return nil
+	}
+	if in, err := inspect(l.cfg.Dir); err == nil {
+		if err := l.keepBackup(ctx, in.content()); err != nil {
+			return err
+		}
+	}
+	return l.moveReplicaAside(ctx)
 }
 
 // moveReplicaAside keeps the files of a replica that cannot start, before a new one takes its place.

@@ -22,6 +22,8 @@ var (
 	// ErrSilentHolder means that the catalog may still work, with only this server cut off from it.
 	ErrSilentHolder = errors.New(
 		"has the catalog, but is unreachable from this server: check the network, or use --force")
+	// ErrUnreadableReplica means that a lock, a permission or the like hides a replica which may be the newest.
+	ErrUnreadableReplica = errors.New("cannot read its replica, which may be intact: see p2pctl status, or use --force")
 	// ErrNothingToRestore means that no reachable server has a catalog, so only a backup can help.
 	ErrNothingToRestore = errors.New(
 		"no reachable server has a catalog to restore from: specify a backup file, or use --empty")
@@ -49,8 +51,8 @@ type Restored struct {
 // every catalog that servers have or nodes remember. All nodes move to it, including those that return later, and each
 // server keeps a backup of its old replica.
 //
-// Nothing has changed if the error is ErrQuorum, ErrSilentHolder, ErrNothingToRestore, ErrSnapshotInvalid or, on an
-// agent, oci.ErrDenied.
+// Nothing has changed if the error is ErrQuorum, ErrSilentHolder, ErrUnreadableReplica, ErrNothingToRestore,
+// ErrSnapshotInvalid or, on an agent, oci.ErrDenied.
 func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, error) {
 	if !c.cfg.Server {
 		return Restored{}, errAgent
@@ -119,6 +121,11 @@ func (c *Catalog) contentFor(
 		content, err := state.ReadSnapshot(o.Backup)
 		return Restored{Source: "the backup", Content: content}, err
 	}
+	for node, reply := range replies {
+		if reply.GetProblem() != "" && reply.GetLast() == 0 && !o.Force {
+			return Restored{}, fmt.Errorf("server %s %w", c.members.nameOf(node), ErrUnreadableReplica)
+		}
+	}
 	newest := newestReplica(bestCatalog(c.sightings()), replies)
 	if o.SetAside || !newest.GetWritten() {
 		from, err := c.newestSetAside(ctx, slices.Sorted(maps.Keys(replies)))
@@ -143,23 +150,25 @@ func isSalvageable(reply *catalogpb.HelloReply) bool {
 	return reply.GetApplied() == 0 && reply.GetWritten()
 }
 
-// newestReplica returns the reply of the server with the most up-to-date log of the given catalog, or nil. With catalog
-// "", any catalog will do. A damaged log counts only up to its first gap.
+// newestReplica returns the reply of the server with the most up-to-date log of the given catalog, or nil. A damaged
+// replica wins only if it has more readable entries. If no replica runs, catalog is "", and any damaged one will do.
 func newestReplica(catalog string, replies map[string]*catalogpb.HelloReply) *catalogpb.HelloReply {
 	var newest *catalogpb.HelloReply
 	for _, reply := range replies {
-		isWanted := catalog == "" || reply.GetCatalog() == catalog
-		hasContent := reply.GetApplied() > 0 || isSalvageable(reply)
-		if !isWanted || !hasContent {
+		if reply.GetCatalog() != catalog || reply.GetApplied() == 0 {
 			continue
 		}
 		// This is the order of Raft's elections: a former leader may have a long log that was never committed.
-		order := cmp.Or(
-			cmp.Compare(reply.GetLastTerm(), newest.GetLastTerm()),
-			cmp.Compare(reply.GetLast(), newest.GetLast()),
-			cmp.Compare(reply.GetApplied(), newest.GetApplied()), // a running replica wins a tie
-		)
+		order := cmp.Or(cmp.Compare(reply.GetLastTerm(), newest.GetLastTerm()),
+			cmp.Compare(reply.GetLast(), newest.GetLast()))
 		if newest == nil || order > 0 {
+			newest = reply
+		}
+	}
+	for _, reply := range replies {
+		isWanted := catalog == "" || reply.GetCatalog() == catalog
+		hasMore := reply.GetLast()-reply.GetSkipped() > newest.GetLast()-newest.GetSkipped()
+		if isWanted && isSalvageable(reply) && hasMore && reply.GetLastTerm() >= newest.GetLastTerm() {
 			newest = reply
 		}
 	}

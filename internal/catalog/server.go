@@ -39,7 +39,7 @@ func (c *Catalog) hello() *catalogpb.HelloReply {
 	if failed := c.local.failure(); failed != nil {
 		reply.Raft, reply.Problem = id.Raft, strings.ToValidUTF8(failed.err.Error(), "?")
 		reply.Written, reply.Skipped = failed.written, failed.skipped
-		reply.LastTerm, reply.Last = failed.intactUpTo.term, failed.intactUpTo.index
+		reply.LastTerm, reply.Last = failed.last.term, failed.last.index
 		return reply
 	}
 	if r == nil {

@@ -376,8 +376,7 @@ type HelloReply struct {
 	Written  bool      `protobuf:"varint,14,opt,name=written,proto3" json:"written,omitempty"`                   // a user has written to the catalog
 	Replaced []string  `protobuf:"bytes,15,rep,name=replaced,proto3" json:"replaced,omitempty"`                  // catalogs that an operator has replaced by this one
 	Problem  string    `protobuf:"bytes,16,opt,name=problem,proto3" json:"problem,omitempty"`                    // why it cannot start, or write to its disk; empty: it can
-	// How many entries of a damaged replica are unreadable. Its applied is 0, and last is the entry before the first gap.
-	Skipped uint64 `protobuf:"varint,20,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	Skipped  uint64    `protobuf:"varint,20,opt,name=skipped,proto3" json:"skipped,omitempty"`                   // unreadable entries of a damaged replica, whose applied is 0
 	// A hash of this reply without the positions in the log. The server announces it in gossip too. 0: it does not.
 	Version       uint64 `protobuf:"fixed64,17,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
