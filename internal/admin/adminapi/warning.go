@@ -30,6 +30,7 @@ const (
 	WarnRing        = "ring"        // members use different rings, or gossip gets no UDP
 	WarnUpstream    = "upstream"    // requests to an upstream fail
 	WarnRestore     = "restore"     // hosts remember a catalog that no server has
+	WarnReplica     = "replica"     // a server's replica of the catalog cannot start
 	WarnCatalog     = "catalog"     // members cannot use the catalog, or it has a problem
 	WarnCopies      = "copies"      // hosted blobs have too few replicas
 	WarnAccess      = "access"      // every client may change hosted images

@@ -29,11 +29,13 @@ func (l *loader) readFile(path, fromEnvironment string) {
 	switch {
 	case errors.Is(err, os.ErrNotExist) && isDefault:
 	case err != nil:
-		l.problems.add(origin{kind: fromFile, name: path}, "", "cannot be read: "+err.Error())
+		l.problems.add(origin{kind: fromFile, name: path}, "", "cannot be read: "+err.Error()+fileAdvice)
 	default:
 		l.parseFile(path, raw)
 	}
 }
+
+const fileAdvice = "; correct the file, or restore it"
 
 // readLimited returns the content of a file of at most maxFileBytes.
 func readLimited(path string) ([]byte, error) {
@@ -87,7 +89,7 @@ func (l *loader) yamlError(at origin, err error) {
 	if bad, ok := errors.AsType[*yaml.LoadError](err); ok {
 		at.line, text = bad.Mark.Line, bad.Message
 	}
-	l.problems.add(at, "", "invalid YAML: "+strings.ReplaceAll(text, "\n", " "))
+	l.problems.add(at, "", "invalid YAML: "+strings.ReplaceAll(text, "\n", " ")+fileAdvice)
 }
 
 // section applies all keys in a YAML mapping to the settings, and reports each problem with its line. prefix is the

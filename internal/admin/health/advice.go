@@ -22,6 +22,7 @@ var warningKinds = [...]warningKind{
 		adminapi.WarnRestore,
 		"run `p2pctl catalog restore [FILE]` on a server, or start empty with `p2pctl catalog restore --empty`",
 	},
+	{adminapi.WarnReplica, "keep that server's files, and stop no other server"},
 	{adminapi.WarnVersion, "upgrade the older hosts, and skip no release"},
 	{adminapi.WarnQuorum, "start p2pd on these servers, or check the network between them and this host"},
 	{adminapi.WarnNetwork, "check this host's own network first, then the other hosts"},

@@ -102,10 +102,15 @@ func (s *assessment) checkCatalog() {
 // checkReplicas warns about each server whose replica cannot start, and reports whether there is one.
 func (s *assessment) checkReplicas() (hasFailed bool) {
 	for n := range s.statuses() {
-		if n.Catalog != nil && n.Catalog.State == adminapi.CatalogFailed {
-			s.warn(adminapi.WarnCatalog, "", n.Catalog.Trouble) // which names the server
-			hasFailed = true
+		if n.Catalog == nil || n.Catalog.State != adminapi.CatalogFailed {
+			continue
 		}
+		kind := adminapi.WarnReplica
+		if n.Store.IsFull() {
+			kind = adminapi.WarnCatalog // which ranks after its cause, the disk
+		}
+		s.warn(kind, "", n.Catalog.Trouble) // the text names the server
+		hasFailed = true
 	}
 	return hasFailed
 }

@@ -81,7 +81,8 @@ func (t *Trust) Joined() error {
 func (t *Trust) tokenAdvice() error {
 	if t.lacksServerToken() { // new tokens would make another farm
 		place := cmp.Or(t.cfg.TokenFile, "trust.token_file")
-		return fmt.Errorf("it was a server, and waits for its server token in %s", place)
+		return fmt.Errorf("it was a server, and waits for its server token in %s: "+
+			"put it back from another server", place)
 	}
 	if t.cfg.TokenFile == "" {
 		return errors.New("it has no token: set trust.token_file; p2pctl init makes the tokens of a new farm")

@@ -62,7 +62,9 @@ func (t *Trust) readTokenFile() token.Token {
 	}
 	var found token.Token
 	if len(bytes.TrimSpace(raw)) > 0 {
-		found, err = token.Parse(string(raw))
+		if found, err = token.Parse(string(raw)); err != nil {
+			err = fmt.Errorf("copy the token into %s again: %w", t.cfg.TokenFile, err)
+		}
 	} else if err == nil && t.token.IsServer() {
 		err = fmt.Errorf("%s has no token, and this server needs it at its next start", t.cfg.TokenFile)
 	}
