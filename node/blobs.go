@@ -9,6 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
 	"github.com/pullonce/pullonce/internal/cache/mirror"
 	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
@@ -74,4 +75,19 @@ func (n *Node) openMirror() {
 		Store: n.store, Upstreams: n.upstreams, Owners: n.tracker, Swarms: n.transfers, Joined: n.directory.joined,
 		HasEgress: n.cfg.Egress != EgressNo, MayFallBack: n.cfg.Tracker.UpstreamFallback, Metrics: n.metrics,
 	}, n.log)
+	if n.server {
+		n.copier = n.tracker.NewCopier(n.mirror.KeepCopy)
+		n.tasks = append(n.tasks, n.copyRecords)
+	}
+}
+
+// copyRecords runs the copier once this server knows the others.
+func (n *Node) copyRecords(ctx context.Context) error {
+	if err := chans.Wait(ctx, n.gossip.Joined()); err != nil {
+		return err
+	}
+	if err := n.directory.waitJoined(ctx); err != nil {
+		return err
+	}
+	return n.copier.Run(ctx)
 }

@@ -66,6 +66,7 @@ type Node struct {
 	tracker   *tracker.Tracker
 	transfers *transfer.Manager
 	mirror    *mirror.Mirror
+	copier    *tracker.Copier // nil on an agent
 	pulls     *recorder.Recorder
 	drainer   *drain.Drainer
 

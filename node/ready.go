@@ -7,9 +7,10 @@ import (
 )
 
 var (
-	errStarting = errors.New("the node is starting")
-	errNoPins   = errors.New("this node has not got the pins of its farm")
-	errAlone    = errors.New("this node has not joined its farm: no host in join responds")
+	errStarting  = errors.New("the node is starting")
+	errNoPins    = errors.New("this node has not got the pins of its farm")
+	errNoRecords = errors.New("this server is copying the cached tags of the others")
+	errAlone     = errors.New("this node has not joined its farm: no host in join responds")
 )
 
 // Ready implements adminserver.Backend. It returns nil when the node is in service. Because a tool that replaces hosts
@@ -33,6 +34,9 @@ func (o adminBackend) Ready() error {
 	}
 	if err := n.catalog.Ready(); err != nil {
 		return err
+	}
+	if !n.copier.Ready() {
+		return errNoRecords
 	}
 	return n.replicas.Ready()
 }

@@ -867,6 +867,155 @@ func (x *ManifestReply) GetBody() []byte {
 	return nil
 }
 
+type RecordsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Cursor        uint64                 `protobuf:"fixed64,1,opt,name=cursor,proto3" json:"cursor,omitempty"` // from the last reply; 0 requests everything, including the server's copies
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordsRequest) Reset() {
+	*x = RecordsRequest{}
+	mi := &file_proto_tracker_tracker_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordsRequest) ProtoMessage() {}
+
+func (x *RecordsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_tracker_tracker_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordsRequest.ProtoReflect.Descriptor instead.
+func (*RecordsRequest) Descriptor() ([]byte, []int) {
+	return file_proto_tracker_tracker_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *RecordsRequest) GetCursor() uint64 {
+	if x != nil {
+		return x.Cursor
+	}
+	return 0
+}
+
+type RecordsReply struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Records       []*Record              `protobuf:"bytes,1,rep,name=records,proto3" json:"records,omitempty"`
+	Cursor        uint64                 `protobuf:"fixed64,2,opt,name=cursor,proto3" json:"cursor,omitempty"` // only in the last page
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordsReply) Reset() {
+	*x = RecordsReply{}
+	mi := &file_proto_tracker_tracker_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordsReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordsReply) ProtoMessage() {}
+
+func (x *RecordsReply) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_tracker_tracker_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordsReply.ProtoReflect.Descriptor instead.
+func (*RecordsReply) Descriptor() ([]byte, []int) {
+	return file_proto_tracker_tracker_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *RecordsReply) GetRecords() []*Record {
+	if x != nil {
+		return x.Records
+	}
+	return nil
+}
+
+func (x *RecordsReply) GetCursor() uint64 {
+	if x != nil {
+		return x.Cursor
+	}
+	return 0
+}
+
+// Record is a stored response of an upstream. Its age counts back from the arrival of the RecordsRequest.
+type Record struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Query         *DocumentRequest       `protobuf:"bytes,1,opt,name=query,proto3" json:"query,omitempty"`
+	Response      *DocumentReply         `protobuf:"bytes,2,opt,name=response,proto3" json:"response,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Record) Reset() {
+	*x = Record{}
+	mi := &file_proto_tracker_tracker_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Record) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Record) ProtoMessage() {}
+
+func (x *Record) ProtoReflect() protoreflect.Message {
+	mi := &file_proto_tracker_tracker_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Record.ProtoReflect.Descriptor instead.
+func (*Record) Descriptor() ([]byte, []int) {
+	return file_proto_tracker_tracker_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *Record) GetQuery() *DocumentRequest {
+	if x != nil {
+		return x.Query
+	}
+	return nil
+}
+
+func (x *Record) GetResponse() *DocumentReply {
+	if x != nil {
+		return x.Response
+	}
+	return nil
+}
+
 var File_proto_tracker_tracker_proto protoreflect.FileDescriptor
 
 const file_proto_tracker_tracker_proto_rawDesc = "" +
@@ -953,13 +1102,22 @@ const file_proto_tracker_tracker_proto_rawDesc = "" +
 	"\x0fManifestRequest\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\"#\n" +
 	"\rManifestReply\x12\x12\n" +
-	"\x04body\x18\x01 \x01(\fR\x04body2\x90\x03\n" +
+	"\x04body\x18\x01 \x01(\fR\x04body\"(\n" +
+	"\x0eRecordsRequest\x12\x16\n" +
+	"\x06cursor\x18\x01 \x01(\x06R\x06cursor\"Z\n" +
+	"\fRecordsReply\x122\n" +
+	"\arecords\x18\x01 \x03(\v2\x18.pullonce.tracker.RecordR\arecords\x12\x16\n" +
+	"\x06cursor\x18\x02 \x01(\x06R\x06cursor\"~\n" +
+	"\x06Record\x127\n" +
+	"\x05query\x18\x01 \x01(\v2!.pullonce.tracker.DocumentRequestR\x05query\x12;\n" +
+	"\bresponse\x18\x02 \x01(\v2\x1f.pullonce.tracker.DocumentReplyR\bresponse2\xdf\x03\n" +
 	"\aTracker\x12H\n" +
 	"\x06Locate\x12\x1f.pullonce.tracker.LocateRequest\x1a\x1d.pullonce.tracker.LocateReply\x12N\n" +
 	"\bAnnounce\x12!.pullonce.tracker.AnnounceRequest\x1a\x1f.pullonce.tracker.AnnounceReply\x12K\n" +
 	"\aMayDrop\x12 .pullonce.tracker.MayDropRequest\x1a\x1e.pullonce.tracker.MayDropReply\x12N\n" +
 	"\bDocument\x12!.pullonce.tracker.DocumentRequest\x1a\x1f.pullonce.tracker.DocumentReply\x12N\n" +
-	"\bManifest\x12!.pullonce.tracker.ManifestRequest\x1a\x1f.pullonce.tracker.ManifestReplyB6Z4github.com/pullonce/pullonce/proto/tracker;trackerpbb\x06proto3"
+	"\bManifest\x12!.pullonce.tracker.ManifestRequest\x1a\x1f.pullonce.tracker.ManifestReply\x12M\n" +
+	"\aRecords\x12 .pullonce.tracker.RecordsRequest\x1a\x1e.pullonce.tracker.RecordsReply0\x01B6Z4github.com/pullonce/pullonce/proto/tracker;trackerpbb\x06proto3"
 
 var (
 	file_proto_tracker_tracker_proto_rawDescOnce sync.Once
@@ -974,7 +1132,7 @@ func file_proto_tracker_tracker_proto_rawDescGZIP() []byte {
 }
 
 var file_proto_tracker_tracker_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_proto_tracker_tracker_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_proto_tracker_tracker_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_proto_tracker_tracker_proto_goTypes = []any{
 	(DocumentRequest_Kind)(0), // 0: pullonce.tracker.DocumentRequest.Kind
 	(*LocateRequest)(nil),     // 1: pullonce.tracker.LocateRequest
@@ -987,26 +1145,34 @@ var file_proto_tracker_tracker_proto_goTypes = []any{
 	(*DocumentReply)(nil),     // 8: pullonce.tracker.DocumentReply
 	(*ManifestRequest)(nil),   // 9: pullonce.tracker.ManifestRequest
 	(*ManifestReply)(nil),     // 10: pullonce.tracker.ManifestReply
-	(*peers.Error)(nil),       // 11: pullonce.peers.Error
+	(*RecordsRequest)(nil),    // 11: pullonce.tracker.RecordsRequest
+	(*RecordsReply)(nil),      // 12: pullonce.tracker.RecordsReply
+	(*Record)(nil),            // 13: pullonce.tracker.Record
+	(*peers.Error)(nil),       // 14: pullonce.peers.Error
 }
 var file_proto_tracker_tracker_proto_depIdxs = []int32{
 	0,  // 0: pullonce.tracker.DocumentRequest.kind:type_name -> pullonce.tracker.DocumentRequest.Kind
-	11, // 1: pullonce.tracker.DocumentReply.error:type_name -> pullonce.peers.Error
-	1,  // 2: pullonce.tracker.Tracker.Locate:input_type -> pullonce.tracker.LocateRequest
-	3,  // 3: pullonce.tracker.Tracker.Announce:input_type -> pullonce.tracker.AnnounceRequest
-	5,  // 4: pullonce.tracker.Tracker.MayDrop:input_type -> pullonce.tracker.MayDropRequest
-	7,  // 5: pullonce.tracker.Tracker.Document:input_type -> pullonce.tracker.DocumentRequest
-	9,  // 6: pullonce.tracker.Tracker.Manifest:input_type -> pullonce.tracker.ManifestRequest
-	2,  // 7: pullonce.tracker.Tracker.Locate:output_type -> pullonce.tracker.LocateReply
-	4,  // 8: pullonce.tracker.Tracker.Announce:output_type -> pullonce.tracker.AnnounceReply
-	6,  // 9: pullonce.tracker.Tracker.MayDrop:output_type -> pullonce.tracker.MayDropReply
-	8,  // 10: pullonce.tracker.Tracker.Document:output_type -> pullonce.tracker.DocumentReply
-	10, // 11: pullonce.tracker.Tracker.Manifest:output_type -> pullonce.tracker.ManifestReply
-	7,  // [7:12] is the sub-list for method output_type
-	2,  // [2:7] is the sub-list for method input_type
-	2,  // [2:2] is the sub-list for extension type_name
-	2,  // [2:2] is the sub-list for extension extendee
-	0,  // [0:2] is the sub-list for field type_name
+	14, // 1: pullonce.tracker.DocumentReply.error:type_name -> pullonce.peers.Error
+	13, // 2: pullonce.tracker.RecordsReply.records:type_name -> pullonce.tracker.Record
+	7,  // 3: pullonce.tracker.Record.query:type_name -> pullonce.tracker.DocumentRequest
+	8,  // 4: pullonce.tracker.Record.response:type_name -> pullonce.tracker.DocumentReply
+	1,  // 5: pullonce.tracker.Tracker.Locate:input_type -> pullonce.tracker.LocateRequest
+	3,  // 6: pullonce.tracker.Tracker.Announce:input_type -> pullonce.tracker.AnnounceRequest
+	5,  // 7: pullonce.tracker.Tracker.MayDrop:input_type -> pullonce.tracker.MayDropRequest
+	7,  // 8: pullonce.tracker.Tracker.Document:input_type -> pullonce.tracker.DocumentRequest
+	9,  // 9: pullonce.tracker.Tracker.Manifest:input_type -> pullonce.tracker.ManifestRequest
+	11, // 10: pullonce.tracker.Tracker.Records:input_type -> pullonce.tracker.RecordsRequest
+	2,  // 11: pullonce.tracker.Tracker.Locate:output_type -> pullonce.tracker.LocateReply
+	4,  // 12: pullonce.tracker.Tracker.Announce:output_type -> pullonce.tracker.AnnounceReply
+	6,  // 13: pullonce.tracker.Tracker.MayDrop:output_type -> pullonce.tracker.MayDropReply
+	8,  // 14: pullonce.tracker.Tracker.Document:output_type -> pullonce.tracker.DocumentReply
+	10, // 15: pullonce.tracker.Tracker.Manifest:output_type -> pullonce.tracker.ManifestReply
+	12, // 16: pullonce.tracker.Tracker.Records:output_type -> pullonce.tracker.RecordsReply
+	11, // [11:17] is the sub-list for method output_type
+	5,  // [5:11] is the sub-list for method input_type
+	5,  // [5:5] is the sub-list for extension type_name
+	5,  // [5:5] is the sub-list for extension extendee
+	0,  // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_proto_tracker_tracker_proto_init() }
@@ -1020,7 +1186,7 @@ func file_proto_tracker_tracker_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_proto_tracker_tracker_proto_rawDesc), len(file_proto_tracker_tracker_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   10,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

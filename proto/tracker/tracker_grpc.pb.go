@@ -29,6 +29,7 @@ const (
 	Tracker_MayDrop_FullMethodName  = "/pullonce.tracker.Tracker/MayDrop"
 	Tracker_Document_FullMethodName = "/pullonce.tracker.Tracker/Document"
 	Tracker_Manifest_FullMethodName = "/pullonce.tracker.Tracker/Manifest"
+	Tracker_Records_FullMethodName  = "/pullonce.tracker.Tracker/Records"
 )
 
 // TrackerClient is the client API for Tracker service.
@@ -48,6 +49,9 @@ type TrackerClient interface {
 	Document(ctx context.Context, in *DocumentRequest, opts ...grpc.CallOption) (*DocumentReply, error)
 	// Manifest returns the bytes of a manifest on the node's disk. The status is NOT_FOUND when it has none.
 	Manifest(ctx context.Context, in *ManifestRequest, opts ...grpc.CallOption) (*ManifestReply, error)
+	// Records streams the tags and repository links that a server has stored since the caller's last call, in pages. It
+	// sends nothing if there are none. Only servers may call it.
+	Records(ctx context.Context, in *RecordsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RecordsReply], error)
 }
 
 type trackerClient struct {
@@ -108,6 +112,25 @@ func (c *trackerClient) Manifest(ctx context.Context, in *ManifestRequest, opts 
 	return out, nil
 }
 
+func (c *trackerClient) Records(ctx context.Context, in *RecordsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RecordsReply], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Tracker_ServiceDesc.Streams[0], Tracker_Records_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[RecordsRequest, RecordsReply]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Tracker_RecordsClient = grpc.ServerStreamingClient[RecordsReply]
+
 // TrackerServer is the server API for Tracker service.
 // All implementations must embed UnimplementedTrackerServer
 // for forward compatibility.
@@ -125,6 +148,9 @@ type TrackerServer interface {
 	Document(context.Context, *DocumentRequest) (*DocumentReply, error)
 	// Manifest returns the bytes of a manifest on the node's disk. The status is NOT_FOUND when it has none.
 	Manifest(context.Context, *ManifestRequest) (*ManifestReply, error)
+	// Records streams the tags and repository links that a server has stored since the caller's last call, in pages. It
+	// sends nothing if there are none. Only servers may call it.
+	Records(*RecordsRequest, grpc.ServerStreamingServer[RecordsReply]) error
 	mustEmbedUnimplementedTrackerServer()
 }
 
@@ -149,6 +175,9 @@ func (UnimplementedTrackerServer) Document(context.Context, *DocumentRequest) (*
 }
 func (UnimplementedTrackerServer) Manifest(context.Context, *ManifestRequest) (*ManifestReply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Manifest not implemented")
+}
+func (UnimplementedTrackerServer) Records(*RecordsRequest, grpc.ServerStreamingServer[RecordsReply]) error {
+	return status.Error(codes.Unimplemented, "method Records not implemented")
 }
 func (UnimplementedTrackerServer) mustEmbedUnimplementedTrackerServer() {}
 func (UnimplementedTrackerServer) testEmbeddedByValue()                 {}
@@ -261,6 +290,17 @@ func _Tracker_Manifest_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Tracker_Records_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(RecordsRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(TrackerServer).Records(m, &grpc.GenericServerStream[RecordsRequest, RecordsReply]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Tracker_RecordsServer = grpc.ServerStreamingServer[RecordsReply]
+
 // Tracker_ServiceDesc is the grpc.ServiceDesc for Tracker service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -289,6 +329,12 @@ var Tracker_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Tracker_Manifest_Handler,
 		},
 	},
-	Streams:  []grpc.StreamDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "Records",
+			Handler:       _Tracker_Records_Handler,
+			ServerStreams: true,
+		},
+	},
 	Metadata: "proto/tracker/tracker.proto",
 }

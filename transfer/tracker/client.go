@@ -13,7 +13,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/cache/farm/peers"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	"github.com/pullonce/pullonce/ring"
@@ -107,13 +106,7 @@ func (t *Tracker) isManifest(id string, d oci.Digest, raw []byte) bool {
 // QueryServers returns what the other servers have cached for q.
 func (t *Tracker) QueryServers(ctx context.Context, q Query) []Response {
 	q.CachedOnly = true
-	var servers []member.Member
-	for _, m := range t.parts.Members.Others() {
-		if t.IsServer(m.ID) && t.parts.Peers.StatusOf(m.ID) != peers.Silent {
-			servers = append(servers, m)
-		}
-	}
-	return queryAll(servers, func(m member.Member) (Response, error) {
+	return queryAll(t.liveServers(), func(m member.Member) (Response, error) {
 		var reply *trackerpb.DocumentReply
 		err := t.call(ctx, m, func(ctx context.Context, client trackerpb.TrackerClient) (err error) {
 			reply, err = client.Document(ctx, encodeQuery(q), grpc.MaxCallRecvMsgSize(maxDocument))

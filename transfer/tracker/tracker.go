@@ -122,6 +122,7 @@ func (t *Tracker) Run(ctx context.Context) error {
 
 // Documents handles the queries of other nodes about documents that this node owns or has cached.
 type Documents interface {
+	RecordSource
 	Document(ctx context.Context, q Query) (Response, error)
 }
 

@@ -95,6 +95,8 @@ type entryCache struct {
 	recent *lru.Cache[cacheKey, entry]
 	// Any client can cause tombstones, so they must not evict the entries that an outage needs.
 	tombstones *lru.Cache[cacheKey, entry]
+	copies     copyTable // each is newer than this node's own entry, because a write drops the copy
+	journal    journal
 }
 
 func newEntryCache(store *blobstore.Store, log *slog.Logger) *entryCache {
@@ -136,21 +138,68 @@ func (c *entryCache) getForOutage(k cacheKey) (entry, bool) {
 
 // get returns the entry for k from memory or from the store, however old it is, and false if there is none.
 func (c *entryCache) get(k cacheKey) (entry, bool) {
-	e, ok := c.recent.Get(k)
-	if ok {
+	if e, ok := c.copies.get(k); ok {
 		return e, true
 	}
-	raw, _, err := c.store.Record(k.record())
-	if err != nil || json.Unmarshal(raw, &e) != nil {
-		return c.tombstones.Get(k)
+	if e, ok := c.recent.Get(k); ok {
+		return e, true
 	}
-	if e.At.After(time.Now()) { // the clock was set back, and the entry must not stay fresh for that long
-		e.At, e.Expired = time.Now(), true
+	e, ok := c.stored(k)
+	if !ok {
+		return c.tombstones.Get(k)
 	}
 	if !k.isList() {
 		c.recent.SetIfAbsent(k, e)
 	}
 	return e, true
+}
+
+// stored returns this node's own entry for k from the store, without loading it into memory.
+func (c *entryCache) stored(k cacheKey) (e entry, ok bool) {
+	raw, _, err := c.store.Record(k.record())
+	if err != nil || json.Unmarshal(raw, &e) != nil {
+		return entry{}, false
+	}
+	if e.At.After(time.Now()) { // the clock was set back, and the entry must not stay fresh for that long
+		e.At, e.Expired = time.Now(), true
+	}
+	return e, true
+}
+
+// copiedOrStored is like stored, but prefers a copy.
+func (c *entryCache) copiedOrStored(k cacheKey) (entry, bool) {
+	if e, ok := c.copies.get(k); ok {
+		return e, true
+	}
+	return c.stored(k)
+}
+
+// storedKeys returns the keys of this node's own records of some kinds, which must not include lists.
+func (c *entryCache) storedKeys(kinds ...string) []cacheKey {
+	var keys []cacheKey
+	for _, kind := range kinds {
+		for _, key := range c.store.RecordKeys(kind) {
+			if k, ok := keyOfRecord(kind, key); ok {
+				keys = append(keys, k)
+			}
+		}
+	}
+	return keys
+}
+
+// setCopy keeps another server's entry for k if it is strictly newer than the known one. It ignores a mere repetition,
+// which would hide a fresh entry behind an expired one.
+func (c *entryCache) setCopy(k cacheKey, e entry) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	before, _ := c.get(k)
+	isSameLink := k.isRepoLink() && repeatsRepoLink(e, before)
+	if !e.At.After(before.At) || isEcho(e, before) || isSameLink {
+		return
+	}
+	e.Expired, e.Body = true, nil
+	c.copies.set(k, e)
+	c.tombstones.Remove(k)
 }
 
 // set caches e unless the cache has a newer entry for k. For a tag, it also ends the entries of other classes of
@@ -162,7 +211,9 @@ func (c *entryCache) set(k cacheKey, e entry) {
 		e.At = now
 	}
 	before, known := c.get(k)
-	if before.At.After(e.At) {
+	copied, hasCopy := c.copies.get(k)
+	replacesCopy := hasCopy && isEcho(copied, e)
+	if before.At.After(e.At) && !replacesCopy {
 		return
 	}
 	if k.isRepoLink() && repeatsRepoLink(e, before) {
@@ -185,9 +236,14 @@ func (c *entryCache) set(k cacheKey, e entry) {
 
 // repeatsRepoLink reports whether the repository link e adds nothing to the earlier one.
 func repeatsRepoLink(e, before entry) bool {
-	sameContent := e.MediaType == before.MediaType && e.Size == before.Size
-	sameAccess := e.Private == before.Private && e.Shared == before.Shared && e.Gone == before.Gone
-	return sameContent && sameAccess && !e.Expired && !before.Expired && e.At.Sub(before.At) < rewriteRepoLinkEvery
+	return e.agreesWith(before) && !e.Expired && !before.Expired && e.At.Sub(before.At) < rewriteRepoLinkEvery
+}
+
+// agreesWith reports whether two entries for one digest describe it alike, and give the same access to it.
+func (e entry) agreesWith(other entry) bool {
+	sameContent := e.MediaType == other.MediaType && e.Size == other.Size
+	sameAccess := e.Private == other.Private && e.Shared == other.Shared && e.Gone == other.Gone
+	return sameContent && sameAccess
 }
 
 // endOtherClasses applies the refusal of the tag k to the classes for which it holds too. Many registries respond with
@@ -243,6 +299,8 @@ func (c *entryCache) put(k cacheKey, e entry) {
 	if !k.isList() {
 		e.Body = nil
 		c.recent.Set(k, e)
+		c.copies.remove(k)
+		defer c.journal.add(k) // only when the store has it
 	}
 	kind, key := k.record()
 	raw, err := json.Marshal(e)
@@ -256,6 +314,7 @@ func (c *entryCache) put(k cacheKey, e entry) {
 }
 
 func (c *entryCache) remove(k cacheKey) {
+	c.copies.remove(k)
 	c.recent.Remove(k)
 	c.tombstones.Remove(k)
 	c.store.DropRecord(k.record())

@@ -19,6 +19,7 @@
 //	lookup.go      gets an entry from the cache (cache.go) or from a server; afterFailure says what each failure means
 //	resolve.go     the server's side, which queries the upstream; proof.go protects hosted and private content from it
 //	refusals.go    what is still served after the upstream has refused it
+//	copies.go      the entries that servers copy from each other, for an outage
 //	identities.go  chooses the credential for a request
 //
 // body.go and ranges.go send the bytes of a blob, and prefetch.go fetches layers before the client requests them.

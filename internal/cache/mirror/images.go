@@ -5,11 +5,11 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"strings"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/transfer"
+	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
 // Images reads and removes content for operators instead of clients. Nothing that it returns may reach a client.
@@ -238,22 +238,21 @@ func (c Images) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest
 	return index.Manifests, err
 }
 
-// Known returns the images that this node has cached, possibly with duplicates. It lists each cached tag with its
-// digest, even if the manifest is not on this node. It also lists each manifest on disk, once for each of its
+// Known returns the images that this node has cached, possibly with duplicates. It lists each cached or copied tag
+// with its digest, even if the manifest is not on this node. It also lists each manifest on disk, once for each of its
 // repositories. With forAll, it leaves out a tag whose cached digest may suit only one platform. It sends no request.
 func (c Images) Known(forAll bool) []oci.Image {
 	var names []oci.Image
-	for _, key := range c.m.store.RecordKeys(tagRecord) {
-		text, _, _ := strings.Cut(key, "\x00")
-		if name, err := oci.ParseImage(text); err == nil {
-			if d, _ := c.LastKnown(name.Repository, name.Tag, forAll); !d.IsZero() {
-				names = append(names, name.At(d))
-			}
-		}
-	}
-	for _, key := range c.m.store.RecordKeys(manifestRecord) {
-		if name, err := oci.ParseImage(key); err == nil && c.hasManifest(name) {
+	for _, k := range append(c.m.cache.storedKeys(tagRecord, manifestRecord), c.m.cache.copies.keys()...) {
+		name := oci.Image{Repository: k.repo, Tag: k.ref.Tag, Digest: k.ref.Digest}
+		if k.kind == tracker.GetManifest && c.hasManifest(name) {
 			names = append(names, name)
+		}
+		if k.kind != tracker.ResolveTag {
+			continue
+		}
+		if d, _ := c.LastKnown(name.Repository, name.Tag, forAll); !d.IsZero() {
+			names = append(names, name.At(d))
 		}
 	}
 	c.m.store.Each(func(d oci.Digest, _ int64) bool {

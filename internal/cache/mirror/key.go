@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/transfer/tracker"
@@ -102,6 +103,24 @@ func (k cacheKey) record() (kind, key string) {
 		return blobRecord, k.repo.String() + "@" + k.ref.Digest.String()
 	}
 	return listRecord, fmt.Sprintf("%d %s %s %d %q", k.kind, k.repo, k.ref, k.n, k.last)
+}
+
+// keyOfRecord is the inverse of record, for tags and repository links.
+func keyOfRecord(kind, key string) (cacheKey, bool) {
+	name, class, _ := strings.Cut(key, "\x00")
+	image, err := oci.ParseImage(name)
+	if err != nil {
+		return cacheKey{}, false
+	}
+	switch kind {
+	case manifestRecord:
+		return digestKey(image.Repository, image.Digest), true
+	case blobRecord:
+		return blobKey(image.Repository, image.Digest), true
+	}
+	k := manifestKey(image.Repository, oci.Reference{Tag: image.Tag}, nil)
+	k.class, err = strconv.Atoi(class)
+	return k, err == nil
 }
 
 // String returns a string that identifies k.

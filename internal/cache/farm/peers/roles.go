@@ -52,6 +52,7 @@ var rules = map[string]Rule{
 	"/pullonce.tracker.Tracker/MayDrop":  anyToAny,
 	"/pullonce.tracker.Tracker/Manifest": anyToAny,
 	"/pullonce.tracker.Tracker/Document": anyToServer,
+	"/pullonce.tracker.Tracker/Records":  serverToServer,
 
 	"/pullonce.transfer.Transfer/Register": anyToAny,
 	"/pullonce.transfer.Transfer/Exchange": anyToAny,

@@ -8,20 +8,27 @@ import (
 	"testing"
 	"time"
 
+	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 
-// The releases add up to twice the farm's space, and a host's running images fit into a third of its cache
-// (P1, P10, P15).
+// The releases add up to twice the agents' space, and a host's running images fit into a third of its cache. As with
+// the chart, the servers pull nothing (P1, P10, P13, P15).
 func TestSystemAnAgedFarmKeepsTheRunningImages(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const (
+			servers                          = 3
 			hosts, services, bases, releases = 6, 20, 3, 400
 			baseSize, topSize                = 300 * kB, 300 * kB
 			cacheSize                        = releases * topSize / 2 / hosts
 		)
-		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: hosts - 3, Change: cachesOf(cacheSize)})
+		configure := func(c *node.Config) {
+			cachesOf(cacheSize)(0, c)
+			testfarm.MirrorLogin(c)
+			share(t, c, testfarm.SecretRepo)
+		}
+		f := startMirrorFarm(t, testfarm.Options{Servers: servers, Agents: hosts}, configure).Farm
 		whenNew := idleTraffic(f)
 		engines := make([]layerStore, hosts)
 		for i := range engines {
@@ -31,7 +38,7 @@ func TestSystemAnAgedFarmKeepsTheRunningImages(t *testing.T) {
 			time.Sleep(5 * time.Second)
 			clear(engines[0]) // like a CI runner, it keeps nothing
 			for _, host := range []int{service % hosts, (service + 1) % hosts} {
-				testfarm.NoError(t, engines[host].pull(t.Context(), f.Nodes[host], r))
+				testfarm.NoError(t, engines[host].pull(t.Context(), f.Agents()[host], r))
 			}
 		}
 
@@ -39,7 +46,11 @@ func TestSystemAnAgedFarmKeepsTheRunningImages(t *testing.T) {
 		unique := int64(bases * baseSize)
 		for i := range releases {
 			service := i % services
-			r := putRelease(t, f, fmt.Sprint("team/service", service),
+			repo := fmt.Sprint("team/service", service)
+			if service == services-1 {
+				repo = testfarm.SecretRepo
+			}
+			r := putRelease(t, f, repo,
 				testfarm.RandomBytes(uint64(service%bases), baseSize), testfarm.RandomBytes(uint64(bases+i), topSize))
 			unique += r.blobs[0].Size + topSize
 			deploy(service, r)
@@ -50,8 +61,14 @@ func TestSystemAnAgedFarmKeepsTheRunningImages(t *testing.T) {
 			}
 			running[service] = r
 			if i%50 == 49 {
-				f.Nodes[i/50%hosts].Restart()
+				f.Nodes[i/50].Restart()
 				f.Settle()
+			}
+			if i == releases/2 {
+				old := f.Servers()[0]
+				f.Kill(old)
+				f.AwaitReady(f.Replace(old, f.AddHost(), configure))
+				time.Sleep(15 * time.Minute) // until the old server has left the ring
 			}
 		}
 		copies := float64(f.Hub.Stats().BlobBytes) / float64(unique)
@@ -64,7 +81,7 @@ func TestSystemAnAgedFarmKeepsTheRunningImages(t *testing.T) {
 		wantAsQuiet(t, f, whenNew)
 
 		f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
-		newcomer := f.AddAgent(nil)
+		newcomer := f.AddAgent(configure)
 		f.Settle()
 		for _, r := range running {
 			if err := (layerStore{}).pull(t.Context(), newcomer, r); err != nil {

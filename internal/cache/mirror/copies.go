@@ -1,0 +1,156 @@
+package mirror
+
+import (
+	"iter"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+const (
+	// maxCopies limits the entries of other servers in memory.
+	maxCopies = 100_000
+	// maxJournal limits the writes that a journal remembers.
+	maxJournal = 16_384
+	// echoWindow is how much the time of one upstream response can differ between servers, because of network delays.
+	echoWindow = time.Second
+)
+
+// RecordsSince implements tracker.RecordSource. For a cursor that is too old, or from before a restart, it returns all
+// of this server's own records.
+func (m *Mirror) RecordsSince(cursor uint64) (records iter.Seq[tracker.Record], next uint64) {
+	asked := time.Now()
+	keys, next, ok := m.cache.journal.since(cursor)
+	if !ok {
+		keys = m.cache.storedKeys(tagRecord, manifestRecord, blobRecord)
+	}
+	read := m.cache.stored
+	if cursor == 0 {
+		keys, read = append(keys, m.cache.copies.keys()...), m.cache.copiedOrStored
+	}
+	return func(yield func(tracker.Record) bool) {
+		for _, k := range keys {
+			e, ok := read(k)
+			if !ok || !m.isCopied(k) {
+				continue
+			}
+			response := e.forPeer()
+			response.Age = max(0, asked.Sub(e.At))
+			if !yield(tracker.Record{Query: k.query(), Response: response}) {
+				return
+			}
+		}
+	}, next
+}
+
+// KeepCopy keeps another server's record in memory, for an outage. Its age counts back from asked.
+func (m *Mirror) KeepCopy(r tracker.Record, asked time.Time) {
+	if k, err := keyOf(r.Query); err == nil && m.isCopied(k) {
+		m.cache.setCopy(k, entryFromPeer(r.Response, asked))
+	}
+}
+
+func (m *Mirror) isCopied(k cacheKey) bool { return !k.isList() && !m.cfg.IsHosted(k.repo) }
+
+// isEcho reports whether a and b are the same upstream response, as two servers have recorded it.
+func isEcho(a, b entry) bool {
+	return a.Digest == b.Digest && a.agreesWith(b) && a.At.Sub(b.At).Abs() < echoWindow
+}
+
+// A copyTable holds the entries that this server has copied from others. The zero value is empty.
+type copyTable struct {
+	mu      sync.Mutex
+	entries map[cacheKey]*entry
+}
+
+func (t *copyTable) get(k cacheKey) (entry, bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if e := t.entries[k]; e != nil {
+		return *e, true
+	}
+	return entry{}, false
+}
+
+func (t *copyTable) set(k cacheKey, e entry) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.entries == nil {
+		t.entries = map[cacheKey]*entry{}
+	}
+	t.entries[k] = &e
+	if len(t.entries) > maxCopies {
+		t.dropOldest(maxCopies / 10) // the margin avoids sorting for each new entry
+	}
+}
+
+// dropOldest drops the n entries with the oldest responses. The caller holds mu.
+func (t *copyTable) dropOldest(n int) {
+	times := make([]int64, 0, len(t.entries))
+	for _, e := range t.entries {
+		times = append(times, e.At.UnixNano())
+	}
+	slices.Sort(times)
+	limit := times[n-1]
+	for k, e := range t.entries {
+		if n > 0 && e.At.UnixNano() <= limit {
+			delete(t.entries, k)
+			n--
+		}
+	}
+}
+
+func (t *copyTable) remove(k cacheKey) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	delete(t.entries, k)
+}
+
+func (t *copyTable) keys() []cacheKey {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return slices.Collect(maps.Keys(t.entries))
+}
+
+// A journal lists the keys of a server's latest writes. It records nothing until another server first reads it.
+type journal struct {
+	mu    sync.Mutex
+	first uint64 // the cursor before keys[0]. It starts at random, so that no cursor of an earlier process matches
+	keys  []cacheKey
+}
+
+func (j *journal) add(k cacheKey) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	if j.first == 0 {
+		return
+	}
+	if len(j.keys) == maxJournal {
+		j.keys = j.keys[1:]
+		j.first++
+	}
+	j.keys = append(j.keys, k)
+}
+
+// since returns the distinct keys that were written after cursor, and the next cursor. ok is false if the journal does
+// not reach back to cursor.
+func (j *journal) since(cursor uint64) (keys []cacheKey, next uint64, ok bool) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	if j.first == 0 {
+		j.first = 1 + rand.Uint64N(1<<63)
+	}
+	next = j.first + uint64(len(j.keys))
+	if cursor < j.first || cursor > next {
+		return nil, next, false
+	}
+	distinct := map[cacheKey]bool{}
+	for _, k := range j.keys[cursor-j.first:] {
+		distinct[k] = true
+	}
+	return slices.Collect(maps.Keys(distinct)), next, true
+}

@@ -1,0 +1,185 @@
+package tracker
+
+import (
+	"context"
+	"errors"
+	"io"
+	"iter"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/cache/farm/peers"
+	"github.com/pullonce/pullonce/internal/support/sleep"
+	trackerpb "github.com/pullonce/pullonce/proto/tracker"
+)
+
+const (
+	copySources    = 4                // servers whose records a server copies
+	copyEvery      = 5 * time.Second  // between two rounds
+	firstCopyWait  = 10 * time.Second // after which a server is ready without its copies
+	firstCopyRetry = time.Second      // between two rounds until then
+	copyTimeout    = 5 * time.Minute  // of one call, which can carry tens of megabytes
+	recordsPerPage = 1000
+)
+
+// A Record is a tag or a repository link that a server has stored: a query and the upstream's response.
+type Record struct {
+	Query    Query
+	Response Response
+}
+
+// A RecordSource provides this server's records to the servers that copy them.
+type RecordSource interface {
+	// RecordsSince returns the records that were stored after a cursor, and the next cursor. Cursor 0 selects
+	// everything, including copies. Ages count back from the time of the call.
+	RecordsSince(cursor uint64) (records iter.Seq[Record], next uint64)
+}
+
+// Records streams this server's new records in pages. It sends no message if nothing has changed.
+func (s *service) Records(q *trackerpb.RecordsRequest, stream trackerpb.Tracker_RecordsServer) error {
+	records, next := s.documents.RecordsSince(q.GetCursor())
+	if next == q.GetCursor() {
+		return nil
+	}
+	send := func(page *trackerpb.RecordsReply) error {
+		_ = s.t.parts.Peers.Upload.Spend(int64(proto.Size(page)))
+		return stream.Send(page)
+	}
+	var page []*trackerpb.Record
+	for r := range records {
+		page = append(page, &trackerpb.Record{Query: encodeQuery(r.Query), Response: encodeResponse(r.Response)})
+		if len(page) < recordsPerPage {
+			continue
+		}
+		if err := send(&trackerpb.RecordsReply{Records: page}); err != nil {
+			return err
+		}
+		page = nil
+	}
+	return send(&trackerpb.RecordsReply{Records: page, Cursor: next})
+}
+
+// A Copier copies the records of other servers to this one, so that the farm can serve its images in an outage after
+// it has lost a server (ADR 46).
+type Copier struct {
+	t     *Tracker
+	keep  func(r Record, asked time.Time)
+	ready atomic.Bool
+
+	mu      sync.Mutex
+	cursors map[string]uint64 // by the id of the server
+}
+
+// NewCopier returns a Copier that passes each record to keep, with the time from which its age counts back. It calls
+// keep concurrently.
+func (t *Tracker) NewCopier(keep func(r Record, asked time.Time)) *Copier {
+	return &Copier{t: t, keep: keep, cursors: map[string]uint64{}}
+}
+
+// Ready reports whether Run has copied from all its sources once, or has tried for 10 s.
+func (c *Copier) Ready() bool { return c.ready.Load() }
+
+// Run copies records until ctx ends, and returns its error. Call it only on a server that knows the farm's members.
+func (c *Copier) Run(ctx context.Context) error {
+	defer time.AfterFunc(firstCopyWait, func() { c.ready.Store(true) }).Stop()
+	for {
+		sources := nextServers(c.t.liveServers(), c.t.cfg.Self.ID)
+		copied := queryAll(sources, func(m member.Member) (struct{}, error) { return struct{}{}, c.copyFrom(ctx, m) })
+		if len(copied) == len(sources) {
+			c.ready.Store(true)
+		}
+		c.forgetRemoved()
+		pause := copyEvery
+		if !c.Ready() {
+			pause = firstCopyRetry
+		}
+		if err := sleep.For(ctx, pause); err != nil {
+			return err
+		}
+	}
+}
+
+// liveServers returns the other servers that are alive and not known to be silent.
+func (t *Tracker) liveServers() []member.Member {
+	var servers []member.Member
+	for _, m := range t.parts.Members.Others() {
+		if t.IsServer(m.ID) && t.parts.Peers.StatusOf(m.ID) != peers.Silent {
+			servers = append(servers, m)
+		}
+	}
+	return servers
+}
+
+// nextServers returns the copySources servers whose ids follow self, wrapping around.
+func nextServers(servers []member.Member, self string) []member.Member {
+	byID := func(a, b member.Member) int { return strings.Compare(a.ID, b.ID) }
+	slices.SortFunc(servers, byID)
+	at, _ := slices.BinarySearchFunc(servers, member.Member{ID: self}, byID)
+	return slices.Concat(servers[at:], servers[:at])[:min(len(servers), copySources)]
+}
+
+func (c *Copier) forgetRemoved() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	maps.DeleteFunc(c.cursors, func(id string, _ uint64) bool {
+		_, isMember := c.t.parts.Members.Lookup(id)
+		return !isMember
+	})
+}
+
+// copyFrom copies the new records of one server. A server of a release without the call counts as having none.
+func (c *Copier) copyFrom(ctx context.Context, m member.Member) error {
+	ctx, cancel := context.WithTimeout(ctx, copyTimeout)
+	defer cancel()
+	err := c.t.parts.Peers.Watch(ctx, m, func(ctx context.Context) error { return c.receive(ctx, m) })
+	if errors.Is(err, io.EOF) || status.Code(err) == codes.Unimplemented {
+		return nil
+	}
+	c.t.log.Debug("cannot copy records", slog.String("peer", m.ID), slog.Any("error", err))
+	return err
+}
+
+// receive makes one call, and returns io.EOF after the last page.
+func (c *Copier) receive(ctx context.Context, m member.Member) error {
+	client, err := c.t.client(m)
+	if err != nil {
+		return err
+	}
+	c.mu.Lock()
+	cursor := c.cursors[m.ID]
+	c.mu.Unlock()
+	asked := time.Now() // before the request, so that a record never gets younger by being copied
+	stream, err := client.Records(ctx, &trackerpb.RecordsRequest{Cursor: cursor})
+	if err != nil {
+		return err
+	}
+	for {
+		page, err := stream.Recv()
+		if err != nil {
+			return err
+		}
+		_ = c.t.parts.Peers.Download.Spend(int64(proto.Size(page)))
+		for _, r := range page.GetRecords() {
+			query, queryErr := parseQuery(r.GetQuery())
+			response, responseErr := decodeResponse(m.Label(), r.GetResponse())
+			if queryErr == nil && responseErr == nil { // a later release may know other names
+				c.keep(Record{query, response}, asked)
+			}
+		}
+		if page.GetCursor() != 0 {
+			c.mu.Lock()
+			c.cursors[m.ID] = page.GetCursor()
+			c.mu.Unlock()
+		}
+	}
+}
