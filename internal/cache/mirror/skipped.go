@@ -27,14 +27,14 @@ const (
 
 // skippedLayers looks after the layers that an engine does not request because it already has them. An empty engine
 // needs them in an outage (P15), so they must stay in the cache, and be linked to the image's repository. All of this
-// runs in the background, and downloads nothing.
+// runs in the background, and downloads only small layers that need a proof.
 type skippedLayers struct {
 	names *resolver
 	work  sharedRequests
 
 	touched  *recent.Set[oci.Digest]     // manifests
 	linked   *recent.Set[cacheKey]       // manifests
-	unlinked *lru.Cache[cacheKey, error] // on a server: why a lookup has failed, or nil if it needs a proof
+	unlinked *lru.Cache[cacheKey, error] // on a server: why a lookup has failed, or nil if it lacks a proof
 }
 
 func newSkippedLayers(names *resolver) *skippedLayers {
@@ -143,7 +143,7 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 	return err
 }
 
-// resolve is the server's side of queryOwner. The response is empty if the link needs a proof. Every failure of the
+// resolve is the server's side of queryOwner. The response is empty if the link lacks a proof. Every failure of the
 // upstream is oci.ErrNotFound, so that no other server repeats the request.
 func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Response, error) {
 	return share(ctx, s.names.requests, "skipped "+k.String(), func(ctx context.Context) (tracker.Response, error) {
@@ -157,11 +157,20 @@ func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Respon
 		if err != nil {
 			err = fmt.Errorf("%w: %v", oci.ErrNotFound, err) //nolint:errorlint // the cause must have no effect
 		}
-		if err != nil || s.names.needsProof(ctx, k, e) {
+		if err != nil || !s.mayLink(ctx, k, e) {
 			s.unlinked.Set(k, err)
 			return tracker.Response{}, err
 		}
 		s.names.keep(k, e)
 		return e.forPeer(), nil
 	})
+}
+
+// mayLink reports whether the upstream's response e needs no proof, or has passed one. It proves only small layers,
+// because no client has requested the download.
+func (s *skippedLayers) mayLink(ctx context.Context, k cacheKey, e entry) bool {
+	if e.Size < 0 || e.Size >= minTellingSize {
+		return !s.names.needsProof(ctx, k, e)
+	}
+	return s.names.prove(ctx, k, rights{leavesNoRefusal: true}, e) == nil
 }

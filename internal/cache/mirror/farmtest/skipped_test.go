@@ -86,23 +86,58 @@ func TestAFailedLookupOfASkippedLayerHasNoConsequences(t *testing.T) {
 	}
 }
 
-// P6.
-func TestASkippedLayerThatNeedsAProofIsNeitherDownloadedNorLinked(t *testing.T) {
-	inMirrorFarm(t, func(m mirrorFarm) {
-		secret, next := []byte("secret"), []byte("next")
-		m.Want(http.StatusOK, "alice", m.PushBlob(string(secret)), m.Agent)
-		pullAll(m.T, putRelease(m.T, m.Farm, "team/a", next), m.Agent)
-		m.Hub.Reset()
-		pullSkipping(m.T, m.Farm, putRelease(m.T, m.Farm, "team/b", secret, next, []byte("top")), secret, next)
-		if got := testfarm.UpstreamBytes(m.Farm, testfarm.Sum256(secret)); got != 0 {
-			m.T.Errorf("the upstream sent %d bytes of a layer that nobody has requested; want none", got)
+// P15.
+func TestASmallSkippedLayerOfTwoSharedRepositoriesIsServedInAnOutage(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{
+			Servers: 1, Agents: 1,
+			Hub: hub.Config{
+				Users:   map[string]string{testfarm.FarmUser: "f-pass"},
+				Private: map[string][]string{"team/a": {testfarm.FarmUser}, "team/b": {testfarm.FarmUser}},
+			},
+			Change: func(_ int, c *node.Config) {
+				testfarm.MirrorLogin(c)
+				share(t, c, "team/*")
+			},
+		})
+		base := testfarm.RandomBytes(1, 2*kB)
+		pullAll(t, putRelease(t, f, "team/a", base), f.Nodes...)
+		f.Hub.Reset()
+		b := putRelease(t, f, "team/b", base, []byte("top"))
+		pullSkipping(t, f, b, base)
+		if got := testfarm.UpstreamBytes(f, testfarm.Sum256(base)); got != 2*kB {
+			t.Errorf("the upstream sent %d bytes of the skipped layer; want 2000, for one proof", got)
 		}
-		m.fail(http.StatusServiceUnavailable)
-		if m.Agent.Pull(m.T.Context(), "team/b", testfarm.Sum256(secret)) == nil {
-			m.T.Error("a private layer is readable through a repository that has not proven it")
-		}
-		testfarm.PullAt(m.T, "team/b", testfarm.Sum256(next), m.Agent)
+		f.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
+		pullAll(t, b, f.Nodes...)
 	})
+}
+
+// P6.
+func TestASkippedLayerWithoutItsProofIsNotLinked(t *testing.T) {
+	t.Parallel()
+	for name, fault := range map[string]hub.Fault{
+		"confirmed but not sent": {Method: http.MethodGet, Do: hub.Status, Status: http.StatusNotFound},
+		"wrong bytes":            {Method: http.MethodGet, Do: hub.FlipAt},
+		"unknown size":           {Do: hub.NoLength},
+		"too large for a proof":  {Method: http.MethodHead, Do: hub.WrongHeader, At: mib},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inMirrorFarm(t, func(m mirrorFarm) {
+				secret, next := []byte("secret"), []byte("next")
+				m.Want(http.StatusOK, "alice", m.PushBlob(string(secret)), m.Agent)
+				pullAll(m.T, putRelease(m.T, m.Farm, "team/a", next), m.Agent)
+				fault.Kind, fault.Ref = hub.Blob, testfarm.Sum256(secret).String()
+				m.Hub.MustFault(fault)
+				pullSkipping(m.T, m.Farm, putRelease(m.T, m.Farm, "team/b", secret, next, []byte("top")), secret, next)
+				m.fail(http.StatusServiceUnavailable)
+				if m.Agent.Pull(m.T.Context(), "team/b", testfarm.Sum256(secret)) == nil {
+					m.T.Error("a private layer is readable through a repository that has not proven it")
+				}
+				testfarm.PullAt(m.T, "team/b", testfarm.Sum256(next), m.Agent)
+			})
+		})
+	}
 }
 
 func TestThePullOfABaseLayerLooksUpNoLayerOfAnInspectedImage(t *testing.T) {
