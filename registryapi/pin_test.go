@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -47,6 +48,10 @@ func (onlyNode) QueryServers(context.Context, tracker.Query) []tracker.Response 
 
 func (onlyNode) FetchManifest(context.Context, oci.Digest, bool) ([]byte, bool) {
 	return nil, false
+}
+
+func (*endingPin) KeptDigest(oci.Repository, string) (oci.Digest, time.Time) {
+	return oci.Digest{}, time.Time{}
 }
 
 func (*endingPin) IsPinned(oci.Repository, oci.Digest) bool { return false }

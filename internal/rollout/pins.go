@@ -139,6 +139,16 @@ func (p *Pins) Keeps(repo oci.Repository, d oci.Digest) bool {
 	return slices.ContainsFunc(kept, func(i oci.Image) bool { return i.Repository == repo && p.isPartOf(i.Digest, d) })
 }
 
+// KeptDigest returns the digest at which a tag is kept warm, and since when. It implements mirror.Pins.
+func (p *Pins) KeptDigest(repo oci.Repository, tag string) (d oci.Digest, since time.Time) {
+	for _, w := range p.follower.latest().plan.WarmupJobs {
+		if w.Kept && w.Image.Repository == repo && w.Image.Tag == tag {
+			return w.Image.Digest, w.Since
+		}
+	}
+	return oci.Digest{}, time.Time{}
+}
+
 // IsPinned reports whether d belongs to an image at which a tag of repo is pinned. It implements mirror.Pins.
 func (p *Pins) IsPinned(repo oci.Repository, d oci.Digest) bool {
 	return slices.ContainsFunc(p.KnownPins(), func(pin imageapi.Pin) bool {

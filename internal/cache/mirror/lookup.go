@@ -253,6 +253,9 @@ func (n *resolver) keep(k cacheKey, e entry) {
 // lastKnown returns the newest entry for k that this node or a server has, if it may be served in an outage (P15).
 func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r rights) (entry, bool) {
 	e, ok := n.latest(ctx, k, r)
+	if kept, isNewer := n.keptAfter(ctx, k, r, e.At); isNewer {
+		e, ok = kept, true
+	}
 	if ok && k.kind == tracker.GetManifest {
 		e.Body, ok = n.findManifest(ctx, e.Digest, true)
 	}
@@ -260,6 +263,22 @@ func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r rights) (entry, 
 		ok = !n.wasForbidden(ctx, digestKey(k.repo, e.Digest))
 	}
 	return e, ok
+}
+
+// keptAfter returns an entry for the digest at which the tag k is kept warm, if that began after t and the client may
+// read and accepts the manifest. A kept tag moves without a client's request, so its cached entry can name an evicted
+// image.
+func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r rights, t time.Time) (entry, bool) {
+	if k.kind != tracker.ResolveTag {
+		return entry{}, false
+	}
+	d, since := n.policy.KeptDigest(k.repo, k.ref.Tag)
+	if !since.After(t) {
+		return entry{}, false
+	}
+	e, mayRead := n.latest(ctx, digestKey(k.repo, d), r)
+	e.At = since
+	return e, mayRead && k.accepts(e.MediaType)
 }
 
 // markStale caches and returns the last known entry e as one that could not be refreshed because of cause.
@@ -276,7 +295,7 @@ func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
 	return e
 }
 
-// latest returns the newest entry for k that this node or a server has, if r permits it.
+// latest returns the newest entry for k that this node or a server has, and whether it exists and r permits it.
 func (n *resolver) latest(ctx context.Context, k cacheKey, r rights) (entry, bool) {
 	e, ok := n.cache.latest(k, r, cachedOnServers(ctx, n.owners, k))
 	if ok && k.kind == tracker.ResolveTag && e.MediaType == "" && !e.Gone {

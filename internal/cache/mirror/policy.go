@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net"
+	"time"
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
 )
@@ -21,6 +22,8 @@ type Pins interface {
 	Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool)
 	// Keeps reports whether d belongs to a pinned, running or warm image of repo that this node keeps.
 	Keeps(repo oci.Repository, d oci.Digest) bool
+	// KeptDigest returns the digest at which a tag is kept warm, and since when. Both are zero if it is not kept.
+	KeptDigest(repo oci.Repository, tag string) (d oci.Digest, since time.Time)
 	// IsPinned reports whether d belongs to an image at which a tag of repo is pinned.
 	IsPinned(repo oci.Repository, d oci.Digest) bool
 	// PullFailed reports that a client did not get a manifest or a blob.
@@ -47,6 +50,10 @@ type emptyPolicy struct{}
 
 func (emptyPolicy) Pinned(context.Context, oci.Repository, string) (oci.Digest, bool) {
 	return oci.Digest{}, false
+}
+
+func (emptyPolicy) KeptDigest(oci.Repository, string) (oci.Digest, time.Time) {
+	return oci.Digest{}, time.Time{}
 }
 func (emptyPolicy) Keeps(oci.Repository, oci.Digest) bool                 { return false }
 func (emptyPolicy) IsPinned(oci.Repository, oci.Digest) bool              { return false }
