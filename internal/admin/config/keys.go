@@ -277,7 +277,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Path: "cache.floor", field: shareField(&s.cacheFloor),
 			Help: mayChange +
 				"Size that the cache may keep even when less than `cache.min_free` is free, as long as 10% of the " +
-				"disk is free. 0: layers then pass through without being cached.",
+				"disk is free. Warm and pinned images do not count against it. " +
+				"0: layers then pass through without being cached.",
 		},
 
 		{

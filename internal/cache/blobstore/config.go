@@ -19,7 +19,7 @@ type Config struct {
 	MaxBytes      int64   // bytes of cached blobs, whole and partial; arriving blobs may exceed it; 0: no limit
 	MaxHosted     int64   // bytes of hosted blobs and uploads; 0: no limit
 	MinFreeBytes  int64   // free bytes of the file system below which no blob is cached; 0: none
-	Floor         int64   // bytes of cached blobs that may stay below MinFreeBytes
+	Floor         int64   // bytes of cached blobs that may stay below MinFreeBytes, besides those of Store.Keep
 	MinFreeFloor  int64   // free bytes of the file system below which Floor has no effect
 	MinFreeHosted int64   // free bytes of the file system below which pushes are rejected; 0: none
 	HighMark      float64 // share of MaxBytes at which eviction starts; default 0.95

@@ -39,7 +39,7 @@ type Config struct {
 	MinFreeCached, MinFreeHosted int64   // free bytes to leave on the file system
 	HighMark, LowMark            float64 // shares of MaxCached at which Evict starts and stops
 	// Floor is the size that the cache may keep although less than MinFreeCached is free, as long
-	// as MinFreeFloor is free.
+	// as MinFreeFloor is free. Blobs that Keep protects do not count against it.
 	Floor, MinFreeFloor int64
 
 	Free     func() (int64, error)                            // bytes that the file system has left
@@ -133,7 +133,23 @@ func (s *Space) overDisk(share float64) int64 {
 		return over
 	}
 	aboveFloor := u.Cached + s.cached.Load() + s.oversize.Load() - int64(share*float64(s.cfg.Floor))
+	if over > 0 && aboveFloor > 0 { // keptBytes visits every blob
+		aboveFloor -= s.keptBytes()
+	}
 	return max(min(over, aboveFloor), missing(s.cfg.MinFreeFloor))
+}
+
+// keptBytes returns the size of the cached blobs that only Keep protects from eviction. Keep may also name blobs that
+// are absent, hosted or hard-linked, which are not part of Usage.Cached.
+func (s *Space) keptBytes() (bytes int64) {
+	for _, pool := range s.pools {
+		for _, c := range pool.Candidates() {
+			if s.isKept(c.Digest) {
+				bytes += c.Size
+			}
+		}
+	}
+	return bytes
 }
 
 // shortage returns the number of bytes that must be freed so that minFree bytes stay free after all promised and

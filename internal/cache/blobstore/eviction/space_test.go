@@ -225,6 +225,30 @@ func TestASmallCacheStaysOnAFullDisk(t *testing.T) {
 	}
 }
 
+func TestKeptBlobsInTheCacheDoNotCountAgainstTheFloor(t *testing.T) {
+	free := int64(500)
+	s := newSpace(blobs{"kept": {Size: 90}}, func(c *eviction.Config) {
+		c.MaxCached, c.MinFreeCached, c.Floor, c.MinFreeFloor = 0, 1000, 80, 100
+		c.Free = func() (int64, error) { return free, nil }
+	})
+	s.Keep(map[oci.Digest]int64{digest("kept"): 90, digest("absent"): 50})
+	release, err := s.Reserve(80, oci.Digest{})
+	if err != nil {
+		t.Errorf("Reserve of the whole floor = %v; want nil", err)
+	}
+	release()
+	if _, err := s.Reserve(81, oci.Digest{}); err == nil {
+		t.Error("Reserve of more than the floor = nil; want an error")
+	}
+	if got := s.Capacity(); got != 80 {
+		t.Errorf("Capacity = %d; want 80", got)
+	}
+	free = 100
+	if _, err := s.Reserve(1, oci.Digest{}); err == nil {
+		t.Error("Reserve that leaves less than MinFreeFloor free = nil; want an error")
+	}
+}
+
 func TestABlobLargerThanTheCacheIsStoredWhileItArrivesAndEvictsNoOther(t *testing.T) {
 	b := blobs{"old": {Size: 40, LastUse: 1}}
 	s := newSpace(b, nil)
