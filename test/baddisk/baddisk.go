@@ -3,6 +3,7 @@
 package baddisk
 
 import (
+	"cmp"
 	"os"
 	"path/filepath"
 	"sync"
@@ -25,6 +26,7 @@ type Disk struct {
 	busyUntil time.Time
 	syncTime  time.Duration
 	readTime  time.Duration
+	free      int64 // see SetFree; 0 for the default
 	isFull    bool
 	unsynced  map[string][]extent // by path
 }
@@ -112,7 +114,14 @@ func (d *Disk) Free(string) (int64, error) {
 	if d.isFull {
 		return 0, nil
 	}
-	return Size / 5 * 4, nil
+	return cmp.Or(d.free, Size/5*4), nil
+}
+
+// SetFree changes the free space that the disk reports. Writes do not reduce it.
+func (d *Disk) SetFree(bytes int64) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.free = bytes
 }
 
 // ReadAt implements disk.Syscalls.

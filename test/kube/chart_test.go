@@ -30,7 +30,7 @@ func TestAllValuesRenderTheSameEachTime(t *testing.T) {
 		"--upstreams=docker.io,ghcr.io,pullonce-registry.pullonce.svc\n", "--builtin-upstreams=quay.io,gcr.io\n",
 		"--mirror=127.0.0.1:6000", "expect: 1", "listen: '[::]:5091'",
 		"cert_file: /etc/p2pd/tls/tls.crt", `storageClassName: "fast"`, "kind: PodMonitor", "alert: PullonceNodeDown",
-		"- nginx:1\n", "floor: 0",
+		"- nginx:1\n", "floor: 3%",
 	} {
 		if !strings.Contains(first, want) {
 			t.Errorf("the manifests lack %q", want)

@@ -19,9 +19,10 @@ imagePullSecrets: []
 
 # Keys of p2pd.yaml for all pods, see docs/configuration.md. They override what the chart derives from other values.
 config:
-  # The kubelet evicts pods when less than 15% of the disk is free, so the cache gives up all its space before that.
+  # The kubelet lets the disk fill to 85%. The cache then still keeps 3% of it, or 6% beside a server, so pods can be
+  # evicted that much earlier. floor: 0 avoids that, but leaves no cache on a disk that is more than 80% full.
   cache:
-    floor: 0
+    floor: 3%
   gossip:
     forget_after: 15m
   # The well-known registries need no entry here: see builtin_upstreams.
