@@ -51,6 +51,7 @@ func TestANewerRecordOfATagWinsOverItsKeptDigest(t *testing.T) {
 		newer := m.Push("latest", "newer")
 		m.wantLatest(newer, "", m.Server)
 		m.fail(http.StatusServiceUnavailable)
+		time.Sleep(testfarm.MirrorTagTTL)
 		m.wantLatest(newer, "", m.Agent)
 	})
 }
