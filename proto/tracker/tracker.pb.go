@@ -535,7 +535,7 @@ type DocumentRequest struct {
 	Anonymous  bool                   `protobuf:"varint,10,opt,name=anonymous,proto3" json:"anonymous,omitempty"`                    // accept only a response that any client may see
 	// The server only tries the token; private in the reply says that it allows pulls from the repository.
 	CheckToken bool `protobuf:"varint,11,opt,name=check_token,json=checkToken,proto3" json:"check_token,omitempty"`
-	// With KIND_STAT_BLOB: no client waits for the blob. The reply has no digest if only a download could confirm it.
+	// With KIND_STAT_BLOB: no client waits for the blob. The reply has no digest if the link lacks its proof.
 	Background    bool `protobuf:"varint,12,opt,name=background,proto3" json:"background,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -22,7 +22,7 @@ type Query struct {
 	// repository.
 	CheckToken bool
 	CachedOnly bool // the server responds from its own cache, regardless of age
-	// StatBlob: no client waits for the blob. The response has no Digest if only a download could confirm it.
+	// StatBlob: no client waits for the blob. The response has no Digest if the link lacks its proof.
 	Background bool
 
 	// Patience is how long QueryOwner waits for the owner before it queries the next server too. 0 means for as long as
