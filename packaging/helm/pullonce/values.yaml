@@ -21,6 +21,7 @@ imagePullSecrets: []
 config:
   # The kubelet lets the disk fill to 85%. The cache then still keeps 3% of it, or 6% beside a server, so pods can be
   # evicted that much earlier. floor: 0 avoids that, but leaves no cache on a disk that is more than 80% full.
+  # Warm and pinned images come on top.
   cache:
     floor: 3%
   gossip:
