@@ -65,6 +65,11 @@ func goneEntry(why goneReason, at time.Time) entry {
 func (e entry) isRefusedWithoutLogin() bool { return e.Gone && !e.Private }
 func (e entry) isGoneForLogins() bool       { return e.Gone && e.Private }
 
+// isFromWarm reports whether ExpireTag has set the entry e for k, without querying the upstream.
+func isFromWarm(k cacheKey, e entry) bool {
+	return k.kind == tracker.ResolveTag && e.MediaType == "" && !e.Gone
+}
+
 // isStale reports whether e is only the last known entry, because it could not be refreshed.
 func (e entry) isStale() bool { return !e.retryAt.IsZero() }
 
@@ -133,6 +138,9 @@ func (c *entryCache) getForOutage(k cacheKey) (entry, bool) {
 			e = other
 		}
 	}
+	if e.Gone { // it holds for clients that accept fewer types too
+		return e, true
+	}
 	return e, e.MediaType != "" && k.accepts(e.MediaType)
 }
 
@@ -187,14 +195,11 @@ func (c *entryCache) storedKeys(kinds ...string) []cacheKey {
 	return keys
 }
 
-// setCopy keeps another server's entry for k if it is strictly newer than the known one. It ignores a mere repetition,
-// which would hide a fresh entry behind an expired one.
+// setCopy keeps another server's entry for k if it supersedes the known one.
 func (c *entryCache) setCopy(k cacheKey, e entry) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	before, _ := c.get(k)
-	isSameLink := k.isRepoLink() && repeatsRepoLink(e, before)
-	if !e.At.After(before.At) || isEcho(e, before) || isSameLink {
+	if known, _ := c.get(k); !supersedes(k, e, known) {
 		return
 	}
 	e.Expired, e.Body = true, nil

@@ -56,6 +56,20 @@ func (m *Mirror) KeepCopy(r tracker.Record, asked time.Time) {
 
 func (m *Mirror) isCopied(k cacheKey) bool { return !k.isList() && !m.cfg.IsHosted(k.repo) }
 
+// supersedes reports whether a copy for k is strictly newer than the known entry, and adds something to it. A mere
+// repetition would hide a fresh entry behind an expired one, and so cause a request to the upstream.
+func supersedes(k cacheKey, copied, known entry) bool {
+	if !copied.At.After(known.At) || isEcho(copied, known) {
+		return false
+	}
+	needsLogin := known.Private && !known.Shared && !isFromWarm(k, known)
+	if needsLogin && copied.isRefusedWithoutLogin() {
+		return false
+	}
+	isFreshLink := k.isRepoLink() && !known.Gone && !known.Expired && time.Since(known.At) < publicTTL
+	return !isFreshLink || !copied.agreesWith(known)
+}
+
 // isEcho reports whether a and b are the same upstream response, as two servers have recorded it.
 func isEcho(a, b entry) bool {
 	return a.Digest == b.Digest && a.agreesWith(b) && a.At.Sub(b.At).Abs() < echoWindow

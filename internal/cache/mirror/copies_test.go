@@ -98,3 +98,15 @@ func TestAFullTableDropsTheOldestCopies(t *testing.T) {
 			size, hasNewest, hasOldest)
 	}
 }
+
+// P16, P17.
+func TestACopyThatAddsNothingHidesNoEntry(t *testing.T) {
+	tag, private := tagKey("latest"), entryOf("1", time.Minute)
+	private.Private, private.MediaType = true, oci.MediaTypeOCIManifest
+	if supersedes(tag, goneEntry(refusedWithoutLogin, time.Now()), private) {
+		t.Error("the refusal of an anonymous client hides a private tag")
+	}
+	if supersedes(digestKey(tag.repo, private.Digest), entryOf("1", 0), entryOf("1", 30*time.Minute)) {
+		t.Error("an equal repository link hides a fresh one")
+	}
+}

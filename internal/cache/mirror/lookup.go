@@ -298,8 +298,7 @@ func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
 // latest returns the newest entry for k that this node or a server has, and whether it exists and r permits it.
 func (n *resolver) latest(ctx context.Context, k cacheKey, r rights) (entry, bool) {
 	e, ok := n.cache.latest(k, r, cachedOnServers(ctx, n.owners, k))
-	if ok && k.kind == tracker.ResolveTag && e.MediaType == "" && !e.Gone {
-		// ExpireTag has set this digest without querying the upstream. The tag inherits its manifest's flags.
+	if ok && isFromWarm(k, e) { // the tag inherits its manifest's flags
 		if repoLink, ok := n.latest(ctx, digestKey(k.repo, e.Digest), r); ok {
 			e.Private, e.Shared = repoLink.Private, repoLink.Shared
 		}

@@ -117,8 +117,7 @@ func (n *resolver) isWithdrawn(ctx context.Context, manifest cacheKey) bool {
 // lastOpen returns the newest entry for k that any server knows, if every client could read it.
 func (n *resolver) lastOpen(ctx context.Context, k cacheKey) (entry, bool) {
 	own, known := n.cache.get(k)
-	isFromWarm := k.kind == tracker.ResolveTag && own.MediaType == "" && !own.Gone // see latest
-	if known && !isFromWarm && !n.permits(withoutCredentials, k.repo, own) {
+	if known && !isFromWarm(k, own) && !n.permits(withoutCredentials, k.repo, own) {
 		return entry{}, false
 	}
 	return n.latest(ctx, k, withoutCredentials)

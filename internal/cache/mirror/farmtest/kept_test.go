@@ -66,6 +66,11 @@ func TestAKeptTagThatWasRefusedStaysClosedInAnOutage(t *testing.T) {
 		m.fail(http.StatusServiceUnavailable)
 		time.Sleep(testfarm.MirrorTagTTL)
 		m.wantClosed(testfarm.MirrorTag, m.Nodes...)
+		const tag = testfarm.SecretRepo + "/" + testfarm.MirrorTag
+		r := m.Agent.Ask(m.T.Context(), http.MethodGet, tag, "Accept", oci.MediaTypeOCIManifest)
+		if r.Status < http.StatusBadRequest {
+			m.T.Errorf("GET by a client that accepts fewer types = %d; want an error status", r.Status)
+		}
 	})
 }
 
