@@ -44,12 +44,13 @@ func measureRolling(ctx context.Context, b *bench, r *result) error {
 			return err
 		}
 		var seconds []float64
-		var received, lacked float64
+		var received, lacked, slowest float64
 		for i := 1; i < siteHosts; i++ {
 			warm, err := s.pullAlone(ctx, i)
 			if err != nil {
 				return err
 			}
+			slowest = max(slowest, warm.seconds)
 			received += warm.receivedBytes
 			lacked += warm.lackedBytes
 			if s.isAllLayers(warm.lackedBytes) {
@@ -64,6 +65,7 @@ func measureRolling(ctx context.Context, b *bench, r *result) error {
 		r.add(what+": the first host (cold)", "s", cold.seconds).compare(atLinkRate, bound)
 		r.add("… bytes that it received ÷ bytes that it lacked", "%", 100*cold.receivedBytes/cold.lackedBytes)
 		r.add(what+": later hosts (warm)", "s", median(seconds)).compare(atLinkRate, bound)
+		r.add("… the slowest of them", "s", slowest)
 		r.add("… bytes that they received ÷ bytes that they lacked", "%", 100*received/lacked)
 		return nil
 	})

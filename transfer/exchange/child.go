@@ -43,6 +43,10 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ 
 	n.registrations = append(n.registrations, c.Replies)
 	// A node with a download limit gets no scatters, because only requests let it choose when bytes arrive.
 	takesScatters := x.neighbours.isNear(n) && q.GetDownloadLimit() == 0
+	isFetchingElsewhere := q.GetList() != nil && q.GetNeighbours() > 0
+	if isFetchingElsewhere && x.fetcher.Bitmap().Full() {
+		takesScatters = false // a further holder would send the pieces that it is requesting from others
+	}
 	have := piecesOf(q, x.List)
 	if x.isImpaired(n.node.ID) {
 		takesScatters, have = false, nil // others need its pieces from here

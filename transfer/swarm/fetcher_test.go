@@ -144,6 +144,17 @@ func TestABusyPeerIsLeftAloneForAsLongAsItSays(t *testing.T) {
 	}
 }
 
+func TestAPieceFromABusyPeerEndsItsPause(t *testing.T) {
+	f := fetcher(2)
+	f.AddPeer(1, swarm.PeerInfo{}, bitmap(2, 0, 1))
+	f.Next(0, 2)
+	f.Busy(1, 1, ms, time.Second)
+	f.Received(1, 0, 43*ms)
+	if got := f.Next(43*ms, 2); len(got) != 1 {
+		t.Errorf("Next = %v; want the refused request again", got)
+	}
+}
+
 func TestOverduePieceIsAskedTwiceAndTheSlowerAnswerCancelled(t *testing.T) {
 	f := swarm.NewFetcher(swarm.Default(20), nil, seeded(1))
 	f.AddPeer(1, swarm.PeerInfo{}, piece.FullBitmap(20))

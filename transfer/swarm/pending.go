@@ -90,7 +90,7 @@ func (f *Fetcher) cancelPending(i int) {
 
 // recordTime adds the duration of the request pd to the average times of its neighbour and of all neighbours. slot is
 // the neighbour from which the piece has arrived. If pd went to another one, its duration is a lower bound, because
-// that one has not responded yet. If the neighbour of pd has sent the piece, its earlier refusals and stalls are
+// that one has not responded yet. If the neighbour of pd has sent the piece, its pause, refusals and stalls are
 // forgotten. recordTime does nothing for a piece that was not requested.
 func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 	if pd.slot == notRequested {
@@ -102,6 +102,7 @@ func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 	f.usual.add(took)
 	if pd.slot == slot {
 		n.refusals = 0
+		n.busyUntil = 0 // the piece has freed an upload slot there
 		f.stalled &^= 1 << slot
 	}
 }
