@@ -165,6 +165,7 @@ func (n *Node) openRegistry(ctx context.Context) error {
 		n.cfg.Registry.BlobLocation = n.mirror.BlobLocation
 	}
 	n.cfg.Registry.BaseChallenge, n.cfg.Registry.Pulls = n.baseChallenge, n.pulls
+	n.cfg.Registry.DefaultUpstreamTokens = n.cfg.MirrorAuth == MirrorAuthBearer
 	handler, err := registryapi.New(n.cfg.Registry, n.mirror, n.log, n.metrics)
 	if err != nil {
 		return err

@@ -84,6 +84,25 @@ func (h *Handler) withCaller(r *http.Request) (*http.Request, error) {
 	return r.WithContext(mirror.WithRequest(r.Context(), c)), nil
 }
 
+// mayUseCredential reports whether the client's credential may be used for the repository of q. After the challenge of
+// /v2/, Podman sends its token for the default upstream with every name, and another upstream must not get that token.
+func (h *Handler) mayUseCredential(r *http.Request, q wire.Request) bool {
+	if !h.cfg.DefaultUpstreamTokens {
+		return true
+	}
+	switch q.Repo.Upstream {
+	case "", h.cfg.Names.Default, h.cfg.Names.HostedPrefix:
+		return true
+	}
+	return q.Query.NS != "" && !h.isSelf(r, q.Query.NS)
+}
+
+func withoutCredential(r *http.Request) *http.Request {
+	caller := auth.CallerOf(r.Context())
+	caller.Authorization = ""
+	return r.WithContext(auth.WithCaller(r.Context(), caller))
+}
+
 // overLoopback reports whether the connection of r ends at a loopback address.
 func overLoopback(r *http.Request) bool {
 	local, ok := r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr)

@@ -54,6 +54,9 @@ type Config struct {
 	// then get a token from the upstream's token service. It does not apply to requests to the farm's own host name.
 	// Default nil: none.
 	BaseChallenge func(*http.Request) string
+	// DefaultUpstreamTokens says that clients may have got a challenge from BaseChallenge. The credential of a request
+	// without the parameter ns then goes to no other upstream than Names.Default. Default false.
+	DefaultUpstreamTokens bool
 	// Grants recognizes the pulls that this node has ordered. Default nil: there are none.
 	Grants Grants
 	// OnLocalLogin is called when a client on this host has read a manifest with a credential or a grant. It may be

@@ -130,6 +130,9 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	if err != nil {
 		return h.parseFailure(q, err)
 	}
+	if !h.mayUseCredential(r, q) {
+		r = withoutCredential(r)
+	}
 	w.anyChallenge = h.sendsUpstreamLogin(q)
 	w.noChallenge = h.withholdsLogin(r, q)
 	if isRelayed(r) && (!h.isHosted(q.Repo) || !q.IsPartOfPush(r.Method)) {

@@ -3,8 +3,10 @@ package farmtest
 import (
 	"net/http"
 	"slices"
+	"sync/atomic"
 	"testing"
 
+	"github.com/pullonce/pullonce/internal/cache/mirror"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 	"github.com/pullonce/pullonce/node"
@@ -123,6 +125,66 @@ func TestATokenForAnUpstreamReadsWhatEverybodyMayRead(t *testing.T) {
 				"Bearer of.the.hub").Status; got != want {
 				t.Errorf("GET of a blob in %s with a token for an upstream = %d; want %d", path, got, want)
 			}
+		}
+	})
+}
+
+// After a challenge, Podman sends its token for Docker Hub with the names of all registries.
+func TestATokenForTheDefaultUpstreamReachesNoOtherUpstream(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := challengeFarm(t)
+		var gotToken atomic.Bool
+		quay := mirror.DefaultUpstream("quay.io")
+		quay.Client.URL = f.Serve(func(w http.ResponseWriter, r *http.Request) {
+			if r.Header.Get("Authorization") != "" {
+				gotToken.Store(true)
+			}
+			w.WriteHeader(http.StatusUnauthorized)
+		})
+		add := func(mode node.MirrorAuth) *testfarm.Node {
+			return f.Add(func(c *node.Config) { c.MirrorAuth, c.Mirror.Upstreams["quay.io"] = mode, quay })
+		}
+		bearer, off := add(node.MirrorAuthBearer), add(node.MirrorAuthOff)
+		f.Settle()
+		token := testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)
+		for _, c := range []struct {
+			node *testfarm.Node
+			path string
+			want bool
+		}{
+			{bearer, "quay.io/team/a/manifests/1", false},
+			{bearer, "quay.io/team/b/tags/list", false},
+			{bearer, "quay.io/team/c/manifests/1?ns=localhost:5000", false},
+			{bearer, "team/d/manifests/1?ns=quay.io", true},
+			{off, "quay.io/team/e/manifests/1", true},
+		} {
+			r := c.node.Ask(t.Context(), http.MethodGet, c.path, token...)
+			if got := gotToken.Swap(false); got != c.want || r.Status != http.StatusUnauthorized {
+				t.Errorf("GET %s = %d, and quay.io got the token: %t; want 401, %t", c.path, r.Status, got, c.want)
+			}
+		}
+
+		testfarm.PutImage(t, f, 1, testfarm.SecretRepo, "1", 2048)
+		for _, repo := range []string{testfarm.SecretRepo, "docker.io/" + testfarm.SecretRepo} {
+			r := bearer.Ask(t.Context(), http.MethodGet, repo+"/tags/list", token...)
+			if r.Status != http.StatusOK {
+				t.Errorf("GET of the tags of %s with the token = %d; want 200", repo, r.Status)
+			}
+		}
+	})
+}
+
+func TestAHostedNameKeepsItsLoginWithMirrorAuthBearer(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := challengeFarm(t, func(c *node.Config) { c.MirrorAuth = node.MirrorAuthBearer })
+		n := f.Nodes[0]
+		testfarm.SetUser(t, f, n, "alice", "a")
+		testfarm.SetRights(t, f, "rules: [{match: farm.internal/closed/*, who: alice, allow: [read, write]}]")
+		testfarm.PushAs(t, n, "alice", "a", "closed/app")
+		blob := "farm.internal/closed/app/blobs/" + testfarm.Sum256([]byte("a blob of closed/app")).String()
+		r := n.Ask(t.Context(), http.MethodGet, blob, "Authorization", testfarm.BasicLogin("alice:a"))
+		if r.Status != http.StatusOK {
+			t.Errorf("GET of a hosted blob as alice = %d; want 200", r.Status)
 		}
 	})
 }
