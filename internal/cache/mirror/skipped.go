@@ -17,6 +17,8 @@ import (
 const (
 	// touchEvery is how often the requests for one image count as a use of its blobs.
 	touchEvery = 10 * time.Second
+	// maxTouchedChildren is how many manifests of an index count as used with it.
+	maxTouchedChildren = 128
 	// linkDelay lets the downloads of a pull confirm their own repository links, which saves their lookups.
 	linkDelay = time.Second
 	// linkMemory is how long the lookup of a skipped layer is not repeated.
@@ -48,7 +50,7 @@ func newSkippedLayers(names *resolver) *skippedLayers {
 // noteManifest counts a client's request for the manifest d as a use of the image's blobs on this node.
 func (s *skippedLayers) noteManifest(ctx context.Context, d oci.Digest) {
 	if s.needsTouch(d) {
-		s.work.start(ctx, "touch "+d.String(), func(context.Context) { s.touchImage(d) })
+		s.work.start(ctx, "touch "+d.String(), func(ctx context.Context) { s.touchImage(ctx, d) })
 	}
 }
 
@@ -60,24 +62,34 @@ func (s *skippedLayers) needsTouch(manifest oci.Digest) bool {
 	return err == nil
 }
 
-func (s *skippedLayers) touchImage(d oci.Digest) {
+// touchImage touches the blobs of the manifest d, or of its children if it is an index. Because any client can start
+// this work, it does not follow nested indexes.
+func (s *skippedLayers) touchImage(ctx context.Context, d oci.Digest) {
+	children := s.touchManifest(d)
+	for _, child := range children[:min(len(children), maxTouchedChildren)] {
+		if ctx.Err() != nil {
+			return
+		}
+		if s.needsTouch(child.Digest) {
+			s.touchManifest(child.Digest)
+		}
+	}
+}
+
+func (s *skippedLayers) touchManifest(d oci.Digest) (children []oci.Descriptor) {
 	s.touched.Add(d)
 	mediaType, raw, err := s.names.store.Manifest(d)
 	if err != nil {
-		return
+		return nil
 	}
 	manifest, err := oci.ParseManifest(mediaType, raw)
 	if err != nil {
-		return
+		return nil
 	}
 	for _, blob := range manifest.Blobs() {
 		s.names.store.Touch(blob.Digest)
 	}
-	for _, child := range manifest.Manifests {
-		if s.needsTouch(child.Digest) {
-			s.touchImage(child.Digest)
-		}
-	}
+	return manifest.Manifests
 }
 
 // noteBlob looks up the missing repository links of the public or shared image whose blob d a client is getting. Only
