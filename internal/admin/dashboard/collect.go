@@ -88,7 +88,7 @@ func (d *Dashboard) images(ctx context.Context, who reader) (imageapi.Listing, t
 	})
 }
 
-// onlyPublic returns l without the images and pins that an anonymous client cannot pull. It also hides those that it
+// onlyPublic returns the images and pins of l that an anonymous client can pull. It hides those that it
 // cannot check within collectTimeout; the next call continues with them.
 func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi.Listing {
 	ctx, cancel := context.WithTimeout(ctx, collectTimeout)
@@ -103,11 +103,14 @@ func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi
 		}
 		return !public
 	}
-	count := len(l.Images)
-	l.Images = slices.DeleteFunc(slices.Clone(l.Images), func(i imageapi.Image) bool { return isHidden(i.Name) })
-	l.Pins = slices.DeleteFunc(slices.Clone(l.Pins), func(p imageapi.Pin) bool { return isHidden(p.Name) })
-	l.Hidden = count - len(l.Images)
-	return l
+	images := slices.DeleteFunc(slices.Clone(l.Images), func(i imageapi.Image) bool { return isHidden(i.Name) })
+	pins := slices.DeleteFunc(slices.Clone(l.Pins), func(p imageapi.Pin) bool { return isHidden(p.Name) })
+	// Copy only the allowed fields, because any other one may name a private image.
+	return imageapi.Listing{
+		Result:        imageapi.Result{Images: images, Pins: pins, Failed: l.Failed, Truncated: l.Truncated},
+		Hidden:        len(l.Images) - len(images),
+		WithoutHosted: l.WithoutHosted,
+	}
 }
 
 // swarm returns how much of an image each host has, and the time until that data expires. It returns errNoImage for an

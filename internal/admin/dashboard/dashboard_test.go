@@ -22,7 +22,7 @@ import (
 
 const token, local = "0123456789abcdef", "127.0.0.1:1"
 
-// A farm has two pinned images, of which one is private. It counts the queries for its images.
+// A farm has two pinned images, of which one is private, kept and blocked. It counts the queries for its images.
 type farm struct {
 	adminserver.Farm
 	lists atomic.Int64
@@ -51,6 +51,9 @@ func (f *farm) List(context.Context, imageapi.Request) (r imageapi.Result, _ err
 		name := oci.Image{Repository: oci.Repository{Upstream: oci.DockerHub, Path: path}, Tag: "1"}
 		r.Images, r.Pins = append(r.Images, imageapi.Image{Name: name}), append(r.Pins, imageapi.Pin{Name: name})
 	}
+	secret := r.Images[1].Name
+	r.Keeps = []imageapi.Keep{{Name: secret.String()}}
+	r.Blocks = []imageapi.Block{{Reason: "a flaw in " + secret.String()}}
 	return r, nil
 }
 
@@ -85,7 +88,7 @@ func TestEventsNameOnlyImagesThatTheReaderMaySee(t *testing.T) {
 			from, authorization  string
 			status, open, secret int
 		}{
-			{local, "Bearer " + token, 200, 2, 3},
+			{local, "Bearer " + token, 200, 2, 5},
 			{local, "", 200, 2, 0},
 			{local, "Bearer wrong", 401, 0, 0},
 			{"192.0.2.1:1", "", 200, 0, 0},
