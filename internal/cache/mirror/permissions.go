@@ -57,7 +57,7 @@ func (a *accessControl) checkPermission(
 		switch {
 		case err == nil:
 			permission, heard = now.permission, now.digest
-		case permission == auth.Granted && isOutage(err):
+		case permission == auth.Granted && allowsStalePermission(caller.Authorization, err):
 			a.names.metrics.stalePermissions.Inc()
 		default:
 			return heard, err
@@ -67,6 +67,15 @@ func (a *accessControl) checkPermission(
 		return heard, a.unauthorized(ctx, caller, k.repo)
 	}
 	return heard, permission.Err()
+}
+
+// allowsStalePermission reports whether an expired permission still counts after its check has failed with err. A
+// token gets no extension from a 429, because its holder can provoke one to keep reading after the token has expired.
+func allowsStalePermission(credential auth.Credential, err error) bool {
+	if _, isToken := credential.Bearer(); isToken && isRateLimited(err) {
+		return false
+	}
+	return isOutage(err)
 }
 
 // A checkedLogin is the upstream's response to a client's credential.

@@ -166,3 +166,36 @@ func TestALoginForTheFarmReachesNoUpstream(t *testing.T) {
 		}
 	})
 }
+
+func TestARateLimitDoesNotExtendThePermissionOfAToken(t *testing.T) {
+	testsize.Heavy(t)
+	t.Parallel()
+	for name, c := range map[string]struct {
+		fault hub.Fault
+		want  int
+	}{
+		"429":                    {hub.Fault{Do: hub.Status, Status: 429}, 429},
+		"429 with a short pause": {hub.Fault{Do: hub.Status, Status: 429, Wait: 2 * time.Second}, 429},
+		"429 with a long pause":  {hub.Fault{Do: hub.Status, Status: 429, Wait: time.Minute}, 429},
+		"503":                    {hub.Fault{Do: hub.Status, Status: 503}, 200},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inMirrorFarm(t, func(m mirrorFarm) {
+				token := testfarm.BearerOf(m.T, m.Farm, "alice", testfarm.SecretRepo)
+				wantWithToken := func(want int, object string) {
+					r := m.Agent.Ask(m.T.Context(), http.MethodGet, testfarm.SecretRepo+"/"+object, token...)
+					if r.Status != want {
+						m.T.Errorf("GET %s with the token = %d; want %d", object, r.Status, want)
+					}
+				}
+				wantWithToken(http.StatusOK, m.Push("1", "first"))
+				later := m.Push("2", "later")
+				m.Want(http.StatusOK, "alice", later, m.Agent)
+				time.Sleep(6 * time.Minute) // longer than auth_ttl
+				m.Hub.MustFault(c.fault)
+				wantWithToken(c.want, later)
+				m.Want(http.StatusOK, "alice", later, m.Agent) // with her password
+			})
+		})
+	}
+}
