@@ -184,7 +184,8 @@ func (d *Dir) MakeDirs(name string) error {
 			return err
 		}
 	}
-	if err := d.root.Mkdir(name, 0o755); err != nil && !errors.Is(err, fs.ErrExist) {
+	// Blobs have mode 0444, and the data directory may be open to all users.
+	if err := d.root.Mkdir(name, 0o750); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
 	return d.SyncDir(parent)
