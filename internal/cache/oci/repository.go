@@ -66,16 +66,20 @@ type Names struct {
 // not configured.
 func (n Names) Repository(path, ns string) (Repository, error) {
 	r, err := n.repository(path, ns)
-	if err == nil {
-		err = n.checkNotReserved(r)
-	}
 	if err != nil {
+		return Repository{}, err
+	}
+	// Only the full name shows whether a port belongs to the upstream, and whether the name is too long.
+	if err := CheckPath(r.String()); err != nil {
+		return Repository{}, err
+	}
+	if err := n.checkNotReserved(r); err != nil {
 		return Repository{}, err
 	}
 	return r, nil
 }
 
-// repository is Repository without the check for reserved names.
+// repository is Repository without the checks of the resulting name.
 func (n Names) repository(path, ns string) (Repository, error) {
 	if err := CheckPath(path); err != nil {
 		return Repository{}, err

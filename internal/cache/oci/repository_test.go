@@ -144,6 +144,9 @@ func FuzzRepository(f *testing.F) {
 		{"index.docker.io/x", "registry-1.docker.io"},
 		{"farm.internal/a", ""},
 		{"a___b", "ghcr.io"},
+		{"alhost:5", ""},
+		{"alhost:5/a", "ghcr.io"},
+		{strings.Repeat("a", 250), ""},
 		{"ghcr.io/ghcr.io/a", "ghcr.io"},
 		{"localhost:5001/localhost:5001/a", ""},
 	} {
