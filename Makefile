@@ -84,6 +84,21 @@ FIRST ?= 1
 random-days: ## let twelve hosts work while random faults strike, for longer days than in make test
 	$(GO_TEST) -count=1 -timeout 0 ./test/randomday -first $(FIRST) -seeds $(DAYS) -episodes 6
 
+# FUZZ_SECONDS=60    time for each fuzz test
+# PKG=./registryapi  only the packages in and below these directories
+FUZZ_SECONDS ?= 10
+.PHONY: fuzz
+fuzz: ## run each fuzz test for some seconds; FUZZ_SECONDS=10 PKG=directories
+	@failed=; \
+	for file in $$(grep -rl --include='*_test.go' --exclude-dir='.[!/]*' '^func Fuzz' $(or $(PKG),.)); do \
+		for name in $$(sed -n 's/^func \(Fuzz[^(]*\)(.*/\1/p' $$file); do \
+			echo "$$name in $$file"; \
+			$(GO_TEST) $$(dirname $$file) -run '^$$' -fuzz "^$$name\$$" \
+				-fuzztime $(FUZZ_SECONDS)s -fuzzminimizetime 10x || failed="$$failed $$name"; \
+		done; \
+	done; \
+	if [ -n "$$failed" ]; then echo "failed:$$failed"; exit 1; fi
+
 # -k lets the other steps run after one has failed. With CI=true, a missing program is a failure.
 .PHONY: test-long
 test-long: export PULLONCE_TEST_LONG = 1
