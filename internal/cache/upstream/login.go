@@ -55,7 +55,9 @@ func (c *Client) noteLogin(ctx context.Context, r request, err error) error {
 	if err == nil {
 		a.refusedLogin.Store(nil)
 	}
-	if !isRefusal(err) || errors.Is(err, ErrLogin) {
+	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
+	mayConcernLogin := isRefusal(err) || isLimited
+	if !mayConcernLogin || errors.Is(err, ErrLogin) {
 		return err
 	}
 	creds, _ := a.source.get(ctx) // an error gives none
@@ -63,6 +65,9 @@ func (c *Client) noteLogin(ctx context.Context, r request, err error) error {
 	gotToken := ch.scheme == schemeBearer && creds.Token == "" && !errors.Is(err, errNoToken)
 	if creds.isZero() || gotToken {
 		return err
+	}
+	if isLimited {
+		return a.renewPause(creds, err)
 	}
 	// Many registries refuse a repository that the user may not read in the same way as a wrong password.
 	_, loginErr := share(ctx, &a.flight, "login", c.cfg.AuthTimeout, func(ctx context.Context) (struct{}, error) {
@@ -77,6 +82,17 @@ func (c *Client) noteLogin(ctx context.Context, r request, err error) error {
 	err = fmt.Errorf("%w: %w", ErrLogin, err)
 	a.refusedLogin.Store(&refusedLogin{creds: creds, err: err, at: time.Now()})
 	return err
+}
+
+// renewPause handles status 429 for a login. If the upstream has refused creds before, it has probably locked the
+// account, so renewPause restarts their pause and returns that refusal. Otherwise it returns err.
+func (a *authorizer) renewPause(creds Credentials, err error) error {
+	refused := a.refusedLogin.Load()
+	if refused == nil || !creds.equalSecrets(refused.creds) {
+		return err
+	}
+	a.refusedLogin.CompareAndSwap(refused, &refusedLogin{creds: creds, err: refused.err, at: time.Now()})
+	return refused.err
 }
 
 // logIn sends credentials without naming a repository, as docker login does.

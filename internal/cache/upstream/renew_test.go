@@ -130,3 +130,41 @@ func TestARedirectToAnotherRegistryGetsAnAnonymousTokenThere(t *testing.T) {
 		t.Errorf("read of what the other registry refuses = %v; want ErrUnavailable", err)
 	}
 }
+
+// A token service that has locked an account responds with 429, and each further login prolongs the lock.
+func TestA429RenewsThePauseOfARefusedLogin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		registry := expiringRegistry{challenge: bearerChallenge, status: 401, tokenStatus: 401, password: "new"}
+		var logins atomic.Int64
+		countLogins := func(q *http.Request, conn net.Conn) bool {
+			if q.URL.Path == "/token" {
+				logins.Add(1)
+			}
+			return registry.serve(q, conn)
+		}
+		source := &changing{}
+		source.set("old")
+		c := (&pipes{serve: countLogins}).in(t, func(cfg *upstream.Config) {
+			cfg.Credentials = []upstream.Rule{{Match: pattern(t, "*"), Source: source}}
+		})
+		if err := read(t.Context(), c, repo, digestOf(nil)); !errors.Is(err, upstream.ErrLogin) {
+			t.Fatalf("read with the old password = %v; want ErrLogin", err)
+		}
+
+		registry.tokenStatus = http.StatusTooManyRequests
+		logins.Store(0)
+		for range 210 {
+			time.Sleep(5 * time.Second)
+			_ = read(t.Context(), c, repo, digestOf(nil))
+		}
+		if got := logins.Load(); got != 3 {
+			t.Errorf("%d logins in 17.5 minutes; want 3", got)
+		}
+
+		source.set("new")
+		time.Sleep(5 * time.Second)
+		if err := read(t.Context(), c, repo, digestOf(nil)); err != nil {
+			t.Errorf("read with the new password: %v", err)
+		}
+	})
+}
