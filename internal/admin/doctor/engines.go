@@ -62,7 +62,7 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 const proxyCheck, farmCheck = "proxy", "farm"
 
 // checkUnreached returns a result for each upstream that the farm does not reach. A built-in one is only a notice,
-// unless the engine tries the node for it.
+// unless the engine tries the node for it, or has outdated settings for it.
 func checkUnreached(engine string, m engineconfig.Mirror, unreached []engineconfig.Unreached) (results []Result) {
 	for _, u := range unreached {
 		r := Result{farmCheck, Warning, u.Cause, "see p2pctl status, and run p2pctl doctor on a server"}
@@ -70,7 +70,11 @@ func checkUnreached(engine string, m engineconfig.Mirror, unreached []engineconf
 			r.Level, r.Text = Failed, engine+" reaches "+u.Registry+", but the farm does not"
 			r.Hint = "on all hosts, " + u.Fix + "; then restart p2pd, and run p2pctl setup " + engine
 		}
-		if !slices.Contains(m.Upstreams, u.Registry) && !u.IsMirrored {
+		if u.NeedsSetup {
+			r.Text = "the farm does not reach " + u.Registry + ", and " + engine + "'s settings for it are out of date"
+			r.Hint = "run sudo p2pctl setup " + engine + " again now; " + r.Hint
+		}
+		if !slices.Contains(m.Upstreams, u.Registry) && !u.IsMirrored && !u.NeedsSetup {
 			r.Level = Notice
 		}
 		results = append(results, r)

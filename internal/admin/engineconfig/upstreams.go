@@ -8,10 +8,12 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/BurntSushi/toml"
 	"golang.org/x/net/http/httpproxy"
@@ -29,6 +31,9 @@ type Unreached struct {
 	Fix string
 	// IsMirrored says that the engine's pulls reach the node already. It is only set together with Fix.
 	IsMirrored bool
+	// NeedsSetup says that the engine's settings for the registry are out of date, which can fail its pulls. It is
+	// only set together with Fix.
+	NeedsSetup bool
 }
 
 // CheckUpstreams makes the farm send a request to each registry for which the engine would use m, and returns those
@@ -73,7 +78,11 @@ func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Un
 		}
 		cause = err.Error()
 	}
-	return Unreached{registry, cause, fix, fix != "" && p.probe(ctx, m, registry) == nil}
+	return Unreached{
+		Registry: registry, Cause: cause, Fix: fix,
+		IsMirrored: fix != "" && p.probe(ctx, m, registry) == nil,
+		NeedsSetup: fix != "" && p.expect(registry).NeedsSetup,
+	}
 }
 
 // checkPath returns the path of a manifest with a random name, which no cache has.
@@ -186,6 +195,10 @@ func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) r
 	}
 
 	caFile := func(host string) string {
+		// The list of certificates that setup has written may be out of date.
+		if path := newestCA(dir); path != "" && strings.HasPrefix(file.Text, copyHeader) {
+			return path
+		}
 		all, _ := readTLSSettings(filepath.Join(dir, hostsFile))
 		for _, one := range all {
 			if paths := one.authorities(dir); len(paths) > 0 {
@@ -197,14 +210,26 @@ func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) r
 	return registrySettings{proxy, slices.DeleteFunc(mirrors, m.isInURL), caFile}
 }
 
-// findCA returns the first certificate file for a host in directories such as /etc/docker/certs.d, or "".
+// findCA returns a certificate file for a host in directories such as /etc/docker/certs.d, or "".
 func findCA(host string, roots ...string) string {
 	for _, root := range roots {
-		if paths, _ := filepath.Glob(filepath.Join(root, host, "*.crt")); len(paths) > 0 {
-			return paths[0]
+		if path := newestCA(filepath.Join(root, host)); path != "" {
+			return path
 		}
 	}
 	return ""
+}
+
+// newestCA returns the certificate file in dir that was written last, or "". A renewal may leave the old one there.
+func newestCA(dir string) (newest string) {
+	var written time.Time
+	paths, _ := filepath.Glob(filepath.Join(dir, "*.crt"))
+	for _, path := range paths {
+		if info, err := os.Stat(path); err == nil && info.ModTime().After(written) {
+			newest, written = path, info.ModTime()
+		}
+	}
+	return newest
 }
 
 // isInURL reports whether a mirror's URL or location leads to the node.

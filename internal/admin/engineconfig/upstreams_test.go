@@ -4,9 +4,11 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"golang.org/x/net/http/httpproxy"
 
@@ -36,6 +38,34 @@ func TestAnotherServerInHostsTomlCountsAsAMirror(t *testing.T) {
 		tree := hostsTree{configPath: filepath.Join(e.Dir, "certs.d")}
 		if got := tree.settings(everyRegistry, "quay.io", httpproxy.Config{}).mirrors; len(got) != want {
 			t.Errorf("mirrors with the server %s = %q; want %d", server, got, want)
+		}
+	}
+}
+
+func TestACAWithANewFileNameIsAdvisedAndNeedsSetup(t *testing.T) {
+	server := httptest.NewTLSServer(http.NotFoundHandler())
+	defer server.Close()
+	registry := server.Listener.Addr().String()
+	m := Mirror{
+		Address: mirror.Address, Upstreams: []string{registry},
+		OwnProblem: func(string) string { return "unknown authority" },
+	}
+	for name, retire := range map[string]func(path string) error{
+		"is deleted": os.Remove,
+		"stays":      func(path string) error { return os.Chtimes(path, time.Time{}, time.Now().Add(-time.Hour)) },
+	} {
+		e, _ := twoHostsDirs(t, nil)
+		old, renewed := filepath.Join(e.Dir, registry, "ca1.crt"), filepath.Join(e.Dir, registry, "ca2.crt")
+		editFile(t, old, "", "a")
+		apply(t, e, m)
+		must(t, retire(old))
+		editFile(t, renewed, "", "b")
+
+		tree := hostsTree{configPath: e.Dir}
+		p := tree.fileProber(m)
+		p.expect = func(registry string) Route { return tree.route(Route{Registry: registry}, m) }
+		if got := p.checkUpstream(t.Context(), m, registry); !got.NeedsSetup || !strings.Contains(got.Fix, renewed) {
+			t.Errorf("if the old file %s, checkUpstream = %+v; want NeedsSetup, and %s", name, got, renewed)
 		}
 	}
 }
