@@ -168,10 +168,11 @@ type UpstreamStats struct {
 
 // The causes of a problem with an upstream.
 const (
-	CauseConnection = "connection" // the node gets no connection or no response
-	CauseAddress    = "address"    // the upstream refuses every request of the node with status 403
-	CauseOutage     = "outage"     // the upstream responds, but fails
-	CauseRateLimit  = "rate_limit" // the upstream responds with status 429
+	CauseConnection  = "connection"  // the node gets no connection or no response
+	CauseCertificate = "certificate" // the node does not trust a certificate
+	CauseAddress     = "address"     // the upstream refuses every request of the node with status 403
+	CauseOutage      = "outage"      // the upstream responds, but fails
+	CauseRateLimit   = "rate_limit"  // the upstream responds with status 429
 )
 
 // Peers counts what a node exchanged with other nodes.

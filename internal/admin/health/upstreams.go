@@ -44,7 +44,11 @@ func (r *upstreamReport) add(n *adminapi.NodeStatus, stats adminapi.UpstreamStat
 }
 
 func concernsOneHost(stats adminapi.UpstreamStats) bool {
-	return stats.Cause == adminapi.CauseConnection || stats.Cause == adminapi.CauseAddress
+	switch stats.Cause {
+	case adminapi.CauseConnection, adminapi.CauseCertificate, adminapi.CauseAddress:
+		return true
+	}
+	return false
 }
 
 // degrades reports whether the problem affects pulls. A host's own problem does not while other members reach the
@@ -60,6 +64,8 @@ func (r *upstreamReport) degrades() bool {
 var upstreamAdvice = map[string]string{
 	adminapi.CauseAddress: "find out why the upstream or a proxy refuses that address, or set egress: no on that host",
 	adminapi.CauseOutage:  "see the upstream's status page; the farm serves what it has",
+	adminapi.CauseCertificate: "if the certificate is valid, add its CA to the node's CA file, " +
+		"or set the registry's ca_file and restart p2pd",
 	adminapi.CauseRateLimit: "give the farm a login for it in p2pd.yaml and restart p2pd, " +
 		"or hold a tag at a digest from `p2pctl image ls` with `p2pctl pin --digest`",
 }

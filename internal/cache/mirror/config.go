@@ -14,7 +14,8 @@ type Config struct {
 	Upstreams map[string]Upstream
 	// UpstreamRate limits what this node reads from all upstreams together, in bytes a second. Default 0: no limit.
 	UpstreamRate int64
-	// HostCAFile is the file with the host's CAs, which a reload reads. Default "": the usual one.
+	// HostCAFile is the file with the host's CAs, which is read at a reload and after a certificate error.
+	// Default "": the usual one.
 	HostCAFile string
 	// Prefetch fetches the next layers of an image before its client requests them. Default true.
 	Prefetch bool

@@ -45,6 +45,7 @@ func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstr
 	var errs []error
 	for name, one := range cfg.Upstreams {
 		one.Client.Name, one.Client.Shared = name, limit
+		one.Client.HostCAFile = cfg.HostCAFile
 		client, err := upstream.New(one.Client, log.With(slog.String("upstream", name)))
 		if err != nil {
 			errs = append(errs, fmt.Errorf("upstream %s: %w", name, err))

@@ -5,7 +5,6 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
-	"net/http"
 	"net/url"
 	"slices"
 	"sync"
@@ -21,7 +20,6 @@ import (
 // redirects.
 type authorizer struct {
 	registry    *registry
-	transport   *http.Transport
 	source      *cachedSource // nil: anonymous
 	clientToken string        // a client's Bearer token, sent unchanged
 	malformed   bool          // the client's Authorization header is not usable: every request fails
@@ -41,9 +39,9 @@ type authorizer struct {
 }
 
 // newAuthorizer returns an anonymous authorizer that caches up to the given numbers of tokens and redirects.
-func newAuthorizer(r *registry, t transports, tokens, redirects int) *authorizer {
+func newAuthorizer(r *registry, tokens, redirects int) *authorizer {
 	return &authorizer{
-		registry: r, transport: t.plain, lacksCertificate: t.plain != t.farm,
+		registry: r, lacksCertificate: r.cfg.CertFile != "",
 		tokens:    lru.New[challenge, string](tokens, 0),
 		scopes:    lru.New[string, string](tokens, maxTokenTTL),
 		redirects: lru.New[redirectKey, *url.URL](redirects, 0),

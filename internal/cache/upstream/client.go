@@ -39,6 +39,9 @@ type registry struct {
 	counters *counters
 	health   health
 
+	transports atomic.Pointer[transports]
+	readingCAs iolock.Mutex // held to replace transports
+
 	authorizers     atomic.Pointer[authorizers]
 	lastChallenge   challengeMemory
 	challengeProbes *rate.Limiter // pings that look for a challenge, at a registry that has never sent one
@@ -80,7 +83,8 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 			r.limits = append(r.limits, l.limiter)
 		}
 	}
-	r.authorizers.Store(newAuthorizers(r, transports))
+	r.transports.Store(transports)
+	r.authorizers.Store(newAuthorizers(r))
 	return &Client{registry: r}, nil
 }
 
@@ -90,7 +94,7 @@ func (c *Client) Timeout() time.Duration { return c.cfg.Timeout }
 // Close ends a running probe, and closes the idle connections of all identities. Open bodies stay open.
 func (c *Client) Close() {
 	c.health.stopProbes()
-	c.authorizers.Load().transports.closeIdle()
+	c.transports.Load().closeIdle()
 }
 
 // Ping requests /v2/ and learns how the upstream authenticates. It returns nil when the upstream responds like a

@@ -30,6 +30,8 @@ type Config struct {
 	EnvironmentProxy httpproxy.Config
 	// CAFile is a file of PEM certificates that are trusted in addition to the system's. Default "": none.
 	CAFile string
+	// HostCAFile is the file with the host's CAs, which is read after a certificate error. Default "": the usual one.
+	HostCAFile string
 	// CertFile and KeyFile are a client certificate and its key, as PEM. They are a credential of the farm, so no other
 	// identity uses them. Default "": none.
 	CertFile, KeyFile string

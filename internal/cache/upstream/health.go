@@ -48,6 +48,16 @@ type result struct {
 
 func (r result) isProblem() bool { return r.problem != "" && time.Since(r.at) <= problemLifetime }
 
+func (r result) hasNoPath() bool { return r.cause == CauseConnection || r.cause == CauseCertificate }
+
+// pathCause classifies the error of a failed connection.
+func pathCause(err error) Cause {
+	if isUntrusted(err) || errors.Is(err, oci.ErrUntrustedStorage) {
+		return CauseCertificate
+	}
+	return CauseConnection
+}
+
 func (h *health) noteRequest() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -67,7 +77,7 @@ func (h *health) noteResponse(fromRegistry bool) {
 	}
 	h.lastResponse = time.Now()
 	h.cancelNextProbe()
-	if h.last[kindPing].cause == CauseConnection {
+	if h.last[kindPing].hasNoPath() {
 		h.last[kindPing] = result{}
 	}
 	if h.probe != nil {
@@ -115,7 +125,7 @@ func (h *health) endProbe(p *probe, failure error, repeat func()) {
 	}
 	p.err, h.probeTime = unreachableError(failure), 0
 	if time.Since(h.lastNeed) < problemLifetime {
-		h.last[kindPing] = result{problem: failure.Error(), cause: CauseConnection, repeated: true, at: time.Now()}
+		h.last[kindPing] = result{problem: failure.Error(), cause: pathCause(failure), repeated: true, at: time.Now()}
 		h.nextProbe = time.AfterFunc(probePause, repeat)
 	}
 }
@@ -186,7 +196,7 @@ func (h *health) clearOthers(kind requestKind, began time.Time, succeeded bool) 
 		h.last[kindPing] = result{}
 	}
 	for _, other := range []requestKind{kindOther, kindManifest} { // blobs may come from a storage that is out of reach
-		if r := h.last[other]; r.cause == CauseConnection && r.at.Before(began) {
+		if r := h.last[other]; r.hasNoPath() && r.at.Before(began) {
 			h.last[other] = result{}
 		}
 	}
@@ -205,7 +215,7 @@ func resultOf(kind requestKind, began time.Time, err error) result {
 	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
 	switch {
 	case hasNoPath:
-		return failed("fail: "+path.cause.Error(), CauseConnection)
+		return failed("fail: "+path.cause.Error(), pathCause(path.cause))
 	case errors.Is(err, errNoFirstByte):
 		return failed("get no response", CauseConnection)
 	case errors.Is(err, errServer):

@@ -24,7 +24,14 @@ func (g *registry) Silence() time.Duration { return g.health.silence() }
 
 // roundTrip sends one HTTP request, and returns the response with any status.
 func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Response, error) {
-	sent := a.registry.sendHedged(ctx, a.transport, req)
+	used := a.registry.transports.Load()
+	sent := a.registry.sendHedged(ctx, used.forIdentity(a), req)
+	if isUntrusted(sent.err) {
+		// The CA may have been renewed, and a concurrent request may have loaded it already.
+		if current := a.registry.refreshCAs(); current != used {
+			sent = a.registry.sendHedged(ctx, current.forIdentity(a), req)
+		}
+	}
 	if a.lacksCertificate && sent.wantsCertificate() {
 		sent.abandon()
 		return nil, fmt.Errorf("%w: registry wants a client certificate", oci.ErrUnauthorized)

@@ -104,12 +104,14 @@ func (c *Client) HasCredentials(path string) bool {
 // identities. hostCAs comes from ReadHostCAs, or is nil. After an error it keeps the old certificates. Requests that
 // are in flight are not affected.
 func (c *Client) Reload(hostCAs *x509.CertPool) error {
-	old := c.authorizers.Load().transports
+	c.readingCAs.Lock()
+	defer c.readingCAs.Unlock()
+	old := c.transports.Load()
 	t, err := newTransports(c.cfg, c.guard, hostCAs)
-	if err != nil {
-		t = old
+	if err == nil {
+		c.transports.Store(t)
 	}
-	c.authorizers.Store(newAuthorizers(c.registry, t))
+	c.authorizers.Store(newAuthorizers(c.registry))
 	old.closeIdle()
 	return err
 }
@@ -124,9 +126,8 @@ const (
 
 // authorizers holds the authorizers of all identities.
 type authorizers struct {
-	transports transports
-	anonymous  *authorizer
-	rules      []ruleAuthorizer
+	anonymous *authorizer
+	rules     []ruleAuthorizer
 	// By an HMAC of the Authorization header, so that the keys hold no secret.
 	clients *lru.Cache[[sha256.Size]byte, *authorizer]
 	hmacKey []byte
@@ -137,17 +138,16 @@ type ruleAuthorizer struct {
 	authorizer *authorizer
 }
 
-func newAuthorizers(r *registry, t transports) *authorizers {
+func newAuthorizers(r *registry) *authorizers {
 	all := &authorizers{
-		transports: t,
-		anonymous:  newAuthorizer(r, t, maxTokens, maxRedirectTargets),
-		clients:    lru.New[[sha256.Size]byte, *authorizer](maxClients, clientTTL),
-		hmacKey:    []byte(rand.Text()),
+		anonymous: newAuthorizer(r, maxTokens, maxRedirectTargets),
+		clients:   lru.New[[sha256.Size]byte, *authorizer](maxClients, clientTTL),
+		hmacKey:   []byte(rand.Text()),
 	}
 	for _, rule := range r.cfg.rules() {
-		a := newAuthorizer(r, t, maxTokens, maxRedirectTargets)
+		a := newAuthorizer(r, maxTokens, maxRedirectTargets)
 		a.source, a.isFarm = &cachedSource{source: rule.Source}, true
-		a.transport, a.lacksCertificate = t.farm, false
+		a.lacksCertificate = false
 		all.rules = append(all.rules, ruleAuthorizer{rule.Match, a})
 	}
 	return all
@@ -168,7 +168,7 @@ func (all *authorizers) forClient(authorization Secret) *authorizer {
 // newClient returns the authorizer for a client's Authorization header. If the header is neither a valid
 // Bearer token nor valid Basic credentials, all its requests fail.
 func (all *authorizers) newClient(authorization string) *authorizer {
-	a := newAuthorizer(all.anonymous.registry, all.transports, maxClientTokens, maxClientRedirects)
+	a := newAuthorizer(all.anonymous.registry, maxClientTokens, maxClientRedirects)
 	scheme, value, _ := strings.Cut(strings.TrimSpace(authorization), " ")
 	value = strings.TrimSpace(value)
 	switch strings.ToLower(scheme) {

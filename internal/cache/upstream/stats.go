@@ -32,11 +32,12 @@ type Cause string
 
 // The causes of problems. The admin API shows their values.
 const (
-	CauseUnknown    Cause = ""
-	CauseConnection Cause = "connection" // this node gets no connection or no response
-	CauseAddress    Cause = "address"    // it gets status 403 for what everybody may request
-	CauseOutage     Cause = "outage"     // the upstream responds, but fails
-	CauseRateLimit  Cause = "rate_limit"
+	CauseUnknown     Cause = ""
+	CauseConnection  Cause = "connection"  // this node gets no connection or no response
+	CauseCertificate Cause = "certificate" // this node does not trust a certificate
+	CauseAddress     Cause = "address"     // it gets status 403 for what everybody may request
+	CauseOutage      Cause = "outage"      // the upstream responds, but fails
+	CauseRateLimit   Cause = "rate_limit"
 )
 
 type counters struct {

@@ -1,6 +1,7 @@
 package upstream
 
 import (
+	"cmp"
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
@@ -19,30 +20,60 @@ const maxHeaderBytes = 128 << 10
 type transports struct {
 	plain *http.Transport
 	farm  *http.Transport
+	roots *x509.CertPool // nil for those that the host had at the start
 }
 
 // newTransports reads the files of cfg. hostCAs may be nil for those that the host had at the start.
-func newTransports(cfg Config, guard *addressGuard, hostCAs *x509.CertPool) (transports, error) {
+func newTransports(cfg Config, guard *addressGuard, hostCAs *x509.CertPool) (*transports, error) {
 	roots, err := withCAFile(hostCAs, cfg.CAFile)
 	if err != nil {
-		return transports{}, err
+		return nil, err
 	}
 	plain := newTransport(cfg, guard, roots)
 	if cfg.CertFile == "" {
-		return transports{plain, plain}, nil
+		return &transports{plain, plain, roots}, nil
 	}
 	certificate, err := tls.LoadX509KeyPair(cfg.CertFile, cfg.KeyFile)
 	if err != nil {
-		return transports{}, fmt.Errorf("read cert_file and key_file: %w", err)
+		return nil, fmt.Errorf("read cert_file and key_file: %w", err)
 	}
 	farm := newTransport(cfg, guard, roots)
 	farm.TLSClientConfig.Certificates = []tls.Certificate{certificate}
-	return transports{plain, farm}, nil
+	return &transports{plain, farm, roots}, nil
 }
 
-func (t transports) closeIdle() {
+func (t *transports) forIdentity(a *authorizer) *http.Transport {
+	if a.isFarm {
+		return t.farm
+	}
+	return t.plain
+}
+
+func (t *transports) hasSameCAs(other *transports) bool {
+	system := systemCAs()
+	return cmp.Or(t.roots, system).Equal(cmp.Or(other.roots, system))
+}
+
+func (t *transports) closeIdle() {
 	t.plain.CloseIdleConnections()
 	t.farm.CloseIdleConnections()
+}
+
+// refreshCAs reads the certificate files again, and returns the current transports, which are new if the CAs have
+// changed. Unlike Reload, it keeps all tokens and the pause of a refused login. It ignores files that are not valid,
+// because they may be half written.
+func (g *registry) refreshCAs() *transports {
+	g.readingCAs.Lock()
+	defer g.readingCAs.Unlock()
+	current := g.transports.Load()
+	fresh, err := newTransports(g.cfg, g.guard, ReadHostCAs(g.cfg.HostCAFile))
+	if err != nil || fresh.hasSameCAs(current) {
+		return current
+	}
+	g.transports.Store(fresh)
+	current.closeIdle()
+	g.log.Info("reloaded the CAs after a certificate error")
+	return fresh
 }
 
 // newTransport returns a transport that uses only HTTP/1.1. HTTP/2 would split a blob into frames of 16 KiB and add

@@ -342,11 +342,23 @@ func TestAReloadReadsTheHostsCAs(t *testing.T) {
 		for range 2 { // the upstream counts as unreachable
 			wantNoImage(t, n, testfarm.Web)
 		}
-		wantAlarm(t, f, "docker.io", "certificate signed by unknown authority")
+		wantAlarm(t, f, "docker.io", "certificate signed by unknown authority", "ca_file")
 
 		testfarm.NoError(t, os.Symlink(f.HubCAFile(), bundle))
 		n.Reload()
 		time.Sleep(maxDetour)
 		wantImage(t, n, testfarm.Web, i)
+	})
+}
+
+func TestANewCAOfTheHostNeedsNoReload(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		bundle := filepath.Join(t.TempDir(), "ca-certificates.crt")
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) {
+			c.Mirror.HostCAFile, c.Mirror.Upstreams[oci.DockerHub] = bundle, mirror.DefaultUpstream(oci.DockerHub)
+		}})
+		i := testfarm.PutImage(t, f, 4799, testfarm.Web, "1", 3000)
+		testfarm.NoError(t, os.Symlink(f.HubCAFile(), bundle))
+		wantImage(t, f.Nodes[0], testfarm.Web, i)
 	})
 }
