@@ -528,6 +528,11 @@ func TestDockerGetsNoChallengeThatItCannotMeet(t *testing.T) {
 		}
 	}
 
+	head := ask(t, server, "HEAD", "/v2/team/app/manifests/1?ns=docker.io", "User-Agent", containerdStore)
+	if header := head.Header.Get("WWW-Authenticate"); header != challenge {
+		t.Errorf("HEAD has the challenge %q; want %q, or Docker blames the mirror for a typo", header, challenge)
+	}
+
 	hosted := registrytest.ServeHosted(t, withUsers(t), registrytest.NewHosted(t, nil))
 	got := registrytest.Send(t, hosted, "farm.internal", "GET", "/v2/team/app/manifests/1?ns=farm.internal", nil,
 		"User-Agent", containerdStore)

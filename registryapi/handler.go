@@ -134,7 +134,8 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 		r = withoutCredential(r)
 	}
 	w.anyChallenge = h.sendsUpstreamLogin(q)
-	w.noChallenge = h.withholdsLogin(r, q)
+	// Docker resolves a name with HEAD. Without a challenge there, it reports this node's 401 for a misspelled name.
+	w.noChallenge = h.withholdsLogin(r, q) && r.Method != http.MethodHead
 	if isRelayed(r) && (!h.isHosted(q.Repo) || !q.IsPartOfPush(r.Method)) {
 		return wire.NewError(http.StatusForbidden, wire.CodeDenied, "agents may only relay pushes")
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/systemtest"
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
@@ -147,6 +148,49 @@ func TestDockerGetsPrivateImagesFromTheHubUnlessAskedToLogIn(t *testing.T) {
 	for _, args := range [][]string{{"warm", "--pin", "team/secret:1"}, {"pin", "team/secret:1"}} {
 		if out := f.p2pctl(t, args...); !strings.Contains(out, "--proxy") {
 			t.Errorf("p2pctl %v printed\n%s\nwant a warning that names the proxy", args, out)
+		}
+	}
+}
+
+// With the containerd image store, Docker can report the mirror's error instead of Docker Hub's. A user's mistake must
+// not look like a fault of the node.
+func TestDocker29ReportsMistakesAsWithoutAMirror(t *testing.T) {
+	t.Parallel()
+	docker29 := systemtest.Tool("docker-29")
+	f := newPrivateFarm(t, 1, privacy{}, docker29+"/dockerd")
+	plainHost := f.world.hosts(t, "plain", 1)[0]
+	plainHost.UsePrograms(docker29)
+	f.hosts[0].UsePrograms(docker29)
+	plain, err := plainHost.StartDockerd(f.ctx, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	anonymous := append(f.dockerds(t, f.hosts), plain)
+	ofAlice, ofBob := f.dockersOf(t, anonymous, alice), f.dockersOf(t, anonymous, bob)
+	f.private(t, "team/secret", 87)
+	f.hub.SetReaders("library/ngnix", farmLogin.User) // Docker Hub treats an unknown repository like a private one
+	f.hub.SetPassword(bob.User, "changed")
+
+	for _, c := range []struct {
+		name, image string
+		dockers     []*netfarm.Docker // with the mirror, and without it
+		mayBeDenied bool
+	}{
+		{"a typo", "ngnix", anonymous, false},
+		{"a missing private tag", "team/secret:2", ofAlice, false},
+		{"an old password", "team/secret:1", ofBob, true},
+	} {
+		f.forgetTraffic()
+		got, want := daemonError(c.dockers[0].Pull(f.ctx, c.image)), daemonError(c.dockers[1].Pull(f.ctx, c.image))
+		t.Logf("%s: %s", c.name, got)
+		if len(f.recorders[0].take()) == 0 {
+			t.Errorf("%s: Docker sent the node no request", c.name)
+		}
+		if c.mayBeDenied && strings.Contains(got, "pull access denied") {
+			continue
+		}
+		if got != want {
+			t.Errorf("%s: Docker says %q; without a mirror it says %q", c.name, got, want)
 		}
 	}
 }
