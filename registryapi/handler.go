@@ -130,12 +130,13 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	if err != nil {
 		return h.parseFailure(q, err)
 	}
-	if !h.mayUseCredential(r, q) {
-		r = withoutCredential(r)
-	}
 	w.anyChallenge = h.sendsUpstreamLogin(q)
 	// Docker resolves a name with HEAD. Without a challenge there, it reports this node's 401 for a misspelled name.
 	w.noChallenge = h.withholdsLogin(r, q) && r.Method != http.MethodHead
+	if !h.mayUseCredential(r, q) {
+		r = withoutCredential(r)
+		w.noChallenge = true // a login would be of no use
+	}
 	if isRelayed(r) && (!h.isHosted(q.Repo) || !q.IsPartOfPush(r.Method)) {
 		return wire.NewError(http.StatusForbidden, wire.CodeDenied, "agents may only relay pushes")
 	}

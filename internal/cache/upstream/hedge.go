@@ -28,7 +28,7 @@ func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Re
 	sent := a.registry.sendHedged(ctx, used.forIdentity(a), req)
 	if isUntrusted(sent.err) {
 		// The CA may have been renewed, and a concurrent request may have loaded it already.
-		if current := a.registry.refreshCAs(); current != used {
+		if current := a.registry.refreshCAs(used); current != used {
 			sent = a.registry.sendHedged(ctx, current.forIdentity(a), req)
 		}
 	}

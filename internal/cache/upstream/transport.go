@@ -62,10 +62,13 @@ func (t *transports) closeIdle() {
 // refreshCAs reads the certificate files again, and returns the current transports, which are new if the CAs have
 // changed. Unlike Reload, it keeps all tokens and the pause of a refused login. It ignores files that are not valid,
 // because they may be half written.
-func (g *registry) refreshCAs() *transports {
+func (g *registry) refreshCAs(used *transports) *transports {
 	g.readingCAs.Lock()
 	defer g.readingCAs.Unlock()
 	current := g.transports.Load()
+	if current != used { // a concurrent request has read them
+		return current
+	}
 	fresh, err := newTransports(g.cfg, g.guard, ReadHostCAs(g.cfg.HostCAFile))
 	if err != nil || fresh.hasSameCAs(current) {
 		return current
