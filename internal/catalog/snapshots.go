@@ -63,7 +63,7 @@ func isConsistent(meta *raft.SnapshotMeta, id string, size int64) bool {
 	for _, server := range meta.Configuration.Servers {
 		name, _ := parseReplicaAddress(server.Address)
 		suffrage := raft.Nonvoter
-		if bytes.Contains(meta.Peers, []byte(server.Address)) { //nolint:staticcheck // raft still lists the voters there
+		if bytes.Contains(meta.Peers, []byte(server.Address)) { // raft lists the voters there
 			suffrage = raft.Voter
 		}
 		if server.ID != raft.ServerID(name) || server.Suffrage != suffrage {

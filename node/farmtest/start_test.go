@@ -114,7 +114,7 @@ func TestANodeServesPullsWhenItsCatalogFails(t *testing.T) {
 		n := f.Nodes[0]
 		h := testfarm.HostedAt(t, n, "team/app")
 		h.PushImage("1", 1, 5000)
-		testfarm.Operate(t, f, imageapi.SetPin, "farm.internal/team/app:1", imageapi.Request{}) // it raises an alarm too
+		testfarm.Operate(t, f, imageapi.SetPin, "farm.internal/team/app:1", imageapi.Request{}) // a second alarm
 		n.Stop()
 		testfarm.NoError(t, os.Remove(filepath.Join(n.Config.DataDir, "catalog", "catalog.json")))
 		n.Start()

@@ -64,8 +64,8 @@ func (r *upstreamReport) degrades() bool {
 var upstreamAdvice = map[string]string{
 	adminapi.CauseAddress: "find out why the upstream or a proxy refuses that address, or set egress: no on that host",
 	adminapi.CauseOutage:  "see the upstream's status page; the farm serves what it has",
-	adminapi.CauseCertificate: "if the certificate is valid, add its CA to the node's CA file, " +
-		"or set the registry's ca_file and restart p2pd",
+	adminapi.CauseCertificate: "if the certificate is valid, add its CA to the registry's ca_file or to the host; " +
+		"only a new path in ca_file needs a restart",
 	adminapi.CauseRateLimit: "give the farm a login for it in p2pd.yaml and restart p2pd, " +
 		"or hold a tag at a digest from `p2pctl image ls` with `p2pctl pin --digest`",
 }

@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"os"
 	"strings"
@@ -70,7 +71,11 @@ func (g *registry) refreshCAs(used *transports) *transports {
 		return current
 	}
 	fresh, err := newTransports(g.cfg, g.guard, ReadHostCAs(g.cfg.HostCAFile))
-	if err != nil || fresh.hasSameCAs(current) {
+	if err != nil {
+		g.log.Warn("cannot read the certificate files again", slog.Any("error", err))
+		return current
+	}
+	if fresh.hasSameCAs(current) {
 		return current
 	}
 	g.transports.Store(fresh)

@@ -48,13 +48,14 @@ func checkSize(path string) error {
 
 // readAll reads every key and value to find damage.
 func readAll(db *bolt.DB) error {
-	read := func(_, value []byte) error {
+	return db.View(func(tx *bolt.Tx) error {
+		return boltcheck.Guard(func() error { return tx.ForEach(readBucket) })
+	})
+}
+
+func readBucket(_ []byte, b *bolt.Bucket) error {
+	return boltcheck.Walk(b, func(_, value []byte) error {
 		_ = crc32.ChecksumIEEE(value) // only reads the bytes: a wrong value is no reason to drop all the others
 		return nil
-	}
-	return db.View(func(tx *bolt.Tx) error {
-		return boltcheck.Guard(func() error {
-			return tx.ForEach(func(_ []byte, b *bolt.Bucket) error { return boltcheck.Walk(b, read) })
-		})
 	})
 }
