@@ -114,7 +114,10 @@ func newEntryCache(store *blobstore.Store, log *slog.Logger) *entryCache {
 // latest returns the newest entry for k among this node's own and ofServers, and false if there is none.
 func (c *entryCache) latest(k cacheKey, r rights, ofServers []entry) (entry, bool) {
 	entries := ofServers
-	if own, ok := c.getForOutage(k); ok {
+	own, ok := c.getForOutage(k)
+	_, isCopy := c.copies.get(k)
+	hasOriginal := isCopy && slices.ContainsFunc(ofServers, func(e entry) bool { return isEcho(e, own) })
+	if ok && !hasOriginal {
 		entries = append(entries, own)
 	}
 	if r.credentials { // the refusal of an anonymous request says nothing about private content

@@ -26,7 +26,8 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r rights) (ent
 		held = false
 	}
 	repoLink, known := n.cache.get(k)
-	if held && !known { // another server has owned the digest before
+	_, isCopy := n.cache.copies.get(k)
+	if held && (!known || isCopy) { // another server has owned the digest before
 		repoLink, known = n.latest(ctx, k, r)
 	}
 	isFresh := known && n.permits(r, k.repo, repoLink) && n.isFresh(k, repoLink)
