@@ -39,6 +39,7 @@ contents:
   - {src: "${MANUALS}/man/*.1.gz", dst: /usr/share/man/man1/, expand: true}
   - {src: "docs/*.md", dst: /usr/share/doc/pullonce/}
   - {src: LICENSE, dst: /usr/share/doc/pullonce/copyright}
+  - {src: "${LICENSES}", dst: /usr/share/doc/pullonce/THIRD-PARTY-LICENSES, expand: true, file_info: {mode: 0o644}}
 scripts:
   postinstall: packaging/scripts/postinst
   preremove: packaging/scripts/prerm

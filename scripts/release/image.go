@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"encoding/pem"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/opencontainers/go-digest"
@@ -15,6 +16,7 @@ import (
 
 const (
 	imageFile = "pullonce-image.tar"
+	imageDocs = "usr/share/doc/pullonce/"
 	// imageUser is the user and group of the container. Other images without a shell use the same number.
 	imageUser = 65532
 )
@@ -71,8 +73,12 @@ func (r *release) writeImage(ctx context.Context, architectures ...string) error
 		if err != nil {
 			return err
 		}
+		licenses, err := licenseFiles(ctx, programs, imageDocs)
+		if err != nil {
+			return err
+		}
 		platform := v1.Platform{OS: "linux", Architecture: arch}
-		manifest := r.addImage(l, platform, append(baseFiles(), files...))
+		manifest := r.addImage(l, platform, slices.Concat(baseFiles(), files, licenses))
 		d := l.addBlob(v1.MediaTypeImageManifest, encode(manifest))
 		d.Platform = &platform
 		manifests = append(manifests, d)
@@ -114,10 +120,13 @@ func (r *release) addImage(l *layout, platform v1.Platform, files []file) v1.Man
 	}
 }
 
-// baseFiles returns all entries of the image except the programs.
+// baseFiles returns all entries of the image except the programs and the licences.
 func baseFiles() []file {
 	var files []file
-	for _, dir := range []string{"etc/", "etc/ssl/", "etc/ssl/certs/", "run/", "usr/", "usr/bin/", "var/", "var/lib/"} {
+	for _, dir := range []string{
+		"etc/", "etc/ssl/", "etc/ssl/certs/", "run/", "usr/", "usr/bin/", "usr/share/", "usr/share/doc/", imageDocs,
+		"var/", "var/lib/",
+	} {
 		files = append(files, file{name: dir, mode: 0o755})
 	}
 	return append(files,

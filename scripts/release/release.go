@@ -79,11 +79,11 @@ func (r *release) writePrograms(ctx context.Context, system, arch string) error 
 	if err != nil {
 		return err
 	}
-	license, err := os.ReadFile("LICENSE")
+	licenses, err := licenseFiles(ctx, dir, "")
 	if err != nil {
 		return err
 	}
-	files = append(files, file{name: "LICENSE", mode: 0o644, data: license})
+	files = append(files, licenses...)
 	return r.write(fmt.Sprintf("pullonce_%s_%s_%s.tar.gz", r.packageVersion, system, arch),
 		compress(archive(files, r.date)))
 }
@@ -110,7 +110,16 @@ func (r *release) packages(ctx context.Context, arch string, formats ...string) 
 	if err != nil {
 		return err
 	}
+	licenses, err := thirdPartyLicenses(ctx, programs)
+	if err != nil {
+		return err
+	}
+	licensesPath := filepath.Join(r.work, licensesFile)
+	if err := os.WriteFile(licensesPath, licenses, 0o644); err != nil {
+		return err
+	}
 	env := []string{
+		"LICENSES=" + licensesPath,
 		"BIN=" + programs, "MANUALS=" + r.work, "PACKAGE_VERSION=" + r.packageVersion, "PACKAGE_ARCH=" + arch,
 	}
 	for _, format := range formats {

@@ -80,6 +80,11 @@ var inspections = []struct{ script, want string }{
 		"helm template pullonce-*.tgz --set servers.anyNode=true",
 		"kind: DaemonSet",
 	},
+	{"tar -xOf pullonce_7_linux_amd64.tar.gz THIRD-PARTY-LICENSES", "go mod download github.com/hashicorp/raft@v"},
+	{"tar -xOf pullonce_7_darwin_arm64.tar.gz THIRD-PARTY-LICENSES", "The Go Authors"},
+	{"dpkg-deb --fsys-tarfile pullonce_7_amd64.deb | tar -xO --wildcards '*/THIRD-*'", "Mozilla Public License"},
+	{"rpm -qpl pullonce-7-1.x86_64.rpm", "THIRD-PARTY-LICENSES"},
+	{"tar -xf pullonce-image.tar --to-command 'tar -tz 2>/dev/null; true'", "THIRD-PARTY-LICENSES"},
 	{"cat pullonce_7.cdx.json", `"pkg:golang/github.com/hashicorp/raft@v`},
 	{"cat pullonce_7.cdx.json", `"pkg:npm/preact@`},
 }

@@ -16,6 +16,8 @@ import (
 // development.
 const dashboardLock = "internal/admin/dashboard/web/package-lock.json"
 
+const standardLibrary = "stdlib"
+
 // A component is one entry of a software bill of materials (CycloneDX 1.6, "components").
 type component struct {
 	Type    string `json:"type"`
@@ -38,7 +40,7 @@ func (l libraries) addModules(program string) error {
 	if err != nil {
 		return err
 	}
-	l.add("golang", "stdlib", strings.TrimPrefix(info.GoVersion, "go"))
+	l.add("golang", standardLibrary, strings.TrimPrefix(info.GoVersion, "go"))
 	for _, module := range info.Deps {
 		if module.Replace != nil {
 			module = module.Replace
@@ -71,24 +73,33 @@ func (l libraries) addDashboard() error {
 	return nil
 }
 
+// librariesOf returns the libraries of the programs in dir and of the dashboard, sorted by their package URLs.
+func librariesOf(dir string) ([]component, error) {
+	programs, err := os.ReadDir(dir)
+	if err != nil {
+		return nil, err
+	}
+	found := libraries{}
+	for _, program := range programs {
+		if err := found.addModules(filepath.Join(dir, program.Name())); err != nil {
+			return nil, err
+		}
+	}
+	if err := found.addDashboard(); err != nil {
+		return nil, err
+	}
+	return slices.SortedFunc(maps.Values(found), func(a, b component) int { return strings.Compare(a.URL, b.URL) }), nil
+}
+
 // writeSBOM writes the list of all libraries in the Linux programs.
 func (r *release) writeSBOM(ctx context.Context) error {
 	dir, err := r.build(ctx, "linux", "amd64")
 	if err != nil {
 		return err
 	}
-	found := libraries{}
-	for _, program := range []string{"p2pd", "p2pctl", "p2pengine"} {
-		if err := found.addModules(filepath.Join(dir, program)); err != nil {
-			return err
-		}
-	}
-	if err := found.addDashboard(); err != nil {
+	components, err := librariesOf(dir)
+	if err != nil {
 		return err
-	}
-	var components []component
-	for _, purl := range slices.Sorted(maps.Keys(found)) {
-		components = append(components, found[purl])
 	}
 	return r.write("pullonce_"+r.packageVersion+".cdx.json", encode(map[string]any{
 		"bomFormat": "CycloneDX", "specVersion": "1.6", "version": 1,

@@ -1,0 +1,28 @@
+package main
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"testing/fstest"
+)
+
+func TestAModuleNeedsALicenseInItsTopDirectory(t *testing.T) {
+	module := fstest.MapFS{
+		"NOTICE.txt":     {Data: []byte("a notice")},
+		"copied/LICENSE": {Data: []byte("another licence")},
+		"license.go":     {Data: []byte("package module")},
+	}
+	if _, err := readLicenses(module); !errors.Is(err, errNoLicense) {
+		t.Errorf("readLicenses = %v; want errNoLicense", err)
+	}
+	module["COPYING"] = &fstest.MapFile{Data: []byte("the licence")}
+	text, err := readLicenses(module)
+	for part, want := range map[string]bool{
+		"the licence": true, "a notice": true, "another licence": true, "package module": false,
+	} {
+		if err != nil || strings.Contains(string(text), part) != want {
+			t.Errorf("readLicenses = %q, %v; want %q in it: %v", text, err, part, want)
+		}
+	}
+}
