@@ -45,8 +45,9 @@ jobs:
 
   # System tests make network namespaces and run container engines. They need root on Debian 12, with Node.js and
   # micromamba. They therefore run on a machine of the project, and only for commits that are on main or tagged.
+  # Without such a runner the job would wait forever, so a repository variable turns it on.
   all:
-    if: github.event_name == 'push' || github.event_name == 'schedule'
+    if: vars.SYSTEM_TESTS == 'true' && (github.event_name == 'push' || github.event_name == 'schedule')
     runs-on: [self-hosted, linux, x64]
     timeout-minutes: ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && 360 || 90 }}
     steps:

@@ -6,6 +6,9 @@ on:
 
 permissions: {}
 
+env:
+  IMAGE_REPOSITORY: ghcr.io/${{ github.repository }}
+
 jobs:
   test:
     uses: ./.github/workflows/ci.yaml
@@ -23,6 +26,12 @@ jobs:
         with: {fetch-depth: 0, persist-credentials: false}
       - uses: actions/setup-go@v6
         with: {go-version: "1.26", check-latest: true, cache: false}
+      - name: Check that the chart installs the image of this repository
+        run: |
+          if ! grep -Fqx "  repository: $IMAGE_REPOSITORY" packaging/helm/pullonce/values.yaml; then
+            echo "::error::image.repository in values.yaml must be $IMAGE_REPOSITORY; see docs/releasing.md"
+            exit 1
+          fi
       - run: make release
       - uses: actions/upload-artifact@v4
         with: {name: release, path: bin/release, if-no-files-found: error}
@@ -37,7 +46,6 @@ jobs:
       id-token: write # cosign signs with the identity of this workflow
     env:
       GH_TOKEN: ${{ github.token }}
-      IMAGE_REPOSITORY: ghcr.io/${{ github.repository }}
       CHART_REPOSITORY: ghcr.io/${{ github.repository_owner }}/charts
     steps:
       - uses: actions/checkout@v5
