@@ -15,7 +15,10 @@ build: ## build p2pd, p2pctl and p2pengine into bin/
 	$(GO) build -ldflags '$(LDFLAGS)' -o $(BIN)/ ./cmd/p2pd ./cmd/p2pctl ./cmd/p2pengine
 
 # A commit after v1.2.0 gets version 1.2.0+3.gabcdef, and a candidate before it 1.2.0~rc1. Without any tag, commits count from 0.
-PACKAGE_VERSION ?= $(shell { git describe --tags --dirty 2>/dev/null || echo v0-$$(git rev-list --count HEAD)-g$$(git rev-parse --short HEAD); } | \
+# Without git's history, the version is that of the chart.
+PACKAGE_VERSION ?= $(shell { git describe --tags --dirty || \
+	{ count=$$(git rev-list --count HEAD) && echo v0-$$count-g$$(git rev-parse --short HEAD); } || \
+	sed -n 's/^version: //p' packaging/helm/pullonce/Chart.yaml; } 2>/dev/null | \
 	sed -E 's/^v//; s/-(alpha|beta|rc)/~\1/; s/-/+/; s/-/./g')
 RELEASE = SOURCE_DATE_EPOCH=$$(git log -1 --format=%ct 2>/dev/null || echo 0) $(GO) run ./scripts/release \
 	-version '$(VERSION)' -package-version '$(PACKAGE_VERSION)' -image '$(IMAGE)'
@@ -47,6 +50,7 @@ TEST_FLAGS = -timeout 30m
 .PHONY: test
 test: ## run the tests that need only Go; the same as go test ./...; CI=true adds the heavy farm tests
 	$(GO_TEST) $(TEST_FLAGS) ./...
+	@[ "$$CI" = true ] || [ "$$PULLONCE_TEST_LONG" = 1 ] || echo 'The heavy farm tests were skipped. To run them too: CI=true make test'
 
 # All tests of these packages are system tests. go test starts packages in this order, so the slow ones come first.
 SYSTEM_PACKAGES := ./test/deb ./test/e2e ./test/kube ./test/fleet ./test/faststart ./test/compose ./test/netfarm
@@ -108,9 +112,10 @@ test-long: ## run all scenarios, sizes and platforms, and the random days; needs
 
 # Build constraints leave out the benchmarks on macOS.
 .PHONY: cross
-cross: ## compile everything for linux/arm64 and darwin/arm64
+cross: ## compile everything for linux/arm64 and darwin/arm64, and vet the tests for macOS
 	GOOS=linux GOARCH=arm64 CGO_ENABLED=0 $(GO) build -trimpath ./...
 	GOOS=darwin GOARCH=arm64 CGO_ENABLED=0 $(GO) build -trimpath ./...
+	GOOS=darwin GOARCH=arm64 CGO_ENABLED=0 $(GO) vet -trimpath ./...
 
 .PHONY: tools
 tools: ## install the container engines and network tools that system tests and benchmarks use; needs root
@@ -203,3 +208,9 @@ RATE  ?= 25MB
 demo: ## five nodes on this machine pull an image that crosses the upstream's link once
 	$(GO) build -ldflags '$(LDFLAGS)' -o $(BIN)/ ./cmd/p2pd $(if $(FAST),./cmd/p2pengine) ./scripts/demo
 	@exec $(BIN)/demo -p2pd $(BIN)/p2pd -nodes '$(NODES)' -rate '$(RATE)' $(if $(HUB),-hub) $(if $(PUSH),-push) $(if $(FAST),-fast) $(if $(IMAGE),-image '$(IMAGE)') $(if $(JSON),-json '$(JSON)')
+
+.PHONY: farm
+farm: ## keep the demo's farm running until Ctrl-C, and print commands to try; takes NODES, RATE, HUB and IMAGE
+	$(GO) build -ldflags '$(LDFLAGS)' -o $(BIN)/ ./cmd/p2pd ./cmd/p2pctl ./scripts/demo
+	@exec $(BIN)/demo -explore -p2pd $(BIN)/p2pd -nodes '$(NODES)' -rate '$(RATE)' \
+		$(if $(HUB),-hub) $(if $(IMAGE),-image '$(IMAGE)')

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/test/hub"
+	child "github.com/pullonce/pullonce/test/process"
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
@@ -45,7 +46,7 @@ func start(t *testing.T, config, registry string) *process {
 	p := &process{output: &bytes.Buffer{}, ended: make(chan error, 1)}
 	p.cmd = exec.Command(path, "--config", config)
 	p.cmd.Stdout, p.cmd.Stderr = p.output, p.output
-	p.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	p.cmd.SysProcAttr = child.Attributes()
 	started := make(chan error)
 	go func() {
 		// Pdeathsig comes when the starting thread ends, and other tests end threads.

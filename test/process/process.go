@@ -61,7 +61,7 @@ func Start(cmd *exec.Cmd, name, log string) (*Process, error) {
 		return nil, fmt.Errorf("start %s: %w", name, err)
 	}
 	defer func() { _ = file.Close() }()
-	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = file, file, attributes()
+	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = file, file, Attributes()
 	started, ended := make(chan error, 1), make(chan error, 1)
 	go func() {
 		// The kernel kills the program when the thread that started it ends. So this thread waits for the program.
