@@ -35,16 +35,16 @@ func measureCPU(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
-	var encrypted, inClear float64
+	var encrypted, unencrypted float64
 	err = b.inTurns(
 		func() (err error) { encrypted, err = b.cpuPerGiB(ctx, image, true); return err },
-		func() (err error) { inClear, err = b.cpuPerGiB(ctx, image, false); return err },
+		func() (err error) { unencrypted, err = b.cpuPerGiB(ctx, image, false); return err },
 	)
 	if err != nil {
 		return err
 	}
 	r.add("CPU time of sender and receiver for each GiB, encrypted", "s", encrypted)
-	r.add("… in clear", "s", inClear)
+	r.add("… unencrypted", "s", unencrypted)
 	return nil
 }
 

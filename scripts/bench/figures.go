@@ -64,7 +64,7 @@ func figures() []figure {
 			runTime: 120 * time.Second, missing: firstrun.Missing, measure: measureFirstRun,
 		},
 		{
-			name: "cpu", about: "CPU per GiB while 4 nodes pull from a fifth, encrypted and in clear",
+			name: "cpu", about: "CPU per GiB while 4 nodes pull from a fifth, encrypted and unencrypted",
 			runTime: 65 * time.Second, measure: measureCPU,
 		},
 		{

@@ -131,7 +131,7 @@ func TestLayersAreClearOnlyBetweenHostsThatBothAllowIt(t *testing.T) {
 				f := startTapped(t, tap, c.encrypts...)
 				testfarm.PullAt(t, testfarm.AppRepo, testfarm.PutOwnedBy(t, f, f.Nodes[0], 4800, 32*mib), f.Nodes...)
 				if got := tap.clearBytes.Load(); (got > 0) != c.isClear || (c.isClear && got < 4*mib) {
-					t.Errorf("%d bytes were not encrypted; want pieces in clear: %v", got, c.isClear)
+					t.Errorf("%d bytes were not encrypted; want pieces unencrypted: %v", got, c.isClear)
 				}
 				if s, _ := testfarm.StatusAt(t, f.Nodes[0], ""); c.isClear && s.Totals.Peers.Unencrypted != 2 {
 					t.Errorf("status counts %d hosts that do not encrypt; want 2", s.Totals.Peers.Unencrypted)
@@ -241,14 +241,14 @@ func TestAWrongPieceOnAClearLaneKeepsThePeerOnTLSForAMinute(t *testing.T) {
 			return tap.clearBytes.Load() - before
 		}
 		if clearBytesOfPull(71_000); !hasFlipped.Load() {
-			t.Fatal("no piece has travelled in clear")
+			t.Fatal("no piece has travelled unencrypted")
 		}
 		if got := clearBytesOfPull(72_000); got >= mib {
-			t.Errorf("%d bytes in clear after a wrong piece; want no piece", got)
+			t.Errorf("%d bytes unencrypted after a wrong piece; want no piece", got)
 		}
 		time.Sleep(time.Minute)
 		if got := clearBytesOfPull(73_000); got < mib {
-			t.Errorf("%d bytes in clear a minute later; want pieces again", got)
+			t.Errorf("%d bytes unencrypted a minute later; want pieces again", got)
 		}
 	})
 }
