@@ -52,8 +52,8 @@ export function Hosts() {
     State: m => html`<div class="tags"><${State} member=${m} />
       ${m.node && kindsOf(m) && html`<${Badge} tone=${of(m).some(w => w.degrades) ? 'bad' : 'warn'}>${kindsOf(m)}<//>`}</div>`,
     Address: m => m.peer_address,
-    Cache: ifResponded(({ store }) => html`${bytes(store.bytes)}${store.max_bytes > 0 && html` <small>of ${bytes(store.max_bytes)}</small>
-      <${Bar} parts=${{ disk: store.bytes }} total=${store.max_bytes} />`}`),
+    Cache: ifResponded(({ store }) => html`${bytes(store.bytes)}${store.max_bytes > 0 && html` <small>of ${bytes(store.budget_bytes)}</small>
+      <${Bar} parts=${{ disk: store.bytes }} total=${Math.max(store.budget_bytes, store.bytes)} />`}`),
     Served: ifResponded(n => bytes(served(n))), 'From upstreams': ifResponded(n => bytes(n.upstream.bytes_received)),
     'Last request': ifResponded(n => ago(n.last_engine_request, s.asked_at)),
   }} /><//>`;

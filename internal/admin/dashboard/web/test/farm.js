@@ -70,6 +70,7 @@ export async function inEachLook(page, f, looks = [[390, 'dark'], [390, 'light']
 export async function pretendLargeFarm(page) {
   const status = JSON.parse(await get(`${nodes[0].admin}/v1/status`)), ids = Array.from({ length: 1000 }, (_, i) => `host-${i}`);
   const template = status.members.find(m => m.node), isGone = i => i % 50 === 7, size = 2 ** 28;
+  Object.assign(template.node.store, { max_bytes: 50 * 2 ** 30, budget_bytes: 2 * 2 ** 30 });
   const members = ids.map((id, i) => ({ ...template, id, name: id, server: i < 3, ...(isGone(i) && { state: 'gone', node: null }) }));
   const warn = (has, warning) => ids.filter((_, i) => has(i)).map(id => ({ member: id, name: id, since: status.asked_at, ...warning }));
   const warnings = [

@@ -118,6 +118,7 @@ async function aLargeFarmStaysUsable() {
   await seeCount('tbody tr', 50);
   await seeCount('tbody tr:has-text("gone")', 20);
   await seeCount('tbody tr:has-text("disk")', 30);
+  await see('of 2.0 GiB'); // what the free space allows, as in p2pctl status --wide
   await check('many hosts');
   await page.getByLabel('Filter').fill('host-999');
   await seeCount('tbody tr', 1);
