@@ -1180,6 +1180,10 @@ components:
       type: object
     Upstream:
       properties:
+        aliases:
+          additionalProperties:
+            type: string
+          type: object
         builtin:
           items:
             type: string

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/url"
 	"slices"
 	"strings"
 	"syscall"
@@ -146,6 +147,21 @@ func (o adminBackend) served(s transfer.Source) adminapi.Source {
 	return adminapi.Source{Bytes: served.Bytes, Requests: served.Requests}
 }
 
+// upstreamAliases returns the value of adminapi.Upstream.Aliases.
+func (o adminBackend) upstreamAliases() map[string]string {
+	aliases := map[string]string{}
+	for name, u := range o.n.cfg.Mirror.Upstreams {
+		isWellKnown := name == oci.DockerHub || slices.Contains(oci.BuiltinUpstreams(), name)
+		if isWellKnown || u.Client.URL == "" {
+			continue
+		}
+		if target, err := url.Parse(u.Client.URL); err == nil && target.Host != name {
+			aliases[name] = target.Host
+		}
+	}
+	return aliases
+}
+
 // upstreamStatus returns the counters of each upstream and their sums. A rate limit of -1 means that the upstream has
 // sent none.
 func (o adminBackend) upstreamStatus() adminapi.Upstream {
@@ -153,6 +169,7 @@ func (o adminBackend) upstreamStatus() adminapi.Upstream {
 		NoEgress: !o.n.gossip.Self().Egress, Upstreams: make(map[string]adminapi.UpstreamStats),
 		Unmirrored: o.n.upstreams.Unmirrored(),
 		Builtin:    o.n.upstreams.Builtin(),
+		Aliases:    o.upstreamAliases(),
 		SentAway:   o.n.pulls.SentAway(),
 	}
 	for name, s := range o.n.upstreams.Stats() {

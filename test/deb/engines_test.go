@@ -69,6 +69,7 @@ func TestAHostWhoseDockerIsUnusual(t *testing.T) {
 			name := "127.0.0.1:5000/own.example/" + u.repo + ":1"
 			h.run("docker pull " + name + " && docker rmi " + name + " && docker pull " + name)
 			u.mustHaveCrossed(t, 1)
+			h.mustExit(0, doctor, "pull its images as 127.0.0.1:5000/own.example/")
 		}},
 		{"the snap", func(*testing.T) {
 			configure("")

@@ -66,6 +66,23 @@ func TestSetupOfDocker29KeepsTheCAOfARegistry(t *testing.T) {
 	s.run("docker pull harbor.test/team/app:2")
 }
 
+func TestDoctorAcceptsAnAliasForARegistry(t *testing.T) {
+	systemtest.OnlyLong(t, "TestAnAliasIsAWarningOnlyIfTheEnginePullsByThatName checks the rule")
+	t.Parallel()
+	programs := systemtest.Tool("docker-29")
+	w := newWorld(t, programs+"/dockerd")
+	harbor := w.upstream(t, "harbor", hub.Config{}, netfarm.OneName("harbor.test"))
+	w.image(t, harbor, "team/app", "1", images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(1, 4096)})
+	hosts := w.hosts(t, "h", 1)
+	w.nodes(t, hosts, `upstreams: {own.example: {url: "https://harbor.test"}}`)
+	s := newShell(t, w, hosts[0], "docker")
+	s.startDocker(programs)
+
+	s.run("p2pctl setup docker --reload-timeout 3m")
+	s.run("docker pull 127.0.0.1:5000/own.example/team/app:1")
+	s.until(`p2pctl doctor --image ""`, "pull its images as 127.0.0.1:5000/own.example/")
+}
+
 func TestSetupOfTheClassicStoreWritesNoHostsFiles(t *testing.T) {
 	systemtest.OnlyLong(t, "TestSetupOfDocker has the classic store of an older Docker")
 	t.Parallel()

@@ -142,6 +142,9 @@ type Upstream struct {
 	NoEgress      bool                     `json:"no_egress,omitempty"` // the node has no access to the upstreams
 	// Builtin names the upstreams that the node mirrors by default. They appear in Upstreams after their first request.
 	Builtin []string `json:"builtin,omitempty"`
+	// Aliases maps each upstream whose url names another host to that host, such as own.example to 10.0.0.5:5000.
+	// Well-known registries are left out.
+	Aliases map[string]string `json:"aliases,omitempty"`
 	// Unmirrored names some registries that engines requested in the last day but that the node does not mirror.
 	Unmirrored []string `json:"unmirrored,omitempty"`
 	// SentAway counts the recent pulls of private images that the node refused for lack of a valid login.

@@ -73,7 +73,7 @@ func MirrorOf(n adminapi.NodeStatus) (engineconfig.Mirror, error) {
 			a = netip.AddrPortFrom(netip.AddrFrom4([4]byte{127, 0, 0, 1}), a.Port())
 		}
 		if a.Addr().IsLoopback() {
-			m := engineconfig.Mirror{Address: a.String(), Builtin: n.Upstream.Builtin}
+			m := engineconfig.Mirror{Address: a.String(), Builtin: n.Upstream.Builtin, Aliases: n.Upstream.Aliases}
 			m.NeedsPeers = n.Upstream.NoEgress || n.Trust.Waiting != ""
 			if n.Hosted != nil {
 				m.HostedPrefix = n.Hosted.Prefix

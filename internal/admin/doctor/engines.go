@@ -109,7 +109,8 @@ func checkSetup(engine string, m engineconfig.Mirror, routes []engineconfig.Rout
 
 // checkRegistries returns a result for each route, and for each registry in use that is not mirrored. A limited route
 // is a warning only with a sign that it matters: the operator has listed the registry, or images bypass the farm.
-// Other registries that bypass the farm for the same reason share one notice.
+// Other registries that bypass the farm for the same reason share one notice. An alias needs no route, because its
+// images are pulled by the node's address, unless the engine has images under the alias itself.
 func checkRegistries(
 	engine string, m engineconfig.Mirror, routes []engineconfig.Route, inUse []string,
 ) (results []Result) {
@@ -120,9 +121,13 @@ func checkRegistries(
 	for _, r := range routes {
 		isListed := slices.Contains(m.Upstreams, r.Registry) && r.Registry != oci.DockerHub
 		isBypassed := r.Reach == engineconfig.NotAtAll && slices.Contains(inUse, r.Registry)
+		needsNoRoute := m.Aliases[r.Registry] != "" && !slices.Contains(inUse, r.Registry)
 		switch {
 		case r.Reach == engineconfig.ThroughFarm:
 			report(OK, r)
+		case needsNoRoute:
+			hint := pullAdvice(m, r.Registry)
+			results = append(results, Result{engine, Notice, r.Registry + ": " + r.Summary(), hint})
 		case isListed || isBypassed:
 			report(Warning, r)
 		default:
@@ -132,10 +137,6 @@ func checkRegistries(
 	for _, r := range engineconfig.GroupBypassed(notices) {
 		report(Notice, r)
 	}
-	setup := engine
-	if engine == "docker" && engineconfig.UsesProxy() {
-		setup += " --proxy"
-	}
 	known := slices.Concat(m.Upstreams, m.Builtin, []string{m.HostedPrefix})
 	for _, registry := range inUse {
 		host, _, _ := strings.Cut(registry, ":")
@@ -144,9 +145,27 @@ func checkRegistries(
 		}
 		results = append(results, Result{
 			engine, Notice, registry + ": not mirrored, but the engine has images from it",
-			fmt.Sprintf("if you trust it, add %q: {} to upstreams in p2pd.yaml on all hosts, and run p2pctl setup %s",
-				registry, setup),
+			unmirroredHint(engine, m, registry),
 		})
 	}
 	return results
+}
+
+// unmirroredHint says how to pull from a registry through the farm.
+func unmirroredHint(engine string, m engineconfig.Mirror, registry string) string {
+	for _, name := range m.Upstreams {
+		if m.Aliases[name] == registry {
+			return pullAdvice(m, name)
+		}
+	}
+	setup := engine
+	if engine == "docker" && engineconfig.UsesProxy() {
+		setup += " --proxy"
+	}
+	return fmt.Sprintf("if you trust it, add %q: {} to upstreams in p2pd.yaml on all hosts, and run p2pctl setup %s; "+
+		`if it has no TLS, see "An insecure registry" in engines.md instead`, registry, setup)
+}
+
+func pullAdvice(m engineconfig.Mirror, alias string) string {
+	return "to use the farm, pull its images as " + m.Address + "/" + alias + "/IMAGE"
 }

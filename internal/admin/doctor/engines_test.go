@@ -14,3 +14,21 @@ func TestOutdatedSettingsOfAnUnreachedRegistryNeedSetupFirst(t *testing.T) {
 		t.Errorf("checkUnreached = %+v; want a failure that advises setup first", got)
 	}
 }
+
+func TestAnAliasIsAWarningOnlyIfTheEnginePullsByThatName(t *testing.T) {
+	m := engineconfig.Mirror{
+		Address: "127.0.0.1:5000", Upstreams: []string{"own.example"},
+		Aliases: map[string]string{"own.example": "10.0.0.5:5000"},
+	}
+	for _, reach := range []engineconfig.Reach{engineconfig.NotAtAll, engineconfig.PublicOnly} {
+		routes := []engineconfig.Route{{Registry: "own.example", Reach: reach}}
+		for _, got := range checkRegistries("docker", m, routes, []string{"10.0.0.5:5000"}) {
+			if got.Level != Notice || !strings.Contains(got.Hint, "as 127.0.0.1:5000/own.example/") {
+				t.Errorf("checkRegistries(%s) has %+v; want a notice with the name to pull", reach, got)
+			}
+		}
+		if got := checkRegistries("docker", m, routes, []string{"own.example"})[0]; got.Level != Warning {
+			t.Errorf("checkRegistries(%s) with images of own.example = %+v; want a warning", reach, got)
+		}
+	}
+}

@@ -32,6 +32,8 @@ type Mirror struct {
 	// Builtin are the upstreams that the node mirrors only by default. Because the host may never use them, Plan skips
 	// those that conflict with the engine's settings, and Check does not require them.
 	Builtin []string
+	// Aliases maps the upstreams that are only a name for another registry to the host of that registry.
+	Aliases map[string]string
 	// HostedPrefix is the registry name of the farm's own images, such as farm.internal, or "".
 	HostedPrefix string
 	// NotRunning says that the node has not started yet, so that no pull can test the mirror.
