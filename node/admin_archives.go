@@ -12,7 +12,7 @@ import (
 // adminserver.Archives.
 func (o adminBackend) ExportImages(ctx context.Context, q imageapi.Export) (adminserver.Archive, error) {
 	archive, err := o.n.operator.Export(ctx, q)
-	return archive, imageError(err)
+	return archive, o.imageError(err)
 }
 
 // ImportImages implements adminserver.Archives.
@@ -20,5 +20,5 @@ func (o adminBackend) ImportImages(
 	ctx context.Context, options imageapi.Import, archive io.Reader,
 ) (imageapi.Result, error) {
 	result, err := o.n.operator.Import(ctx, options, archive)
-	return result, imageError(err)
+	return result, o.imageError(err)
 }

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/admin/health"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/hosted"
@@ -40,7 +41,7 @@ func (o adminBackend) nodeCatalog(s catalog.Status) *adminapi.NodeCatalog {
 
 // BackUpCatalog writes a backup of the farm's catalog to w. Do not use the bytes in w after an error.
 func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
-	return adminError(o.n.catalog.Backup(ctx, w))
+	return o.adminError(o.n.catalog.Backup(ctx, w))
 }
 
 // RestoreCatalog replaces the catalog, and pauses garbage collection: the operator needs time to notice what the new
@@ -51,7 +52,7 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, how adminapi.Restore) 
 		Settings: []catalog.Setting{hosted.CollectionPause()},
 	})
 	if err != nil {
-		return adminapi.RestoreReport{}, adminError(err)
+		return adminapi.RestoreReport{}, o.adminError(err)
 	}
 	content := restored.Content
 	report := adminapi.RestoreReport{
@@ -69,11 +70,10 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, how adminapi.Restore) 
 
 // adminError converts an error of the catalog to the matching error of the admin API, and returns other errors
 // unchanged.
-func adminError(err error) error {
+func (o adminBackend) adminError(err error) error {
 	switch {
 	case errors.Is(err, catalog.ErrNoQuorum):
-		detail := strings.Replace(err.Error(), catalog.ErrNoQuorum.Error()+": ", "", 1)
-		return fmt.Errorf("%w: %s; see p2pctl catalog", adminapi.ErrNoQuorum, detail)
+		return fmt.Errorf("%w: %s; see p2pctl catalog", adminapi.ErrNoQuorum, o.whyNoQuorum(err))
 	case errors.Is(err, catalog.ErrQuorum):
 		return adminapi.ErrHasQuorum
 	case errors.Is(err, catalog.ErrSnapshotInvalid):
@@ -87,12 +87,21 @@ func adminError(err error) error {
 	return err
 }
 
+// whyNoQuorum returns the cause of err, which matches catalog.ErrNoQuorum. Before the farm has a catalog, what the node
+// is waiting for says more than the request's own error, which may be just a timeout.
+func (o adminBackend) whyNoQuorum(err error) string {
+	if s := o.n.catalog.Status(); s.State == catalog.WaitingForCatalog && s.Catalog == "" {
+		return health.Advise(adminapi.NodeStatus{InPod: o.n.cfg.InPod}, s.Trouble)
+	}
+	return strings.Replace(err.Error(), catalog.ErrNoQuorum.Error()+": ", "", 1)
+}
+
 // CollectGarbage applies hosted.retention, and then removes the hosted blobs that no manifest needs from all servers.
 // With dryRun it removes nothing. The report has the result or the error of each server.
 func (o adminBackend) CollectGarbage(ctx context.Context, dryRun bool) (adminapi.GarbageReport, error) {
 	retention, err := o.n.operator.Retain(ctx, dryRun)
 	if err != nil {
-		return adminapi.GarbageReport{}, adminError(err)
+		return adminapi.GarbageReport{}, o.adminError(err)
 	}
 	out := adminapi.GarbageReport{DryRun: dryRun, Retention: retention}
 	c, err := o.n.hosted.Collect(ctx, dryRun)
@@ -111,5 +120,5 @@ func (o adminBackend) CollectGarbage(ctx context.Context, dryRun bool) (adminapi
 		}
 		out.Nodes = append(out.Nodes, g)
 	}
-	return out, adminError(err)
+	return out, o.adminError(err)
 }

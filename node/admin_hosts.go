@@ -32,7 +32,7 @@ func (o adminBackend) RemoveNode(ctx context.Context, id string) error {
 	case errors.Is(err, hosts.ErrUnknown):
 		return fmt.Errorf("%w: %w: see p2pctl node ls", adminapi.ErrUnknownID, err)
 	}
-	return adminError(err)
+	return o.adminError(err)
 }
 
 // DrainNode implements adminserver.Maintenance.

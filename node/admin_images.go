@@ -33,18 +33,18 @@ func (o adminBackend) RunImageCommand(
 		imageapi.Release: op.Release, imageapi.SetKeep: op.Keep, imageapi.Unkeep: op.Unkeep,
 	}
 	result, err := commands[c](ctx, q)
-	return result, imageError(err)
+	return result, o.imageError(err)
 }
 
 // imageError converts the error of a command for images to the matching error of the admin API.
-func imageError(err error) error {
+func (o adminBackend) imageError(err error) error {
 	if errors.Is(err, adminapi.ErrInvalid) {
 		return err
 	}
 	if errors.Is(err, oci.ErrDenied) || errors.Is(err, oci.ErrUnsupported) { // by an upstream, or a block
 		return fmt.Errorf("%w: %w", adminapi.ErrRefused, err)
 	}
-	return adminError(err)
+	return o.adminError(err)
 }
 
 // EngineOrders implements adminserver.Images.

@@ -20,13 +20,13 @@ func (o adminBackend) Users(ctx context.Context) ([]string, error) {
 	for _, s := range settings {
 		names = append(names, strings.TrimPrefix(s.Key, access.UserKeys))
 	}
-	return names, adminError(err)
+	return names, o.adminError(err)
 }
 
 // UsersThrough returns the users who have logged in through a node in the last 30 days, sorted.
 func (o adminBackend) UsersThrough(ctx context.Context, node string) ([]string, error) {
 	users, err := o.n.authority.UsersThrough(ctx, node)
-	return users, adminError(err)
+	return users, o.adminError(err)
 }
 
 // SetUsers adds the users in lines of user:hash, or changes their passwords. If the farm has no rights yet, SetUsers
@@ -57,7 +57,7 @@ func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte) error {
 func (o adminBackend) RemoveUser(ctx context.Context, name string) error {
 	hash, err := o.n.catalog.Setting(ctx, access.UserKeys+name, false)
 	if err != nil {
-		return adminError(err)
+		return o.adminError(err)
 	}
 	if len(hash) == 0 {
 		return fmt.Errorf("user %s: %w", name, adminapi.ErrUnknownID)
@@ -68,7 +68,7 @@ func (o adminBackend) RemoveUser(ctx context.Context, name string) error {
 // Rights returns the farm's document of rights, or nil when the farm has no access control.
 func (o adminBackend) Rights(ctx context.Context) ([]byte, error) {
 	document, err := o.n.catalog.Setting(ctx, access.RightsKey, false)
-	return document, adminError(err)
+	return document, o.adminError(err)
 }
 
 // SetRights replaces the farm's document of rights. An empty document ends access control, and an invalid one gives
@@ -86,5 +86,5 @@ func (o adminBackend) apply(ctx context.Context, action catalog.Action) error {
 	if err == nil {
 		err = result.Err
 	}
-	return adminError(err)
+	return o.adminError(err)
 }

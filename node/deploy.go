@@ -37,7 +37,7 @@ func (o adminBackend) Deployer(ctx context.Context, c auth.Caller, confirm bool)
 	}
 	d, err := o.n.policy.Deployer(ctx, c, confirm)
 	if errors.Is(err, catalog.ErrNoQuorum) {
-		return d, adminError(err)
+		return d, o.adminError(err)
 	}
 	return d, err
 }

@@ -135,7 +135,7 @@ func (c *Catalog) mayFound() error {
 	others := c.members.liveServers()
 	if len(others)+1 < c.cfg.Expect {
 		return fmt.Errorf("%d of %d servers are here: start the others, or "+
-			"repeat p2pctl join with a lower --expect (catalog.expect)", len(others)+1, c.cfg.Expect)
+			"lower catalog.expect with p2pctl join --expect or P2PD_CATALOG_EXPECT", len(others)+1, c.cfg.Expect)
 	}
 	foundsAlone := c.cfg.Expect <= 1
 	if founder := c.founder(); founder != c.cfg.Node && !foundsAlone {

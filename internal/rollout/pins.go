@@ -48,7 +48,7 @@ type Pins struct {
 func NewPins(cfg Config, parts PinsParts, log *slog.Logger) *Pins {
 	read := func(ctx context.Context, knownHash []byte) (catalog.Plan, error) {
 		if parts.Catalog.ID() == "" { // without a catalog there is no leader to wait for
-			return catalog.Plan{}, catalog.ErrNoQuorum
+			return catalog.Plan{}, fmt.Errorf("%w: this node has no catalog yet", catalog.ErrNoQuorum)
 		}
 		return parts.Catalog.Plan(ctx, knownHash)
 	}

@@ -34,7 +34,8 @@ var podWording = strings.NewReplacer(
 	"set the registry's ca_file", "set caBundleConfigMap in the chart's values",
 	"url, proxy and ca_file of the upstream",
 	"the upstream's url, and proxy and caBundleConfigMap in the chart's values",
-	"repeat p2pctl join with a lower --expect (catalog.expect)", "lower servers.replicas in the chart's values",
+	"lower catalog.expect with p2pctl join --expect or P2PD_CATALOG_EXPECT",
+	"lower servers.replicas in the chart's values",
 	"lower catalog.expect", "lower servers.replicas in the chart's values",
 	"the configuration of all hosts", "config in the chart's values",
 )

@@ -84,10 +84,11 @@ func (t *Trust) tokenAdvice() error {
 		return fmt.Errorf("it was a server, and waits for its server token in %s: "+
 			"put it back from another server", place)
 	}
+	const howToMake = "make one with p2pctl token create on a server, or with p2pctl init for a new farm"
 	if t.cfg.TokenFile == "" {
-		return errors.New("it has no token: set trust.token_file; p2pctl init makes the tokens of a new farm")
+		return errors.New("it has no token: set --token-file (trust.token_file); " + howToMake)
 	}
-	return fmt.Errorf("it waits for a token in %s; p2pctl init makes the tokens of a new farm", t.cfg.TokenFile)
+	return fmt.Errorf("it waits for a token in %s; %s", t.cfg.TokenFile, howToMake)
 }
 
 // Alarms returns the problems that an operator has to solve.

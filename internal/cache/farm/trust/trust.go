@@ -150,6 +150,15 @@ func (t *Trust) lacksServerToken() bool {
 	return t.identity.Server && t.token.IsZero() && t.identity.ServerToken == ""
 }
 
+// needsTokenToJoin reports whether the node has seeds, but nothing that they would accept. That includes a node that
+// once ran alone, unless it has issued tokens for the farm that it created then.
+func (t *Trust) needsTokenToJoin() bool {
+	if !t.cfg.HasJoin || !t.token.IsZero() {
+		return false
+	}
+	return t.credentials.Load() == nil || !t.HasTokens()
+}
+
 // ChangedFarm reports whether the data directory belonged to another farm until this start.
 func (t *Trust) ChangedFarm() bool { return t.before.Farm != "" && t.before.Farm != t.identity.Farm }
 
@@ -186,6 +195,8 @@ func (t *Trust) Save() error {
 func (t *Trust) Run(ctx context.Context) error {
 	if t.lacksServerToken() {
 		t.log.Warn("server has no token, and serves pulls alone until it is back", slog.String("file", t.cfg.TokenFile))
+	} else if t.needsTokenToJoin() {
+		t.log.Warn("node needs a token to join, and serves pulls alone until then", slog.Any("error", t.tokenAdvice()))
 	}
 	var work sync.WaitGroup
 	work.Go(func() { t.enrollUntilDone(ctx) })
