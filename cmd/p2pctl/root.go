@@ -3,6 +3,7 @@ package main
 import (
 	"fmt"
 	"io"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -55,9 +56,21 @@ problem that needs attention, 4 no node is reachable.`,
 // error.
 func newGroup(name, short, long string, commands ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: name, Short: short, Long: long, Args: cobra.NoArgs,
+		Use: name, Short: short, Long: long, Args: rejectUnknownCommand, SuggestionsMinimumDistance: 2,
 		RunE: func(*cobra.Command, []string) error { return fmt.Errorf("%s needs a subcommand", name) },
 	}
 	cmd.AddCommand(commands...)
 	return cmd
+}
+
+// rejectUnknownCommand is cobra.NoArgs with suggestions, which cobra itself makes only for the root command.
+func rejectUnknownCommand(group *cobra.Command, args []string) error {
+	err := cobra.NoArgs(group, args)
+	if err == nil {
+		return nil
+	}
+	if similar := group.SuggestionsFor(args[0]); len(similar) > 0 {
+		return fmt.Errorf("%w; did you mean %s?", err, strings.Join(similar, " or "))
+	}
+	return err
 }

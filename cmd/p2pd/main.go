@@ -78,20 +78,26 @@ var errUsage = errors.New("see p2pd --help")
 // errFirstStart keeps systemd from restarting a new node, which would take the port when its owner restarts.
 var errFirstStart = errors.New("p2pd does not try again until it is started")
 
+const examples = `  p2pd --data-dir ./.p2pd
+  p2pd --join 10.0.0.11:5946 --token-file /etc/p2pd/token
+
+  # Mirror a local registry under the name own.example, for docker pull 127.0.0.1:5000/own.example/team/app
+  P2PD_UPSTREAMS_OWN_EXAMPLE_URL=http://127.0.0.1:5001 p2pd`
+
 // newCommand returns the command p2pd with its flags and subcommands.
 func newCommand(stdout, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "p2pd",
 		Short: "A node of a peer-to-peer image layer cache",
 		Long: "p2pd serves the Registry v2 API to this host's container engine and shares layers with the other " +
-			"nodes of its farm.",
+			"nodes of its farm.\n\nconfiguration.md in the documentation describes all settings in full.",
 		Args: func(cmd *cobra.Command, args []string) error {
 			if err := cobra.NoArgs(cmd, args); err != nil {
 				return fmt.Errorf("%w: %w", err, errUsage)
 			}
 			return nil
 		},
-		Example:       "  p2pd --data-dir ./.p2pd\n  p2pd --join 10.0.0.11:5946 --token-file /etc/p2pd/token",
+		Example:       examples,
 		SilenceUsage:  true,
 		SilenceErrors: true,
 		Version:       version.String(),

@@ -330,6 +330,10 @@ func TestInvalidFilesAreReportedWithTheirLine(t *testing.T) {
 		"registry: {lissten: a}":   "p2pd.yaml:1: registry.lissten: no such key",
 		"registry: {listens: a}":   "did you mean registry.listen?",
 		"listen: a":                "did you mean registry.listen?",
+		"upstream: a":              "did you mean upstreams?",
+		"limit: {upload: 1MB}":     "did you mean limits?",
+		"limits: {upstreams: 1MB}": "did you mean limits.upstream?",
+		"peer: {listens: a}":       "did you mean peer.listen?",
 		"registry: {listen: []}":   "p2pd.yaml:1: registry.listen: is empty",
 		"default_upstream: a.test": "p2pd.yaml:1: default_upstream: a.test is not among the upstreams",
 	} {
@@ -344,6 +348,23 @@ func TestInvalidFilesAreReportedWithTheirLine(t *testing.T) {
 	s := config.Sources{Environ: []string{"P2PD_CONFIG=testdata/none.yaml"}}
 	if _, err := config.Load(s); err == nil || !strings.HasPrefix(err.Error(), "testdata/none.yaml: cannot be read") {
 		t.Errorf("Load with P2PD_CONFIG that is not there = %v; want an error that names it", err)
+	}
+}
+
+func TestOnlyThePeerAndGossipPortsMayOmitTheAddress(t *testing.T) {
+	s := empty(t)
+	s.Flags = map[string]string{"peer-listen": ":6947", "gossip-listen": ":6946"}
+	if n := load(t, s).Node; n.PeerListen != "[::]:6947" || n.Gossip.Listen != "[::]:6946" {
+		t.Errorf("Load(%v) listens on %s and %s; want all addresses", s.Flags, n.PeerListen, n.Gossip.Listen)
+	}
+	for name, value := range map[string]string{
+		"registry-listen": ":6000", "admin-listen": ":6000", "metrics-listen": ":6000", "peer-advertise": ":6000",
+		"peer-listen": ":http", "gossip-listen": "::1:6946",
+	} {
+		s.Flags = map[string]string{name: value}
+		if _, err := config.Load(s); err == nil || !strings.Contains(err.Error(), `"`+value+`" is not`) {
+			t.Errorf("Load(%v) = %v; want an error that quotes the value", s.Flags, err)
+		}
 	}
 }
 

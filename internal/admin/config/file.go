@@ -214,16 +214,25 @@ func (l *loader) example(prefix string) string {
 	return ""
 }
 
-// suggestion returns "; did you mean KEY?" for the first other key whose last element equals that of path, or "". The
-// comparison ignores case, "-", "_" and a final "s".
+// suggestion returns "; did you mean KEY?" for another key whose last element equals that of path, or "". It prefers a
+// key or section beside path to a key elsewhere. The comparison ignores case, "-", "_" and a final "s".
 func suggestion(path string) string {
 	plain := func(path string) string {
 		name := strings.ToLower(path[strings.LastIndex(path, ".")+1:])
 		return strings.TrimSuffix(strings.NewReplacer("-", "", "_", "").Replace(name), "s")
 	}
+	parent := path[:strings.LastIndex(path, ".")+1]
+	var siblings, all []string
 	for _, k := range Keys() {
-		if k.Path != path && plain(k.Path) == plain(path) {
-			return "; did you mean " + k.Path + "?"
+		if rest, ok := strings.CutPrefix(k.Path, parent); ok {
+			name, _, _ := strings.Cut(rest, ".")
+			siblings = append(siblings, parent+name)
+		}
+		all = append(all, k.Path)
+	}
+	for _, candidate := range append(siblings, all...) {
+		if candidate != path && plain(candidate) == plain(path) {
+			return "; did you mean " + candidate + "?"
 		}
 	}
 	return ""

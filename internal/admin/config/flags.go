@@ -13,14 +13,26 @@ func AddFlags(flags *pflag.FlagSet) {
 		if k.Flag == "" {
 			continue
 		}
-		help := strings.ToLower(k.Help[:1]) + strings.TrimSuffix(k.Help[1:], ".") + " (default " + k.Default + ")"
-		help = strings.ReplaceAll(help, "`", "'") // pflag would take text in backquotes for the name of the value
+		help := flagHelp(k)
 		if k.field.isList {
 			flags.StringSlice(k.Flag, nil, help)
 		} else {
 			flags.String(k.Flag, "", help)
 		}
 	}
+}
+
+// flagHelp returns the first sentence of a key's help, and its default. docs/configuration.md has the rest.
+func flagHelp(k Key) string {
+	const oneLine = 70 // beyond so many characters, the default gets a line of its own
+	help, _, _ := strings.Cut(k.Help, ". ")
+	help = strings.ToLower(help[:1]) + strings.TrimSuffix(help[1:], ".")
+	help = strings.ReplaceAll(help, "`", "'") // pflag would take text in backquotes for the name of the value
+	separator := " "
+	if len(help)+len(k.Default) > oneLine {
+		separator = "\n"
+	}
+	return help + separator + "(default " + strings.ReplaceAll(k.Default, "; ", ";\n") + ")"
 }
 
 // FromFlags returns s with Flags replaced by the flags that the user has given. It joins lists with commas. --config

@@ -94,8 +94,9 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 
 		{
-			Path: "peer.listen", Flag: "peer-listen", field: single(&n.PeerListen, "ip:port", listenAddress),
-			Help: "Address for connections from other nodes. [::] stands for all IPv4 and IPv6 addresses.",
+			Path: "peer.listen", Flag: "peer-listen", field: single(&n.PeerListen, "ip:port", farmListenAddress),
+			Help: "Address for connections from other nodes. " +
+				"[::]:port or :port stands for all IPv4 and IPv6 addresses.",
 		},
 		{
 			Path: "peer.advertise", Flag: "peer-advertise", field: single(&n.PeerAdvertise, "ip:port",
@@ -109,8 +110,9 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 
 		{
-			Path: "gossip.listen", Flag: "gossip-listen", field: single(&n.Gossip.Listen, "ip:port", listenAddress),
-			Help: "Address for gossip over UDP and TCP, which nodes use to discover each other.",
+			Path: "gossip.listen", Flag: "gossip-listen", field: single(&n.Gossip.Listen, "ip:port", farmListenAddress),
+			Help: "Address for gossip over UDP and TCP, which nodes use to discover each other. " +
+				":port stands for all addresses.",
 		},
 		{
 			Path: "gossip.advertise", Flag: "gossip-advertise", field: single(&n.Gossip.Advertise, "ip:port",
@@ -160,9 +162,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 
 		{
 			Path: "trust.token", Flag: "token", field: single(&n.Trust.Token, "token", anyText),
-			Help: "The token itself, instead of trust.token_file. Other users of the host can read it if you " +
-				"pass it on " +
-				"the command line.",
+			Help: "The token itself, instead of trust.token_file; on the command line, " +
+				"other users of the host can read it.",
 		},
 		{
 			Path: "trust.token_file", Flag: "token-file", field: pathField(&n.Trust.TokenFile),

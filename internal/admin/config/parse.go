@@ -253,6 +253,15 @@ func listenAddress(text string) (string, error) {
 	return a.String(), nil
 }
 
+// farmListenAddress is like listenAddress, but also accepts ":port" for all addresses. It is only for the ports that
+// authenticate every caller, so that a short form cannot expose the others by accident.
+func farmListenAddress(text string) (string, error) {
+	if a, err := netip.ParseAddrPort("[::]" + text); err == nil {
+		return a.String(), nil
+	}
+	return listenAddress(text)
+}
+
 // hostName parses the name of a host without a port, and returns it in lower case.
 func hostName(text string) (string, error) {
 	strange := func(r rune) bool { return r <= ' ' || r == ':' || r == '/' || r == 0x7f }
