@@ -45,6 +45,9 @@ func (d *demo) run(ctx context.Context) (err error) {
 	cfg := procfarm.Config{Program: d.p2pd, Dir: dir, Nodes: d.nodes, FreePorts: d.anyPorts, OneAddress: d.oneIP}
 	if d.hub {
 		cfg.Settings = "cache: {max_size: 64GiB}"
+		if d.explore {
+			return d.keepRunning(ctx, cfg, nil)
+		}
 		d.onFarm(ctx, cfg, func(ctx context.Context, f *farm) (*report, error) { return d.pullTwice(ctx, f, nil) })
 		return nil
 	}
@@ -69,6 +72,9 @@ func (d *demo) run(ctx context.Context) (err error) {
 		return fmt.Errorf("put the image into the stand-in: %w", err)
 	}
 	cfg.Upstream = h.URL()
+	if d.explore {
+		return d.keepRunning(ctx, cfg, &standIn{h, image})
+	}
 	d.onFarm(ctx, cfg, func(ctx context.Context, f *farm) (*report, error) {
 		return d.pullTwice(ctx, f, &standIn{h, image})
 	})

@@ -28,6 +28,8 @@ func TestWrongUsageIsRefused(t *testing.T) {
 		{"-push", "-nodes", "2"},
 		{"-push", "-hub"},
 		{"-fast", "-push"},
+		{"-explore", "-push"},
+		{"-explore", "-nodes", "2"},
 		{"-push", "-image", "farm.internal/team/app:1"},
 	} {
 		var stderr bytes.Buffer

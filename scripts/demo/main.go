@@ -7,6 +7,8 @@
 //
 // With -fast, new hosts with real Docker engines run an image, without fast start and with it. This needs root.
 //
+// With -explore, the demo pulls nothing. It prints commands to try, and keeps the farm running until it is interrupted.
+//
 // The demo stops all processes and removes its temporary directory before it ends.
 package main
 

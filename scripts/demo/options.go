@@ -24,6 +24,7 @@ type options struct {
 	hub      bool    // pull from the real Docker Hub
 	push     bool    // push an image to the farm instead
 	fast     bool    // show fast start instead
+	explore  bool    // keep the farm running instead
 	image    image   // the image to pull
 	jsonFile string  // path for the report as JSON; "": none
 	anyPorts bool    // use free ports instead of the default ones
@@ -70,6 +71,8 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	set.BoolVar(&o.push, "push", false, "push an image to the farm, and lose the host that it was pushed to")
 	set.BoolVar(&o.fast, "fast", false,
 		"run an image with Docker, without fast start and with it; needs root, and p2pengine beside p2pd")
+	set.BoolVar(&o.explore, "explore", false,
+		"print commands to try, and keep the farm running until Ctrl-C; needs p2pctl beside p2pd")
 	set.StringVar(&name, "image", "", "`name` of the image at Docker Hub, with -hub (default "+hubImage+")")
 	set.StringVar(&o.jsonFile, "json", "", "`file` for the report as JSON")
 	set.BoolVar(&o.anyPorts, "any-ports", false, "free ports instead of 5000, 5080, 5946 and 5947")
@@ -90,6 +93,10 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	if o.fast && otherDemo {
 		return o, errors.New("-fast (make: FAST=1) does not go with -hub, -push or -json")
 	}
+	wantsReport := o.push || o.fast || o.jsonFile != ""
+	if o.explore && wantsReport {
+		return o, errors.New("-explore (make farm) does not go with -push, -fast or -json")
+	}
 	return o, errors.Join(o.setNodes(nodes), o.setRate(rate), o.setLayers(layers), o.setImage(name))
 }
 
@@ -98,8 +105,9 @@ func (o *options) setNodes(text string) error {
 	if err != nil || n < 1 || n > maxNodes {
 		return fmt.Errorf("nodes %q: want a number from 1 to %d", text, maxNodes)
 	}
-	if o.push && n < minNodes {
-		return fmt.Errorf("nodes %d: want %d or more with -push (make: PUSH=1), so that one can be lost", n, minNodes)
+	losesNode := o.push || o.explore
+	if losesNode && n < minNodes {
+		return fmt.Errorf("nodes %d: want %d or more, so that one can be lost", n, minNodes)
 	}
 	o.nodes = n
 	return nil

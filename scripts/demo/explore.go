@@ -1,0 +1,69 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/test/procfarm"
+)
+
+// keepRunning starts a farm, prints commands to try, and blocks until ctx is done. It does not watch the nodes, because
+// the user is invited to kill them. s is nil when the upstream is the real Docker Hub.
+func (d *demo) keepRunning(ctx context.Context, cfg procfarm.Config, s *standIn) error {
+	start := time.Now()
+	processes, err := procfarm.Start(ctx, cfg)
+	if err != nil {
+		return err
+	}
+	f := &farm{processes}
+	// p2pctl warm needs the catalog.
+	if _, err := f.awaitCatalog(ctx, minNodes); err != nil {
+		return errors.Join(err, f.Close())
+	}
+	d.say("%s.", d.introduce(f, time.Since(start)))
+	dashboard, _ := f.Nodes[0].AdminAccess()
+	d.say("Dashboard: %s/", dashboard)
+	d.say("Logs: %s", filepath.Join(cfg.Dir, "node-*", "log"))
+	d.printCommands(f, s)
+	d.say("\nPress Ctrl-C to stop the farm.")
+
+	<-ctx.Done()
+	d.say("\nStopping the farm …")
+	return f.Close()
+}
+
+// printCommands prints commands that work in any directory. Only the commands are indented.
+func (d *demo) printCommands(f *farm, s *standIn) {
+	first, second, last := f.Nodes[0], f.Nodes[1], f.Nodes[len(f.Nodes)-1]
+
+	d.say("\nIn another terminal, look at the farm:")
+	d.say(`  export PATH=%s:"$PATH"`, shellQuote(filepath.Dir(d.p2pd)))
+	d.say("  export P2PCTL_ADDRESS=%s", first.Admin().Address())
+	d.say("  p2pctl status")
+
+	// The layers of an image at the real Docker Hub are unknown until somebody pulls it.
+	what, path := "the manifest", "manifests/"+d.image.reference
+	if s != nil {
+		what, path = "a layer", "blobs/"+s.image.Layers[0].Digest.String()
+	}
+	d.say("\nPull %s of %s through two nodes. The upstream sends it once:", what, d.image)
+	for _, n := range []*procfarm.Node{first, second} {
+		d.say("  curl -f -o /dev/null %s/v2/%s/%s", n.Registry, d.image.repository, path)
+	}
+
+	d.say("\nOr pull the whole image, if Docker Engine runs on this machine:")
+	d.say("  docker pull %s/%s", strings.TrimPrefix(first.Registry, "http://"), d.image)
+
+	d.say("\nFill the caches of all nodes:")
+	d.say("  p2pctl warm %s", d.image)
+
+	d.say("\nKill %s, and then repeat the status and the pulls:", last.HostName)
+	d.say("  kill -9 %d", last.PID())
+}
+
+func shellQuote(text string) string {
+	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
+}

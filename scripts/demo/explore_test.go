@@ -1,0 +1,100 @@
+//go:build system
+
+package main
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"io"
+	"os/exec"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/test/needs"
+	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/systemtest"
+)
+
+func TestSystemTheCommandsThatMakeFarmPrintsWork(t *testing.T) {
+	needs.Program(t, "curl")
+	systemtest.Program(t, "./cmd/p2pctl")
+	args := small(t, "-explore")
+	ctx := systemtest.Context(t, 5*time.Minute)
+	printed := startFarm(t, ctx, args)
+
+	// find returns all matches of the expression's group, one in each line.
+	find := func(expression string) string {
+		t.Helper()
+		var lines []string
+		for _, match := range regexp.MustCompile("(?m)^"+expression).FindAllStringSubmatch(printed, -1) {
+			lines = append(lines, match[1])
+		}
+		if len(lines) == 0 {
+			t.Fatalf("stdout has no match of %q:\n%s", expression, printed)
+		}
+		return strings.Join(lines, "\n")
+	}
+	shell := func(commands string) (string, error) {
+		out, err := exec.CommandContext(ctx, "sh", "-ec", find(`  (export .*)`)+"\n"+commands).CombinedOutput()
+		systemtest.Notef(t, "%s\n%s", commands, out)
+		return string(out), err
+	}
+	status, pull := find(`  (p2pctl status)`), find(`  (curl .*)`)
+	for _, step := range []struct{ commands, want string }{
+		{"curl -fsS " + find(`Dashboard: (.*)`), "<title>"},
+		{status, "3 members"},
+		{pull, ""},
+		{find(`  (p2pctl warm .*)`), "3 of 3 hosts ready"},
+		{find(`  (kill .*)`), ""},
+	} {
+		if out, err := shell(step.commands); err != nil || !strings.Contains(out, step.want) {
+			t.Fatalf("%s = %v; want success and %q:\n%s", step.commands, err, step.want, out)
+		}
+	}
+
+	err := process.Poll(ctx, func(context.Context) error {
+		out, err := shell(status)
+		if exit, ok := errors.AsType[*exec.ExitError](err); ok && exit.ExitCode() == 3 {
+			return nil
+		}
+		return errors.New(out)
+	})
+	if err != nil {
+		t.Fatalf("%s does not exit with 3 after the kill:\n%v", status, err)
+	}
+	if out, err := shell(pull); err != nil {
+		t.Errorf("%s after the kill = %v; want success:\n%s", pull, err, out)
+	}
+}
+
+// startFarm runs the demo, and returns what it has printed when it begins to wait for Ctrl-C. At the end of the test,
+// it interrupts the demo, which must then succeed and leave no files.
+func startFarm(t *testing.T, ctx context.Context, args []string) string {
+	t.Helper()
+	ctx, interrupt := context.WithCancel(ctx)
+	read, write := io.Pipe()
+	var stderr strings.Builder
+	exit := make(chan int, 1)
+	go func() {
+		exit <- run(ctx, args, write, &stderr)
+		_ = write.Close()
+	}()
+	t.Cleanup(func() {
+		interrupt()
+		_ = read.Close()
+		if code := <-exit; code != exitDone {
+			t.Errorf("run(%q) = %d, %q; want %d", args, code, &stderr, exitDone)
+		}
+		nothingLeft(t)
+	})
+
+	var printed []string
+	lines := bufio.NewScanner(read)
+	for lines.Scan() && !strings.Contains(lines.Text(), "Ctrl-C") {
+		printed = append(printed, lines.Text())
+	}
+	return strings.Join(printed, "\n")
+}
