@@ -1,24 +1,23 @@
-# This farm has three nodes, a stand-in for Docker Hub, and a checker that pulls from them. The test passes when the checker's
-# exit code is 0.
+# A farm of three nodes, a stand-in for Docker Hub, and a checker that pulls through the nodes. It needs only Docker:
 #
-# `make test-system PKG=./test/compose` builds the programs, starts a Docker daemon and runs this file. The images
-# contain only these programs, and nothing is pulled from a registry. To run it by hand with your own daemon:
+#   docker compose -f docker-compose.test.yml up
 #
-#   export PULLONCE_BUILD=$(mktemp -d)
-#   cp test/compose/Dockerfile "$PULLONCE_BUILD"
-#   CGO_ENABLED=0 go build -o "$PULLONCE_BUILD" ./cmd/p2pd ./test/hub/cmd/hubd ./test/compose/checker
-#   docker-compose -f docker-compose.test.yml up --build --exit-code-from checker
-version: "3.7"
+# With `--exit-code-from checker`, Compose stops the farm after the check and returns its result. See docs/demo.md.
+
+# The services share the build cache but no image name, because parallel builds of one name can fail.
+x-build: &build
+  context: .
+  dockerfile: test/compose/Dockerfile
+  args: [GO_IMAGE] # from the environment, if it is set
 
 x-node: &node
-  build: {context: "${PULLONCE_BUILD:?the directory with the programs}", dockerfile: Dockerfile}
-  image: pullonce-test
-  entrypoint: ["/p2pd"]
+  build: *build
+  entrypoint: ["p2pd"]
   networks: [farm]
   depends_on: [hub]
-  volumes: [/data]
-  tmpfs: [/tmp]
+  tmpfs: [/data, /tmp] # the checker expects empty caches at every start
   environment: &node-environment
+    P2PCTL_ADDRESS: unix:///data/p2pd.sock
     P2PD_DATA_DIR: /data
     P2PD_REGISTRY_LISTEN: 0.0.0.0:5000
     P2PD_REGISTRY_TLS_MODE: "off" # only reachable from this test's containers
@@ -32,9 +31,8 @@ x-node: &node
 
 services:
   hub:
-    build: {context: "${PULLONCE_BUILD:?the directory with the programs}", dockerfile: Dockerfile}
-    image: pullonce-test
-    entrypoint: ["/hubd"]
+    build: *build
+    entrypoint: ["hubd"]
     command:
       - -registry-listen=0.0.0.0:5000
       - -auth-listen=0.0.0.0:5001
@@ -57,9 +55,8 @@ services:
       P2PD_ZONE: other
 
   checker:
-    build: {context: "${PULLONCE_BUILD:?the directory with the programs}", dockerfile: Dockerfile}
-    image: pullonce-test
-    entrypoint: ["/checker"]
+    build: *build
+    entrypoint: ["checker"]
     command: ["-hub=http://hub:5000", "-admin=http://hub:5003", "-user=checker:secret", "node1", "node2", "node3"]
     networks: [farm]
     depends_on: [node1, node2, node3]

@@ -11,11 +11,13 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/images"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
+	"github.com/pullonce/pullonce/test/systemtest"
 )
 
 // override makes the node trust the CAs in a file, and names it: all hosts of a test have the same host name.
@@ -80,7 +82,8 @@ func (h dockerHost) start(ctx context.Context, t *testing.T, members int) {
 
 func TestTheServiceMakesDockerHostsAFarm(t *testing.T) {
 	t.Parallel()
-	ctx, farm := newFarm(t)
+	farm := systemtest.NewFarm(t, "dockerd", "docker", "docker-compose", "runc")
+	ctx := systemtest.Context(t, 10*time.Minute)
 	bin := t.TempDir()
 	if out, err := exec.CommandContext(ctx, "make", "-C", root, "image", "BIN="+bin).CombinedOutput(); err != nil {
 		t.Fatalf("make image: %v\n%s", err, out)
