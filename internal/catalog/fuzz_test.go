@@ -34,6 +34,7 @@ func FuzzCallsOfAgents(f *testing.F) {
 		node.set("access/user/alice", "secret hash")); err != nil {
 		f.Fatal(err)
 	}
+	n.until(time.Minute, "the node remembers the write", func() bool { return node.catalog.local.identity().Written })
 	id, contents := node.catalog.local.identity(), node.catalog.local.current().machine
 	before := contents.View()
 	for i, m := range []proto.Message{

@@ -208,7 +208,7 @@ func TestManyReadersReportACorruptPieceOnce(t *testing.T) {
 }
 
 func TestACorruptManifestIsNotServed(t *testing.T) {
-	raw := []byte(`{"schemaVersion":2,"mediaType":"` + oci.MediaTypeOCIManifest + `","config":{}}`)
+	raw := []byte(`{"schemaVersion":2,"config":{}}`)
 	d := blobstoretest.Digest(raw)
 	s, _ := stored(t, raw, func(dir string) { flipBit(t, blobFile(dir, d), 3) }, nil)
 	if _, _, err := s.Manifest(d); !errors.Is(err, oci.ErrNotFound) {
@@ -309,7 +309,7 @@ func TestOnCorruptMayCallTheStore(t *testing.T) {
 // P18.
 func TestADamagedMediaTypeIsDerivedFromTheManifest(t *testing.T) {
 	s := openStore(t, nil)
-	raw := []byte(`{"schemaVersion":2,"config":{}}`)
+	raw := []byte(`{"schemaVersion":2,"mediaType":"` + oci.MediaTypeOCIManifest + `","config":{}}`)
 	d := blobstoretest.Digest(raw)
 	damaged := blobstore.Origin{MediaType: "application/vnd.nci.image.manifest.v1+json"}
 	if err := s.Put(t.Context(), d, raw, damaged); err != nil {
