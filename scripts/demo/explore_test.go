@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"os"
 	"os/exec"
 	"regexp"
 	"strings"
@@ -70,6 +71,24 @@ func TestSystemTheCommandsThatMakeFarmPrintsWork(t *testing.T) {
 	}
 }
 
+// In `make farm | tee log`, Ctrl-C ends tee first.
+func TestSystemAFarmWhoseOutputIsClosedLeavesNothingBehind(t *testing.T) {
+	program := systemtest.Program(t, "./scripts/demo")
+	cmd := exec.CommandContext(systemtest.Context(t, 5*time.Minute), program, small(t, "-explore")...)
+	stdout, err := cmd.StdoutPipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	readCommands(stdout)
+	if err := errors.Join(stdout.Close(), cmd.Process.Signal(os.Interrupt), cmd.Wait()); err != nil {
+		t.Errorf("interrupt the demo: %v; want success", err)
+	}
+	nothingLeft(t)
+}
+
 // startFarm runs the demo, and returns what it has printed when it begins to wait for Ctrl-C. At the end of the test,
 // it interrupts the demo, which must then succeed and leave no files.
 func startFarm(t *testing.T, ctx context.Context, args []string) string {
@@ -90,9 +109,13 @@ func startFarm(t *testing.T, ctx context.Context, args []string) string {
 		}
 		nothingLeft(t)
 	})
+	return readCommands(read)
+}
 
+// readCommands returns the demo's output up to the line that mentions Ctrl-C.
+func readCommands(stdout io.Reader) string {
 	var printed []string
-	lines := bufio.NewScanner(read)
+	lines := bufio.NewScanner(stdout)
 	for lines.Scan() && !strings.Contains(lines.Text(), "Ctrl-C") {
 		printed = append(printed, lines.Text())
 	}

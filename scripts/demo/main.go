@@ -31,6 +31,8 @@ const (
 )
 
 func main() {
+	// In a pipeline, Ctrl-C also ends the reader of stdout. The next write must not kill the demo before it cleans up.
+	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
 	code := run(ctx, os.Args[1:], os.Stdout, os.Stderr)
 	stop()
