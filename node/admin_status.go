@@ -155,11 +155,16 @@ func (o adminBackend) upstreamAliases() map[string]string {
 		if isWellKnown || u.Client.URL == "" {
 			continue
 		}
-		if target, err := url.Parse(u.Client.URL); err == nil && target.Host != name {
+		if target, err := url.Parse(u.Client.URL); err == nil && !isSameHost(target.Host, name) {
 			aliases[name] = target.Host
 		}
 	}
 	return aliases
+}
+
+// isSameHost compares two values of the form host[:port]. It ignores case and the default port of HTTPS.
+func isSameHost(a, b string) bool {
+	return strings.EqualFold(strings.TrimSuffix(a, ":443"), strings.TrimSuffix(b, ":443"))
 }
 
 // upstreamStatus returns the counters of each upstream and their sums. A rate limit of -1 means that the upstream has

@@ -13,6 +13,9 @@ func TestOnlyAnOwnNameForAnotherHostIsAnAlias(t *testing.T) {
 		"own.example":   "http://10.0.0.5:5000",
 		"10.0.0.6:5000": "http://10.0.0.6:5000",
 		"corp.example":  "",
+		"port.example":  "https://port.example:443",
+		"case.example":  "https://CASE.example",
+		"a.example:443": "https://a.example",
 		"docker.io":     "https://harbor.example/v2/hub",
 		"ghcr.io":       "https://harbor.example/v2/ghcr",
 	} {
