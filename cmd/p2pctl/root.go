@@ -69,6 +69,9 @@ func rejectUnknownCommand(group *cobra.Command, args []string) error {
 	if err == nil {
 		return nil
 	}
+	if len(args[0]) <= group.SuggestionsMinimumDistance { // such a word is close to every short command
+		return err
+	}
 	if similar := group.SuggestionsFor(args[0]); len(similar) > 0 {
 		return fmt.Errorf("%w; did you mean %s?", err, strings.Join(similar, " or "))
 	}
