@@ -20,7 +20,7 @@ const (
 
 var (
 	licenseName = regexp.MustCompile(`^(LICEN[CS]E|COPYING)([-._][^/]*)?$`)
-	noticeName  = regexp.MustCompile(`^NOTICE([-._][^/]*)?$`)
+	noticeName  = regexp.MustCompile(`^(NOTICE|COPYRIGHT|PATENTS)([-._][^/]*)?$`)
 
 	errNoLicense = errors.New("has no licence")
 )

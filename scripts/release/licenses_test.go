@@ -10,6 +10,8 @@ import (
 func TestAModuleNeedsALicenseInItsTopDirectory(t *testing.T) {
 	module := fstest.MapFS{
 		"NOTICE.txt":     {Data: []byte("a notice")},
+		"COPYRIGHT":      {Data: []byte("a holder")},
+		"PATENTS":        {Data: []byte("a grant")},
 		"copied/LICENSE": {Data: []byte("another licence")},
 		"license.go":     {Data: []byte("package module")},
 	}
@@ -20,6 +22,7 @@ func TestAModuleNeedsALicenseInItsTopDirectory(t *testing.T) {
 	text, err := readLicenses(module)
 	for part, want := range map[string]bool{
 		"the licence": true, "a notice": true, "another licence": true, "package module": false,
+		"a holder": true, "a grant": true,
 	} {
 		if err != nil || strings.Contains(string(text), part) != want {
 			t.Errorf("readLicenses = %q, %v; want %q in it: %v", text, err, part, want)
