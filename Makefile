@@ -104,11 +104,12 @@ fuzz: ## run each fuzz test for some seconds; FUZZ_SECONDS=10 PKG=directories
 	if [ -n "$$failed" ]; then echo "failed:$$failed"; exit 1; fi
 
 # -k lets the other steps run after one has failed. With CI=true, a missing program is a failure.
+# test-system comes first, so that a lack of root or of a program shows at once.
 .PHONY: test-long
 test-long: export PULLONCE_TEST_LONG = 1
 test-long: export CI ?= true
 test-long: ## run all scenarios, sizes and platforms, and the random days; needs root
-	$(MAKE) -k test random-days test-system cross release-test TEST_FLAGS='-count=1 -timeout 2h'
+	$(MAKE) -k test-system test random-days cross release-test TEST_FLAGS='-count=1 -timeout 2h'
 
 # Build constraints leave out the benchmarks on macOS.
 .PHONY: cross
