@@ -128,7 +128,7 @@ linters:
       - {linters: [errcheck], path: _test\.go, source: 'defer \S+\.Close\(\)'}
       - {linters: [errorlint], source: '[!=]= io\.EOF'} # readers return io.EOF unwrapped
       - {linters: [lll], source: '//nolint'} # it must stay on its line
-      - {linters: [lll], source: '(github\.com|ghcr\.io)/'} # the project's name may be replaced by a longer one
+      - {linters: [lll], source: 'github.com/pullonce/pullonce|ghcr.io/pullonce/pullonce'} # the project's name may be replaced by a longer one
       - {linters: [lll], path: '(openapi|helper|manifest|deb)_test\.go|engineconfig/registries\.go'} # raw strings
       - {linters: [unparam], text: always receives}
 

@@ -147,7 +147,8 @@ func (o adminBackend) served(s transfer.Source) adminapi.Source {
 	return adminapi.Source{Bytes: served.Bytes, Requests: served.Requests}
 }
 
-// upstreamAliases returns the value of adminapi.Upstream.Aliases.
+// upstreamAliases maps the name of each upstream whose URL points to another host to that host. It leaves out
+// well-known registries.
 func (o adminBackend) upstreamAliases() map[string]string {
 	aliases := map[string]string{}
 	for name, u := range o.n.cfg.Mirror.Upstreams {
@@ -162,7 +163,7 @@ func (o adminBackend) upstreamAliases() map[string]string {
 	return aliases
 }
 
-// isSameHost compares two values of the form host[:port]. It ignores case and the default port of HTTPS.
+// isSameHost reports whether two host[:port] values are equal, ignoring case and the default port of HTTPS.
 func isSameHost(a, b string) bool {
 	return strings.EqualFold(strings.TrimSuffix(a, ":443"), strings.TrimSuffix(b, ":443"))
 }

@@ -87,7 +87,7 @@ func TestAShapedFarmOfEight(t *testing.T) {
 	atMost(t, "max ÷ bound behind 200 Mbit/s", runs(t, 10, shaped(200*mbit)).Max, 1.10)
 }
 
-// A few seeds in a hundred lose the message with the last midstate. Its receiver and that host's children then wait for
+// Some seeds lose the message with the last midstate. Its receiver and that host's children then wait for
 // one retransmission, whatever the scheduler does. So only the median run must meet the bound without that delay.
 func TestTheUpstreamAsBottleneckIsKeptBusy(t *testing.T) {
 	for _, rate := range []float64{gbit, 5 * gbit} {
