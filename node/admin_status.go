@@ -26,10 +26,10 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// NodeStatus implements adminserver.Farm.
+// NodeStatus returns the status of this node, including its savings. It calls no other node.
 func (o adminBackend) NodeStatus() adminapi.NodeStatus { return o.n.monitor.Status() }
 
-// FarmSavings implements adminserver.Farm.
+// FarmSavings sums the savings of all members. A member that is missing from s counts with its last report.
 func (o adminBackend) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 	return o.n.monitor.FarmSavings(s)
 }
@@ -118,7 +118,7 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 	}
 }
 
-// hasPushedContent reports whether the catalog has a repository that clients can change. They cannot change imports.
+// hasPushedContent reports whether the catalog has a repository that clients pushed. Imported images do not count.
 func hasPushedContent(v catalog.View) bool {
 	const afterImports = oci.ImportPaths + "~" // sorts behind all their paths
 	first := v.Repositories("", 1)
@@ -213,7 +213,8 @@ func (o adminBackend) StatusOf(ctx context.Context, id string) (adminapi.NodeSta
 	return decodeStatus(id, peers.StatusReport{JSON: raw, ClockOffset: offset})
 }
 
-// GatherStatus implements adminserver.Farm.
+// GatherStatus returns, by member ID, the statuses that other members collect on behalf of this node. The caller
+// must use StatusOf for the members that are missing from the result.
 func (o adminBackend) GatherStatus(ctx context.Context, members []member.Member) map[string]adminapi.NodeStatus {
 	gathered := map[string]adminapi.NodeStatus{}
 	for id, report := range o.n.network.GatherStatus(ctx, members) {

@@ -16,7 +16,7 @@ const (
 	mbit = 1e6 / 8
 )
 
-// runs is the worst of a few runs that differ in their seeds.
+// runs simulates up to n seeds, and returns the result with the highest mean.
 func runs(t *testing.T, n int, change func(*sim.Config)) sim.Result {
 	t.Helper()
 	return slices.MaxFunc(eachSeed(t, n, change), func(a, b sim.Result) int { return cmp.Compare(a.Mean, b.Mean) })
