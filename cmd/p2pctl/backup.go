@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
 func newBackup(a *app) *cobra.Command {
@@ -76,6 +77,9 @@ func (a *app) saveToFile(file string, write func(io.Writer) error) (int64, error
 	}
 	if err = buffer.Flush(); err == nil {
 		err = pending.CloseAtomicallyReplace() // it syncs the file first
+	}
+	if err == nil {
+		err = atomicfile.SyncDir(filepath.Dir(file))
 	}
 	if err != nil {
 		return 0, fmt.Errorf("save to %s: %w", file, err)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/cache/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
 // The files that init writes with --dir.
@@ -58,7 +59,7 @@ Existing files are kept, so it is safe to run the command repeatedly from a scri
 // initDirectory creates the token files that are missing in dir, checks that both belong to the same farm, and prints
 // their paths.
 func (a *app) initDirectory(dir string) error {
-	if err := os.MkdirAll(dir, 0o700); err != nil {
+	if err := atomicfile.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
 	serverPath, agentPath := filepath.Join(dir, serverTokenFile), filepath.Join(dir, agentTokenFile)
@@ -105,6 +106,9 @@ func keepToken(path string, fresh token.Token) (token.Token, error) {
 		if err := os.Link(temp.Name(), path); err != nil && !errors.Is(err, fs.ErrExist) {
 			return token.Token{}, err
 		}
+	}
+	if err := atomicfile.SyncDir(filepath.Dir(path)); err != nil {
+		return token.Token{}, err
 	}
 	text, err := readOwnFile(path)
 	if err != nil {

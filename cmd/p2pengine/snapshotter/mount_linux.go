@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/pullonce/pullonce/internal/faststart/erofs"
+	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
 // installImage moves a verified and synced image into the directory of a snapshot, and mounts it.
@@ -19,18 +20,10 @@ func installImage(image, dir string) error {
 		return err
 	}
 	// A snapshot that loses its image in a power cut would look like an empty layer.
-	if err := errors.Join(syncDir(dir), syncDir(filepath.Dir(dir))); err != nil {
+	if err := errors.Join(atomicfile.SyncDir(dir), atomicfile.SyncDir(filepath.Dir(dir))); err != nil {
 		return err
 	}
 	return ensureMounted(dir)
-}
-
-func syncDir(path string) error {
-	dir, err := os.Open(path)
-	if err != nil {
-		return err
-	}
-	return errors.Join(dir.Sync(), dir.Close())
 }
 
 // ensureMounted mounts the image in the directory of a snapshot, unless there is none or it is already mounted.

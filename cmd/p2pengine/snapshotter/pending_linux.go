@@ -17,6 +17,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/engineconfig"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
+	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
 // prepareLimit is how long Prepare waits for a layer. containerd holds a read lock during Prepare, so a garbage
@@ -87,7 +88,7 @@ func markPending(dir string) error {
 	if err := os.WriteFile(filepath.Join(dir, pendingName), nil, 0o600); err != nil {
 		return err
 	}
-	return errors.Join(syncDir(dir), syncDir(filepath.Dir(dir)))
+	return errors.Join(atomicfile.SyncDir(dir), atomicfile.SyncDir(filepath.Dir(dir)))
 }
 
 func isIncomplete(dir string) bool {

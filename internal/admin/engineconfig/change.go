@@ -14,6 +14,8 @@ import (
 
 	"github.com/google/renameio/v2"
 	"github.com/rogpeppe/go-internal/diff"
+
+	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
 // Content is the text of a file. The zero value stands for a missing file.
@@ -93,6 +95,9 @@ func writeAll(changes []Change) (written []Change, err error) {
 			continue
 		}
 		if err := c.write(); err != nil {
+			if current, readErr := read(c.Path); readErr == nil && current == c.After {
+				written = append(written, c) // Only the directory sync failed.
+			}
 			return written, err
 		}
 		written = append(written, c)
@@ -101,7 +106,7 @@ func writeAll(changes []Change) (written []Change, err error) {
 }
 
 // write replaces the file with c.After atomically, or deletes it if c.After does not exist. If the file itself is
-// a symbolic link, write follows it. After an error the file is unchanged.
+// a symbolic link, write follows it. After an error the file is unchanged, unless only the directory sync failed.
 func (c Change) write() error {
 	dir := cmp.Or(c.Root, filepath.Dir(c.Path))
 	name, err := filepath.Rel(dir, c.Path)
@@ -124,16 +129,19 @@ func remove(dir, name string) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	if err == nil && filepath.Base(name) == hostsFile {
+	if err != nil {
+		return err
+	}
+	if filepath.Base(name) == hostsFile {
 		// An empty directory would hide _default from containerd.
 		_ = syscall.Rmdir(filepath.Join(dir, filepath.Dir(name)))
 	}
-	return err
+	return syncParents(dir, name)
 }
 
 // replace atomically writes a file below dir. It keeps the mode and the owner of an existing one.
 func replace(dir, name, text string) error {
-	if err := os.MkdirAll(dir, 0o755); err != nil {
+	if err := atomicfile.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
 	root, err := os.OpenRoot(dir)
@@ -170,5 +178,19 @@ func replace(dir, name, text string) error {
 	if _, err := f.WriteString(text); err != nil {
 		return err
 	}
-	return f.CloseAtomicallyReplace()
+	if err := f.CloseAtomicallyReplace(); err != nil {
+		return err
+	}
+	return syncParents(dir, name)
+}
+
+// syncParents syncs each existing directory from the parent of name up to dir, because any of them may have changed.
+func syncParents(dir, name string) error {
+	for name != filepath.Dir(name) {
+		name = filepath.Dir(name)
+		if err := atomicfile.SyncDir(filepath.Join(dir, name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return err
+		}
+	}
+	return nil
 }

@@ -14,6 +14,8 @@ import (
 
 	"github.com/google/renameio/v2"
 	"go.yaml.in/yaml/v4"
+
+	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
 // defaultTokenFile is where the package expects the token.
@@ -163,7 +165,10 @@ func writeToken(path, token string) error {
 	if err := errors.Join(err, f.Chown(0, group), f.Chmod(0o640)); err != nil {
 		return err
 	}
-	return f.CloseAtomicallyReplace()
+	if err := f.CloseAtomicallyReplace(); err != nil {
+		return err
+	}
+	return atomicfile.SyncDir(filepath.Dir(path))
 }
 
 // ServiceState returns the state of p2pd.service, such as "failed (exit-code)", or "" if there is no such service.

@@ -1,15 +1,64 @@
-// Package atomicfile replaces files atomically.
+// Package atomicfile replaces files atomically, and makes directory changes survive a power failure.
 package atomicfile
 
 import (
+	"errors"
+	"io/fs"
 	"os"
 	"path/filepath"
+	"syscall"
 
 	"github.com/google/renameio/v2"
 )
 
 // Write replaces the file at path atomically. It keeps its temporary file in the same directory. renameio would prefer
-// the system's temporary directory, where a crash leaves the content behind.
+// the system's temporary directory, where a crash leaves the content behind. A power failure shortly after Write
+// can restore the previous file; use WriteDurable if that matters.
 func Write(path string, data []byte, perm os.FileMode) error {
 	return renameio.WriteFile(path, data, perm, renameio.WithTempDir(filepath.Dir(path)))
+}
+
+// WriteDurable is like Write, but also syncs the directory. If only the sync fails, the file has been replaced.
+func WriteDurable(path string, data []byte, perm os.FileMode) error {
+	if err := Write(path, data, perm); err != nil {
+		return err
+	}
+	return SyncDir(filepath.Dir(path))
+}
+
+// SyncDir makes the creation, renaming and removal of files in a directory durable. It returns nil if the file system
+// cannot sync directories, or if the caller lacks the read permission that syncing requires.
+func SyncDir(path string) error {
+	dir, err := os.OpenFile(path, os.O_RDONLY|syscall.O_DIRECTORY, 0)
+	if errors.Is(err, fs.ErrPermission) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	err = dir.Sync()
+	if errors.Is(err, syscall.EINVAL) || errors.Is(err, errors.ErrUnsupported) {
+		err = nil
+	}
+	return errors.Join(err, dir.Close())
+}
+
+// MkdirAll is like os.MkdirAll, but also syncs the parent of each directory that it creates.
+func MkdirAll(path string, perm os.FileMode) error {
+	var parents []string
+	for dir := filepath.Clean(path); dir != filepath.Dir(dir); dir = filepath.Dir(dir) {
+		if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
+			break
+		}
+		parents = append(parents, filepath.Dir(dir))
+	}
+	if err := os.MkdirAll(path, perm); err != nil {
+		return err
+	}
+	for _, parent := range parents {
+		if err := SyncDir(parent); err != nil {
+			return err
+		}
+	}
+	return nil
 }
