@@ -10,15 +10,22 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/mirror"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/chans"
+	"github.com/pullonce/pullonce/internal/support/dirguard"
 	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// openStore creates and locks the data directory, and opens the blob store.
-func (n *Node) openStore() (err error) {
+// openDataDir creates the data directory and records which directory it is, before anything is read from it.
+func (n *Node) openDataDir() (err error) {
 	if err := os.MkdirAll(n.cfg.DataDir, 0o750); err != nil {
 		return fmt.Errorf("make data directory: %w", err)
 	}
+	n.dirGuard, err = dirguard.New(n.cfg.DataDir)
+	return err
+}
+
+// openStore locks the data directory and opens the blob store.
+func (n *Node) openStore() (err error) {
 	cfg := n.cfg.Store
 	cfg.Issuer = n.id
 	// The store may call these before the transfer manager and the tracker exist.

@@ -22,6 +22,7 @@ func (n *Node) attachCatalog() (err error) {
 	n.authority = access.NewAuthority(n.cfg.Hosted.Prefix, accessSettings{n}, n.takesAnonymousWrites, n.log)
 	cfg := n.cfg.Catalog
 	cfg.Dir = filepath.Join(n.cfg.DataDir, catalogDir)
+	cfg.DirGuard = n.dirGuard
 	cfg.Node, cfg.Server = n.id, n.server
 	if cfg.Expect == 0 && len(n.cfg.Gossip.Seeds) > 0 {
 		cfg.Expect = usualServers

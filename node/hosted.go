@@ -22,7 +22,7 @@ func (n *Node) attachHosted() error {
 	n.cfg.Hosted.Node, n.cfg.Hosted.Server = n.id, n.server
 	n.cfg.Replicas.Node = n.id
 	n.policy = access.NewPolicy(n.cfg.Hosted.Prefix, n.catalog.Grant, n.log)
-	n.guard = hosted.OpenCatalogGuard(n.cfg.DataDir, n.store, n.log)
+	n.guard = hosted.OpenCatalogGuard(n.cfg.DataDir, n.dirGuard, n.store, n.log)
 	var err error
 	n.replicas, err = replicas.New(n.cfg.Replicas, replicas.Parts{
 		Store: n.store, Catalog: replicasCatalog{n.catalog, n.guard}, Changed: n.tracker.BlobChanged,

@@ -30,6 +30,7 @@ import (
 	"github.com/pullonce/pullonce/internal/hosted/access"
 	"github.com/pullonce/pullonce/internal/hosted/replicas"
 	"github.com/pullonce/pullonce/internal/rollout"
+	"github.com/pullonce/pullonce/internal/support/dirguard"
 	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
@@ -55,7 +56,8 @@ type Node struct {
 	metrics *prometheus.Registry
 
 	// The cache.
-	self      member.Member // as at the start
+	self      member.Member  // as at the start
+	dirGuard  dirguard.Guard // detects a replaced data directory
 	store     *blobstore.Store
 	trust     *trust.Trust
 	upstreams *mirror.Upstreams
@@ -136,6 +138,9 @@ func open(
 // openCache creates each part of the cache after those that it uses.
 func (n *Node) openCache(ctx context.Context) (err error) {
 	// Identity and disk.
+	if err := n.openDataDir(); err != nil {
+		return err
+	}
 	if err := n.openTrust(); err != nil {
 		return err
 	}

@@ -26,6 +26,7 @@ var (
 func (n *Node) openTrust() (err error) {
 	cfg := n.cfg.Trust
 	cfg.Dir, cfg.Name = n.cfg.DataDir, n.cfg.Name
+	cfg.DirGuard = n.dirGuard
 	cfg.HasJoin = len(n.cfg.Gossip.Seeds) > 0
 	n.trust, err = trust.Open(cfg, trust.Parts{
 		Network:       n.cfg.Network,
@@ -45,6 +46,9 @@ func (n *Node) openTrust() (err error) {
 // adoptDataDir removes the state of an earlier farm, identity or role. The new identity is saved last, so that
 // the next start repeats the work after a crash.
 func (n *Node) adoptDataDir() error {
+	if err := n.dirGuard.Check(); err != nil {
+		return err
+	}
 	if n.trust.LostCatalog() {
 		if err := catalog.SetAside(filepath.Join(n.cfg.DataDir, catalogDir)); err != nil {
 			return err

@@ -104,7 +104,8 @@ func (c *Catalog) Register(s grpc.ServiceRegistrar) {
 
 // Run starts the replica in Config.Dir, or joins or founds a catalog, and serves until ctx ends. It closes the Catalog
 // before it returns. Call it once. observer, which may be nil, is notified of pushes and pulls while this node is the
-// leader. A replica that cannot start does not end Run, because the node can still serve pulls.
+// leader. A replica that cannot start does not end Run, because the node can still serve pulls. A replaced data
+// directory does, with dirguard.ErrReplaced.
 func (c *Catalog) Run(ctx context.Context, observer Observer) error {
 	c.observer = observer
 	defer time.AfterFunc(startPatience, func() { c.starting.Store(false) }).Stop()

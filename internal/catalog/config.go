@@ -11,12 +11,16 @@ import (
 
 	"github.com/pullonce/pullonce/internal/cache/farm/latency"
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/support/dirguard"
 )
 
 // Config holds the settings of a Catalog. Start from Default.
 type Config struct {
 	// Dir is the directory for raft's log, the snapshots and the replica's identity. No other package may write to it.
 	Dir string
+	// DirGuard guards the data directory that contains Dir. If that directory is replaced, the catalog stops writing to
+	// it and Run returns dirguard.ErrReplaced. The default performs no check.
+	DirGuard dirguard.Guard
 	// Node is this node's member ID.
 	Node string
 	// Server makes this node keep a replica. An agent has none, and queries the servers.

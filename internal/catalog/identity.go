@@ -103,17 +103,8 @@ func (id identity) save(dir string, sync bool) error {
 	if !sync {
 		return os.WriteFile(path, raw, 0o600)
 	}
-	if err := atomicfile.Write(path, raw, 0o600); err != nil {
+	if err := atomicfile.WriteDurable(path, raw, 0o600); err != nil {
 		return fmt.Errorf("write the replica's identity: %w", err)
 	}
-	return syncDir(dir)
-}
-
-// syncDir makes renames and removals in dir durable.
-func syncDir(dir string) error {
-	d, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(d.Sync(), d.Close())
+	return nil
 }

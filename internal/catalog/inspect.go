@@ -15,6 +15,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/catalog/state"
+	"github.com/pullonce/pullonce/internal/support/atomicfile"
 	"github.com/pullonce/pullonce/internal/support/boltcheck"
 )
 
@@ -215,5 +216,5 @@ func (in *inspection) dropBadEntries(cfg Config) error {
 	if err := os.Rename(temporary, path); err != nil {
 		return err
 	}
-	return syncDir(in.dir)
+	return atomicfile.SyncDir(in.dir)
 }

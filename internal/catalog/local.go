@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/catalog/state"
+	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
 // A localReplica owns this node's identity and its replica, if it has one, both on disk and in memory.
@@ -72,6 +73,9 @@ func (l *localReplica) layer() *layer {
 
 // change calls f, serialized with all other changes of the identity or the replica, and returns its error. After
 // Catalog.Close it returns errStopped instead.
+//
+// If the data directory was replaced, it may contain a replica that this process has never read, so change returns
+// dirguard.ErrReplaced. Because f can take seconds, each step that modifies the replica repeats this check.
 func (l *localReplica) change(ctx context.Context, f func() error) error {
 	select {
 	case l.changing <- struct{}{}:
@@ -85,8 +89,11 @@ func (l *localReplica) change(ctx context.Context, f func() error) error {
 	case <-l.stopped:
 		return errStopped
 	default:
-		return f()
 	}
+	if err := l.cfg.DirGuard.Check(); err != nil {
+		return err
+	}
+	return f()
 }
 
 // failure returns why this server's replica cannot start, or nil.
@@ -117,6 +124,9 @@ func (l *localReplica) resume(ctx context.Context) {
 
 // start verifies the replica's files before raft sees them, because raft and bbolt panic on damage.
 func (l *localReplica) start(ctx context.Context, id identity) (*replica, *failure) {
+	if err := l.cfg.DirGuard.Check(); err != nil {
+		return nil, &failure{err: err}
+	}
 	in, err := inspect(l.cfg.Dir)
 	if err != nil {
 		return nil, &failure{err: err}
@@ -132,6 +142,9 @@ func (l *localReplica) start(ctx context.Context, id identity) (*replica, *failu
 		}
 	}
 	if err := l.dropCoveredDamage(ctx, in); err != nil {
+		return nil, &failure{err: err}
+	}
+	if err := l.cfg.DirGuard.Check(); err != nil {
 		return nil, &failure{err: err}
 	}
 	r, err := openReplica(l.cfg, l.parts, l.log, id, l.confirm) //nolint:contextcheck // the replica outlives ctx
@@ -151,6 +164,9 @@ func (l *localReplica) dropCoveredDamage(ctx context.Context, in *inspection) er
 	}
 	l.log.LogAttrs(ctx, slog.LevelWarn, "dropping damaged log entries that a snapshot covers",
 		slog.Any("error", in.badEntries))
+	if err := l.cfg.DirGuard.Check(); err != nil {
+		return err
+	}
 	return in.dropBadEntries(l.cfg)
 }
 
@@ -209,11 +225,17 @@ func (l *localReplica) reset() error {
 	l.mu.Lock()
 	l.failed = nil
 	l.mu.Unlock()
+	if dirErr := l.cfg.DirGuard.Check(); dirErr != nil {
+		return errors.Join(err, dirErr)
+	}
 	return errors.Join(err, removeState(l.cfg.Dir))
 }
 
 // setIdentity writes id to disk and then makes it the node's identity.
 func (l *localReplica) setIdentity(id identity) error {
+	if err := l.cfg.DirGuard.Check(); err != nil {
+		return err
+	}
 	if err := id.save(l.cfg.Dir, !l.cfg.NoSync); err != nil {
 		return err
 	}
@@ -265,6 +287,9 @@ func (l *localReplica) moveAside(ctx context.Context, paths []string) error {
 	if len(paths) == 0 {
 		return nil
 	}
+	if err := l.cfg.DirGuard.Check(); err != nil {
+		return err
+	}
 	aside, err := os.MkdirTemp(l.cfg.Dir, "damaged-"+time.Now().UTC().Format("20060102-150405-"))
 	if err != nil {
 		return err
@@ -276,7 +301,7 @@ func (l *localReplica) moveAside(ctx context.Context, paths []string) error {
 		}
 	}
 	l.log.LogAttrs(ctx, slog.LevelWarn, "damaged files of the catalog moved aside", slog.String("directory", aside))
-	return errors.Join(syncDir(aside), syncDir(l.cfg.Dir))
+	return errors.Join(atomicfile.SyncDir(aside), atomicfile.SyncDir(l.cfg.Dir))
 }
 
 // stateFiles returns the paths of the log and the snapshots in dir, as far as they exist.

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/pullonce/pullonce/internal/support/atomicfile"
 	"github.com/pullonce/pullonce/internal/support/boltcheck"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
@@ -47,11 +48,14 @@ type logStore struct {
 
 // createLog creates an empty log in cfg.Dir.
 func createLog(cfg Config) error {
+	if err := cfg.DirGuard.Check(); err != nil {
+		return err
+	}
 	store, err := openLogStore(filepath.Join(cfg.Dir, logFile), cfg)
 	if err != nil {
 		return err
 	}
-	return errors.Join(store.Close(), syncDir(cfg.Dir))
+	return errors.Join(store.Close(), atomicfile.SyncDir(cfg.Dir))
 }
 
 // openLogStore opens the store at path, or creates it. An existing file must have passed inspect. The caller closes the

@@ -5,6 +5,8 @@ import (
 	"path/filepath"
 	"sync"
 	"time"
+
+	"github.com/pullonce/pullonce/internal/support/dirguard"
 )
 
 const (
@@ -75,8 +77,8 @@ func (o *outage) leaderSeen() time.Time {
 
 // save writes to disk when a leader was last known, at most once a minute. Only one goroutine calls it. It ignores
 // errors, which only make the node overestimate the age of its state after a restart.
-func (o *outage) save() {
-	if seen := o.leaderSeen(); seen.Sub(o.saved) >= leaderSeenEvery {
+func (o *outage) save(guard dirguard.Guard) {
+	if seen := o.leaderSeen(); seen.Sub(o.saved) >= leaderSeenEvery && guard.Check() == nil {
 		o.saved = seen
 		_ = os.WriteFile(o.path, nil, 0o600)
 		_ = os.Chtimes(o.path, seen, seen)

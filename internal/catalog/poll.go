@@ -2,12 +2,14 @@ package catalog
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"math/rand/v2"
 	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/support/chans"
+	"github.com/pullonce/pullonce/internal/support/dirguard"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
@@ -25,7 +27,11 @@ func (c *Catalog) poll(ctx context.Context) error {
 		}
 		c.members.helloAll(ctx, servers)
 		c.members.forgetOld() // only now, so that an agent keeps the old reply until it has the new one
-		if err := c.chooseCatalog(ctx); err != nil && ctx.Err() == nil {
+		err := c.chooseCatalog(ctx)
+		if errors.Is(err, dirguard.ErrReplaced) {
+			return err // The node must restart to read the new directory.
+		}
+		if err != nil && ctx.Err() == nil {
 			c.log.LogAttrs(ctx, slog.LevelError, "cannot change the catalog", slog.Any("error", err))
 		}
 		rt := c.route()
@@ -107,7 +113,7 @@ func (c *Catalog) maintain(ctx context.Context) error {
 			r.saveApplied()
 		}
 		c.updateOutage()
-		c.outage.save()
+		c.outage.save(c.cfg.DirGuard)
 		c.voters.rememberLeader()
 		c.voters.wake()
 	}

@@ -85,6 +85,18 @@ type watchedSnapshots struct {
 	replica *replica
 }
 
+// Create implements raft.SnapshotStore. It fails in a replaced data directory, where the new snapshot would displace
+// the snapshots of another replica.
+func (s watchedSnapshots) Create(
+	version raft.SnapshotVersion, index, term uint64, servers raft.Configuration, serversIndex uint64,
+	transport raft.Transport,
+) (raft.SnapshotSink, error) {
+	if err := s.replica.cfg.DirGuard.Check(); err != nil {
+		return nil, err
+	}
+	return s.snapshotStore.Create(version, index, term, servers, serversIndex, transport)
+}
+
 // List implements raft.SnapshotStore. Raft's own store silently omits a snapshot whose metadata it cannot read.
 func (s watchedSnapshots) List() ([]*raft.SnapshotMeta, error) {
 	if !s.replica.started.Load() {
@@ -160,6 +172,9 @@ func (s snapshotStore) load(id string) (*state.Machine, error) {
 // writeFirstSnapshot writes the content as a raft snapshot in cfg.Dir. The replica that starts from it is the only
 // voter.
 func writeFirstSnapshot(cfg Config, id identity, content state.View) error {
+	if err := cfg.DirGuard.Check(); err != nil {
+		return err
+	}
 	store, err := openSnapshots(cfg.Dir, slog.New(slog.DiscardHandler))
 	if err != nil {
 		return err

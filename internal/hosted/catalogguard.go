@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
+	"github.com/pullonce/pullonce/internal/support/dirguard"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
@@ -30,15 +31,17 @@ const (
 // of a farm with new tokens. Under that catalog, they would all be garbage collected before the old one is restored. It
 // is safe for concurrent use.
 type CatalogGuard struct {
-	path  string
-	store *blobstore.Store
-	log   *slog.Logger
-	owner atomic.Value // a string: the ID of the blobs' catalog, anyCatalog, or "" when the file is lost
+	path     string
+	dirGuard dirguard.Guard
+	store    *blobstore.Store
+	log      *slog.Logger
+	owner    atomic.Value // a string: the ID of the blobs' catalog, anyCatalog, or "" when the file is lost
 }
 
-// OpenCatalogGuard returns the guard for the hosted blobs in store. dir is the data directory.
-func OpenCatalogGuard(dir string, store *blobstore.Store, log *slog.Logger) *CatalogGuard {
-	g := &CatalogGuard{path: filepath.Join(dir, guardFile), store: store, log: log}
+// OpenCatalogGuard returns the guard for the hosted blobs in store. dir is the data directory, which is only written
+// to while dirGuard confirms that it has not been replaced.
+func OpenCatalogGuard(dir string, dirGuard dirguard.Guard, store *blobstore.Store, log *slog.Logger) *CatalogGuard {
+	g := &CatalogGuard{path: filepath.Join(dir, guardFile), dirGuard: dirGuard, store: store, log: log}
 	raw, _ := os.ReadFile(g.path) // without the file the blobs belong to an unknown catalog
 	g.owner.Store(strings.TrimSpace(string(raw)))
 	if store.Usage().Hosted == 0 {
@@ -98,7 +101,10 @@ func (g *CatalogGuard) update(ctx context.Context, c GuardedCatalog) error {
 			return err
 		}
 	}
-	if err := atomicfile.Write(g.path, []byte(current+"\n"), 0o644); err != nil {
+	if err := g.dirGuard.Check(); err != nil {
+		return err
+	}
+	if err := atomicfile.WriteDurable(g.path, []byte(current+"\n"), 0o644); err != nil {
 		return fmt.Errorf("store which catalog the hosted blobs belong to: %w", err)
 	}
 	g.owner.Store(current)

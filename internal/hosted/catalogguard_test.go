@@ -2,6 +2,7 @@ package hosted_test
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/support/dirguard"
 )
 
 // A namedCatalog has the content of a real catalog, and is the successor of the catalog with the ID replaced.
@@ -27,7 +29,7 @@ func (c namedCatalog) Covers(_ context.Context, old string) (bool, error) {
 // checkAfterRestart opens the guard of the blobs of f, shows it c once, and returns its verdict.
 func checkAfterRestart(t *testing.T, dir string, f *farm, c namedCatalog) error {
 	t.Helper()
-	guard := hosted.OpenCatalogGuard(dir, f.store, slog.New(slog.DiscardHandler))
+	guard := hosted.OpenCatalogGuard(dir, dirguard.Guard{}, f.store, slog.New(slog.DiscardHandler))
 	ctx, stop := context.WithCancel(t.Context())
 	stop()
 	_ = guard.Run(ctx, c)
@@ -87,5 +89,21 @@ func TestAnOperatorCanGiveTheBlobsOfAnEarlierCatalogUp(t *testing.T) {
 	}
 	if err := checkAfterRestart(t, dir, f, founded); err != nil {
 		t.Errorf("Check afterwards = %v; want nil", err)
+	}
+}
+
+func TestTheGuardDoesNotWriteToAReplacedDirectory(t *testing.T) {
+	_, f := newRegistry(t)
+	dir := t.TempDir()
+	dirGuard, err := dirguard.New(dir)
+	guard := hosted.OpenCatalogGuard(dir, dirGuard, f.store, slog.New(slog.DiscardHandler))
+	if err := errors.Join(err, os.Rename(dir, dir+".hidden"), os.Mkdir(dir, 0o700)); err != nil {
+		t.Fatal(err)
+	}
+	ctx, stop := context.WithCancel(t.Context())
+	stop()
+	_ = guard.Run(ctx, namedCatalog{Catalog: f.Catalog, id: "new"})
+	if files, err := os.ReadDir(dir); err != nil || len(files) > 0 {
+		t.Errorf("ReadDir = %v, %v; want no files", files, err)
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/support/dirguard"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
@@ -14,6 +15,9 @@ type Config struct {
 	Dir     string // the node's data directory
 	Name    string // the node's name; under another name the same directory gets a new identity
 	HasJoin bool   // the node joins others instead of creating its own farm
+
+	// DirGuard prevents writes to Dir after it has been replaced. The default performs no check.
+	DirGuard dirguard.Guard
 
 	// Token is the text of a token, and TokenFile the path of a file that has or will have one.
 	Token, TokenFile string

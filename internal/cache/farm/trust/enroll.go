@@ -257,7 +257,7 @@ func (t *Trust) accept(reply *trustpb.JoinReply) error {
 
 	stored := t.identity
 	stored.CA, stored.Certificate, stored.GossipKey = reply.Ca, reply.Certificate, reply.GossipKey
-	t.report(diskAlarm, errors.Join(t.revocations.write(t.cfg.Dir), stored.write(t.cfg.Dir)))
+	t.report(diskAlarm, errors.Join(t.revocations.write(t.cfg), stored.write(t.cfg)))
 	t.closeRefused()
 	t.parts.Changed()
 	t.log.Info("node has its certificate", slog.String("token", t.token.String()))

@@ -67,12 +67,12 @@ func readIdentity(dataDir string) (identity, error) {
 	return stored.identity, nil
 }
 
-func (i identity) write(dataDir string) error {
+func (i identity) write(cfg Config) error {
 	raw, err := json.Marshal(storedIdentity{identity: i, GossipKeyCRC: crc32.ChecksumIEEE(i.GossipKey)})
 	if err != nil {
 		return err
 	}
-	return writeState(dataDir, identityFile, raw)
+	return writeState(cfg, identityFile, raw)
 }
 
 // withName returns the identity for a node of that name. A changed name means a cloned data directory, which gets a new
@@ -112,19 +112,15 @@ func readState(dataDir, name string) ([]byte, error) {
 }
 
 // writeState atomically and durably replaces one of this package's files in the data directory.
-func writeState(dataDir, name string, content []byte) error {
-	dir := filepath.Join(dataDir, directory)
-	if err := os.MkdirAll(dir, 0o700); err != nil {
+func writeState(cfg Config, name string, content []byte) error {
+	if err := cfg.DirGuard.Check(); err != nil {
 		return err
 	}
-	if err := atomicfile.Write(filepath.Join(dir, name), content, 0o600); err != nil {
+	dir := filepath.Join(cfg.Dir, directory)
+	if err := atomicfile.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	d, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(d.Sync(), d.Close())
+	return atomicfile.WriteDurable(filepath.Join(dir, name), content, 0o600)
 }
 
 func damaged(dataDir, name string, err error) error {

@@ -110,12 +110,12 @@ func (r *revocations) list() *trustpb.Revocations {
 	return list
 }
 
-func (r *revocations) write(dataDir string) error {
+func (r *revocations) write(cfg Config) error {
 	r.writing.Lock()
 	defer r.writing.Unlock()
 	raw, err := proto.Marshal(r.list())
 	if err != nil {
 		return err
 	}
-	return writeState(dataDir, revocationsFile, raw)
+	return writeState(cfg, revocationsFile, raw)
 }

@@ -123,7 +123,7 @@ func (t *Trust) merge(list *trustpb.Revocations) error {
 		return err
 	}
 	t.closeRefused()
-	t.report(diskAlarm, t.revocations.write(t.cfg.Dir))
+	t.report(diskAlarm, t.revocations.write(t.cfg))
 	t.parts.Changed()
 	t.MembersChanged()
 	t.log.Info("revocations changed", slog.Int("revocations", len(t.revocations.list().Entries)))

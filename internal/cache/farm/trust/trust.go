@@ -177,7 +177,7 @@ func (t *Trust) Save() error {
 	}
 	if t.ChangedFarm() {
 		t.log.Warn("node has left its old farm, because it has the token of another one")
-		if err := writeState(t.cfg.Dir, revocationsFile, nil); err != nil {
+		if err := writeState(t.cfg, revocationsFile, nil); err != nil {
 			return fmt.Errorf("forget the old farm's revocations: %w", err)
 		}
 	}
@@ -185,7 +185,7 @@ func (t *Trust) Save() error {
 		t.log.Warn("node has a new identity, because its data directory was another node's",
 			slog.String("old_name", t.before.Name), slog.String("name", t.identity.Name))
 	}
-	if err := t.identity.write(t.cfg.Dir); err != nil {
+	if err := t.identity.write(t.cfg); err != nil {
 		return fmt.Errorf("store the node's identity: %w", err)
 	}
 	return nil
@@ -239,7 +239,7 @@ func (t *Trust) Secret() (token.Secret, error) {
 		return token.Secret{}, ErrNotServer
 	}
 	if !t.HasTokens() {
-		if err := writeState(t.cfg.Dir, issuedFile, nil); err != nil {
+		if err := writeState(t.cfg, issuedFile, nil); err != nil {
 			return token.Secret{}, err
 		}
 	}

@@ -1,0 +1,44 @@
+// Package dirguard detects that a directory was replaced, for example by a volume that was mounted over it.
+//
+// Code that reads its state once and later writes by path would overwrite files that it has never read. Checking a
+// Guard before each write prevents this, except in the instant between the check and the write. Prefer os.Root where
+// libraries do not require paths. A Guard is safe for concurrent use.
+package dirguard
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+)
+
+// ErrReplaced means that a path no longer refers to the original directory.
+var ErrReplaced = errors.New("was replaced or removed after startup, possibly by mounting a volume")
+
+// A Guard remembers which directory a path referred to. The zero Guard passes every check.
+type Guard struct {
+	path     string
+	original fs.FileInfo
+}
+
+// New returns a Guard for the existing directory at path. Call it before reading from the directory.
+func New(path string) (Guard, error) {
+	info, err := os.Stat(path)
+	return Guard{path: path, original: info}, err
+}
+
+// Check returns ErrReplaced if the path refers to another directory or no longer exists. Any other error means that
+// the directory could not be examined.
+func (g Guard) Check() error {
+	if g.original == nil {
+		return nil
+	}
+	current, err := os.Stat(g.path)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	if err != nil || !os.SameFile(g.original, current) {
+		return fmt.Errorf("directory %s %w", g.path, ErrReplaced)
+	}
+	return nil
+}

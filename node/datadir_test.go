@@ -1,0 +1,112 @@
+package node
+
+import (
+	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"maps"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/support/dirguard"
+)
+
+// lateVolume returns a configuration with an empty data directory, and a function that replaces the directory with a
+// populated volume. The test fails if the catalog or the identity on that volume changes.
+func lateVolume(t *testing.T) (cfg Config, mount func()) {
+	t.Helper()
+	cfg = Default(t.TempDir())
+	cfg.Registry.Listen, cfg.Egress = []string{"127.0.0.1:0"}, EgressNo
+	cfg.PeerListen, cfg.PeerAdvertise, cfg.Gossip.Listen = "127.0.0.1:0", "127.0.0.1:0", "127.0.0.1:0"
+	cfg.AdminListen, cfg.AdminSocket = "", ""
+
+	volume, want := t.TempDir(), map[string]string{}
+	for _, name := range []string{"catalog/catalog.json", "catalog/raft.db", "trust/identity.json"} {
+		want[name] = "original"
+		path := filepath.Join(volume, name)
+		err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, []byte(want[name]), 0o600))
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	t.Cleanup(func() {
+		got := map[string]string{}
+		for _, pattern := range []string{"catalog/*", "trust/*"} {
+			names, _ := fs.Glob(os.DirFS(cfg.DataDir), pattern)
+			for _, name := range names {
+				content, _ := os.ReadFile(filepath.Join(cfg.DataDir, name)) // empty for a directory
+				got[name] = string(content)
+			}
+		}
+		if !maps.Equal(got, want) {
+			t.Errorf("files on the volume = %.24q; want %q", got, want)
+		}
+	})
+	return cfg, func() {
+		err := errors.Join(os.Rename(cfg.DataDir, cfg.DataDir+".hidden"), os.Rename(volume, cfg.DataDir))
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// checkReplaced verifies that err reports the replaced directory and allows the service to restart.
+func checkReplaced(t *testing.T, call string, err error) {
+	t.Helper()
+	if !errors.Is(err, dirguard.ErrReplaced) || errors.Is(err, ErrTrustSetup) {
+		t.Errorf("%s = %v; want ErrReplaced without ErrTrustSetup", call, err)
+	}
+}
+
+func TestAVolumeMountedDuringOpenIsNotModified(t *testing.T) {
+	cfg, mount := lateVolume(t)
+	cfg.Trust.NewKey = func() (*ecdsa.PrivateKey, error) {
+		mount() // The node has just found that it has no identity.
+		return ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	}
+	n, err := Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
+	if err == nil {
+		defer n.Close()
+	}
+	checkReplaced(t, "Open", err)
+}
+
+func TestAVolumeMountedBeforeBootstrapIsNotModified(t *testing.T) {
+	cfg, mount := lateVolume(t)
+	n, err := Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	mount()
+	_, err = n.trust.Secret() // writes to the trust directory
+	checkReplaced(t, "Secret", err)
+	ctx, stop := context.WithTimeout(t.Context(), 15*time.Second)
+	defer stop()
+	checkReplaced(t, "Run", n.Run(ctx))
+}
+
+func TestAVolumeMountedBeforeARestoreIsNotModified(t *testing.T) {
+	cfg, mount := lateVolume(t)
+	cfg.Catalog.Expect = 3 // The node waits for other servers instead of bootstrapping a catalog.
+	n, err := Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, stop := context.WithTimeout(t.Context(), 15*time.Second)
+	defer stop()
+	ran := make(chan error, 1)
+	go func() { ran <- n.Run(ctx) }()
+	<-n.Ready()
+	mount()
+	if _, err := n.catalog.Restore(ctx, catalog.RestoreOptions{Empty: true}); err == nil {
+		t.Error("Restore = nil; want an error")
+	}
+	checkReplaced(t, "Run", <-ran)
+}
