@@ -21,6 +21,8 @@ type records struct {
 	index    *index.Index
 	max      int   // number of records
 	maxBytes int64 // of their keys and values
+	// groupOf is called with mu held, so it must not block or access records.
+	groupOf func(kind, key string) recordGroup
 
 	mu    sync.Mutex
 	known map[string]recordInfo // by kind, NUL, key
@@ -34,10 +36,33 @@ type recordInfo struct {
 
 func (i recordInfo) expired(now int64) bool { return i.expires != 0 && i.expires <= now }
 
+// A recordGroup is a set of records that is entitled to an equal share of the limits. Exactly one field is set.
+type recordGroup struct {
+	kept   bool   // records about blobs that Store.Keep protects
+	stored bool   // records about other blobs in the store
+	kind   string // all other records of this kind
+}
+
+// recordGroupOf returns the group to which a record currently belongs.
+func (s *Store) recordGroupOf(kind, key string) recordGroup {
+	_, suffix, _ := strings.Cut(key, "@")
+	d, err := oci.ParseDigest(suffix)
+	if err != nil {
+		return recordGroup{kind: kind}
+	}
+	if s.space.IsKept(d) {
+		return recordGroup{kept: true}
+	}
+	if _, err := s.blobs.find(d); err == nil {
+		return recordGroup{stored: true}
+	}
+	return recordGroup{kind: kind}
+}
+
 // loadRecords returns the records that an earlier process has left in the index. limit is the number of records to
 // keep, and maxBytes their size.
-func loadRecords(x *index.Index, limit int, maxBytes int64) *records {
-	r := &records{index: x, max: limit, maxBytes: maxBytes, known: make(map[string]recordInfo)}
+func loadRecords(x *index.Index, limit int, maxBytes int64, groupOf func(kind, key string) recordGroup) *records {
+	r := &records{index: x, max: limit, maxBytes: maxBytes, groupOf: groupOf, known: make(map[string]recordInfo)}
 	_ = x.Each(recordBucket, func(name string, raw []byte) { // without an index there are none
 		if info, _, ok := parseRecord(raw); ok {
 			r.count(name, info)
@@ -69,6 +94,9 @@ func parseRecord(raw []byte) (recordInfo, []byte, bool) {
 // at the given time, or never if that is zero. It may be deleted earlier when there are too many records. PutRecord
 // does not wait for the disk. It returns oci.ErrTooLarge if the value is larger than half of Config.MaxRecordBytes. The
 // kind must be non-empty and free of NUL, and kind and key together must fit into an index key.
+//
+// A key of the form "name@digest" marks the record as being about that blob. Records about kept blobs and records about
+// other stored blobs each have their own share of the limits, so unrelated records cannot displace them.
 func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) error {
 	if kind == "" || strings.ContainsRune(kind, 0) || len(kind)+len(key)+1 > index.MaxKeyBytes {
 		return fmt.Errorf("store record: kind %q with a key of %d bytes", kind, len(key))
@@ -107,6 +135,14 @@ func (r *records) Record(kind, key string) (value []byte, stored time.Time, err 
 		r.delete(name, &known)
 	}
 	return nil, time.Time{}, fmt.Errorf("record %s %q: %w", kind, key, oci.ErrNotFound)
+}
+
+// HasRecord reports whether an unexpired record exists. It does not access the disk.
+func (r *records) HasRecord(kind, key string) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	info, ok := r.known[kind+"\x00"+key]
+	return ok && !info.expired(time.Now().UnixNano())
 }
 
 // RecordKeys returns the keys of all records of a kind, in any order. Some of them may have expired.
@@ -170,24 +206,25 @@ func (r *records) uncount(name string) bool {
 	return ok
 }
 
-// evictionOrder returns the names of all records in eviction order: expired records first, then the oldest of the kind
+// evictionOrder returns the names of all records in eviction order: expired records first, then the oldest of the group
 // that uses the largest share of the limits, so that many large lists do not displace tags. The caller holds mu.
 func (r *records) evictionOrder() []string {
 	names := slices.SortedFunc(maps.Keys(r.known), func(a, b string) int {
 		return cmp.Compare(r.known[b].stored, r.known[a].stored)
 	})
 	now := time.Now().UnixNano()
-	byKind := map[string]float64{}
-	share := make(map[string]float64, len(names)) // of a record and all newer ones of its kind
+	byGroup := map[recordGroup]float64{}
+	share := make(map[string]float64, len(names)) // of a record and all newer ones in its group
 	for _, name := range names {
 		info := r.known[name]
 		if info.expired(now) {
 			share[name] = math.Inf(1)
 			continue
 		}
-		kind, _, _ := strings.Cut(name, "\x00")
-		byKind[kind] += max(1/float64(r.max), float64(info.size+len(name))/float64(r.maxBytes))
-		share[name] = byKind[kind]
+		kind, key, _ := strings.Cut(name, "\x00")
+		group := r.groupOf(kind, key)
+		byGroup[group] += max(1/float64(r.max), float64(info.size+len(name))/float64(r.maxBytes))
+		share[name] = byGroup[group]
 	}
 	slices.SortFunc(names, func(a, b string) int { return cmp.Compare(share[b], share[a]) })
 	return names

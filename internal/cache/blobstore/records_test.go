@@ -98,3 +98,36 @@ func TestDroppedRecordsStayGoneAfterARestart(t *testing.T) {
 		t.Errorf("Record after DropRecords = %v; want %v", err, oci.ErrNotFound)
 	}
 }
+
+// P15.
+func TestRecordsOfKeptAndStoredBlobsHaveTheirOwnShares(t *testing.T) {
+	s := openStore(t, func(c *blobstore.Config) { c.MaxRecords = 20 })
+	kept, stored := oci.FromBytes(oci.SHA256, []byte("kept")), oci.FromBytes(oci.SHA256, []byte("stored"))
+	s.Keep(map[oci.Digest]int64{kept: 4})
+	if err := s.Put(t.Context(), stored, []byte("stored"), blobstore.Origin{}); err != nil {
+		t.Fatal(err)
+	}
+	put := func(kind, key string) {
+		if err := s.PutRecord(kind, key, nil, time.Time{}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	want := func(d oci.Digest, exists bool, after string) {
+		t.Helper()
+		if got := s.HasRecord("blob", "app@"+d.String()); got != exists {
+			t.Errorf("HasRecord(%s) after %s = %t; want %t", d, after, got, exists)
+		}
+	}
+	put("blob", "app@"+kept.String())
+	put("blob", "app@"+stored.String())
+	for i := range 100 {
+		put("tag", fmt.Sprint("app:", i))
+		put("blob", "app@"+oci.FromBytes(oci.SHA256, []byte{byte(i)}).String())
+	}
+	want(stored, true, "many unrelated records")
+	for i := range 100 {
+		put("blob", fmt.Sprintf("app%d@%s", i, stored))
+	}
+	want(stored, false, "many records of stored blobs")
+	want(kept, true, "many records of stored blobs")
+}

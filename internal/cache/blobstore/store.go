@@ -104,7 +104,7 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 		SyncInterval: cfg.SyncInterval,
 	}, dir, s.space, s.alarm.raise, log)
 	s.space.Add(s.blobs, s.partials, s.uploads)
-	s.records = loadRecords(x, cfg.MaxRecords, cfg.MaxRecordBytes)
+	s.records = loadRecords(x, cfg.MaxRecords, cfg.MaxRecordBytes, s.recordGroupOf)
 	return s
 }
 

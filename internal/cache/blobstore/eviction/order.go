@@ -44,7 +44,7 @@ func (s *Space) candidates(keep oci.Digest) []Candidate {
 	for _, pool := range s.pools {
 		for _, c := range pool.Candidates() {
 			excluded := !keep.IsZero() && c.Digest == keep
-			if !excluded && !s.isKept(c.Digest) {
+			if !excluded && !s.IsKept(c.Digest) {
 				c.pool = pool
 				all = append(all, c)
 			}

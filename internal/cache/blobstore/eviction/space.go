@@ -144,7 +144,7 @@ func (s *Space) overDisk(share float64) int64 {
 func (s *Space) keptBytes() (bytes int64) {
 	for _, pool := range s.pools {
 		for _, c := range pool.Candidates() {
-			if s.isKept(c.Digest) {
+			if s.IsKept(c.Digest) {
 				bytes += c.Size
 			}
 		}
@@ -170,8 +170,8 @@ func (s *Space) shortage(u Usage, minFree int64) int64 {
 // modify the map afterwards.
 func (s *Space) Keep(blobs map[oci.Digest]int64) { s.kept.Store(&blobs) }
 
-// isKept reports whether Keep protects a blob.
-func (s *Space) isKept(d oci.Digest) (kept bool) {
+// IsKept reports whether Keep protects a blob.
+func (s *Space) IsKept(d oci.Digest) (kept bool) {
 	if blobs := s.kept.Load(); blobs != nil {
 		_, kept = (*blobs)[d]
 	}
@@ -400,7 +400,7 @@ func (s *Space) mayEvict(ctx context.Context, batch []Candidate) map[oci.Digest]
 // changed meanwhile. A disk error is only logged, and the blob still counts as deleted. Open readers continue: the
 // kernel keeps the bytes until they close.
 func (s *Space) evict(c Candidate) bool {
-	if s.isKept(c.Digest) {
+	if s.IsKept(c.Digest) {
 		return false
 	}
 	deleted, err := c.pool.Evict(c)
