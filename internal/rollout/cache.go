@@ -21,10 +21,11 @@ type cache struct {
 
 // storedNames returns the names of the images whose tags or manifests this node has, by digest. An image appears once
 // for each of its tags. An untagged image appears once, unless an index of its repository lists it. The result is
-// incomplete if ctx ends.
-func (c *cache) storedNames(ctx context.Context) map[oci.Digest][]oci.Image {
-	known := map[oci.Image]bool{}
-	for _, name := range c.parts.Images.Known(true) { // an operator may pin the listed digest for all hosts
+// incomplete if ctx ends. order lists the digests, starting with the most recently resolved tag.
+func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Image, order []oci.Digest) {
+	all := c.parts.Images.Known()
+	known := make(map[oci.Image]bool, len(all))
+	for _, name := range all {
 		known[name] = true
 	}
 	for _, name := range slices.Collect(maps.Keys(known)) {
@@ -38,11 +39,18 @@ func (c *cache) storedNames(ctx context.Context) map[oci.Digest][]oci.Image {
 			return c.parts.Store.PeekManifest(d)
 		}, name.Digest, nil)
 	}
-	names := map[oci.Digest][]oci.Image{}
-	for name := range known {
+	names = map[oci.Digest][]oci.Image{}
+	for _, name := range all {
+		if !known[name] {
+			continue
+		}
+		delete(known, name) // all may contain duplicates
+		if names[name.Digest] == nil {
+			order = append(order, name.Digest)
+		}
 		names[name.Digest] = append(names[name.Digest], name)
 	}
-	return names
+	return names, order
 }
 
 // eachStored calls visit for each image on this node's disk, and for the image also if it is stored, until ctx ends.
@@ -55,24 +63,30 @@ func (c *cache) eachStored(ctx context.Context, also oci.Image, visit func(names
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
-	all := c.storedNames(ctx)
+	all, order := c.storedNames(ctx)
 	if !also.Digest.IsZero() && c.isStored(also.Digest) {
+		if all[also.Digest] == nil {
+			order = append(order, also.Digest)
+		}
 		all[also.Digest] = append(all[also.Digest], also)
 	}
-	for d, names := range all {
+	for _, d := range order {
 		stored := c.storedContent(ctx, d)
 		if ctx.Err() != nil {
 			break
 		}
-		visit(names, stored)
+		visit(all[d], stored)
 	}
 	return context.Cause(ctx)
 }
 
 // list returns the images on this node's disk. The Hosts of an image name this node if it has all layers of a platform.
 // also is listed even if it is only a part of an index; it may be zero.
+//
+// Callers may truncate the list, so complete images come first, then images whose manifest is stored, and then bare
+// tags. Within each group, recently resolved tags come first.
 func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, error) {
-	var images []imageapi.Image
+	var complete, partial, tagsOnly []imageapi.Image
 	sizes := imageapi.NewSizes()
 	err := c.eachStored(ctx, also, func(names []oci.Image, stored content) {
 		for d, size := range stored.sizes {
@@ -89,9 +103,17 @@ func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, err
 		}
 		for _, name := range names {
 			image.Name = name
-			images = append(images, image)
+			switch {
+			case len(image.Hosts) > 0:
+				complete = append(complete, image)
+			case len(stored.sizes) > 0:
+				partial = append(partial, image)
+			default:
+				tagsOnly = append(tagsOnly, image)
+			}
 		}
 	})
+	images := slices.Concat(complete, partial, tagsOnly)
 	sizes.Fill(images)
 	return images, err
 }
@@ -104,11 +126,7 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 	if err != nil {
 		return err
 	}
-	for _, name := range slices.Concat(c.parts.Images.Known(true), c.parts.Images.Known(false), []oci.Image{image}) {
-		if name.Tag != "" && name.ByDigest() == image.ByDigest() {
-			c.parts.Images.ForgetTag(name.Repository, name.Tag)
-		}
-	}
+	c.parts.Images.ForgetTags(image)
 	c.parts.Images.RemoveRepoLink(image.Repository, image.Digest)
 	for _, d := range parts {
 		if unlinked[d] {

@@ -22,6 +22,8 @@ const (
 	// rewriteRepoLinkEvery is how often an unchanged repository link is written again. Without it, every range of a
 	// blob and every lookup of a tag would cause a write.
 	rewriteRepoLinkEvery = publicTTL / 10
+	// unknownAge is the age that an undated entry reports, so that any entry with a reliable time takes precedence.
+	unknownAge = 10 * 365 * 24 * time.Hour
 )
 
 // An entry is an upstream's response for a cacheKey. The store keeps it as JSON.
@@ -45,6 +47,10 @@ type entry struct {
 
 	retryAt    time.Time // set after a failed refresh, which is not retried before this time
 	staleCause error     // why it has failed
+
+	// undated means that the stored timestamp is in the future, because this host's clock is behind. At is then the
+	// time at which the node started. The record is left unchanged, so it is valid again once the clock is corrected.
+	undated bool
 }
 
 // A goneReason says why older entries must not be served any more.
@@ -73,12 +79,21 @@ func isFromWarm(k cacheKey, e entry) bool {
 // isStale reports whether e is only the last known entry, because it could not be refreshed.
 func (e entry) isStale() bool { return !e.retryAt.IsZero() }
 
+// effectiveTime returns the time by which e is ranked against the entries of other nodes. An undated entry ranks last
+// unless it is a denial, because a failed pull is better than serving withdrawn content.
+func (e entry) effectiveTime() time.Time {
+	if e.undated && !e.Gone {
+		return e.At.Add(-unknownAge)
+	}
+	return e.At
+}
+
 // forPeer converts e into a response for another node. Nodes exchange ages, not times, because their clocks may differ.
 func (e entry) forPeer() tracker.Response {
 	return tracker.Response{
 		Digest: e.Digest, MediaType: e.MediaType, Size: e.Size, Body: e.Body, LinkHeader: e.NextPage,
 		Filtered: e.Filtered, Private: e.Private, Shared: e.Shared, Gone: e.Gone,
-		Age: max(0, time.Since(e.At)),
+		Age: max(0, time.Since(e.effectiveTime())),
 	}
 }
 
@@ -93,10 +108,11 @@ func entryFromPeer(e tracker.Response, now time.Time) entry {
 // An entryCache keeps the latest entry for each key, in memory and in the store's index. Losing it exposes nothing,
 // because the Private flag is lost together with the repository link.
 type entryCache struct {
-	store *blobstore.Store
-	log   *slog.Logger
+	store   *blobstore.Store
+	log     *slog.Logger
+	started time.Time
 
-	mu     sync.Mutex // makes set atomic
+	mu     sync.Mutex // serializes changes
 	recent *lru.Cache[cacheKey, entry]
 	// Any client can cause tombstones, so they must not evict the entries that an outage needs.
 	tombstones *lru.Cache[cacheKey, entry]
@@ -106,7 +122,7 @@ type entryCache struct {
 
 func newEntryCache(store *blobstore.Store, log *slog.Logger) *entryCache {
 	return &entryCache{
-		store: store, log: log,
+		store: store, log: log, started: time.Now(),
 		recent: lru.New[cacheKey, entry](maxEntries, 0), tombstones: lru.New[cacheKey, entry](maxTombstones, 0),
 	}
 }
@@ -126,7 +142,7 @@ func (c *entryCache) latest(k cacheKey, r rights, ofServers []entry) (entry, boo
 	if len(entries) == 0 {
 		return entry{}, false
 	}
-	return slices.MaxFunc(entries, func(a, b entry) int { return a.At.Compare(b.At) }), true
+	return slices.MaxFunc(entries, func(a, b entry) int { return a.effectiveTime().Compare(b.effectiveTime()) }), true
 }
 
 // getForOutage is get. For a tag without an entry, it returns the newest one that suits k among those of clients that
@@ -159,7 +175,7 @@ func (c *entryCache) get(k cacheKey) (entry, bool) {
 	if !ok {
 		return c.tombstones.Get(k)
 	}
-	if !k.isList() {
+	if !k.isList() && !e.undated {
 		c.recent.SetIfAbsent(k, e)
 	}
 	return e, true
@@ -171,8 +187,8 @@ func (c *entryCache) stored(k cacheKey) (e entry, ok bool) {
 	if err != nil || json.Unmarshal(raw, &e) != nil {
 		return entry{}, false
 	}
-	if e.At.After(time.Now()) { // the clock was set back, and the entry must not stay fresh for that long
-		e.At, e.Expired = time.Now(), true
+	if e.At.After(time.Now()) {
+		e.At, e.Expired, e.undated = c.started, true, true
 	}
 	return e, true
 }
@@ -213,6 +229,9 @@ func (c *entryCache) setCopy(k cacheKey, e entry) {
 // set caches e unless the cache has a newer entry for k. For a tag, it also ends the entries of other classes of
 // clients that e shows to be outdated.
 func (c *entryCache) set(k cacheKey, e entry) {
+	if e.undated { // it came from the store, and writing it back would replace its timestamp
+		return
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if now := time.Now(); e.At.After(now) { // the time comes from another host's clock, and would block later entries
@@ -301,14 +320,44 @@ func (c *entryCache) makePrivate(k cacheKey) bool {
 	return true
 }
 
-// put replaces the entry for k in memory and in the store. Lists stay out of memory because they can be large.
+// persistBlobLink writes the blob link k to the store if it exists only in memory, either as a copy or because its
+// record was evicted. The link of a stored blob is never revalidated, so nothing else would write it.
+//
+// The link keeps its timestamp and stays out of the journal. Otherwise, it could be copied back to a server that has
+// just removed the image.
+func (c *entryCache) persistBlobLink(k cacheKey) {
+	if _, isCopy := c.copies.get(k); !isCopy && c.store.HasRecord(k.record()) {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	e, ok := c.get(k)
+	if !ok || e.Gone {
+		return
+	}
+	if e.Private { // isWeakClaim needs this record after a restart (P6)
+		c.write(privateBlobKey(k.ref.Digest), e)
+	}
+	c.write(k, e)
+}
+
+// put writes the entry for k and adds it to the journal, from which other servers copy it. The caller holds mu.
 func (c *entryCache) put(k cacheKey, e entry) {
+	c.write(k, e)
+	if !k.isList() {
+		c.journal.add(k)
+	}
+}
+
+// write replaces the entry for k in memory and in the store. Lists stay out of memory because they can be large. The
+// caller holds mu.
+func (c *entryCache) write(k cacheKey, e entry) {
+	e.undated = false
 	c.tombstones.Remove(k)
 	if !k.isList() {
 		e.Body = nil
 		c.recent.Set(k, e)
 		c.copies.remove(k)
-		defer c.journal.add(k) // only when the store has it
 	}
 	kind, key := k.record()
 	raw, err := json.Marshal(e)
@@ -322,6 +371,8 @@ func (c *entryCache) put(k cacheKey, e entry) {
 }
 
 func (c *entryCache) remove(k cacheKey) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	c.copies.remove(k)
 	c.recent.Remove(k)
 	c.tombstones.Remove(k)
@@ -337,4 +388,34 @@ func (c *entryCache) classes(repo oci.Repository, tag string) map[cacheKey]entry
 		}
 	}
 	return found
+}
+
+// allTags yields every known tag with its entries for all classes of clients. It reads each record once and does not
+// retain it. The map is valid only until the next iteration.
+func (c *entryCache) allTags(yield func(oci.Image, map[cacheKey]entry) bool) {
+	classesByTag := map[oci.Image][]int{}
+	for _, keys := range [][]cacheKey{c.storedKeys(tagRecord), c.copies.keys(), c.tombstones.Keys()} {
+		for _, k := range keys {
+			if k.kind == tracker.ResolveTag {
+				name := oci.Image{Repository: k.repo, Tag: k.ref.Tag}
+				classesByTag[name] = append(classesByTag[name], k.class)
+			}
+		}
+	}
+	entries := map[cacheKey]entry{}
+	for name, classes := range classesByTag {
+		clear(entries)
+		k := manifestKey(name.Repository, oci.Reference{Tag: name.Tag}, nil)
+		for _, class := range classes {
+			k.class = class
+			if e, ok := c.copiedOrStored(k); ok {
+				entries[k] = e
+			} else if e, ok := c.tombstones.Get(k); ok {
+				entries[k] = e
+			}
+		}
+		if !yield(name, entries) {
+			return
+		}
+	}
 }

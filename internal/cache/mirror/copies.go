@@ -35,7 +35,7 @@ func (m *Mirror) RecordsSince(cursor uint64) (records iter.Seq[tracker.Record], 
 	return func(yield func(tracker.Record) bool) {
 		for _, k := range keys {
 			e, ok := read(k)
-			if !ok || !m.isCopied(k) {
+			if !ok || e.undated || !m.isCopied(k) {
 				continue
 			}
 			response := e.forPeer()
@@ -57,9 +57,12 @@ func (m *Mirror) KeepCopy(r tracker.Record, asked time.Time) {
 func (m *Mirror) isCopied(k cacheKey) bool { return !k.isList() && !m.cfg.IsHosted(k.repo) }
 
 // supersedes reports whether a copy for k is strictly newer than the known entry, and adds something to it. A mere
-// repetition would hide a fresh entry behind an expired one, and so cause a request to the upstream.
+// repetition would hide a fresh entry behind an expired one, and so cause a request to the upstream. A denial is
+// assumed to be newer than an undated entry.
 func supersedes(k cacheKey, copied, known entry) bool {
-	if !copied.At.After(known.At) || isEcho(copied, known) {
+	deniesUndated := copied.Gone && known.undated && !known.Gone
+	isNewer := copied.At.After(known.At) || deniesUndated
+	if !isNewer || isEcho(copied, known) {
 		return false
 	}
 	needsLogin := known.Private && !known.Shared && !isFromWarm(k, known)

@@ -3,7 +3,9 @@ package mirror
 import (
 	"log/slog"
 	"slices"
+	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
@@ -109,4 +111,77 @@ func TestACopyThatAddsNothingHidesNoEntry(t *testing.T) {
 	if supersedes(digestKey(tag.repo, private.Digest), entryOf("1", 0), entryOf("1", 30*time.Minute)) {
 		t.Error("an equal repository link hides a fresh one")
 	}
+}
+
+// P6, P15.
+func TestAUsedBlobLinkIsPersistedButNotJournaled(t *testing.T) {
+	m, e := newTestMirror(t), entryOf("layer", time.Minute)
+	e.Private = true
+	link, tag := blobKey(testRepo, e.Digest), tagKey("latest")
+	_, cursor := m.RecordsSince(0)
+	for _, k := range []cacheKey{link, tag} {
+		m.cache.setCopy(k, e)
+		m.names.cached(k, withCredentials)
+	}
+	for _, k := range []cacheKey{link, privateBlobKey(e.Digest)} {
+		if got, _ := m.cache.stored(k); !got.Private || !got.At.Equal(e.At) {
+			t.Errorf("stored(%s) = %+v; want a private entry from %v", k, got, e.At)
+		}
+	}
+	if got, ok := m.cache.stored(tag); ok {
+		t.Errorf("stored(%s) = %+v; want no record", tag, got)
+	}
+	if _, next := m.RecordsSince(cursor); next != cursor {
+		t.Errorf("the journal has %d new keys; want none", next-cursor)
+	}
+
+	m.store.DropRecord(link.record())
+	m.names.cached(link, withCredentials)
+	if !m.store.HasRecord(link.record()) {
+		t.Error("an evicted record is missing after its link was used; want it to be stored again")
+	}
+}
+
+func TestPersistingACopyNeverUndoesAConcurrentRemoval(t *testing.T) {
+	c, e := newCopyingMirror(t).cache, entryOf("layer", time.Minute)
+	k := blobKey(testRepo, e.Digest)
+	for range 5000 {
+		c.setCopy(k, e)
+		var group sync.WaitGroup
+		group.Go(func() { c.remove(k) })
+		group.Go(func() { c.persistBlobLink(k) })
+		group.Wait()
+		if got, ok := c.get(k); ok {
+			t.Fatalf("get after remove = %+v; want no entry", got)
+		}
+	}
+}
+
+// P16.
+func TestAFutureDatedRecordIsNeitherSentNorRedated(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m, future := newCopyingMirror(t), entryOf("1", -time.Hour)
+		served, denied := tagKey("served"), tagKey("denied")
+		m.cache.write(served, future)
+		m.cache.write(denied, future)
+		m.cache = newEntryCache(m.cache.store, m.cache.log) // a restart
+
+		m.cache.setCopy(served, entryOf("older", time.Minute))
+		e, _ := m.cache.get(served)
+		m.cache.set(served, e) // as in an outage
+		records, _ := m.RecordsSince(0)
+		for r := range records {
+			t.Errorf("RecordsSince(0) includes %+v; want no records", r)
+		}
+
+		m.cache.setCopy(denied, goneEntry(refusedWithoutLogin, time.Now().Add(-time.Minute)))
+		if got, _ := m.cache.get(denied); !got.Gone {
+			t.Errorf("get after a copied denial = %+v; want the denial", got)
+		}
+
+		time.Sleep(2 * time.Hour)
+		if got, _ := m.cache.get(served); got.Digest != future.Digest || !got.At.Equal(future.At) {
+			t.Errorf("get after the clock has caught up = %+v; want %+v", got, future)
+		}
+	})
 }

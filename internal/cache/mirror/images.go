@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
@@ -82,8 +83,16 @@ func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (o
 // A later "not found" counts as a deletion only if its request accepted the manifest's media type. Upstreams also
 // respond with "not found" when a client does not accept that type.
 func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Digest, time.Duration) {
+	last, ok := c.newest(repo, c.m.cache.classes(repo, tag), forAll)
+	if !ok {
+		return oci.Digest{}, 0
+	}
+	return last.Digest, time.Since(last.effectiveTime())
+}
+
+// newest selects the entry that LastKnown describes from a tag's entries.
+func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll bool) (entry, bool) {
 	indexes := acceptClass([]string{oci.MediaTypeOCIIndex, oci.MediaTypeDockerList})
-	classes := c.m.cache.classes(repo, tag)
 	var last entry
 	for k, e := range classes {
 		suitsAll := k.acceptsAll(indexes) || oci.IsIndexType(e.MediaType)
@@ -93,15 +102,15 @@ func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Dig
 		}
 	}
 	if last.Digest.IsZero() {
-		return oci.Digest{}, 0
+		return entry{}, false
 	}
 	for k, e := range classes {
 		hadRights := e.isGoneForLogins() || c.m.upstreams.isOpen(repo, last) // else the upstream may only hide the tag
 		if e.Gone && hadRights && k.accepts(last.MediaType) && !e.At.Before(last.At) {
-			return oci.Digest{}, 0
+			return entry{}, false
 		}
 	}
-	return last.Digest, time.Since(last.At)
+	return last, true
 }
 
 // Allow returns nil when this node may fetch the image d: it is hosted, imported, public or shared, or the farm's own
@@ -238,21 +247,17 @@ func (c Images) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest
 	return index.Manifests, err
 }
 
-// Known returns the images that this node has cached, possibly with duplicates. It lists each cached or copied tag
-// with its digest, even if the manifest is not on this node. It also lists each manifest on disk, once for each of its
-// repositories. With forAll, it leaves out a tag whose cached digest may suit only one platform. It sends no request.
-func (c Images) Known(forAll bool) []oci.Image {
-	var names []oci.Image
-	for _, k := range append(c.m.cache.storedKeys(tagRecord, manifestRecord), c.m.cache.copies.keys()...) {
-		name := oci.Image{Repository: k.repo, Tag: k.ref.Tag, Digest: k.ref.Digest}
+// Known returns the images that this node knows, possibly with duplicates. It sends no request.
+//
+// The list begins with the cached and copied tags, most recently resolved first, even if their manifests are not on
+// this node. It omits a tag whose digest may suit only one platform, because an operator may pin the listed digest for
+// all hosts. The manifests on disk follow, once for each of their repositories.
+func (c Images) Known() []oci.Image {
+	names := c.knownTags()
+	for _, k := range append(c.m.cache.storedKeys(manifestRecord), c.m.cache.copies.keys()...) {
+		name := oci.Image{Repository: k.repo, Digest: k.ref.Digest}
 		if k.kind == tracker.GetManifest && c.hasManifest(name) {
 			names = append(names, name)
-		}
-		if k.kind != tracker.ResolveTag {
-			continue
-		}
-		if d, _ := c.LastKnown(name.Repository, name.Tag, forAll); !d.IsZero() {
-			names = append(names, name.At(d))
 		}
 	}
 	c.m.store.Each(func(d oci.Digest, _ int64) bool {
@@ -271,6 +276,25 @@ func (c Images) Known(forAll bool) []oci.Image {
 	return names
 }
 
+func (c Images) knownTags() []oci.Image {
+	type resolvedTag struct {
+		name oci.Image
+		at   time.Time
+	}
+	var tags []resolvedTag
+	for name, classes := range c.m.cache.allTags {
+		if e, ok := c.newest(name.Repository, classes, true); ok {
+			tags = append(tags, resolvedTag{name.At(e.Digest), e.At})
+		}
+	}
+	slices.SortFunc(tags, func(a, b resolvedTag) int { return b.at.Compare(a.at) })
+	names := make([]oci.Image, len(tags))
+	for i, tag := range tags {
+		names[i] = tag.name
+	}
+	return names
+}
+
 // isManifest reports whether d is a manifest on this node's disk. Other blobs have no media type there.
 func (c Images) isManifest(d oci.Digest) bool {
 	info, err := c.m.store.Stat(d)
@@ -279,13 +303,32 @@ func (c Images) isManifest(d oci.Digest) bool {
 
 // hasManifest reports whether this node has both the manifest of image and its repository link.
 func (c Images) hasManifest(image oci.Image) bool {
+	if !c.isManifest(image.Digest) {
+		return false
+	}
 	e, ok := c.m.cache.get(digestKey(image.Repository, image.Digest))
-	return ok && !e.Gone && c.isManifest(image.Digest)
+	return ok && !e.Gone
 }
 
-// ForgetTag deletes this node's cached entries for a tag. The next request for the tag goes to its owner or the
-// upstream.
-func (c Images) ForgetTag(repo oci.Repository, tag string) {
+// ForgetTags deletes this node's cached entries for the tag of image, and for every tag in its repository that last
+// resolved to its digest. The next request for such a tag goes to its owner or the upstream.
+func (c Images) ForgetTags(image oci.Image) {
+	if image.Tag != "" {
+		c.forgetTag(image.Repository, image.Tag)
+	}
+	for name, classes := range c.m.cache.allTags {
+		if name.Repository != image.Repository {
+			continue
+		}
+		for _, forAll := range []bool{true, false} {
+			if e, ok := c.newest(name.Repository, classes, forAll); ok && e.Digest == image.Digest {
+				c.forgetTag(name.Repository, name.Tag)
+			}
+		}
+	}
+}
+
+func (c Images) forgetTag(repo oci.Repository, tag string) {
 	for k := range c.m.cache.classes(repo, tag) {
 		c.m.cache.remove(k)
 	}

@@ -153,11 +153,15 @@ func (n *resolver) cached(k cacheKey, r rights) (entry, bool) {
 	return e, ok && n.isFresh(k, e)
 }
 
-// readable returns the entry for k from this node's cache, however old it is, if r permits it.
+// readable returns the entry for k from this node's cache, however old it is, if r permits it. It also persists a blob
+// link, because a link that is in use must survive a restart (P15).
 func (n *resolver) readable(k cacheKey, r rights) (entry, bool) {
 	e, ok := n.cache.get(k)
 	if !ok || !n.permits(r, k.repo, e) {
 		return entry{}, false
+	}
+	if k.kind == tracker.StatBlob {
+		n.cache.persistBlobLink(k)
 	}
 	return n.withStoredBody(k, e)
 }

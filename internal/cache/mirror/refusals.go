@@ -63,7 +63,7 @@ func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r rights) (ent
 		return entry{}, false
 	}
 	if !e.Private {
-		e.At, e.Expired, e.retryAt = time.Now(), false, time.Time{}
+		e.At, e.Expired, e.retryAt, e.undated = time.Now(), false, time.Time{}, false
 	}
 	n.keep(k, e)
 	return e, true

@@ -127,7 +127,7 @@ func (s *skippedLayers) linkImage(ctx context.Context, repo oci.Repository, imag
 	}
 	for _, blob := range image.named {
 		k := blobKey(repo, blob.Digest)
-		if blob.External || s.names.upstreams.wasOpen(k) {
+		if _, isLinked := s.names.readable(k, withoutCredentials); isLinked || blob.External {
 			continue
 		}
 		if err := s.queryOwner(ctx, k); err != nil {
