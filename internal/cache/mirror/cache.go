@@ -22,8 +22,8 @@ const (
 	// rewriteRepoLinkEvery is how often an unchanged repository link is written again. Without it, every range of a
 	// blob and every lookup of a tag would cause a write.
 	rewriteRepoLinkEvery = publicTTL / 10
-	// unknownAge is the age that an undated entry reports, so that any entry with a reliable time takes precedence.
-	unknownAge = 10 * 365 * 24 * time.Hour
+	// assumedClockError is how long before the node's start an undated entry is assumed to have been written.
+	assumedClockError = time.Hour
 )
 
 // An entry is an upstream's response for a cacheKey. The store keeps it as JSON.
@@ -51,6 +51,8 @@ type entry struct {
 	// undated means that the stored timestamp is in the future, because this host's clock is behind. At is then the
 	// time at which the node started. The record is left unchanged, so it is valid again once the clock is corrected.
 	undated bool
+	// provisional marks a copy that hides an undated record, and may turn out to be older than that record.
+	provisional bool
 }
 
 // A goneReason says why older entries must not be served any more.
@@ -79,11 +81,11 @@ func isFromWarm(k cacheKey, e entry) bool {
 // isStale reports whether e is only the last known entry, because it could not be refreshed.
 func (e entry) isStale() bool { return !e.retryAt.IsZero() }
 
-// effectiveTime returns the time by which e is ranked against the entries of other nodes. An undated entry ranks last
-// unless it is a denial, because a failed pull is better than serving withdrawn content.
+// effectiveTime returns the time that another server's entry must exceed to take precedence over e. An undated denial
+// is assumed to be as recent as possible, because a failed pull is better than serving withdrawn content.
 func (e entry) effectiveTime() time.Time {
 	if e.undated && !e.Gone {
-		return e.At.Add(-unknownAge)
+		return e.At.Add(-assumedClockError)
 	}
 	return e.At
 }
@@ -93,7 +95,7 @@ func (e entry) forPeer() tracker.Response {
 	return tracker.Response{
 		Digest: e.Digest, MediaType: e.MediaType, Size: e.Size, Body: e.Body, LinkHeader: e.NextPage,
 		Filtered: e.Filtered, Private: e.Private, Shared: e.Shared, Gone: e.Gone,
-		Age: max(0, time.Since(e.effectiveTime())),
+		Age: max(0, time.Since(e.At)),
 	}
 }
 
@@ -131,7 +133,7 @@ func newEntryCache(store *blobstore.Store, log *slog.Logger) *entryCache {
 func (c *entryCache) latest(k cacheKey, r rights, ofServers []entry) (entry, bool) {
 	entries := ofServers
 	own, ok := c.getForOutage(k)
-	_, isCopy := c.copies.get(k)
+	_, isCopy := c.copied(k)
 	hasOriginal := isCopy && slices.ContainsFunc(ofServers, func(e entry) bool { return isEcho(e, own) })
 	if ok && !hasOriginal {
 		entries = append(entries, own)
@@ -165,10 +167,10 @@ func (c *entryCache) getForOutage(k cacheKey) (entry, bool) {
 
 // get returns the entry for k from memory or from the store, however old it is, and false if there is none.
 func (c *entryCache) get(k cacheKey) (entry, bool) {
-	if e, ok := c.copies.get(k); ok {
+	if e, ok := c.copied(k); ok {
 		return e, true
 	}
-	if e, ok := c.recent.Get(k); ok {
+	if e, ok := c.recent.Get(k); ok && (!e.undated || time.Now().Before(e.retryAt)) {
 		return e, true
 	}
 	e, ok := c.stored(k)
@@ -193,9 +195,22 @@ func (c *entryCache) stored(k cacheKey) (e entry, ok bool) {
 	return e, true
 }
 
+// copied returns the copy for k, unless a clock correction has revealed that this node's own record is newer.
+func (c *entryCache) copied(k cacheKey) (entry, bool) {
+	e, ok := c.copies.get(k)
+	if !e.provisional {
+		return e, ok
+	}
+	// Compare ages, because the monotonic clock keeps those of the copy and the node correct across the correction.
+	own, _ := c.stored(k)
+	ownAge := time.Since(own.At)
+	isCorrected := !own.undated && ownAge > time.Since(c.started)
+	return e, !isCorrected || ownAge > time.Since(e.At)
+}
+
 // copiedOrStored is like stored, but prefers a copy.
 func (c *entryCache) copiedOrStored(k cacheKey) (entry, bool) {
-	if e, ok := c.copies.get(k); ok {
+	if e, ok := c.copied(k); ok {
 		return e, true
 	}
 	return c.stored(k)
@@ -218,9 +233,11 @@ func (c *entryCache) storedKeys(kinds ...string) []cacheKey {
 func (c *entryCache) setCopy(k cacheKey, e entry) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if known, _ := c.get(k); !supersedes(k, e, known) {
+	known, _ := c.get(k)
+	if !supersedes(k, e, known) {
 		return
 	}
+	e.provisional = known.undated || known.provisional
 	e.Expired, e.Body = true, nil
 	c.copies.set(k, e)
 	c.tombstones.Remove(k)
@@ -229,16 +246,19 @@ func (c *entryCache) setCopy(k cacheKey, e entry) {
 // set caches e unless the cache has a newer entry for k. For a tag, it also ends the entries of other classes of
 // clients that e shows to be outdated.
 func (c *entryCache) set(k cacheKey, e entry) {
-	if e.undated { // it came from the store, and writing it back would replace its timestamp
-		return
-	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if now := time.Now(); e.At.After(now) { // the time comes from another host's clock, and would block later entries
 		e.At = now
 	}
 	before, known := c.get(k)
-	copied, hasCopy := c.copies.get(k)
+	if e.undated { // writing it back would replace its timestamp, so only remember the backoff
+		if before.undated && !k.isList() {
+			c.recent.Set(k, e)
+		}
+		return
+	}
+	copied, hasCopy := c.copied(k)
 	replacesCopy := hasCopy && isEcho(copied, e)
 	if before.At.After(e.At) && !replacesCopy {
 		return
@@ -299,7 +319,7 @@ func (c *entryCache) moveOtherClasses(k cacheKey, before, now entry) {
 			old = now
 		case hasLeft:
 			old = goneEntry(tagMoved, now.At)
-		case before.Digest.IsZero():
+		case before.Digest.IsZero(), old.undated:
 			continue
 		}
 		old.Expired = true
@@ -352,7 +372,7 @@ func (c *entryCache) put(k cacheKey, e entry) {
 // write replaces the entry for k in memory and in the store. Lists stay out of memory because they can be large. The
 // caller holds mu.
 func (c *entryCache) write(k cacheKey, e entry) {
-	e.undated = false
+	e.undated, e.provisional = false, false
 	c.tombstones.Remove(k)
 	if !k.isList() {
 		e.Body = nil

@@ -57,12 +57,9 @@ func (m *Mirror) KeepCopy(r tracker.Record, asked time.Time) {
 func (m *Mirror) isCopied(k cacheKey) bool { return !k.isList() && !m.cfg.IsHosted(k.repo) }
 
 // supersedes reports whether a copy for k is strictly newer than the known entry, and adds something to it. A mere
-// repetition would hide a fresh entry behind an expired one, and so cause a request to the upstream. A denial is
-// assumed to be newer than an undated entry.
+// repetition would hide a fresh entry behind an expired one, and so cause a request to the upstream.
 func supersedes(k cacheKey, copied, known entry) bool {
-	deniesUndated := copied.Gone && known.undated && !known.Gone
-	isNewer := copied.At.After(known.At) || deniesUndated
-	if !isNewer || isEcho(copied, known) {
+	if !isNewerCopy(copied, known) || isEcho(copied, known) {
 		return false
 	}
 	needsLogin := known.Private && !known.Shared && !isFromWarm(k, known)
@@ -71,6 +68,18 @@ func supersedes(k cacheKey, copied, known entry) bool {
 	}
 	isFreshLink := k.isRepoLink() && !known.Gone && !known.Expired && time.Since(known.At) < publicTTL
 	return !isFreshLink || !copied.agreesWith(known)
+}
+
+// isNewerCopy reports whether a copy counts as newer than the known entry. An undated entry yields to any denial, and
+// to a recent copy with a different digest.
+func isNewerCopy(copied, known entry) bool {
+	switch {
+	case known.undated && !known.Gone && copied.Gone:
+		return true
+	case copied.Digest != known.Digest:
+		return copied.At.After(known.effectiveTime())
+	}
+	return copied.At.After(known.At)
 }
 
 // isEcho reports whether a and b are the same upstream response, as two servers have recorded it.

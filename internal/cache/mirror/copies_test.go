@@ -166,9 +166,16 @@ func TestAFutureDatedRecordIsNeitherSentNorRedated(t *testing.T) {
 		m.cache.write(denied, future)
 		m.cache = newEntryCache(m.cache.store, m.cache.log) // a restart
 
-		m.cache.setCopy(served, entryOf("older", time.Minute))
+		m.cache.setCopy(served, entryOf("older", 24*time.Hour))
 		e, _ := m.cache.get(served)
-		m.cache.set(served, e) // as in an outage
+		if age := e.forPeer().Age; e.Digest != future.Digest || age > 0 {
+			t.Errorf("get after a day-old copy = %+v with age %v; want %s with age 0", e, age, future.Digest)
+		}
+		e.retryAt = time.Now().Add(retryAfter) // as in an outage
+		m.cache.set(served, e)
+		if got, _ := m.cache.get(served); !got.isStale() {
+			t.Errorf("get after a failed refresh = %+v; want an entry with a backoff", got)
+		}
 		records, _ := m.RecordsSince(0)
 		for r := range records {
 			t.Errorf("RecordsSince(0) includes %+v; want no records", r)
@@ -184,4 +191,21 @@ func TestAFutureDatedRecordIsNeitherSentNorRedated(t *testing.T) {
 			t.Errorf("get after the clock has caught up = %+v; want %+v", got, future)
 		}
 	})
+}
+
+// P16.
+func TestACopyHidesAFutureDatedRecordUnlessTheCorrectedClockShowsItToBeOlder(t *testing.T) {
+	for trueAge, want := range map[time.Duration]string{time.Minute: "own", 30 * time.Minute: "copy"} {
+		c, k := newCopyingMirror(t).cache, tagKey("latest")
+		disk := newEntryCache(c.store, c.log)
+		disk.write(k, entryOf("own", trueAge-time.Hour))
+		c.setCopy(k, entryOf("copy", 10*time.Minute))
+		if got, _ := c.get(k); got.Digest != entryOf("copy", 0).Digest {
+			t.Errorf("get before the correction = %+v; want the copy", got)
+		}
+		disk.write(k, entryOf("own", trueAge)) // has the same effect as correcting the clock
+		if got, _ := c.get(k); got.Digest != entryOf(want, 0).Digest {
+			t.Errorf("get with an own record that is %v old = %+v; want %q", trueAge, got, want)
+		}
+	}
 }

@@ -87,7 +87,7 @@ func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Dig
 	if !ok {
 		return oci.Digest{}, 0
 	}
-	return last.Digest, time.Since(last.effectiveTime())
+	return last.Digest, time.Since(last.At)
 }
 
 // newest selects the entry that LastKnown describes from a tag's entries.
