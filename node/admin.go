@@ -171,7 +171,8 @@ func (n *Node) openMetricsServer(ctx context.Context) error {
 func (n *Node) openMonitor() {
 	n.audit = &adminserver.AuditLog{Path: filepath.Join(n.cfg.DataDir, auditFile), Guard: n.store.UnlessDiskHangs}
 	n.monitor = monitor.New(filepath.Join(n.cfg.DataDir, savingsFile), monitor.Parts{
-		Status: adminBackend{n}.presentStatus, Members: n.gossip.Members, ClockSkew: n.clockSkew,
+		DirGuard: n.dirGuard,
+		Status:   adminBackend{n}.presentStatus, Members: n.gossip.Members, ClockSkew: n.clockSkew,
 	}, n.log)
 	n.metrics.MustRegister(n.monitor)
 	n.tasks = append(n.tasks, n.monitor.Run)

@@ -21,6 +21,7 @@ func (n *Node) openDataDir() (err error) {
 		return fmt.Errorf("make data directory: %w", err)
 	}
 	n.dirGuard, err = dirguard.New(n.cfg.DataDir)
+	n.cfg.Gossip.DirGuard = n.dirGuard
 	return err
 }
 

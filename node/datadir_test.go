@@ -38,7 +38,7 @@ func lateVolume(t *testing.T) (cfg Config, mount func()) {
 	}
 	t.Cleanup(func() {
 		got := map[string]string{}
-		for _, pattern := range []string{"catalog/*", "trust/*"} {
+		for _, pattern := range []string{"catalog/*", "trust/*", savingsFile, addressesFile, planFile} {
 			names, _ := fs.Glob(os.DirFS(cfg.DataDir), pattern)
 			for _, name := range names {
 				content, _ := os.ReadFile(filepath.Join(cfg.DataDir, name)) // empty for a directory

@@ -15,6 +15,7 @@ import (
 func (n *Node) attachRollout() {
 	cfg := &n.cfg.Rollout
 	cfg.File = filepath.Join(n.cfg.DataDir, planFile)
+	cfg.DirGuard = n.dirGuard
 	cfg.Names, cfg.Copies, cfg.DownloadLimit = n.cfg.Registry.Names, n.cfg.Replicas.Copies, n.cfg.Peers.Download
 	cfg.Registry, cfg.MaxKept = pullAddress(n.cfg.Registry.Listen), n.cfg.Store.MaxHosted
 	cfg.Bearer = n.cfg.MirrorAuth == MirrorAuthBearer

@@ -12,6 +12,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/support/dirguard"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 	"github.com/pullonce/pullonce/transfer"
 )
@@ -25,6 +26,8 @@ type Config struct {
 	DownloadLimit int64
 	// File stores this node's copy of the plan.
 	File string
+	// DirGuard prevents writes to File after the data directory has been replaced.
+	DirGuard dirguard.Guard
 	// Names parses the names that operators enter. Registry is the "host:port" at which engines reach their node.
 	Names    oci.Names
 	Registry string

@@ -15,7 +15,6 @@ import (
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/catalog"
-	"github.com/pullonce/pullonce/internal/support/atomicfile"
 	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
@@ -266,7 +265,7 @@ func (f *follower) save() error {
 	}
 	raw, err := json.Marshal(p)
 	if err == nil {
-		err = atomicfile.Write(f.cfg.File, raw, 0o600)
+		err = f.cfg.DirGuard.WriteFile(f.cfg.File, raw, 0o600)
 	}
 	if err != nil {
 		return fmt.Errorf("store pins: %w", err)

@@ -22,7 +22,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/health"
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/support/atomicfile"
+	"github.com/pullonce/pullonce/internal/support/dirguard"
 )
 
 // interval is the time between two updates of the history file. A crash loses the counts of one
@@ -39,6 +39,8 @@ type Parts struct {
 	// ClockSkew returns how far this host's clock is ahead of the catalog's leader. It fails if there is no leader or
 	// the leader does not respond.
 	ClockSkew func(context.Context) (time.Duration, error)
+	// DirGuard prevents writes to the history file after the data directory has been replaced.
+	DirGuard dirguard.Guard
 }
 
 // A Monitor keeps the history of one node. It is a prometheus.Collector.
@@ -116,7 +118,7 @@ func (m *Monitor) save() {
 	raw, err := json.Marshal(m.history)
 	m.mu.Unlock()
 	if err == nil && !bytes.Equal(raw, m.saved) {
-		err = atomicfile.Write(m.file, raw, 0o644)
+		err = m.parts.DirGuard.WriteFile(m.file, raw, 0o644)
 	}
 	if err != nil {
 		m.log.Warn("cannot store savings", slog.Any("error", err))

@@ -10,6 +10,8 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+
+	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
 // ErrReplaced means that a path no longer refers to the original directory.
@@ -38,7 +40,15 @@ func (g Guard) Check() error {
 		return err
 	}
 	if err != nil || !os.SameFile(g.original, current) {
-		return fmt.Errorf("directory %s %w", g.path, ErrReplaced)
+		return fmt.Errorf("directory %s %w; restart p2pd to use its current contents", g.path, ErrReplaced)
 	}
 	return nil
+}
+
+// WriteFile atomically replaces the file at path, unless Check fails.
+func (g Guard) WriteFile(path string, data []byte, perm os.FileMode) error {
+	if err := g.Check(); err != nil {
+		return err
+	}
+	return atomicfile.Write(path, data, perm)
 }

@@ -8,7 +8,7 @@ import (
 	"sync"
 
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/support/atomicfile"
+	"github.com/pullonce/pullonce/internal/support/dirguard"
 )
 
 // maxKnownAddresses bounds the stored addresses: one live member is enough to find the others.
@@ -16,14 +16,15 @@ const maxKnownAddresses = 16
 
 // An addressBook holds the gossip addresses of some current and former members.
 type addressBook struct {
-	path string // "" stores nothing
+	guard dirguard.Guard
+	path  string // "" stores nothing
 
 	mu        sync.Mutex
 	addresses []string
 }
 
-func openAddressBook(path string) *addressBook {
-	return &addressBook{path: path, addresses: ReadAddresses(path)}
+func openAddressBook(path string, guard dirguard.Guard) *addressBook {
+	return &addressBook{guard: guard, path: path, addresses: ReadAddresses(path)}
 }
 
 // ReadAddresses returns the gossip addresses in a Config.AddressFile, or nil if the file is unreadable.
@@ -64,5 +65,5 @@ func (b *addressBook) update(live []member.Member) error {
 	if b.path == "" {
 		return nil
 	}
-	return atomicfile.Write(b.path, []byte(strings.Join(addresses, "\n")+"\n"), 0o644)
+	return b.guard.WriteFile(b.path, []byte(strings.Join(addresses, "\n")+"\n"), 0o644)
 }

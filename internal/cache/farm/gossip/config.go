@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/memberlist"
 
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/support/dirguard"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
@@ -43,6 +44,8 @@ type Config struct {
 	// AddressFile is where the node stores the addresses of some members, so that it finds its farm after a restart
 	// even if all seeds are gone. Default "": it stores none.
 	AddressFile string
+	// DirGuard prevents writes to AddressFile after the data directory has been replaced.
+	DirGuard dirguard.Guard
 	// HoldDown is the time for which an absent member stays in the ring. Default 10 minutes.
 	HoldDown time.Duration
 	// Key is the AES-256 key for gossip, of 32 bytes. Nil means that the node does not have the farm's key yet: it

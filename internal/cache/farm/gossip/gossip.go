@@ -82,7 +82,7 @@ func New(cfg Config, log *slog.Logger) (*Gossip, error) {
 		keyring:     keyring,
 		placeholder: placeholder,
 		table:       newTable(cfg.HoldDown),
-		known:       openAddressBook(cfg.AddressFile),
+		known:       openAddressBook(cfg.AddressFile, cfg.DirGuard),
 		ringHashes:  ringHashes{different: make(map[string]hashDifference)},
 		rejections:  newRejections(log),
 		started:     make(chan struct{}),
