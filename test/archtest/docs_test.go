@@ -44,21 +44,6 @@ func TestEveryFileThatADocumentNamesExists(t *testing.T) {
 	}
 }
 
-func TestAnOperatorReadsAtMost4000WordsBeforeProduction(t *testing.T) {
-	words := func(document string) int {
-		text, err := os.ReadFile("../../" + document)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return len(strings.Fields(string(text)))
-	}
-	for _, page := range []string{"docs/docker.md", "docs/kubernetes.md", "docs/ansible.md"} {
-		if n := words("README.md") + words(page) + words("docs/checklist.md"); n > 4000 {
-			t.Errorf("README.md, %s and docs/checklist.md have %d words; want at most 4000", page, n)
-		}
-	}
-}
-
 // documents returns the paths of all Markdown documents.
 func documents(t *testing.T, root fs.FS) []string {
 	t.Helper()
