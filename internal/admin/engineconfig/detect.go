@@ -12,17 +12,20 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 )
 
+// HasEngineSocket reports whether a container engine's socket exists at its default path. host is the host's root
+// directory.
+func HasEngineSocket(host fs.FS) bool {
+	sockets := []string{
+		"run/docker.sock", "run/containerd/containerd.sock", "run/crio/crio.sock", "run/podman/podman.sock",
+	}
+	return slices.ContainsFunc(sockets, func(path string) bool { _, err := fs.Stat(host, path); return err == nil })
+}
+
 // LacksMirror reports whether an engine is running on a host although no engine's default configuration mentions the
 // node's port. It needs no access to the engine, and can therefore be wrong: a flag or a file elsewhere can name the
 // mirror too. host is the host's root directory.
 func LacksMirror(host fs.FS, port string) bool {
-	sockets := []string{
-		"run/docker.sock", "run/containerd/containerd.sock", "run/crio/crio.sock", "run/podman/podman.sock",
-	}
-	if !slices.ContainsFunc(sockets, func(path string) bool { _, err := fs.Stat(host, path); return err == nil }) {
-		return false
-	}
-	if mayName(host, snapDaemonFile[1:], ":"+port) {
+	if !HasEngineSocket(host) || !daemonFilesLackMirror(host, port) {
 		return false
 	}
 	return !slices.ContainsFunc(Engines(), func(e Engine) bool { return mayName(host, e.Dir[1:], ":"+port) })
@@ -58,6 +61,10 @@ func WasOverwritten(host fs.FS, port string, registries []string) bool {
 	if !has("etc/docker/"+recordFile) || !has("run/docker.sock") || has(proxyDropInPath[1:]) {
 		return false
 	}
+	return daemonFilesLackMirror(host, port)
+}
+
+func daemonFilesLackMirror(host fs.FS, port string) bool {
 	return lacksDockerMirror(host, "etc/docker/"+daemonFile, port) && lacksDockerMirror(host, snapDaemonFile[1:], port)
 }
 
@@ -92,12 +99,14 @@ func anyHostsFileLacks(files fs.FS, dir, port string, registries []string) bool 
 	})
 }
 
-// mayName reports whether a configuration file below dir contains text, or cannot be read.
+// mayName reports whether a configuration file below dir contains text, or cannot be read. It skips daemon.json, which
+// lacksDockerMirror parses, and two files that are not configuration: the undo record and Docker 20.10's private key.
 func mayName(host fs.FS, dir, text string) (found bool) {
+	skipped := []string{daemonFile, recordFile, "key.json"}
 	err := fs.WalkDir(host, dir, func(path string, entry fs.DirEntry, err error) error {
 		isConfig := err == nil &&
 			!entry.IsDir() && slices.Contains([]string{".json", ".toml", ".conf"}, filepath.Ext(path))
-		if !isConfig || entry.Name() == recordFile {
+		if !isConfig || slices.Contains(skipped, entry.Name()) {
 			return err
 		}
 		raw, err := fs.ReadFile(host, path)

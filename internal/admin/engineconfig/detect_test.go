@@ -9,7 +9,7 @@ import (
 )
 
 func TestAnEngineLacksTheMirrorWhenItRunsAndNoFileNamesTheNode(t *testing.T) {
-	named := &fstest.MapFile{Data: []byte(`"http://127.0.0.1:5000"`)}
+	named := &fstest.MapFile{Data: []byte(`{"registry-mirrors": ["http://127.0.0.1:5000"]}`)}
 	for name, c := range map[string]struct {
 		host fstest.MapFS
 		want bool
@@ -28,6 +28,44 @@ func TestAnEngineLacksTheMirrorWhenItRunsAndNoFileNamesTheNode(t *testing.T) {
 	} {
 		if got := engineconfig.LacksMirror(c.host, "5000"); got != c.want {
 			t.Errorf("%s: LacksMirror = %v; want %v", name, got, c.want)
+		}
+	}
+}
+
+// unreadableFile is a file system that denies access to one path.
+type unreadableFile struct {
+	fs.FS
+	path string
+}
+
+func (u unreadableFile) Open(path string) (fs.File, error) {
+	if path == u.path {
+		return nil, fs.ErrPermission
+	}
+	return u.FS.Open(path)
+}
+
+func TestOnlyAnUnreadableConfigurationFileMayContainTheMirror(t *testing.T) {
+	for path, want := range map[string]bool{
+		"etc/docker/key.json": true, "etc/docker/daemon.json": false, "etc/containerd/config.toml": false,
+	} {
+		host := unreadableFile{fstest.MapFS{"run/docker.sock": {}, path: {}}, path}
+		if got := engineconfig.LacksMirror(host, "5000"); got != want {
+			t.Errorf("LacksMirror with an unreadable %s = %v; want %v", path, got, want)
+		}
+	}
+}
+
+func TestAnInsecureRegistryOnTheSamePortIsNotTheMirror(t *testing.T) {
+	for _, path := range []string{"etc/docker/daemon.json", "var/snap/docker/current/config/daemon.json"} {
+		for text, want := range map[string]bool{
+			`{"insecure-registries": ["registry.corp:5000"]}`: true,
+			`{"registry-mirrors": ["http://localhost:5000"]}`: false,
+		} {
+			host := fstest.MapFS{"run/docker.sock": {}, path: {Data: []byte(text)}}
+			if got := engineconfig.LacksMirror(host, "5000"); got != want {
+				t.Errorf("LacksMirror with %s in %s = %v; want %v", text, path, got, want)
+			}
 		}
 	}
 }
