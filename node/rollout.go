@@ -25,7 +25,7 @@ func (n *Node) attachRollout() {
 	n.rollout = rollout.New(n.cfg.Rollout, n.pins, rollout.Parts{
 		Store: n.store, Catalog: n.catalog, Hosted: n.hosted, Images: n.mirror.Images(), Peers: n.network,
 		Members: n.gossip, Transfers: n.transfers, Warmed: n.unpacker.Expect,
-		HasClients:  func() bool { return !n.pulls.LastRequest().IsZero() },
+		HasClients:  n.hasClients,
 		LacksMirror: n.lacksMirror,
 	}, n.log)
 	n.operator = rollout.NewOperator(n.rollout)
@@ -35,6 +35,15 @@ func (n *Node) attachRollout() {
 	n.rollout.Register(n.peerServer)
 	n.directory.onChange = append(n.directory.onChange, n.rollout.MembersChanged)
 	n.tasks = append(n.tasks, n.rollout.Run, n.operator.Run)
+}
+
+// hasClients reports whether an engine has pulled through this node or runs on its host. The socket check covers the
+// time between a restart of the node and the next pull.
+func (n *Node) hasClients() bool {
+	if !n.pulls.LastRequest().IsZero() {
+		return true
+	}
+	return n.cfg.HostFiles != nil && engineconfig.HasEngineSocket(n.cfg.HostFiles)
 }
 
 // lacksMirror reports whether the engine's files show that it bypasses this node. The node never repairs them, because

@@ -85,7 +85,7 @@ type Parts struct {
 	Members   Members
 	// Warmed is called with the blobs of an image that this node has fetched. It must not block.
 	Warmed func(oci.Repository, []oci.Descriptor)
-	// HasClients reports whether an engine has ever pulled through this node.
+	// HasClients reports whether an engine has pulled through this node or runs on its host.
 	HasClients func() bool
 	// LacksMirror reports whether the node knows, without p2pengine, that this host's engine does not use it.
 	LacksMirror func() bool

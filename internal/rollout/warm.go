@@ -139,6 +139,10 @@ func (o *Operator) invokeHosts(
 		if engine && r.err == nil && r.reply.GetEngine().GetName() == "" {
 			h.Ready, h.Error, h.Final = false, "has no p2pengine", false
 			isOptional = r.member.Server && r.reply.GetNoEngine()
+			if !isOptional {
+				h.Error += "; run `sudo systemctl enable --now p2pengine` there, " +
+					"or set p2pengine.enabled in the Helm chart"
+			}
 		}
 		if isOptional && !hosts.names(r.member) {
 			out.Failed = append(out.Failed, h)

@@ -357,7 +357,7 @@ type HostReply struct {
 	Error         string                 `protobuf:"bytes,5,opt,name=error,proto3" json:"error,omitempty"`
 	Final         bool                   `protobuf:"varint,6,opt,name=final,proto3" json:"final,omitempty"` // the image itself causes the error, so a retry cannot succeed
 	Engine        *Engine                `protobuf:"bytes,7,opt,name=engine,proto3" json:"engine,omitempty"`
-	NoEngine      bool                   `protobuf:"varint,8,opt,name=no_engine,json=noEngine,proto3" json:"no_engine,omitempty"` // the node has no p2pengine, and no engine has ever pulled through it
+	NoEngine      bool                   `protobuf:"varint,8,opt,name=no_engine,json=noEngine,proto3" json:"no_engine,omitempty"` // the node has no p2pengine, and has not detected an engine
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

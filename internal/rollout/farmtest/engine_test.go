@@ -148,7 +148,7 @@ func TestHostsWithoutP2pengineOrWithoutTheMirrorAreNamed(t *testing.T) {
 		testfarm.PutImage(t, f, 2720, testfarm.Web, "stable", 2048)
 		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
 			imageapi.Request{Seconds: testfarm.Hour, Percent: 100, Engine: true})
-		if r.Started || !slices.Contains(r.Hosts, imageapi.Host{ID: bare.ID(), Error: "has no p2pengine"}) {
+		if r.Started || !advisesP2pengine(r.Hosts, bare) {
 			t.Errorf("warm = %+v; want a refusal that names the agent without p2pengine", r)
 		}
 		if len(r.Failed) != 1 || r.Failed[0].ID != server.ID() {
@@ -160,6 +160,35 @@ func TestHostsWithoutP2pengineOrWithoutTheMirrorAreNamed(t *testing.T) {
 		}
 		if got := testfarm.WarningsOf(t, f, adminapi.WarnEngine); strings.Count(got, "pins do not hold there") != 1 {
 			t.Errorf("warnings = %s; want one about the engine without the mirror", got)
+		}
+	})
+}
+
+func advisesP2pengine(hosts []imageapi.Host, n *testfarm.Node) bool {
+	return slices.ContainsFunc(hosts, func(h imageapi.Host) bool {
+		return h.ID == n.ID() && strings.Contains(h.Error, "systemctl enable --now p2pengine")
+	})
+}
+
+func TestAServerWithAnEngineCountsBeforeItsFirstPull(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		mirror := &fstest.MapFile{Data: []byte(`{"registry-mirrors": ["http://127.0.0.1:5000"]}`)}
+		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(i int, c *node.Config) {
+			c.HostFiles = fstest.MapFS{}
+			if i == 1 {
+				c.HostFiles = fstest.MapFS{"run/docker.sock": {}, "etc/docker/daemon.json": mirror}
+			}
+		}})
+		withDocker, withoutEngine := f.Nodes[1], f.Nodes[2]
+		testfarm.AttachP2pengine(t, f, f.Nodes[0])
+		testfarm.PutImage(t, f, 2721, testfarm.Web, "stable", 2048)
+		r := testfarm.Operate(t, f, imageapi.Warm, testfarm.WebStable,
+			imageapi.Request{Seconds: testfarm.Hour, Percent: 100, Engine: true})
+		if r.Started || !advisesP2pengine(r.Hosts, withDocker) {
+			t.Errorf("warm = %+v; want a failure that identifies the server with Docker", r)
+		}
+		if len(r.Failed) != 1 || r.Failed[0].ID != withoutEngine.ID() {
+			t.Errorf("exempt hosts = %+v; want only the server without an engine", r.Failed)
 		}
 	})
 }
