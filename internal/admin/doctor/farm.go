@@ -37,8 +37,7 @@ func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []
 }
 
 // checkMembers returns one result for each kind of probe, which names the members that have failed
-// it. The probes of the reverse direction and of the clocks cover only members that this node
-// reaches.
+// it. An unreachable member is reported once, and is excluded from the other results.
 func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (results []Result) {
 	if len(members) == 0 {
 		return []Result{{"members", OK, "this node knows no other member", ""}}
@@ -52,7 +51,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 		case !m.ReachesBack:
 			from = append(from, name)
 		}
-		if !m.UDP {
+		if m.Error == "" && !m.UDP {
 			udp = append(udp, m.Label()+" at "+m.GossipAddr)
 		}
 		if math.Abs(m.ClockOffset) > maxSkew.Seconds() {
@@ -81,7 +80,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 	add("to members", Failed, to, len(members), "respond", "do not respond", hint)
 	add("from members", Failed, from, reached, "reach this node", "cannot reach this node",
 		"open TCP to "+n.Addresses.Peer+", or correct peer.advertise")
-	add("gossip", Failed, udp, len(members), "respond over UDP", "do not respond over UDP",
+	add("gossip", Failed, udp, reached, "respond over UDP", "do not respond over UDP",
 		"open the gossip port for UDP on both hosts")
 	add("clocks", Warning, clocks, reached, "are within "+maxSkew.String()+" of this host's clock",
 		"differ from this host's clock", "check the time synchronisation on both hosts with timedatectl")

@@ -17,7 +17,7 @@ func TestEachFaultIsNamedAloneWithAHint(t *testing.T) {
 	)
 	for want, fault := range map[string]func(){
 		"":                    func() {},
-		"to members failed":   func() { p.Members[0].Error = "refused" },
+		"to members failed":   func() { p.Members[0].Error, p.Members[0].UDP = "refused", false },
 		"from members failed": func() { p.Members[0].ReachesBack = false },
 		"gossip failed":       func() { p.Members[0].UDP = false },
 		"clocks warning":      func() { p.Members[0].ClockOffset = -6 },
