@@ -37,6 +37,7 @@ var podWording = strings.NewReplacer(
 	"lower catalog.expect with p2pctl join --expect or P2PD_CATALOG_EXPECT",
 	"lower servers.replicas in the chart's values",
 	"lower catalog.expect", "lower servers.replicas in the chart's values",
+	", or lower cache.min_free", "", // with less free space, the kubelet would evict pods
 	"the configuration of all hosts", "config in the chart's values",
 )
 

@@ -93,3 +93,15 @@ func TestAPodGetsItsCAsFromTheChart(t *testing.T) {
 		}
 	}
 }
+
+func TestAPodIsNotAdvisedToLowerTheFreeSpaceLimit(t *testing.T) {
+	low := adminapi.Store{DiskBytes: 100 << 30, FreeBytes: 14 << 30, MinFreeBytes: 20 << 30, BudgetBytes: 2 << 30}
+	for inPod, want := range map[bool]string{
+		false: "free disk space on that host, or lower cache.min_free.", true: "free disk space on that host.",
+	} {
+		s := assess(testMember{id: "a", node: adminapi.NodeStatus{InPod: inPod, Store: low}})
+		if !strings.HasSuffix(s.Summary, want) {
+			t.Errorf("summary with InPod = %v is %q; want the advice %q", inPod, s.Summary, want)
+		}
+	}
+}
