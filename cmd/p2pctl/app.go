@@ -128,7 +128,10 @@ func (a *app) command(f func(ctx context.Context, args []string) error) func(*co
 				exitFailed, fmt.Errorf("timed out after %v; the operation may still complete on the node", a.timeout),
 			}
 		}
-		if _, ok := errors.AsType[*adminclient.UnreachableError](err); ok {
+		if unreachable, ok := errors.AsType[*adminclient.UnreachableError](err); ok {
+			if mayBeStoppedService(unreachable) {
+				err = fmt.Errorf("%w; to start the installed node, run sudo systemctl start p2pd", err)
+			}
 			return &exitError{exitUnreachable, err}
 		}
 		refused, ok := errors.AsType[*adminapi.Error](err)

@@ -2,15 +2,19 @@ package main
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"net"
 	"net/url"
 	"os"
 	"path/filepath"
 	"strconv"
+	"strings"
+	"syscall"
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminclient"
+	"github.com/pullonce/pullonce/internal/support/kube"
 )
 
 const (
@@ -87,4 +91,12 @@ func firstSocket(paths []string) string {
 		}
 	}
 	return ""
+}
+
+// mayBeStoppedService reports whether err could mean that this host's p2pd service is stopped. Pods have no such
+// service.
+func mayBeStoppedService(err *adminclient.UnreachableError) bool {
+	isLocal := err.Address == defaultHTTP || strings.HasPrefix(err.Address, "unix://")
+	hasNoListener := errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, os.ErrNotExist)
+	return isLocal && hasNoListener && os.Getenv(kube.HostEnv) == ""
 }
