@@ -51,7 +51,8 @@ Nothing changes if another program uses one of the node's ports.
 
 With an agent token, nothing changes if the seeds refuse the token, or if the peer port of a
 seed is closed. If no seed responds, the node waits for one. All other settings and comments
-in p2pd.yaml are kept, and no engine is restarted without a question.
+in p2pd.yaml are kept. join asks before restarting an engine, except for Docker 29.0 to 29.2
+when it has no containers and is not in a swarm.
 
 The exit code is 3 if the host is set up, but has not met the farm or has a closed port. The
 first server of a new farm gets 0 if its own address is among the seeds.`,
@@ -146,6 +147,9 @@ func (a *app) reportJoin(ctx context.Context, isFirstServer bool, expect int) er
 	if problem == nil {
 		problem = retryFor(ctx, joinWait, func(context.Context) error { return a.checkPorts(ctx) })
 	}
+	if problem == nil {
+		_ = retryFor(ctx, joinWait, a.checkVoters) // the summary reports any problem that remains
+	}
 	s, err := a.client.BriefStatus(ctx, a.queryTimeout())
 	if err != nil {
 		return err
@@ -170,6 +174,27 @@ func firstServerSummary(expect int) string {
 		return "This is the only server of its farm. Agents can join now."
 	}
 	return waits
+}
+
+// checkVoters returns an error if this node is one of at least three running servers and the catalog is not healthy
+// yet. The leader needs a few seconds to promote a new server to a voter.
+func (a *app) checkVoters(ctx context.Context) error {
+	const minVoters = 3
+	s, err := a.client.BriefStatus(ctx, a.queryTimeout())
+	if err != nil {
+		return err
+	}
+	servers := slices.DeleteFunc(s.Members, func(m adminapi.MemberStatus) bool { return !m.Server || !m.Answered })
+	isServer := slices.ContainsFunc(servers, func(m adminapi.MemberStatus) bool { return m.ID == s.Self })
+	if !isServer || len(servers) < minVoters {
+		return nil
+	}
+	for _, m := range servers {
+		if c := m.Node.Catalog; c == nil || !c.Usable() || c.Trouble != "" {
+			return fmt.Errorf("the catalog is not ready on %s", m.Label())
+		}
+	}
+	return nil
 }
 
 // checkPorts returns an error unless the node can exchange gossip and connections with at least one member.

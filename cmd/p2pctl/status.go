@@ -279,7 +279,7 @@ func (v statusView) memberTable(s adminapi.FarmStatus, members []adminapi.Member
 		n, release := m.Node, cellsIf(v.wide, m.Zone, m.Version)
 		if n == nil {
 			row := append([]string{
-				m.Label(), m.Role(), m.PeerAddr, unresponsiveState(m.State), timeAgo(m.LastSeen, s.AskedAt),
+				m.Label(), m.Role(), m.PeerAddr, unresponsiveState(m.State), lastSeen(m.LastSeen, s.AskedAt),
 			}, release...)
 			t.add(append(row, make([]string, len(t.rows[0])-len(row))...)...)
 			continue
@@ -313,6 +313,15 @@ func cellsIf(show bool, cells ...string) []string {
 		return cells
 	}
 	return nil
+}
+
+// lastSeen returns the LAST SEEN cell for a member that gossip declared gone at the time detected. Detection takes 40
+// seconds or more, so the elapsed time is only a lower bound, and is omitted during the first minute.
+func lastSeen(detected, now time.Time) string {
+	if detected.IsZero() || now.Sub(detected) < time.Minute {
+		return ""
+	}
+	return "over " + timeAgo(detected, now)
 }
 
 // timeAgo returns a text such as "3m20s ago", or "" when t is zero.

@@ -1,0 +1,41 @@
+package main
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+func TestJoinOfTheThirdServerWaitsForTheVoters(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 2})
+		for _, n := range f.Nodes {
+			n.Config.Catalog.Expect = 3
+			n.Restart()
+		}
+		time.Sleep(time.Minute)
+		var out strings.Builder
+		a := &app{client: f.Add(nil).Admin(), stdout: &out, stderr: &out}
+		a.named = a.nameHosts(t.Context())
+		testfarm.NoError(t, retryFor(t.Context(), joinWait, a.checkJoined))
+		const want = "3 members. All is well.\n"
+		if err := a.reportJoin(t.Context(), false, 0); err != nil || out.String() != want {
+			t.Errorf("reportJoin() = %v and printed %q; want %q", err, &out, want)
+		}
+	})
+}
+
+func TestLastSeenAllowsForTheTimeToDetectAFailure(t *testing.T) {
+	s := adminapi.FarmStatus{AskedAt: time.Now()}
+	for detected, want := range map[time.Duration]string{0: "", 200 * time.Second: "over 3m20s ago"} {
+		members := []adminapi.MemberStatus{{LastSeen: s.AskedAt.Add(-detected)}}
+		const lastSeenColumn = 4
+		got := statusView{}.memberTable(s, members, false).rows[1][lastSeenColumn]
+		if strings.Trim(got, "-") != want {
+			t.Errorf("LAST SEEN %v after the failure was detected = %q; want %q", detected, got, want)
+		}
+	}
+}
