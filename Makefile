@@ -207,11 +207,13 @@ NODES ?= 5
 RATE  ?= 25MB
 .PHONY: demo
 demo: ## five nodes on this machine pull an image that crosses the upstream's link once
+	@echo 'building the programs; the first time takes minutes'
 	$(GO) build -ldflags '$(LDFLAGS)' -o $(BIN)/ ./cmd/p2pd $(if $(FAST),./cmd/p2pengine) ./scripts/demo
 	@exec $(BIN)/demo -p2pd $(BIN)/p2pd -nodes '$(NODES)' -rate '$(RATE)' $(if $(HUB),-hub) $(if $(PUSH),-push) $(if $(FAST),-fast) $(if $(IMAGE),-image '$(IMAGE)') $(if $(JSON),-json '$(JSON)')
 
 .PHONY: farm
 farm: ## keep the demo's farm running until Ctrl-C, and print commands to try; takes NODES, RATE, HUB and IMAGE
+	@echo 'building the programs; the first time takes minutes'
 	$(GO) build -ldflags '$(LDFLAGS)' -o $(BIN)/ ./cmd/p2pd ./cmd/p2pctl ./scripts/demo
 	@exec $(BIN)/demo -explore -p2pd $(BIN)/p2pd -nodes '$(NODES)' -rate '$(RATE)' \
 		$(if $(HUB),-hub) $(if $(IMAGE),-image '$(IMAGE)')

@@ -8,7 +8,7 @@
 x-build: &build
   context: .
   dockerfile: test/compose/Dockerfile
-  args: [GO_IMAGE] # from the environment, if it is set
+  args: [GO_IMAGE, GOPROXY] # from the environment, if they are set
 
 x-node: &node
   build: *build

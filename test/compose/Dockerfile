@@ -5,6 +5,7 @@
 ARG GO_IMAGE=golang:1.26
 
 FROM ${GO_IMAGE} AS build
+ARG GOPROXY
 # The official image sets GOTOOLCHAIN=local, which fails if go.mod requires a later patch release.
 ENV CGO_ENABLED=0 GOTOOLCHAIN=auto
 WORKDIR /src
