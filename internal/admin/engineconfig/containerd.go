@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -24,6 +25,7 @@ type containerdConfig struct {
 		Registry struct {
 			Path    string `toml:"config_path"`
 			Mirrors map[string]any
+			Configs map[string]struct{ TLS *struct{} }
 		}
 	}
 }
@@ -81,12 +83,34 @@ func planContainerd(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 		return nil, err
 	}
 	if c.Before != c.After {
-		if err := checkDefaultConfigPath(ctx, e); err != nil {
+		if err := cmp.Or(checkRegistryTLS(ctx, c.Before.Text), checkDefaultConfigPath(ctx, e)); err != nil {
 			return nil, inFile(c.Path, err)
 		}
 	}
 	files, err := hostsTree{configPath: dir}.plan(e, m, m.all())
 	return append([]Change{c}, files...), err
+}
+
+// checkRegistryTLS returns an error if the text of a config.toml has TLS settings for a registry. Combined with
+// config_path, they prevent the CRI plugin of containerd 1 from starting. containerd 2 ignores them.
+func checkRegistryTLS(ctx context.Context, text string) error {
+	var c containerdConfig
+	if _, err := toml.Decode(text, &c); err != nil {
+		return err
+	}
+	configs := c.Plugins[c.plugin()].Registry.Configs
+	for _, registry := range slices.Sorted(maps.Keys(configs)) {
+		if configs[registry].TLS == nil {
+			continue
+		}
+		version, err := output(ctx, "containerd", "--version")
+		if err == nil && checkVersion("containerd", string(version), 2, 0) == nil {
+			return nil
+		}
+		return fmt.Errorf("containerd rejects config_path together with registry.configs.%q.tls: "+
+			"move those settings to a hosts.toml file first", registry)
+	}
+	return nil
 }
 
 // checkDefaultConfigPath returns an error if a new config_path could hide settings. Without one, containerd 2 can read
