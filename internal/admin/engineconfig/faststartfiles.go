@@ -2,7 +2,6 @@ package engineconfig
 
 import (
 	"cmp"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -28,7 +27,7 @@ type dockerStorage struct {
 }
 
 func parseDockerStorage(text string) (config dockerStorage, err error) {
-	err = json.Unmarshal([]byte(cmp.Or(strings.TrimSpace(text), "{}")), &config)
+	err = decodeDaemonJSON(text, &config)
 	return config, err
 }
 

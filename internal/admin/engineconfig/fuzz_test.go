@@ -17,7 +17,7 @@ func settings(file, text string) (map[string]string, error) {
 	decode := toml.Unmarshal
 	if filepath.Base(file) == daemonFile {
 		decode = func(raw []byte, to any) error {
-			decoder := json.NewDecoder(strings.NewReader(string(raw)))
+			decoder := json.NewDecoder(strings.NewReader(strings.TrimPrefix(string(raw), byteOrderMark)))
 			decoder.UseNumber()
 			return decoder.Decode(to)
 		}

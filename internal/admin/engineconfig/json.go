@@ -9,6 +9,22 @@ import (
 	"strings"
 )
 
+// byteOrderMark is written by some editors at the start of a UTF-8 file. dockerd ignores it.
+const byteOrderMark = "\ufeff"
+
+// decodeDaemonJSON decodes the text of a daemon.json, which may be empty or start with a byte order mark.
+func decodeDaemonJSON(text string, config any) error {
+	return json.Unmarshal([]byte(cmp.Or(strings.TrimSpace(blankByteOrderMark(text)), "{}")), config)
+}
+
+// blankByteOrderMark replaces a leading byte order mark with spaces, which preserves all offsets in text.
+func blankByteOrderMark(text string) string {
+	if rest, found := strings.CutPrefix(text, byteOrderMark); found {
+		return strings.Repeat(" ", len(byteOrderMark)) + rest
+	}
+	return text
+}
+
 // A jsonMember is a key and its value in the text of a JSON object.
 type jsonMember struct {
 	key string
@@ -18,6 +34,7 @@ type jsonMember struct {
 
 // jsonMembers returns the members of the JSON object in text.
 func jsonMembers(text string) (members []jsonMember, err error) {
+	text = blankByteOrderMark(text)
 	d := json.NewDecoder(strings.NewReader(text))
 	if first, _ := d.Token(); first != json.Delim('{') || !json.Valid([]byte(text)) {
 		return nil, errors.New("not a JSON object")
@@ -37,7 +54,7 @@ func jsonMembers(text string) (members []jsonMember, err error) {
 
 // withJSONValue returns the text of a JSON object with one key set. The text of all other keys stays as it is.
 func withJSONValue(text, key string, value any) (string, error) {
-	if strings.TrimSpace(text) == "" {
+	if strings.TrimSpace(blankByteOrderMark(text)) == "" {
 		text = "{}\n"
 	}
 	encoded, err := json.Marshal(value)
