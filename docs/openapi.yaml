@@ -1190,6 +1190,10 @@ components:
           type: array
         bytes_received:
           type: integer
+        explicit_url:
+          items:
+            type: string
+          type: array
         no_egress:
           type: boolean
         requests:

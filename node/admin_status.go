@@ -178,6 +178,12 @@ func (o adminBackend) upstreamStatus() adminapi.Upstream {
 		Aliases:    o.upstreamAliases(),
 		SentAway:   o.n.pulls.SentAway(),
 	}
+	for name, configured := range o.n.cfg.Mirror.Upstreams {
+		if configured.Client.URL != "" {
+			u.ExplicitURL = append(u.ExplicitURL, name)
+		}
+	}
+	slices.Sort(u.ExplicitURL)
 	for name, s := range o.n.upstreams.Stats() {
 		stats := adminapi.UpstreamStats{
 			BytesReceived: s.Bytes, Requests: s.Requests, RateLimit: s.RateLimit.Limit,

@@ -145,6 +145,8 @@ type Upstream struct {
 	// Aliases maps each upstream whose url names another host to that host, such as own.example to 10.0.0.5:5000.
 	// Well-known registries are left out.
 	Aliases map[string]string `json:"aliases,omitempty"`
+	// ExplicitURL lists the upstreams whose url is set in the configuration.
+	ExplicitURL []string `json:"explicit_url,omitempty"`
 	// Unmirrored names some registries that engines requested in the last day but that the node does not mirror.
 	Unmirrored []string `json:"unmirrored,omitempty"`
 	// SentAway counts the recent pulls of private images that the node refused for lack of a valid login.
