@@ -9,7 +9,7 @@ import (
 
 // containersSetup returns the plan that sets up the engine's mirror, and opens the node to the containers of this host.
 // With undo, the plan closes that port and keeps the mirror.
-func (a *app) containersSetup(ctx context.Context, e engineconfig.Engine, undo bool) (setupPlan, error) {
+func (a *app) containersSetup(ctx context.Context, e engineconfig.Engine, undo, yes bool) (setupPlan, error) {
 	path := nodeConfigFile()
 	if undo {
 		change, err := engineconfig.PlanContainersUndo(path)
@@ -21,7 +21,7 @@ func (a *app) containersSetup(ctx context.Context, e engineconfig.Engine, undo b
 		return plan, err
 	}
 
-	plan, err := a.mirrorSetup(ctx, e, engineconfig.Mirror{}, false)
+	plan, err := a.mirrorSetup(ctx, e, engineconfig.Mirror{}, false, yes)
 	if err != nil {
 		return plan, err
 	}

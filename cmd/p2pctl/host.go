@@ -41,9 +41,11 @@ If the engine reaches a registry with a proxy, mirror or CA that the farm lacks,
 that registry alone, prints the setting for the node, and fails.
 
 containerd is restarted if its config_path was empty; containers keep running.
+Docker 29.0 to 29.2 is restarted because it cannot reload safely. If it has containers or
+belongs to a swarm, setup asks first.
 
 --proxy also makes a local process Docker's HTTPS proxy, so that private images and all
-mirrored registries use the farm. It restarts Docker once, and asks before that.
+mirrored registries use the farm. It asks for confirmation, then restarts Docker.
 
 --fast-start makes Docker or containerd mount layers that the servers have unpacked. It
 restarts the engine, after which Docker no longer sees its existing images and containers.
@@ -135,7 +137,7 @@ func (a *app) planSetup(ctx context.Context, name string, o setupOptions) (setup
 	}
 	e.Wait = o.wait
 	if o.reload != "" {
-		e.Reload = o.reload
+		e.Reload, e.HasCustomReload = o.reload, true
 	}
 	switch {
 	case o.fastStart:
@@ -145,9 +147,9 @@ func (a *app) planSetup(ctx context.Context, name string, o setupOptions) (setup
 	case o.proxy:
 		return a.proxySetup(ctx, e, o.undo, o.yes)
 	case o.containers:
-		return a.containersSetup(ctx, e, o.undo)
+		return a.containersSetup(ctx, e, o.undo, o.yes)
 	}
-	return a.mirrorSetup(ctx, e, o.given, o.undo)
+	return a.mirrorSetup(ctx, e, o.given, o.undo, o.yes)
 }
 
 // setupResult is the result of setup.
@@ -172,24 +174,36 @@ type setupPlan struct {
 	// unreached are the upstreams that the farm does not reach, and failure is the error if one of them matters.
 	unreached []engineconfig.Unreached
 	failure   error
+	skipped   []engineconfig.Route // registries that keep their existing mirror
+	// restartsDocker indicates that the effects apply even if no file changes.
+	restartsDocker bool
 }
 
 // mirrorSetup returns the plan that adds the mirror to an engine, or removes it with undo.
 func (a *app) mirrorSetup(
-	ctx context.Context, e engineconfig.Engine, given engineconfig.Mirror, undo bool,
+	ctx context.Context, e engineconfig.Engine, given engineconfig.Mirror, undo, yes bool,
 ) (setupPlan, error) {
 	if undo {
 		changes, err := e.PlanUndo()
-		return setupPlan{changes: changes, apply: e.Undo, done: e.Name + " has no mirror from setup."}, err
+		if err != nil {
+			return setupPlan{}, err
+		}
+		e, restart, err := e.PlanUndoRestart(ctx, changes)
+		plan := setupPlan{changes: changes, apply: e.Undo, done: e.Name + " has no mirror from setup."}
+		return a.withRestart(plan, restart, yes), err
 	}
 	m, err := a.mirror(ctx, given)
 	if err != nil {
 		return setupPlan{}, err
 	}
-	m, plan, err := checkUpstreams(ctx, e, m, false)
+	m, plan, err := a.checkUpstreams(ctx, e, m, false)
 	if err != nil {
 		return plan, err
 	}
+	if plan.changes, err = e.Plan(ctx, m); err != nil {
+		return plan, err
+	}
+	e, restart, err := e.PlanRestart(ctx, m, plan.changes)
 	var routes []engineconfig.Route
 	plan.done = e.Name + " uses the mirror at " + m.Address + "."
 	plan.apply = func(ctx context.Context, changes []engineconfig.Change) (err error) {
@@ -205,8 +219,7 @@ func (a *app) mirrorSetup(
 		return err
 	}
 	plan.routes = func() []engineconfig.Route { return routes }
-	plan.changes, err = e.Plan(ctx, m)
-	return plan, err
+	return a.withRestart(plan, restart, yes), err
 }
 
 // reservePorts turns on the package's reservation before an engine trusts the mirror. If the node is not running,
@@ -224,8 +237,9 @@ func (a *app) reservePorts(ctx context.Context, m engineconfig.Mirror) error {
 	return engineconfig.ReservePorts(ctx)
 }
 
-// checkUpstreams returns m without the registries that only the engine reaches, and a plan that reports them.
-func checkUpstreams(
+// checkUpstreams returns m without the registries that setup must skip, and a plan that reports them. It prints a
+// warning if the farm bypasses an existing mirror.
+func (a *app) checkUpstreams(
 	ctx context.Context, e engineconfig.Engine, m engineconfig.Mirror, withProxy bool,
 ) (_ engineconfig.Mirror, plan setupPlan, err error) {
 	plan.unreached, err = e.CheckUpstreams(ctx, m, withProxy)
@@ -240,13 +254,16 @@ func checkUpstreams(
 		}
 		plan.failure = cmp.Or(plan.failure, err)
 	}
-	return m.Without(plan.unreached), plan, err
+	existing := e.ExistingMirrors(ctx, m, plan.unreached, withProxy)
+	_, _ = fmt.Fprint(a.stderr, existingMirrorsText(e.Name, existing))
+	m = plan.skipExistingMirrors(m.Without(plan.unreached), existing)
+	return m, plan, cmp.Or(err, ctx.Err())
 }
 
 // allRoutes returns the routes that apply has found, together with what is known about the farm's way to each registry.
 func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 	if p.routes != nil {
-		routes = p.routes()
+		routes = slices.Concat(p.routes(), p.skipped)
 	}
 	for _, u := range p.unreached {
 		at := slices.IndexFunc(routes, func(r engineconfig.Route) bool { return r.Registry == u.Registry })
@@ -277,7 +294,7 @@ func (a *app) setUp(ctx context.Context, name string, plan setupPlan, dryRun boo
 	for _, c := range plan.changes {
 		result.Diff += c.Diff()
 	}
-	if len(plan.changes) > 0 {
+	if len(plan.changes) > 0 || plan.restartsDocker {
 		result.Effects = plan.effects
 	}
 	if a.output != "json" {

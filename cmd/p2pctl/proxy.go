@@ -41,7 +41,7 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 	if err != nil {
 		return setupPlan{}, err
 	}
-	m, plan, err := checkUpstreams(ctx, e, m, true)
+	m, plan, err := a.checkUpstreams(ctx, e, m, true)
 	if err != nil {
 		return plan, err
 	}
@@ -53,6 +53,13 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 		return plan, err
 	}
 	mirror, err := e.After(proxy).Plan(ctx, m)
+	if err != nil {
+		return plan, err
+	}
+	e, restart, err := e.PlanRestart(ctx, m, mirror)
+	if proxy.RestartsDocker && len(restart.Effects) > 0 { // One confirmation covers both restarts.
+		restart = engineconfig.Restart{Effects: []string{"This Docker cannot reload safely, so it restarts twice."}}
+	}
 	var routes []engineconfig.Route
 	plan.changes, plan.effects = slices.Concat(proxy.Changes, mirror), proxy.Effects
 	plan.done, plan.routes = "docker pulls through the proxy.", func() []engineconfig.Route { return routes }
@@ -70,7 +77,7 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 		routes, err = e.Apply(ctx, m, mirror)
 		return err
 	}
-	return plan, err
+	return a.withRestart(plan, restart, yes), err
 }
 
 // confirm asks a question on the terminal, and returns an error unless the user answers yes.

@@ -41,6 +41,7 @@ To let this host's Docker pull through it, in /etc/docker/daemon.json:
   { "registry-mirrors": ["http://%s"] }
 
 then reload Docker (systemctl reload docker) and pull as before.
+On Docker 29.0 to 29.2, restart it instead: a reload breaks new containers.
 
 `, address, address)
 	}

@@ -1,7 +1,6 @@
 package engineconfig
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -32,6 +31,9 @@ func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
 	}
 	if info.isSnap() {
 		return nil, info.checkSnap(m)
+	}
+	if err := info.checkMirrorFlag(e); err != nil {
+		return nil, err
 	}
 	c, err := edit(filepath.Join(e.Dir, daemonFile), func(text string) (string, error) {
 		mirrors, err := dockerMirrors(text)
@@ -91,7 +93,7 @@ func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 		Insecure []string `json:"insecure-registries"`
 	}
 	file, _ := read(filepath.Join(e.Dir, daemonFile))
-	_ = json.Unmarshal([]byte(file.Text), &config) // planDocker reports a file that is not valid
+	_ = decodeDaemonJSON(file.Text, &config) // planDocker reports a file that is not valid
 
 	own, _ := read(i.hosts(e).path(registry))
 	hasDefault := exists(filepath.Join(dockerHostsDir(e), defaultDir, hostsFile))
@@ -207,7 +209,7 @@ func dockerMirrors(text string) ([]string, error) {
 	var config struct {
 		Mirrors []string `json:"registry-mirrors"`
 	}
-	err := json.Unmarshal([]byte(cmp.Or(strings.TrimSpace(text), "{}")), &config)
+	err := decodeDaemonJSON(text, &config)
 	return config.Mirrors, err
 }
 
@@ -222,6 +224,7 @@ type dockerInfo struct {
 	ServerVersion      string
 	OperatingSystem    string
 	DockerRootDir      string
+	Containers         int
 	ContainersRunning  int
 	Driver             string
 	DriverStatus       [][2]string
@@ -285,6 +288,9 @@ func (i dockerInfo) check(e Engine, m Mirror) error {
 // resetDocker reloads dockerd with the mirrors of c.After, and waits until dockerd reports them. It writes the key even
 // for an empty list, because dockerd keeps its old mirrors when the key is missing.
 func resetDocker(ctx context.Context, e Engine, c Change) error {
+	if info, err := e.queryDocker(ctx); err == nil && info.hasMirrorFlag() {
+		return nil // this dockerd has never loaded the key, and would reject it
+	}
 	want, err := dockerMirrors(c.After.Text)
 	if err != nil {
 		return err

@@ -179,7 +179,7 @@ func (e Engine) takeProxySettings(ctx context.Context) (proxySettings, []Change,
 	var changes []Change
 	daemon, err := edit(filepath.Join(e.Dir, daemonFile), func(text string) (string, error) {
 		var config struct{ Proxies json.RawMessage }
-		if err := json.Unmarshal([]byte(cmp.Or(strings.TrimSpace(text), "{}")), &config); config.Proxies == nil {
+		if err := decodeDaemonJSON(text, &config); config.Proxies == nil {
 			return text, err
 		}
 		moved.After.Text = string(config.Proxies)
@@ -302,6 +302,8 @@ func (i dockerInfo) restartEffects() []string {
 		return []string{restarts, "It runs no container."}
 	case i.LiveRestoreEnabled:
 		return []string{restarts, "Its containers keep running, because live-restore is on."}
+	case i.hasReloadBug(): // Enabling live-restore would require a reload.
+		return []string{restarts, "Its containers stop, and start again only if their restart policy requires it."}
 	}
 	return []string{restarts, `Its containers stop. To keep them running, first set "live-restore": true in ` +
 		"daemon.json, and run systemctl reload docker."}

@@ -34,6 +34,8 @@ type Mirror struct {
 	Builtin []string
 	// Aliases maps the upstreams that are only a name for another registry to the host of that registry.
 	Aliases map[string]string
+	// ExplicitURL lists the upstreams for which the operator has set a url.
+	ExplicitURL []string
 	// HostedPrefix is the registry name of the farm's own images, such as farm.internal, or "".
 	HostedPrefix string
 	// NotRunning says that the node has not started yet, so that no pull can test the mirror.
@@ -43,7 +45,7 @@ type Mirror struct {
 	// OwnProblem returns why this node itself does not reach an upstream, or "". It may be nil.
 	OwnProblem func(registry string) string
 
-	skipsDockerHub bool // see Without
+	skipsDockerHub bool // see Skip
 }
 
 // all returns Upstreams, and then Builtin without duplicates.
@@ -102,6 +104,8 @@ type Engine struct {
 	Reload string        // shell command that makes it read its configuration; "": none is needed
 	Socket string        // path of its CRI socket
 	Wait   time.Duration // how long it may take to report a change
+	// HasCustomReload indicates that the operator specified Reload, so it is never replaced by a restart.
+	HasCustomReload bool
 
 	plan     func(context.Context, Engine, Mirror) ([]Change, error)
 	planUndo func(Engine, record) ([]Change, error)

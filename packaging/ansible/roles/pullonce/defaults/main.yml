@@ -26,6 +26,10 @@ pullonce_containers: false
 # See docs/docker-proxy.md. null leaves it as it is.
 pullonce_docker_proxy: null
 
+# Whether the role may restart Docker 29.0 to 29.2 when it has containers or belongs to a swarm. These versions cannot reload
+# safely, so adding or removing the mirror requires a restart. See docs/docker.md.
+pullonce_allow_docker_restart: false
+
 # Whether p2pengine runs, which p2pctl warm --engine needs. It has the socket of the engine, and so the rights of root.
 # null leaves it as it is.
 pullonce_p2pengine: null

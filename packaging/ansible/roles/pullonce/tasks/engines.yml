@@ -14,7 +14,7 @@
   when: pullonce_engines == 'auto'
 
 - name: Make the engines pull through the node
-  ansible.builtin.command: p2pctl setup {{ item }} -o json
+  ansible.builtin.command: p2pctl setup {{ item }} -o json {{ '--yes' if pullonce_allow_docker_restart | bool else '' }}
   loop: "{{ pullonce_host_engines }}"
   register: pullonce_setup
   changed_when: pullonce_setup.rc == 0 and (pullonce_setup.stdout | from_json).changed

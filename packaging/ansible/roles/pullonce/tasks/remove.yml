@@ -24,6 +24,12 @@
     pullonce_drain_codes: "{{ [0] if inventory_hostname in groups.pullonce_servers else [0, 4] }}"
   when: pullonce_program.stat.exists
 
+- name: Remove Docker's mirror, with a restart if necessary
+  ansible.builtin.command:
+    cmd: p2pctl setup docker --undo --yes
+    removes: /etc/docker/pullonce-undo.json
+  when: pullonce_program.stat.exists and pullonce_allow_docker_restart | bool
+
 # The package takes the mirror out of the engines.
 - name: Purge the .deb
   ansible.builtin.apt:

@@ -1,0 +1,25 @@
+package main
+
+import (
+	"context"
+
+	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+)
+
+// withRestart returns a plan that also reports a Docker restart. If the restart needs consent and yes is false, the
+// plan asks for confirmation before it changes anything.
+func (a *app) withRestart(plan setupPlan, restart engineconfig.Restart, yes bool) setupPlan {
+	plan.effects = append(plan.effects, restart.Effects...)
+	plan.restartsDocker = len(restart.Effects) > 0
+	if yes || !restart.NeedsConsent {
+		return plan
+	}
+	apply := plan.apply
+	plan.apply = func(ctx context.Context, changes []engineconfig.Change) error {
+		if err := a.confirm(ctx, "Docker 29.0 to 29.2 cannot reload safely. Restart Docker now?"); err != nil {
+			return err
+		}
+		return apply(ctx, changes)
+	}
+	return plan
+}

@@ -1,0 +1,96 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+)
+
+// mockDocker returns a Docker whose programs are scripts. info has additional fields for docker info. The file "calls"
+// in the engine's directory records each reload and restart.
+func mockDocker(t *testing.T, version, info string) engineconfig.Engine {
+	t.Helper()
+	e := engineconfig.Engines()[0]
+	e.Dir = t.TempDir()
+	for name, script := range map[string]string{
+		"docker": fmt.Sprintf(`echo '{%s "ServerVersion": %q, "RegistryConfig": {"Mirrors": ['$(cat active)']}}'`,
+			info, version),
+		"dockerd": "! grep unknown-key daemon.json >&2",
+		"systemctl": `case $1 in reload | restart)
+			echo $1 >>calls
+			grep -q ignored daemon.json || grep -o '"http[^"]*"' daemon.json >active
+		esac; true`,
+	} {
+		text := "#!/bin/sh\ncd \"${0%/*}\"\n" + script
+		if err := os.WriteFile(filepath.Join(e.Dir, name), []byte(text), 0o755); err != nil {
+			t.Fatal(err)
+		}
+	}
+	t.Setenv("PATH", e.Dir+":"+os.Getenv("PATH"))
+	return e
+}
+
+func TestSetupRestartsDockerVersionsWithTheReloadBug(t *testing.T) {
+	const (
+		busy     = `"Containers": 1, "ContainersRunning": 1,`
+		idle     = `"Swarm": {"LocalNodeState": "inactive"},`
+		url      = `"http://127.0.0.1:5000"`
+		mirrored = `{"registry-mirrors": [` + url + `]}`
+	)
+	for name, c := range map[string]struct {
+		version, info, config, active string
+		undo, yes, explicit           bool
+		wantCalls, wantErr            string
+	}{
+		"before the bug":    {version: "28.5.2", info: busy, wantCalls: "reload"},
+		"after the fix":     {version: "29.3.0", info: busy, wantCalls: "reload"},
+		"idle":              {version: "29.0.0", info: idle, wantCalls: "restart"},
+		"stopped container": {version: "29.2.1", info: `"Containers": 1,`, wantErr: "--yes"},
+		"swarm":             {info: `"Swarm": {"LocalNodeState": "locked"},`, wantErr: "--yes"},
+		"consent":           {info: busy, yes: true, wantCalls: "restart"},
+		"explicit reload":   {info: busy, explicit: true, wantCalls: "reload"},
+		"up to date":        {info: busy, config: mirrored, active: url},
+		"not loaded yet":    {info: busy, config: mirrored, wantErr: "--yes"},
+		"rollback":          {config: `{"ignored": 1}`, wantCalls: "restart restart", wantErr: "restored"},
+		"invalid file":      {config: `{"unknown-key": 1}`, wantErr: "unknown-key"},
+		"undo":              {info: busy, config: mirrored, active: url, undo: true, wantErr: "--yes"},
+		"undo with consent": {info: busy, config: mirrored, active: url, undo: true, yes: true, wantCalls: "restart"},
+		"nothing to undo":   {info: busy, undo: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			e := mockDocker(t, cmp.Or(c.version, "29.1.3"), c.info)
+			e.HasCustomReload = c.explicit
+			for file, text := range map[string]string{
+				"daemon.json": c.config, "active": c.active, "pullonce-undo.json": `{"mirrors": ["127.0.0.1:5000"]}`,
+			} {
+				if err := os.WriteFile(filepath.Join(e.Dir, file), []byte(text), 0o644); err != nil {
+					t.Fatal(err)
+				}
+			}
+			var out strings.Builder
+			a := &app{stdout: &out, stderr: &out}
+			plan, err := a.mirrorSetup(t.Context(), e, engineconfig.Mirror{Address: "127.0.0.1:5000"}, c.undo, c.yes)
+			if err == nil {
+				err = a.setUp(t.Context(), e.Name, plan, false)
+			}
+			if (err == nil) != (c.wantErr == "") || !strings.Contains(fmt.Sprint(err), c.wantErr) {
+				t.Errorf("setup = %v; want the error %q", err, c.wantErr)
+			}
+			calls, _ := os.ReadFile(filepath.Join(e.Dir, "calls"))
+			if got := strings.Join(strings.Fields(string(calls)), " "); got != c.wantCalls {
+				t.Errorf("systemctl calls = %q; want %q", got, c.wantCalls)
+			}
+			if got, _ := os.ReadFile(filepath.Join(e.Dir, "daemon.json")); err != nil && string(got) != c.config {
+				t.Errorf("daemon.json after a failure = %q; want %q", got, c.config)
+			}
+			if strings.Contains(out.String(), "systemctl reload") {
+				t.Errorf("setup recommends a reload: %s", &out)
+			}
+		})
+	}
+}
