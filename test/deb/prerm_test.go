@@ -1,0 +1,54 @@
+//go:build system
+
+package deb
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// runPrerm runs the removal script in a temporary root directory, after the shell commands in prepare. Programs are
+// replaced by shell functions, and draining always fails.
+func runPrerm(t *testing.T, prepare string) (string, error) {
+	t.Helper()
+	const mocks = `mkdir -p etc/docker run/systemd/system
+p2pctl() { :; }; docker() { :; }; command() { false; }; timeout() { false; }; systemctl() { echo "systemctl $*"; }
+`
+	script, err := os.ReadFile(filepath.Join(root, "packaging/scripts/prerm"))
+	check(t, err)
+	relative := strings.NewReplacer("/etc/", "etc/", "/run/", "run/", "/var/", "var/").Replace(string(script))
+	cmd := exec.Command("sh", "-c", mocks+prepare+"\n"+relative, "prerm", "remove")
+	cmd.Dir = t.TempDir()
+	out, err := cmd.CombinedOutput()
+	return string(out), err
+}
+
+func TestPrermKeepsThePortIfUndoNeedsConsent(t *testing.T) {
+	out, err := runPrerm(t, `touch etc/docker/pullonce-undo.json; p2pctl() { [ "$*" != "setup docker --undo" ]; }`)
+	if err == nil || !strings.Contains(out, "p2pctl setup docker --undo") || strings.Contains(out, "systemctl stop") {
+		t.Errorf("prerm = %v, %q; want a failure that prints the command and stops no service", err, out)
+	}
+}
+
+func TestPrermWarnsAboutAManuallyConfiguredMirror(t *testing.T) {
+	for config, want := range map[string]bool{
+		`{"registry-mirrors": ["http://127.0.0.1:5000"]}`:                             true,
+		"{\"registry-mirrors\": [\n\"https://corp\",\n\"http://localhost:5001/\"\n]}": true,
+		`{"registry-mirrors": ["http://[::1]:5000"]}`:                                 true,
+		`{"registry-mirrors": ["https://corp"], "hosts": ["tcp://127.0.0.1:2375"]}`:   false,
+	} {
+		out, err := runPrerm(t, "echo '"+config+"' >etc/docker/daemon.json")
+		if err != nil || strings.Contains(out, "any local user") != want {
+			t.Errorf("prerm with %s = %v, %q; want a warning: %t", config, err, out, want)
+		}
+	}
+}
+
+func TestPrermWarnsThatAPurgeDeletesUndrainedImages(t *testing.T) {
+	if out, err := runPrerm(t, ""); err != nil || !strings.Contains(out, "a purge deletes") {
+		t.Errorf("prerm = %v, %q; want a warning that a purge deletes the images", err, out)
+	}
+}

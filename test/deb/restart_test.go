@@ -1,0 +1,46 @@
+//go:build system
+
+package deb
+
+import (
+	"testing"
+
+	"github.com/pullonce/pullonce/test/systemtest"
+)
+
+// reportDocker291 makes a real Docker report version 29.1.3 and one container, and makes every reload fail.
+const reportDocker291 = `set -e
+rm /usr/bin/docker
+cat >/usr/bin/docker <<'END'
+#!/bin/sh
+[ "$1" = info ] || exec /docker-26/docker "$@"
+/docker-26/docker "$@" | sed 's/"ServerVersion":"[^"]*"/"ServerVersion":"29.1.3"/; s/"Containers":0/"Containers":1/'
+END
+chmod +x /usr/bin/docker
+sed -i /ExecReload/d /etc/systemd/system/docker.service
+systemctl daemon-reload`
+
+func TestDockerWithTheReloadBugRestartsOnlyWithConsent(t *testing.T) {
+	systemtest.OnlyLong(t, "unit tests cover the restart and the removal script")
+	t.Parallel()
+	f := newProxyFarm(t, docker26)
+	f.join("")
+	h := f.hosts[0]
+	h.run(reportDocker291)
+
+	h.mustFailWith("add --yes", "p2pctl setup docker --proxy")
+	h.run("p2pctl setup docker --proxy --yes")
+	h.run("rm /etc/docker/daemon.json") // Only the mirror needs a restart now.
+	h.mustFailWith("add --yes", "p2pctl setup docker --proxy")
+	h.run("p2pctl setup docker --proxy --undo --yes")
+
+	join := "p2pctl join " + h.Addr().String() + " --server --expect 1 --token-file /root/tokens/server.token"
+	h.mustFailWith("add --yes", join)
+	h.run("test ! -e /etc/docker/daemon.json && " + join + " --yes")
+	h.mustSay("p2pctl setup docker", "0 files changed")
+
+	h.mustFailWith("p2pctl setup docker --undo", "dpkg --purge pullonce")
+	h.run("systemctl is-active p2pd-ports && docker info | grep :5000")
+	h.run("p2pctl setup docker --undo --yes && dpkg --purge pullonce")
+	h.run("systemctl is-active docker && ! docker info | grep :5000")
+}
