@@ -125,12 +125,7 @@ func (s *shell) awaitServed() {
 func TestSetupOfDocker(t *testing.T) {
 	t.Parallel()
 	s := newSetupShell(t, "docker", "dockerd", "docker")
-	d, err := s.h.StartDockerd(s.w.ctx, map[string]any{"max-concurrent-downloads": 4})
-	if err != nil {
-		t.Fatal(err)
-	}
-	s.program("docker", `PATH=/usr/bin:$REAL exec docker --host unix://`+d.Socket()+` "$@"`)
-	s.program("systemctl", fmt.Sprintf(`test "$*" = "reload docker" && kill -HUP %d`, d.PID()))
+	s.startDockerd(map[string]any{"max-concurrent-downloads": 4})
 	const file = " /etc/docker/daemon.json"
 	s.run("chmod 640" + file + "; chown 12:34" + file + "; cp" + file + " original")
 	s.run(`p2pctl doctor --image "" || echo exit $?`, `^× docker .*\n +→ run sudo p2pctl setup docker$`, "^exit 1$")

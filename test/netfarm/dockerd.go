@@ -21,9 +21,9 @@ type Docker struct {
 }
 
 // StartDockerd starts dockerd with config as its daemon.json, and waits until docker can use it. It fails after 3
-// minutes. Containers have no network unless one is created for them.
-func (h *Host) StartDockerd(ctx context.Context, config map[string]any) (*Docker, error) {
-	return h.startDockerd(ctx, config, nil)
+// minutes. Containers have no network unless one is created for them. flags are added to the command line.
+func (h *Host) StartDockerd(ctx context.Context, config map[string]any, flags ...string) (*Docker, error) {
+	return h.startDockerd(ctx, config, nil, flags...)
 }
 
 // StartDockerdWithBridge is like StartDockerd, for a daemon that runs containers on docker0, at 172.17.0.1. They reach
@@ -34,7 +34,9 @@ func (h *Host) StartDockerdWithBridge(ctx context.Context) (*Docker, error) {
 }
 
 // startDockerd is like StartDockerd. wrapper is a command that runs the daemon, which follows as its arguments.
-func (h *Host) startDockerd(ctx context.Context, config map[string]any, wrapper []string) (*Docker, error) {
+func (h *Host) startDockerd(
+	ctx context.Context, config map[string]any, wrapper []string, flags ...string,
+) (*Docker, error) {
 	dir := filepath.Join(h.dir, "docker")
 	d := &Docker{host: h, socket: filepath.Join(dir, "docker.sock")}
 	file := filepath.Join(dir, "daemon.json")
@@ -61,7 +63,7 @@ func (h *Host) startDockerd(ctx context.Context, config map[string]any, wrapper 
 		args = append(args, "--bridge=none")
 	}
 	d.Process, err = h.Start(ctx, Spec{
-		Name: "dockerd", Args: slices.Concat(wrapper, args), OwnPIDs: true,
+		Name: "dockerd", Args: slices.Concat(wrapper, args, flags), OwnPIDs: true,
 		Ready: func(ctx context.Context) error {
 			_, err := d.CLI(ctx, "version", "--format", "{{.Server.Version}}")
 			return err

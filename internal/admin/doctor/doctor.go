@@ -74,6 +74,7 @@ func MirrorOf(n adminapi.NodeStatus) (engineconfig.Mirror, error) {
 		}
 		if a.Addr().IsLoopback() {
 			m := engineconfig.Mirror{Address: a.String(), Builtin: n.Upstream.Builtin, Aliases: n.Upstream.Aliases}
+			m.ExplicitURL = n.Upstream.ExplicitURL
 			m.NeedsPeers = n.Upstream.NoEgress || n.Trust.Waiting != ""
 			if n.Hosted != nil {
 				m.HostedPrefix = n.Hosted.Prefix

@@ -21,6 +21,12 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 	for _, e := range engines {
 		unreached, err := e.CheckUpstreams(ctx, all, false)
 		m := all.Without(unreached)
+		for _, x := range e.ExistingMirrors(ctx, all, unreached, false) {
+			results = append(results, existingMirrorWarning(e.Name, x))
+			if x.BlocksSetup && !slices.Contains(all.Upstreams, x.Registry) {
+				m = m.Skip(x.Registry) // setup skips it too, so its settings are not out of date
+			}
+		}
 		var routes []engineconfig.Route
 		if err == nil {
 			routes, err = e.Routes(ctx, m)
@@ -80,6 +86,14 @@ func checkUnreached(engine string, m engineconfig.Mirror, unreached []engineconf
 		results = append(results, r)
 	}
 	return results
+}
+
+func existingMirrorWarning(engine string, x engineconfig.ExistingMirror) Result {
+	return Result{
+		engine, Warning, "the farm does not use the existing mirror " + x.URL + " for " + x.Registry,
+		fmt.Sprintf("on all hosts, add %s to upstreams in p2pd.yaml to use it, or %s to bypass it; "+
+			"your users' and the farm's credentials are sent to url", x.KeepSetting(), x.BypassSetting()),
+	}
 }
 
 func checkProxy(ctx context.Context, docker engineconfig.Engine, m engineconfig.Mirror) Result {

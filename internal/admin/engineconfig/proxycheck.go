@@ -108,9 +108,10 @@ func checkEgress(ctx context.Context, m Mirror, earlier proxySettings) error {
 	return checks.Wait()
 }
 
-// pingRegistry returns nil if a registry responds to a GET of target in time, except with 403 or 5xx. It sends nothing
-// secret, and so accepts any certificate.
-func pingRegistry(ctx context.Context, proxy httpproxy.Config, target string, timeout time.Duration) error {
+// getUnverified sends a GET request to target. It sends nothing secret, and so accepts any certificate.
+func getUnverified(
+	ctx context.Context, proxy httpproxy.Config, target string, timeout time.Duration,
+) (*http.Response, error) {
 	client := &http.Client{Timeout: timeout, Transport: &http.Transport{
 		Proxy:             func(r *http.Request) (*url.URL, error) { return proxy.ProxyFunc()(r.URL) },
 		TLSClientConfig:   &tls.Config{InsecureSkipVerify: true},
@@ -118,9 +119,14 @@ func pingRegistry(ctx context.Context, proxy httpproxy.Config, target string, ti
 	}}
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, target, http.NoBody)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	response, err := client.Do(request)
+	return client.Do(request)
+}
+
+// pingRegistry returns nil if a registry responds to a GET of target in time, except with 403 or 5xx.
+func pingRegistry(ctx context.Context, proxy httpproxy.Config, target string, timeout time.Duration) error {
+	response, err := getUnverified(ctx, proxy, target, timeout)
 	if err != nil {
 		return err
 	}

@@ -115,14 +115,20 @@ func (m Mirror) askFarm(ctx context.Context, registry string) error {
 
 // Without returns m without the upstreams that setup must leave alone, because the node would make their pulls slower.
 func (m Mirror) Without(unreached []Unreached) Mirror {
-	isHarmed := func(registry string) bool {
-		return slices.ContainsFunc(unreached, func(u Unreached) bool {
-			return u.Registry == registry && u.Fix != "" && !u.IsMirrored
-		})
+	for _, u := range unreached {
+		if u.Fix != "" && !u.IsMirrored {
+			m = m.Skip(u.Registry)
+		}
 	}
-	m.Upstreams = slices.DeleteFunc(slices.Clone(m.Upstreams), isHarmed)
-	m.Builtin = slices.DeleteFunc(slices.Clone(m.Builtin), isHarmed)
-	m.skipsDockerHub = isHarmed(oci.DockerHub)
+	return m
+}
+
+// Skip returns m without one upstream, so that setup leaves the engine's settings for it unchanged.
+func (m Mirror) Skip(registry string) Mirror {
+	isSkipped := func(name string) bool { return name == registry }
+	m.Upstreams = slices.DeleteFunc(slices.Clone(m.Upstreams), isSkipped)
+	m.Builtin = slices.DeleteFunc(slices.Clone(m.Builtin), isSkipped)
+	m.skipsDockerHub = m.skipsDockerHub || registry == oci.DockerHub
 	return m
 }
 
@@ -160,8 +166,16 @@ func (s registrySettings) fix(ctx context.Context, registry string) string {
 			steps = append(steps, "add "+proxyEnvironment(target.Scheme, *proxy, s.proxy.NoProxy)+
 				" to the section [Service] with systemctl edit p2pd")
 		}
-		manifest := target.Scheme + "://" + target.Host + checkPath()
-		if len(steps) > 0 && pingRegistry(ctx, s.proxy, manifest, probeTimeout) == nil {
+		if len(steps) == 0 {
+			continue
+		}
+		var works bool
+		if address == own { // unlike a mirror, the registry itself may respond with an HTML error page
+			works = pingRegistry(ctx, s.proxy, own+checkPath(), probeTimeout) == nil
+		} else {
+			works, _ = s.ping(ctx, target)
+		}
+		if works {
 			return strings.Join(steps, ", and ")
 		}
 	}

@@ -1,0 +1,57 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+)
+
+const existingMirrorAdvice = `p2pctl: warning: the farm bypasses the existing mirror of %s unless the upstream's url
+points to it. To download from the existing mirror, add this to p2pd.yaml:
+
+upstreams:
+%s
+To download directly from the registry, add this instead:
+
+upstreams:
+%s
+Your users' and the farm's registry credentials are sent to url. Set the same value on all
+nodes, and restart p2pd.
+`
+
+// existingMirrorsText returns the warning that lists both choices for each mirror, or "" if there are no mirrors.
+func existingMirrorsText(engine string, mirrors []engineconfig.ExistingMirror) string {
+	if len(mirrors) == 0 {
+		return ""
+	}
+	var keep, bypass strings.Builder
+	for _, x := range mirrors {
+		fmt.Fprintf(&keep, "  %s\n", x.KeepSetting())
+		fmt.Fprintf(&bypass, "  %s\n", x.BypassSetting())
+	}
+	return fmt.Sprintf(existingMirrorAdvice, engine, keep.String(), bypass.String())
+}
+
+// skipExistingMirrors returns m without the registries for which the operator must first choose a url, and records
+// them in the plan. The plan fails unless all of these registries are built-in upstreams.
+func (p *setupPlan) skipExistingMirrors(
+	m engineconfig.Mirror, mirrors []engineconfig.ExistingMirror,
+) engineconfig.Mirror {
+	for _, x := range mirrors {
+		if !x.BlocksSetup {
+			continue
+		}
+		reason := "the farm would bypass the existing mirror " + x.URL
+		p.skipped = append(p.skipped,
+			engineconfig.Route{Registry: x.Registry, Reach: engineconfig.NotAtAll, Reason: reason})
+		if slices.Contains(m.Upstreams, x.Registry) {
+			p.failure = cmp.Or(p.failure, fmt.Errorf(
+				"%s was not set up, because %s: set url as shown above, and repeat this command", x.Registry, reason))
+		}
+		m = m.Skip(x.Registry)
+	}
+	return m
+}

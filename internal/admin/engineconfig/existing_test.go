@@ -1,0 +1,99 @@
+package engineconfig
+
+import (
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// serveStatus returns the URL of a server that gives the same response to every request.
+func serveStatus(t *testing.T, status int, body string) string {
+	t.Helper()
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(status)
+		_, _ = io.WriteString(w, body)
+	}))
+	t.Cleanup(server.Close)
+	return server.URL
+}
+
+func TestOnlyAWorkingMirrorBlocksTheFirstSetup(t *testing.T) {
+	working, forbidden := serveStatus(t, 404, "{}"), serveStatus(t, 403, "<html>")
+	for name, c := range map[string]struct {
+		hosts      []string
+		m          Mirror
+		wantURL    string
+		wantBlocks bool
+	}{
+		"first setup":     {[]string{forbidden, working}, Mirror{}, working, true},
+		"credentials":     {[]string{strings.Replace(working, "//", "//a:secret@", 1)}, Mirror{}, working, true},
+		"uses the node":   {[]string{mirror.url(), working}, Mirror{}, working, false},
+		"needs peers":     {[]string{working}, Mirror{NeedsPeers: true}, working, false},
+		"not running":     {[]string{working}, Mirror{NotRunning: true}, working, false},
+		"forbidden":       {[]string{forbidden}, Mirror{}, forbidden, false},
+		"explicit url":    {[]string{working}, Mirror{ExplicitURL: []string{"docker.io"}}, "", false},
+		"web page":        {[]string{serveStatus(t, 200, "<html>")}, Mirror{}, "", false},
+		"server error":    {[]string{serveStatus(t, 502, "")}, Mirror{}, "", false},
+		"registry itself": {[]string{working}, Mirror{Upstreams: []string{working[len("http://"):]}}, "", false},
+	} {
+		c.m.Address = mirror.Address
+		if c.m.Upstreams == nil {
+			c.m.Upstreams = []string{"docker.io"}
+		}
+		e := HostsDir(t.TempDir(), "")
+		editFile(t, filepath.Join(e.Dir, c.m.Upstreams[0], hostsFile), "",
+			"[host.'"+strings.Join(c.hosts, "']\n[host.'")+"']\n")
+		var got ExistingMirror
+		if found := e.ExistingMirrors(t.Context(), c.m, nil, false); len(found) > 0 {
+			got = found[0]
+		}
+		if got.URL != c.wantURL || got.BlocksSetup != c.wantBlocks {
+			t.Errorf("%s: ExistingMirrors = %+v; want URL %q and BlocksSetup %v", name, got, c.wantURL, c.wantBlocks)
+		}
+	}
+}
+
+func TestAWebPageIsNotRecommendedAsAMirror(t *testing.T) {
+	s := registrySettings{mirrors: []string{serveStatus(t, 200, "<html>")}, caFile: func(string) string { return "" }}
+	if fix := s.fix(t.Context(), "127.0.0.1:1"); fix != "" {
+		t.Errorf("fix = %q; want no advice", fix)
+	}
+}
+
+func TestDaemonJSONMayStartWithAByteOrderMark(t *testing.T) {
+	const original = "\ufeff" + `{"insecure-registries": ["ghcr.io"]}`
+	e, path := engineWith(t, "docker", daemonFile, original)
+	apply(t, e, mirror)
+	if got := mirrored(e); got != "" {
+		t.Errorf("setup wrote hosts.toml for %q; want none for an insecure registry", got)
+	}
+	undo(t, e)
+	mustHave(t, path, original)
+
+	for _, text := range []string{original, "\ufeff"} {
+		if _, err := withStorageDriver(text); err != nil {
+			t.Errorf("withStorageDriver(%q) = %v; want no error", text, err)
+		}
+	}
+}
+
+func TestPlanRejectsTLSSettingsThatConflictWithConfigPath(t *testing.T) {
+	for _, c := range []struct {
+		version, table string
+		wantError      bool
+	}{{"v1.7.24", "tls", true}, {"v1.7.24", "auth", false}, {"v2.4.2", "tls", false}} {
+		e, program := engineWith(t, "containerd", "containerd", "#!/bin/sh\necho containerd "+c.version)
+		must(t, os.Chmod(program, 0o755))
+		t.Setenv("PATH", e.Dir)
+		editFile(t, filepath.Join(e.Dir, "config.toml"), "",
+			"version = 2\n[plugins.'io.containerd.grpc.v1.cri'.registry.configs.'own.example'."+c.table+"]\n")
+		_, err := e.Plan(t.Context(), mirror)
+		if (err != nil) != c.wantError || err != nil && !strings.Contains(err.Error(), `"own.example".tls`) {
+			t.Errorf("Plan for containerd %s with %s = %v; want an error: %v", c.version, c.table, err, c.wantError)
+		}
+	}
+}

@@ -1,0 +1,66 @@
+//go:build system
+
+package e2e
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+)
+
+// startDockerd starts a dockerd that the shell's docker and systemctl commands control.
+func (s *shell) startDockerd(config map[string]any, flags ...string) {
+	s.t.Helper()
+	d, err := s.h.StartDockerd(s.w.ctx, config, flags...)
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	s.program("docker", `PATH=/usr/bin:$REAL exec docker --host unix://`+d.Socket()+` "$@"`)
+	s.program("systemctl", fmt.Sprintf(`test "$*" = "reload docker" && kill -HUP %d`, d.PID()))
+}
+
+func TestSetupDoesNotBypassAnExistingMirror(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, "dockerd", "docker")
+	company := w.upstream(t, "company", hub.Config{}, netfarm.OneName("mirror.corp"))
+	w.image(t, company, "library/app", "1", images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(1, 4096)})
+	hosts := w.hosts(t, "h", 1)
+	node := w.nodes(t, hosts, "")[0]
+	s := newShell(t, w, hosts[0], "docker")
+	s.startDockerd(map[string]any{"registry-mirrors": []string{"https://mirror.corp"}})
+
+	const keep = `"docker.io": {url: "https://mirror.corp"}`
+	s.run("cp /etc/docker/daemon.json original; p2pctl setup docker || echo exit $?",
+		keep, `"docker.io": {url: "https://registry-1.docker.io"}`, "credentials", "^exit 1$")
+	s.run("cmp original /etc/docker/daemon.json")
+
+	// With --mirror, and once Docker uses the node, there is only a warning.
+	s.run("p2pctl setup docker --mirror 127.0.0.1:5000 --upstreams docker.io", keep, "^1 file changed")
+	s.run("p2pctl setup docker", keep, "^0 files changed")
+	s.run(`p2pctl doctor --image "" || true`, "^‼ docker .*mirror.corp")
+
+	s.run("p2pctl setup docker --undo")
+	node.Kill()
+	w.nodes(t, hosts, "upstreams: {"+keep+"}")
+	s.run("p2pctl setup docker 2>warnings; test ! -s warnings; docker pull app:1", "^1 file changed")
+	s.awaitServed()
+}
+
+func TestSetupRejectsTheMirrorFlagOfDockerd(t *testing.T) {
+	t.Parallel()
+	w := newWorld(t, "dockerd", "docker")
+	s := newShell(t, w, w.hosts(t, "h", 1)[0], "docker")
+	s.startDockerd(nil, "--registry-mirror=http://localhost:5000")
+	const file = " /etc/docker/daemon.json"
+	s.run("cp"+file+" original; p2pctl setup docker --mirror 127.0.0.1:5000 --upstreams docker.io || echo exit $?",
+		`--registry-mirror.*"registry-mirrors": \["http://localhost:5000"\]`, "^exit 1$")
+	s.run("cmp original" + file)
+
+	// Undo repairs a host that has both the flag and the key.
+	s.run(`echo '{"registry-mirrors": ["http://127.0.0.1:5000"], "debug": true}' >` + file)
+	s.run(`echo '{"mirrors": ["127.0.0.1:5000"]}' >/etc/docker/pullonce-undo.json`)
+	s.run("p2pctl setup docker --undo --reload-timeout 1s; cat"+file, `^{ "debug": true}$`)
+}
