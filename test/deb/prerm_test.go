@@ -52,3 +52,19 @@ func TestPrermWarnsThatAPurgeDeletesUndrainedImages(t *testing.T) {
 		t.Errorf("prerm = %v, %q; want a warning that a purge deletes the images", err, out)
 	}
 }
+
+// The mirror can come from a dockerd flag, or from a daemon.json that was edited without a restart.
+func TestPrermWarnsAboutAMirrorThatOnlyTheRunningDockerHas(t *testing.T) {
+	const local = `docker() { echo '["https://corp/","http://localhost:5000/"]'; };`
+	for prepare, want := range map[string]bool{
+		local: true,
+		local + `systemctl() { [ "$1" = stop ]; }`: false, // A query would start a stopped Docker.
+		`docker() { echo '["https://corp/"]'; }`:   false,
+		`docker() { false; }`:                      false,
+	} {
+		out, err := runPrerm(t, `timeout() { shift; "$@"; };`+prepare)
+		if err != nil || strings.Contains(out, "any local user") != want {
+			t.Errorf("prerm with %s = %v, %q; want a warning: %t", prepare, err, out, want)
+		}
+	}
+}
