@@ -3,6 +3,11 @@
 package deb
 
 import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
 	"testing"
 
 	"github.com/pullonce/pullonce/test/systemtest"
@@ -43,4 +48,19 @@ func TestDockerWithTheReloadBugRestartsOnlyWithConsent(t *testing.T) {
 	h.run("systemctl is-active p2pd-ports && docker info | grep :5000")
 	h.run("p2pctl setup docker --undo --yes && dpkg --purge pullonce")
 	h.run("systemctl is-active docker && ! docker info | grep :5000")
+}
+
+func TestTheRoleSkipsTheRestartOfAStoppedDocker(t *testing.T) {
+	tasks, err := os.ReadFile(filepath.Join(root, "packaging/ansible/roles/pullonce/tasks/remove.yml"))
+	check(t, err)
+	undo := regexp.MustCompile(`cmd: (.*setup docker --undo.*)`).FindSubmatch(tasks)
+	if undo == nil {
+		t.Fatal("remove.yml has no task that removes Docker's mirror")
+	}
+	for _, isActive := range []bool{false, true} {
+		script := fmt.Sprintf("systemctl() { %t; }; p2pctl() { false; }; %s", isActive, undo[1])
+		if err := exec.Command("sh", "-c", script).Run(); (err != nil) != isActive {
+			t.Errorf("%s = %v; want a failure: %t", script, err, isActive)
+		}
+	}
 }

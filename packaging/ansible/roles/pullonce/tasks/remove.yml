@@ -24,9 +24,10 @@
     pullonce_drain_codes: "{{ [0] if inventory_hostname in groups.pullonce_servers else [0, 4] }}"
   when: pullonce_program.stat.exists
 
+# If Docker is stopped or uninstalled, the command would fail to reload it. The package removes the mirror in that case.
 - name: Remove Docker's mirror, with a restart if necessary
-  ansible.builtin.command:
-    cmd: p2pctl setup docker --undo --yes
+  ansible.builtin.shell:
+    cmd: if systemctl --quiet is-active docker.service; then p2pctl setup docker --undo --yes; fi
     removes: /etc/docker/pullonce-undo.json
   when: pullonce_program.stat.exists and pullonce_allow_docker_restart | bool
 
