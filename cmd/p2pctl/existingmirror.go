@@ -19,7 +19,7 @@ To download directly from the registry, add this instead:
 upstreams:
 %s
 Your users' and the farm's registry credentials are sent to url. Set the same value on all
-nodes, and restart p2pd.
+nodes, and restart them with sudo systemctl restart p2pd.
 `
 
 // existingMirrorsText returns the warning that lists both choices for each mirror, or "" if there are no mirrors.
@@ -49,7 +49,8 @@ func (p *setupPlan) skipExistingMirrors(
 			engineconfig.Route{Registry: x.Registry, Reach: engineconfig.NotAtAll, Reason: reason})
 		if slices.Contains(m.Upstreams, x.Registry) {
 			p.failure = cmp.Or(p.failure, fmt.Errorf(
-				"%s was not set up, because %s: set url as shown above, and repeat this command", x.Registry, reason))
+				"%s was not set up, because %s: set url as shown above, restart p2pd, and repeat this command",
+				x.Registry, reason))
 		}
 		m = m.Skip(x.Registry)
 	}

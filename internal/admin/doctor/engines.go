@@ -91,8 +91,9 @@ func checkUnreached(engine string, m engineconfig.Mirror, unreached []engineconf
 func existingMirrorWarning(engine string, x engineconfig.ExistingMirror) Result {
 	return Result{
 		engine, Warning, "the farm does not use the existing mirror " + x.URL + " for " + x.Registry,
-		fmt.Sprintf("on all hosts, add %s to upstreams in p2pd.yaml to use it, or %s to bypass it; "+
-			"your users' and the farm's credentials are sent to url", x.KeepSetting(), x.BypassSetting()),
+		fmt.Sprintf("on all hosts, add %s to upstreams in p2pd.yaml to use it, or %s to bypass it, "+
+			"and restart p2pd; your users' and the farm's credentials are sent to url",
+			x.KeepSetting(), x.BypassSetting()),
 	}
 }
 
