@@ -157,7 +157,7 @@ race: ## test the packages with shared state, and one random day, under the race
 	$(RACE_TEST) ./test/randomday -seeds 1
 
 .PHONY: bench
-bench: ## measure the figures of docs/performance.md, in about 45 minutes; most need root; RUNS=3 ONLY=names JSON=file
+bench: ## measure the figures of docs/performance.md, in about 55 minutes; most need root; RUNS=3 ONLY=names JSON=file
 	@mkdir -p .cache/bench
 	$(GO) run ./scripts/bench -runs $(or $(RUNS),3) -only '$(ONLY)' \
 		-json $(or $(JSON),.cache/bench/$(shell date -u +%Y%m%d-%H%M%S).jsonl)

@@ -44,6 +44,10 @@ func figures() []figure {
 			runTime: 80 * time.Second, missing: needRoot(), measure: measureCentral,
 		},
 		{
+			name: "distant", about: "Docker and containerd pull from a registry 200 ms away, with and without a farm",
+			runTime: 200 * time.Second, missing: missingForDistant, measure: measureDistant,
+		},
+		{
 			name: "docker-pull", about: "docker pull from a warm peer, and from a file server on the same host",
 			runTime: 55 * time.Second, missing: firstrun.Missing, measure: measureDockerPull,
 		},

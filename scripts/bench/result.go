@@ -73,6 +73,13 @@ func (r *result) warn(text string) {
 	}
 }
 
+// warnIfBusy adds a warning if the CPU has been mostly busy since machineTimes returned the given values.
+func (r *result) warnIfBusy(idleBefore, totalBefore float64) {
+	if idle, total := machineTimes(); idle-idleBefore < minIdle*(total-totalBefore) {
+		r.warn("the machine was less than 25% idle, so its CPU may have limited the pull")
+	}
+}
+
 func (s *samples) add(value float64) { *s = append(*s, math.Round(value*1e4)/1e4) }
 
 func median(values []float64) float64 {

@@ -79,10 +79,11 @@ type site struct {
 	hub     *hub.Hub
 	hosts   []*netfarm.Host
 	nodes   []*netfarm.Node
+	agents  int           // number of hosts, at the end of the list, that join as agents instead of servers
 	killed  *netfarm.Node // by a fault; its own pull does not count
 }
 
-// withSite calls use with a new site whose upstream has the image. The hosts have no nodes yet.
+// withSite calls use with a new site whose upstream has the image, unless it is nil. The hosts have no nodes yet.
 func (b *bench) withSite(ctx context.Context, image *images.Image, use func(*site) error) (err error) {
 	s := &site{bench: b, image: image}
 	if s.net, err = netfarm.New(ctx, b.netConfig()); err != nil {
@@ -96,8 +97,10 @@ func (b *bench) withSite(ctx context.Context, image *images.Image, use func(*sit
 	if s.hub, err = s.hubHost.StartHub(ctx, hub.Config{TokenTTL: time.Hour}, names); err != nil {
 		return err
 	}
-	if err := image.AddTo(s.hub, repo, tag); err != nil {
-		return err
+	if image != nil {
+		if err := image.AddTo(s.hub, repo, tag); err != nil {
+			return err
+		}
 	}
 	for i := range siteHosts {
 		h, err := s.net.AddHost(ctx, fmt.Sprint("h", i+1), netfarm.NetworkLink{Rate: hostRate})
@@ -117,8 +120,16 @@ func (b *bench) netConfig() netfarm.Config { return netfarm.Config{Dir: b.dir, K
 
 // startNodes starts a node on each host, and waits until they are one farm.
 func (s *site) startNodes(ctx context.Context) error {
-	for _, h := range s.hosts {
-		n, err := h.StartNode(ctx, netfarm.NodeSpec{Program: s.bench.p2pd, Seeds: s.hosts[:3], Config: cacheConfig})
+	for i, h := range s.hosts {
+		spec := netfarm.NodeSpec{Program: s.bench.p2pd, Seeds: s.hosts[:3], Config: cacheConfig}
+		if i >= len(s.hosts)-s.agents {
+			token, err := s.hosts[0].JoinToken(ctx, false)
+			if err != nil {
+				return err
+			}
+			spec.Token = token
+		}
+		n, err := h.StartNode(ctx, spec)
 		if err != nil {
 			return err
 		}
@@ -196,9 +207,7 @@ func (s *site) pullThroughNodes(ctx context.Context, r *result, f fault) (rollou
 	seconds, errs := pullTogether(ctx, clients)
 	faultErr := endFault()
 
-	if idle, total := machineTimes(); idle-idleBefore < minIdle*(total-totalBefore) {
-		r.warn("the machine was less than 25% idle, so its CPU may have limited the pull")
-	}
+	r.warnIfBusy(idleBefore, totalBefore)
 	for i, n := range s.nodes {
 		if n == s.killed {
 			errs[i] = nil

@@ -201,6 +201,13 @@ func (h *Hub) Reset() {
 	h.pulls.reset()
 }
 
+// CloseConnections resets all open connections, so that clients must reconnect as they would after an idle period.
+func (h *Hub) CloseConnections() {
+	for _, e := range h.endpoints {
+		e.resetAll()
+	}
+}
+
 // SetRate limits the total rate of all blob bytes. 0 means no limit.
 func (h *Hub) SetRate(bytesPerSecond int64) {
 	if bytesPerSecond <= 0 {

@@ -29,6 +29,7 @@ func (c *counters) reset() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.s = Stats{Blobs: map[string]BlobStats{}, Manifests: map[string]ManifestStats{}, ByUser: map[string]UserStats{}}
+	c.s.ByUserAgent = map[string]int64{}
 }
 
 // byUser applies f to a user's counters.
@@ -64,6 +65,7 @@ func (c *counters) snapshot() Stats {
 	s.Manifests = make(map[string]ManifestStats, len(c.s.Manifests))
 	maps.Copy(s.Manifests, c.s.Manifests)
 	s.ByUser = maps.Clone(c.s.ByUser)
+	s.ByUserAgent = maps.Clone(c.s.ByUserAgent)
 	s.Sockets = map[string]int64{}
 	for i := range c.written {
 		n := c.written[i].Load()
@@ -94,6 +96,8 @@ type Stats struct {
 	Manifests map[string]ManifestStats `json:"manifests"`
 	// ByUser is by name; "" stands for anonymous requests.
 	ByUser map[string]UserStats `json:"by_user"`
+	// ByUserAgent counts permitted requests by their User-Agent header.
+	ByUserAgent map[string]int64 `json:"by_user_agent"`
 	// ManifestGets counts for the pull limit; HEAD requests do not.
 	ManifestGets  int64 `json:"manifest_gets"`
 	ManifestHeads int64 `json:"manifest_heads"`
@@ -147,6 +151,7 @@ func (c *counters) change(f func(s *Stats)) {
 // countRequest counts a permitted request.
 func (c *counters) countRequest(q request, r *http.Request) {
 	c.change(func(s *Stats) {
+		s.ByUserAgent[r.UserAgent()]++
 		switch q.kind {
 		case Manifest:
 			c.manifest(s, q)

@@ -259,3 +259,20 @@ func TestAFarmWhoseProgramWasKilledIsRemovedByTheNext(t *testing.T) {
 		t.Errorf("the farm of a program that runs was touched: %v", err)
 	}
 }
+
+func TestDelayAddsLatencyAndLimitsTheRate(t *testing.T) {
+	t.Parallel()
+	const delay, rate = 50 * time.Millisecond, 8e6
+	farm := systemtest.NewFarm(t)
+	near, far := addHost(t, farm, "near", netfarm.NetworkLink{}), addHost(t, farm, "far", netfarm.NetworkLink{})
+	if err := far.Delay(t.Context(), delay, rate); err != nil {
+		t.Fatal(err)
+	}
+	if got, err := netfarm.RoundTrip(t.Context(), near, far); err != nil || got < delay {
+		t.Errorf("RoundTrip() = %v, %v; want at least %v", got, err, delay)
+	}
+	got, err := netfarm.Goodput(t.Context(), far, near, 2*time.Second)
+	if err != nil || got == 0 || got > 1.5*rate/8 {
+		t.Errorf("Goodput() = %.0f, %v; want about %.0f", got, err, rate/8)
+	}
+}

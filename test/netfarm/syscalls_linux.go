@@ -19,3 +19,22 @@ func isolate(a *syscall.SysProcAttr, ownPIDs bool) {
 		a.Cloneflags |= syscall.CLONE_NEWPID
 	}
 }
+
+// openTun creates a tun device in the calling thread's network namespace. Closing the file removes the device.
+func openTun(name string) (*os.File, error) {
+	request, err := unix.NewIfreq(name)
+	if err != nil {
+		return nil, err
+	}
+	request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI)
+	// The descriptor cannot be polled until it is attached to a device, so os.OpenFile is unsuitable.
+	fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_NONBLOCK|unix.O_CLOEXEC, 0)
+	if err != nil {
+		return nil, os.NewSyscallError("open /dev/net/tun", err)
+	}
+	if err := unix.IoctlIfreq(fd, unix.TUNSETIFF, request); err != nil {
+		_ = unix.Close(fd)
+		return nil, os.NewSyscallError("ioctl TUNSETIFF", err)
+	}
+	return os.NewFile(uintptr(fd), name), nil
+}

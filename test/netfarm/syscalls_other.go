@@ -11,3 +11,5 @@ import (
 func enterNetwork(*os.File) error { return errors.New("network namespaces need Linux") }
 
 func isolate(*syscall.SysProcAttr, bool) {}
+
+func openTun(string) (*os.File, error) { return nil, errors.New("tun devices need Linux") }

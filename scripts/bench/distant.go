@@ -1,0 +1,265 @@
+//go:build linux
+
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/netfarm"
+)
+
+const (
+	distantRoundTrip   = 200 * time.Millisecond
+	roundTripTolerance = distantRoundTrip / 10
+	distantHostRate    = 1e9 // bits per second
+	distantPullTimeout = 2 * time.Minute
+	// nodeUserAgent identifies the requests that nodes send to the upstream.
+	nodeUserAgent = "pullonce"
+)
+
+// distantLayers returns the layer sizes of each image, in bytes.
+func distantLayers() [][]int64 {
+	return [][]int64{
+		{2.5e6, 1e6, 0.5e6},
+		{4e6, 13e6, 4e3, 4e3, 8e3, 4e3, 20e3},
+		{4e6, 4e3, 2e6, 8e3, 4e3, 100e3, 6e6, 20e3, 4e3, 4e3, 3e6, 50e3, 8e3, 4e3},
+	}
+}
+
+func missingForDistant(context.Context) error {
+	programs := []string{"runc"}
+	for _, e := range engines() {
+		programs = append(programs, filepath.Join(toolsDir, e.daemon))
+	}
+	_, err := os.Stat("/dev/net/tun")
+	return errors.Join(err, netfarm.Missing(programs...))
+}
+
+// A distantSite is a site with container engines and a high-latency link to the upstream.
+type distantSite struct {
+	*site
+	result     *result
+	groups     []*engineGroup
+	imageCount int
+}
+
+// An engineGroup consists of three instances of an engine: one without a mirror, and two on hosts in the farm.
+type engineGroup struct {
+	name                  string
+	direct, first, second pullFunc
+}
+
+// measureDistant compares direct pulls from a distant registry with pulls through a farm, for each engine and image.
+func measureDistant(ctx context.Context, b *bench, r *result) error {
+	layers := distantLayers()
+	if b.quick {
+		// Latency dominates these pulls, so smaller layers would save little time.
+		layers = layers[len(layers)-1:]
+	}
+	return b.withSite(ctx, nil, func(s *site) error {
+		d := &distantSite{site: s, result: r}
+		s.agents = siteHosts - servers
+		for _, step := range []func(context.Context) error{d.shapeLinks, d.startNodes, d.startEngines, d.warmUp} {
+			if err := step(ctx); err != nil {
+				return err
+			}
+		}
+		for _, g := range d.groups {
+			for _, sizes := range layers {
+				if err := d.compare(ctx, g, sizes); err != nil {
+					return fmt.Errorf("%s, %d layers: %w", g.name, len(sizes), err)
+				}
+			}
+		}
+		return nil
+	})
+}
+
+func (d *distantSite) shapeLinks(ctx context.Context) error {
+	for _, h := range d.hosts {
+		if err := h.Shape(ctx, netfarm.NetworkLink{Rate: distantHostRate}); err != nil {
+			return err
+		}
+	}
+	// Remove the site's rate limit, because Delay applies its own.
+	if err := d.hubHost.Shape(ctx, netfarm.NetworkLink{}); err != nil {
+		return err
+	}
+	return d.hubHost.Delay(ctx, distantRoundTrip, upstreamRate)
+}
+
+// startEngines starts a group for each engine. First pulls run on agents, and second pulls on servers.
+func (d *distantSite) startEngines(ctx context.Context) error {
+	for i, e := range engines() {
+		outside, err := d.net.AddHost(ctx, fmt.Sprint("d", i+1), netfarm.NetworkLink{Rate: distantHostRate})
+		if err != nil {
+			return err
+		}
+		if err := outside.Resolve(netfarm.DockerHub().At(d.hubHost)); err != nil {
+			return err
+		}
+		g := &engineGroup{name: e.name}
+		if g.direct, err = e.start(ctx, outside); err != nil {
+			return err
+		}
+		if g.first, err = e.start(ctx, d.hosts[servers+i], nodeURL); err != nil {
+			return err
+		}
+		if g.second, err = e.start(ctx, d.hosts[i], nodeURL); err != nil {
+			return err
+		}
+		d.groups = append(d.groups, g)
+	}
+	return nil
+}
+
+// warmUp pulls an unrelated image with every engine. Otherwise, the first measurements would include one-time costs,
+// such as each node's discovery of the token service.
+func (d *distantSite) warmUp(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, distantPullTimeout)
+	defer cancel()
+	var pulls errgroup.Group
+	for _, g := range d.groups {
+		for _, pull := range []pullFunc{g.direct, g.first, g.second} {
+			reference, _, err := d.addImage(ctx, slices.Repeat([]int64{4e3}, 6))
+			if err != nil {
+				return errors.Join(err, pulls.Wait())
+			}
+			pulls.Go(func() error { return pull(ctx, reference) })
+		}
+	}
+	return pulls.Wait()
+}
+
+// addImage publishes an image with unique layers under an index, and returns its reference. Tokens are scoped to a
+// repository, so using a new repository has the same effect as waiting for all tokens to expire.
+func (d *distantSite) addImage(ctx context.Context, sizes []int64) (string, *images.Image, error) {
+	d.imageCount++
+	seed := uint64(1000*d.bench.run + d.imageCount)
+	image, err := images.Build(ctx, filepath.Join(d.net.Dir(), "images"),
+		images.Spec{Packing: images.GzipStored, Layers: images.RandomLayers(seed, sizes...)})
+	if err != nil {
+		return "", nil, err
+	}
+	index, err := images.Index(image)
+	if err != nil {
+		return "", nil, err
+	}
+	name := fmt.Sprint(repo, seed)
+	return "docker.io/" + name + ":" + tag, image, index.AddTo(d.hub, name, tag)
+}
+
+// compare pulls a new image with each engine in the group, verifies the upstream traffic and records the times.
+func (d *distantSite) compare(ctx context.Context, g *engineGroup, sizes []int64) error {
+	reference, image, err := d.addImage(ctx, sizes)
+	if err != nil {
+		return err
+	}
+	touchMemory(siteHosts * image.UniqueBytes())
+	var direct, first, second enginePull
+	err = d.bench.inTurns(func() (err error) {
+		direct, err = d.timePull(ctx, g.name+", direct", g.direct, reference)
+		return err
+	}, func() (err error) {
+		if first, err = d.timePull(ctx, g.name+", first host", g.first, reference); err != nil {
+			return err
+		}
+		second, err = d.timePull(ctx, g.name+", second host", g.second, reference)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	err = errors.Join(direct.checkCold(image), first.checkCold(image), first.checkMirrored(), second.checkMirrored())
+	if err != nil {
+		return err
+	}
+	if n := second.upstream.BlobBytes; n > 0 {
+		return fmt.Errorf("the second host's pull downloaded %d bytes from the upstream; want 0", n)
+	}
+	label := fmt.Sprintf("%s, %d layers", g.name, len(sizes))
+	what := fmt.Sprintf("first pull from a distant registry: %s, %s", label, megabytes(image.UniqueBytes()))
+	d.result.add(what, "s", first.seconds).compare("without a farm", direct.seconds)
+	d.result.add("… on a second host ("+label+")", "s", second.seconds)
+	return nil
+}
+
+// timePull closes all connections to the upstream, verifies the link's latency and measures one pull.
+func (d *distantSite) timePull(ctx context.Context, label string, pull pullFunc, reference string) (enginePull, error) {
+	ctx, cancel := context.WithTimeout(ctx, distantPullTimeout)
+	defer cancel()
+	d.hub.CloseConnections()
+	// The link preserves packet order, so the clients have received the resets when this check completes.
+	roundTrip, err := d.checkRoundTrip(ctx)
+	if err != nil {
+		return enginePull{}, err
+	}
+	d.hub.Reset()
+	idleBefore, totalBefore := machineTimes()
+	start := time.Now()
+	if err := pull(ctx, reference); err != nil {
+		return enginePull{}, err
+	}
+	p := enginePull{label: label, seconds: time.Since(start).Seconds(), upstream: d.hub.Stats()}
+	if p.upstream.BlobBytes > 0 { // Cached pulls are expected to be CPU-bound.
+		d.result.warnIfBusy(idleBefore, totalBefore)
+	}
+	d.bench.logf("  %s: %.2f s, %.1f MB, %d connections, %d tokens, round trip %d ms", label, p.seconds,
+		float64(p.upstream.BlobBytes)/1e6, p.upstream.Connections, p.upstream.TokenRequests, roundTrip.Milliseconds())
+	return p, nil
+}
+
+// checkRoundTrip returns the measured round-trip time to the upstream, or an error if it is outside the tolerance.
+// It retries because scheduling delays can distort a single sample.
+func (d *distantSite) checkRoundTrip(ctx context.Context) (measured time.Duration, err error) {
+	for range 5 {
+		measured, err = netfarm.RoundTrip(ctx, d.hosts[0], d.hubHost)
+		if err != nil || (measured-distantRoundTrip).Abs() <= roundTripTolerance {
+			return measured, err
+		}
+	}
+	return 0, fmt.Errorf("the round-trip time to the upstream is %v; want %v", measured, distantRoundTrip)
+}
+
+// An enginePull holds the duration of a pull and the upstream traffic that it caused.
+type enginePull struct {
+	label    string
+	seconds  float64
+	upstream hub.Stats
+}
+
+// checkCold verifies that the pull opened new connections, requested a token and downloaded every blob from the CDN.
+func (p enginePull) checkCold(image *images.Image) error {
+	const endpoints = 3 // registry, token service and CDN
+	s := p.upstream
+	if s.Connections < endpoints || s.TokenRequests == 0 || s.Redirects == 0 {
+		return fmt.Errorf("%s: the pull was not cold: %d connections, %d tokens, %d redirects",
+			p.label, s.Connections, s.TokenRequests, s.Redirects)
+	}
+	for _, blob := range image.Blobs() {
+		if sent := s.Blobs[blob.Digest.String()].Bytes; sent < blob.Size {
+			return fmt.Errorf("%s: the upstream sent %d of %d bytes of %s", p.label, sent, blob.Size, blob.Digest)
+		}
+	}
+	return nil
+}
+
+// checkMirrored verifies that only nodes contacted the upstream. Engines fall back to it silently if a mirror fails.
+func (p enginePull) checkMirrored() error {
+	for client, requests := range p.upstream.ByUserAgent {
+		if client != nodeUserAgent {
+			return fmt.Errorf("%s: %d requests from %q bypassed the farm", p.label, requests, client)
+		}
+	}
+	return nil
+}

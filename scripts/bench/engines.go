@@ -1,0 +1,69 @@
+//go:build linux
+
+package main
+
+import (
+	"context"
+	"fmt"
+	"path/filepath"
+
+	"github.com/pullonce/pullonce/test/netfarm"
+)
+
+// toolsDir is where make tools installs the engines.
+const toolsDir = ".cache/tools"
+
+// A pullFunc pulls and unpacks an image with a running engine.
+type pullFunc func(ctx context.Context, reference string) error
+
+// An engine is a specific version of a container engine.
+type engine struct {
+	name   string
+	daemon string // path relative to toolsDir
+	launch func(ctx context.Context, h *netfarm.Host, mirrors []string) (pullFunc, error)
+}
+
+func engines() []engine {
+	return []engine{
+		{"Docker 26", "docker-26/dockerd", launchDocker},
+		{"Docker 29", "docker-29/dockerd", launchDocker},
+		{"containerd 2", "containerd-2/containerd", launchContainerd},
+	}
+}
+
+// start starts the engine on a host, with the given mirror URLs for Docker Hub.
+func (e engine) start(ctx context.Context, h *netfarm.Host, mirrors ...string) (pullFunc, error) {
+	daemon, err := filepath.Abs(filepath.Join(toolsDir, e.daemon))
+	if err != nil {
+		return nil, err
+	}
+	h.UsePrograms(filepath.Dir(daemon))
+	return e.launch(ctx, h, mirrors)
+}
+
+func launchDocker(ctx context.Context, h *netfarm.Host, mirrors []string) (pullFunc, error) {
+	config := map[string]any{}
+	if len(mirrors) > 0 {
+		config["registry-mirrors"] = mirrors
+	}
+	docker, err := h.StartDockerd(ctx, config)
+	if err != nil {
+		return nil, err
+	}
+	return docker.Pull, nil
+}
+
+func launchContainerd(ctx context.Context, h *netfarm.Host, mirrors []string) (pullFunc, error) {
+	hosts := map[string]string{}
+	for _, url := range mirrors {
+		hosts["docker.io"] += fmt.Sprintf("[host.%q]\n  capabilities = [\"pull\", \"resolve\"]\n", url)
+	}
+	containerd, err := h.StartCRI(ctx, hosts)
+	if err != nil {
+		return nil, err
+	}
+	return func(ctx context.Context, reference string) error {
+		_, err := containerd.PullByCRI(ctx, netfarm.Login{}, reference)
+		return err
+	}, nil
+}
