@@ -172,7 +172,7 @@ func (c Config) complete() Config {
 	c.Store.Dir = c.DataDir
 	c.Gossip.AddressFile = filepath.Join(c.DataDir, addressesFile)
 	c.Replicas.Grace, c.Replicas.RepairDelay = c.Hosted.Grace, c.Gossip.HoldDown
-	c.Mirror.HostedPrefix, c.Mirror.PrefetchMin = c.Hosted.Prefix, c.Transfer.InlineMax
+	c.Mirror.HostedPrefix, c.Mirror.SmallLayerMax = c.Hosted.Prefix, c.Transfer.InlineMax
 	c.Registry.Names.HostedPrefix = c.Hosted.Prefix
 	c.Registry.Names.Upstreams = slices.Sorted(maps.Keys(c.Mirror.Upstreams))
 	c.Gossip.Network, c.Registry.Network, c.Rollout.Network = c.Network, c.Network, c.Network

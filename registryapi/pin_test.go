@@ -56,6 +56,8 @@ func (*endingPin) KeptDigest(oci.Repository, string) (oci.Digest, time.Time) {
 
 func (*endingPin) IsPinned(oci.Repository, oci.Digest) bool { return false }
 
+func (onlyNode) IsOwnedByServer(oci.Digest) bool { return true }
+
 func (onlyNode) BlobChanged(oci.Digest) {}
 
 func (onlyNode) IsHeld(context.Context, oci.Digest) bool { return false }

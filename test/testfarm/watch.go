@@ -90,15 +90,18 @@ func (f *Farm) view() *ring.View {
 // Owner returns the node that owns a blob.
 func (f *Farm) Owner(d oci.Digest) *Node { return f.byID(f.view().Owner(d)) }
 
-// OwnerOfTag returns the node that owns a tag.
-func (f *Farm) OwnerOfTag(repo oci.Repository, tag string) *Node {
-	return f.byID(f.view().OwnerOf(repo.String() + ":" + tag))
+// OwnerOfRepository returns the node that owns a repository's name on the ring. It may be an agent.
+func (f *Farm) OwnerOfRepository(repo oci.Repository) *Node {
+	return f.byID(f.view().OwnerOf(repo.String()))
 }
 
-// ServerOfTag returns the server that resolves a tag.
-func (f *Farm) ServerOfTag(repo oci.Repository, tag string) *Node {
+// ServerOfRepository returns the server that resolves a repository's tags, manifests and lists.
+func (f *Farm) ServerOfRepository(repo oci.Repository) *Node {
+	if owner := f.OwnerOfRepository(repo); owner.IsServer() {
+		return owner
+	}
 	isServer := func(id string) bool { return f.byID(id).IsServer() }
-	return f.byID(f.view().OwnerAmong(isServer, repo.String()+":"+tag))
+	return f.byID(f.view().OwnerAmong(isServer, repo.String()))
 }
 
 // LastOwner returns the node that owns a blob only when all other nodes are lost.

@@ -38,7 +38,7 @@ func (t *Tracker) QueryOwner(
 		return err
 	}
 	err := t.RunSearch(ctx, Search{
-		Owner: func(view *ring.View, without []string) string { return t.serverOwner(view, key, without) },
+		Owner: func(view *ring.View, without []string) string { return t.serverFor(view, key, q, without) },
 		Remote: func(ctx context.Context, m member.Member, _ []string) error {
 			return keep(t.queryServer(ctx, m, q))
 		},
@@ -56,6 +56,20 @@ func (t *Tracker) QueryOwner(
 		return Response{}, err
 	}
 	return *first.Load(), nil
+}
+
+// serverFor returns the server that receives q when the nodes in without are skipped. A manifest request fails over by
+// digest instead of by key, so that one repository can use the rate limit of every server's address.
+func (t *Tracker) serverFor(view *ring.View, key string, q Query, without []string) string {
+	if q.Kind == GetManifest && slices.Contains(without, t.serverOwner(view, key, t.gone())) {
+		key = q.Reference.Digest.String()
+	}
+	return t.serverOwner(view, key, without)
+}
+
+// IsOwnedByServer reports whether a server is expected to download the blob d. Like IsServer, it is only a hint.
+func (t *Tracker) IsOwnedByServer(d oci.Digest) bool {
+	return t.IsServer(t.parts.Members.View().OwnerWithout(d, t.Lost()...))
 }
 
 // queryServer sends q to one server. Its errors are those of Search.Remote.

@@ -324,9 +324,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		{
 			Path: "prefetch", field: single(&n.Mirror.Prefetch, "true or false", parseBool),
 			Help: mayChange +
-				"When a client requests a layer, also fetch the next seven layers of the image, " +
-				"unless the upstream " +
-				"or the network is slow.",
+				"When a client requests a layer, also fetch the image's next layers: the small layers (up to " +
+				"256 KiB) among the next 16, and up to seven larger layers unless the upstream or the network is slow.",
 		},
 		{
 			Path: "mirror_auth", field: single(&n.MirrorAuth, "bearer or off", mirrorAuth),

@@ -19,10 +19,10 @@ type Config struct {
 	HostCAFile string
 	// Prefetch fetches the next layers of an image before its client requests them. Default true.
 	Prefetch bool
-	// PrefetchMin is a size in bytes. Layers of this size or less are not prefetched, because that would save no time.
-	PrefetchMin int64
+	// SmallLayerMax is the size in bytes up to which a layer is prefetched even from a slow upstream.
+	SmallLayerMax int64
 	// SlowPiece is how long the first piece of a layer may take. If it takes longer, the network is saturated and
-	// prefetches pause. Default 3 s.
+	// prefetches of large layers pause. Default 3 s.
 	SlowPiece time.Duration
 	// HostedPrefix is the upstream name of the repositories that belong to the farm itself; "" means that there are
 	// none.

@@ -70,7 +70,7 @@ func (m *Mirror) fetchHostedManifest(ctx context.Context, k cacheKey) (tracker.R
 			searched = true
 			return m.findHostedManifest(ctx, k)
 		}
-		reply, err := m.owners.QueryOwner(ctx, k.ownerKey(), k.query(), here)
+		reply, err := m.owners.QueryOwner(ctx, k.ref.Digest.String(), k.query(), here)
 		if isOutage(err) && !searched { // QueryOwner falls back only as far as this node may read upstreams
 			reply, err = here(ctx, tracker.Attempt{})
 		}

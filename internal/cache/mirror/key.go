@@ -129,16 +129,14 @@ func (k cacheKey) String() string {
 	return kind + " " + key
 }
 
-// ownerKey returns the string whose position on the ring decides which server handles queries for k. A repository link
-// uses its digest, so that a server that owns the blob already has the entry from its download.
+// ownerKey returns the string whose position on the ring decides which server handles queries for k. A blob link uses
+// its digest, because a server that owns the blob learns the link from its download. All other queries for a repository
+// go to one server, which can reuse its connection and token (ADR 47).
 func (k cacheKey) ownerKey() string {
-	switch {
-	case k.isRepoLink():
+	if k.kind == tracker.StatBlob {
 		return k.ref.Digest.String()
-	case k.isList():
-		return k.String()
 	}
-	return k.repo.String() + ":" + k.ref.Tag
+	return k.repo.String()
 }
 
 // acceptClass converts the media types that a client accepts into a bit mask, so that clients with the same abilities

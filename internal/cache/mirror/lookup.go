@@ -97,6 +97,19 @@ func (n *resolver) lookUp(ctx context.Context, k cacheKey, r rights) (entry, err
 	return await[entry](ctx, request)
 }
 
+// startLinkCheck looks up the blob link k in the background, so that the client's access check does not add round trips
+// after the download. It applies only to blobs that a public or shared manifest lists and that an agent owns, because
+// a server learns the link from its own download.
+func (n *resolver) startLinkCheck(ctx context.Context, k cacheKey) {
+	d := k.ref.Digest
+	if !n.ring.isOpen() || !n.served.isNamedByOpenManifest(k.repo, d) || n.owners.IsOwnedByServer(d) {
+		return
+	}
+	n.requests.start(ctx, "link "+k.String(), func(ctx context.Context) {
+		_, _ = n.lookUp(ctx, k, withoutCredentials) // the client's own check reports any error
+	})
+}
+
 // afterFailure decides what follows from the upstream's response err for k. By now every permitted identity has been
 // tried after 401, 403, 404 or 429 (tryIdentities), and other nodes have been after 403, 429, 5xx or silence
 // (Owners.QueryOwner). mayAsk is the result of queryOwner.

@@ -35,6 +35,7 @@ type Owners interface {
 	QueryServers(ctx context.Context, q tracker.Query) []tracker.Response
 	FetchManifest(ctx context.Context, d oci.Digest, everywhere bool) (manifest []byte, ok bool)
 	IsHeld(ctx context.Context, d oci.Digest) bool
+	IsOwnedByServer(d oci.Digest) bool
 	BlobChanged(d oci.Digest)
 }
 
@@ -111,7 +112,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 	}
 	m.access = newAccessControl(m.names)
 	m.skipped = newSkippedLayers(m.names)
-	m.prefetch = newPrefetcher(cfg, m.store, m.swarms, m.served, m.ring, log)
+	m.prefetch = newPrefetcher(m.names, m.swarms)
 	parts.Upstreams.needsProof = m.names.needsProof
 	return m
 }

@@ -33,7 +33,7 @@ func manifestWith(t *testing.T, layers int) (raw []byte, last oci.Digest) {
 }
 
 func TestOnlyTheFirstLayersOfAHugeManifestAreRemembered(t *testing.T) {
-	p := newPrefetcher(Config{}, nil, nil, newServedManifests(), nil, nil)
+	p := newPrefetcher(&resolver{served: newServedManifests()}, nil)
 	defer p.stop()
 	repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/huge"}
 	raw, last := manifestWith(t, 10*maxNamedBlobs)
@@ -44,17 +44,18 @@ func TestOnlyTheFirstLayersOfAHugeManifestAreRemembered(t *testing.T) {
 		t.Fatalf("%d manifests are remembered, the first with %d layers; want one with %d",
 			len(recent), len(recent[0].named), maxNamedBlobs)
 	}
-	if p.served.isNamedByOpenManifest(repo, last) || len(p.nextLayers(repo, last)) != 0 {
+	if next, _ := p.layersAfter(repo, last); p.served.isNamedByOpenManifest(repo, last) || len(next) != 0 {
 		t.Error("a layer beyond the limit is remembered")
 	}
 	named := recent[0].named
-	if got := p.nextLayers(repo, named[20].Digest); !slices.Equal(got, named[21:21+layersAhead]) {
+	next, _ := p.layersAfter(repo, named[20].Digest)
+	if got := p.largeLayers(next); !slices.Equal(got, named[21:21+layersAhead]) {
 		t.Errorf("a remembered layer starts %d; want the next %d", len(got), layersAhead)
 	}
 }
 
 func TestRememberedManifestsKeepNoTextsOfTheirDescriptors(t *testing.T) {
-	p := newPrefetcher(Config{}, nil, nil, newServedManifests(), nil, nil)
+	p := newPrefetcher(&resolver{served: newServedManifests()}, nil)
 	defer p.stop()
 	repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/wordy"}
 	long, layer := strings.Repeat("x", 1<<20), oci.FromBytes(oci.SHA256, []byte("layer"))

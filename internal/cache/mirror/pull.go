@@ -91,6 +91,10 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 	}
 	start := time.Now()
 	src := m.backendFor(ctx, blobKey(repo, d))
+	layer := transfer.Want{Repository: src.repository(), Digest: d, Anonymous: m.access.isAnonymous(ctx, repo)}
+	if !ranged {
+		m.prefetch.onRequest(ctx, layer)
+	}
 	b, err := src.blob(ctx, ranged)
 	if err != nil {
 		m.reportFailure(ctx, src.repository(), d, err)
@@ -98,8 +102,8 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 	}
 	m.skipped.noteBlob(ctx, src.repository(), d)
 	if !ranged {
-		layer := transfer.Want{Repository: src.repository(), Digest: d, Anonymous: m.access.isAnonymous(ctx, repo)}
-		m.prefetch.start(ctx, layer, time.Since(start))
+		layer.Anonymous = m.access.isAnonymous(ctx, repo) // opening the blob may have verified the client's credentials
+		m.prefetch.onFirstPiece(ctx, layer, time.Since(start))
 	}
 	return b, nil
 }

@@ -122,8 +122,9 @@ func needsLogin(ctx context.Context, err error) bool {
 
 // openBeforeCheck opens a layer of a manifest that everybody may read, and checks access only when its first piece has
 // arrived. By then the blob's owner has learned the repository link from its download, so the check costs no upstream
-// request if that owner is a server.
+// request if that owner is a server. Otherwise, the link is looked up in parallel with the download.
 func (s upstreamBackend) openBeforeCheck(ctx context.Context, want transfer.Want) (Blob, error) {
+	s.m.names.startLinkCheck(ctx, s.cacheKey)
 	b, err := s.m.openArriving(ctx, want)
 	if err != nil {
 		return nil, err

@@ -67,8 +67,7 @@ func TestAnOwnerWithoutAWayToTheUpstreamCostsNoAnswer(t *testing.T) {
 			repo := oci.Repository{Upstream: oci.DockerHub, Path: fmt.Sprintf("library/stuck%d", seed)}
 			i := testfarm.PutImage(t, f, 900+seed, repo.Path, "latest", 3000)
 			d := oci.MustDigest(i.Layers[0].Digest.String())
-			if f.OwnerOfTag(repo, "latest") == f.Nodes[0] ||
-				f.Owner(oci.MustDigest(i.Digest.String())) == f.Nodes[0] || f.Owner(d) == f.Nodes[0] {
+			if f.OwnerOfRepository(repo) == f.Nodes[0] || f.Owner(d) == f.Nodes[0] {
 				owned++
 			}
 			for k := range 2 { // the node itself and another one
@@ -104,6 +103,9 @@ func TestANodeThatReachesTheUpstreamNeedsNoOwnerThatDoes(t *testing.T) {
 					}
 				}})
 				repo := "library/lonely"
+				for f.OwnerOfRepository(hubRepository(repo)) == f.Nodes[0] {
+					repo += "-x"
+				}
 				i := testfarm.PutImage(t, f, 950, repo, "latest", 3000)
 				want := http.StatusServiceUnavailable
 				d := oci.MustDigest(i.Digest.String())
@@ -138,7 +140,7 @@ func TestANodeAloneAsksTheUpstreamOnlyIfItMay(t *testing.T) {
 				for seed := uint64(930); i.Raw == nil || f.Owner(oci.MustDigest(i.Digest.String())) != gone; seed++ {
 					i = testfarm.PutImage(t, f, seed, repo.Path, "latest", 3000)
 				}
-				for f.OwnerOfTag(repo, "latest") != gone {
+				for f.OwnerOfRepository(repo) != gone {
 					repo.Path += "-x"
 				}
 				if err := i.AddTo(f.Hub, repo.Path, "latest"); err != nil {

@@ -1,6 +1,7 @@
 package farmtest
 
 import (
+	"fmt"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -15,6 +16,10 @@ import (
 
 const mib = 1 << 20
 
+func hubRepository(path string) oci.Repository {
+	return oci.Repository{Upstream: oci.DockerHub, Path: path}
+}
+
 // upstreamManifests returns how many manifest requests the upstream has received.
 func upstreamManifests(f *testfarm.Farm) int64 {
 	s := f.Hub.Stats()
@@ -27,17 +32,19 @@ func TestANewOwnerTakesAManifestFromAHolderAndNotFromTheUpstream(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		var all []*images.Image
 		for seed := range uint64(count) {
-			all = append(all, testfarm.PutImage(t, f, 800+seed, "library/joined", "latest", 3000))
-			testfarm.ManifestAt(t, f.Nodes[0], "library/joined", all[seed])
+			repo := fmt.Sprint("library/joined", seed)
+			all = append(all, testfarm.PutImage(t, f, 800+seed, repo, "latest", 3000))
+			testfarm.ManifestAt(t, f.Nodes[0], repo, all[seed])
 		}
 		joined := f.Add(func(*node.Config) {})
 		f.Settle()
 		owned := 0
-		for _, i := range all {
-			if f.Owner(oci.MustDigest(i.Digest.String())) == joined {
+		for k, i := range all {
+			repo := fmt.Sprint("library/joined", k)
+			if f.OwnerOfRepository(hubRepository(repo)) == joined {
 				owned++
 			}
-			testfarm.ManifestAt(t, joined, "library/joined", i)
+			testfarm.ManifestAt(t, joined, repo, i)
 		}
 		if owned == 0 {
 			t.Fatalf("the node that joined owns none of %d manifests, so the test proves nothing", count)
@@ -53,7 +60,7 @@ func TestAnOwnerThatHasLostItsDataTakesAManifestFromAHolder(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3})
 		i := testfarm.PutImage(t, f, 850, "library/emptied", "latest", 3000)
-		owner := f.Owner(oci.MustDigest(i.Digest.String()))
+		owner := f.OwnerOfRepository(hubRepository("library/emptied"))
 		others := f.Others(owner)
 		testfarm.ManifestAt(t, others[0], "library/emptied", i)
 		owner.Stop()
@@ -79,7 +86,7 @@ func TestAManifestOfAHolderIsConfirmedToAnotherRepository(t *testing.T) {
 		if err := i.AddTo(f.Hub, "library/also", "latest"); err != nil {
 			t.Fatal(err)
 		}
-		owner := f.Owner(oci.MustDigest(i.Digest.String()))
+		owner := f.OwnerOfRepository(hubRepository("library/also"))
 		testfarm.ManifestAt(t, f.Others(owner)[0], "library/with", i)
 		owner.Stop()
 		for _, name := range []string{"blobs", "index.db"} {
@@ -110,7 +117,7 @@ func TestWithTheUpstreamAndTheOwnersLostANodeServesWhatAnotherHolds(t *testing.T
 		f := testfarm.Start(t, testfarm.Options{Servers: 6, Change: testfarm.TagTTL(1)})
 		i := testfarm.PutImage(t, f, 860, "library/left", "latest", 2*mib, 3000)
 		repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/left"}
-		tagOwner, owner := f.OwnerOfTag(repo, "latest"), f.Owner(oci.MustDigest(i.Digest.String()))
+		tagOwner, owner := f.OwnerOfRepository(repo), f.Owner(oci.MustDigest(i.Digest.String()))
 		rest := f.Others(tagOwner, owner)
 		holder, without := rest[0], rest[1]
 		if err := testfarm.PullImage(t.Context(), holder, "library/left", "latest"); err != nil {

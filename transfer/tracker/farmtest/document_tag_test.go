@@ -16,7 +16,7 @@ func TestTheNewestOfTheLastKnownAnswersIsServed(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4, Change: testfarm.TagTTL(1)})
 		repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/newest"}
-		owner := f.OwnerOfTag(repo, "latest")
+		owner := f.OwnerOfRepository(repo)
 		others := f.Others(owner)
 		for k, n := range others { // each knows another digest, the last one the newest
 			i := testfarm.PutImage(t, f, 870+uint64(k), repo.Path, "latest", 3000)
@@ -52,7 +52,7 @@ func TestATagThatTheUpstreamHasNotIsNotServedFromWhatOthersKnew(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4, Change: testfarm.TagTTL(1)})
 		repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/deleted"}
 		testfarm.PutImage(t, f, 880, repo.Path, "latest", 3000)
-		others := f.Others(f.OwnerOfTag(repo, "latest"))
+		others := f.Others(f.OwnerOfRepository(repo))
 		ask := func(n *testfarm.Node) int {
 			return n.Ask(t.Context(), http.MethodGet, repo.Path+"/manifests/latest", testfarm.AcceptAll...).Status
 		}

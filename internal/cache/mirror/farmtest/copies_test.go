@@ -112,7 +112,7 @@ func TestCopiesOpenNothingThatWasClosed(t *testing.T) {
 				closeTag(m, r.manifest.Digest.String())
 				time.Sleep(copyTime)
 
-				owner := m.ServerOfTag(oci.Repository{Upstream: oci.DockerHub, Path: r.repo}, "latest")
+				owner := m.ServerOfRepository(oci.Repository{Upstream: oci.DockerHub, Path: r.repo})
 				m.Kill(owner)
 				m.fail(http.StatusServiceUnavailable)
 				for _, n := range m.Others(owner) {

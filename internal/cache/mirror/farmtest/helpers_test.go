@@ -97,7 +97,7 @@ func (m mirrorFarm) wantLatest(want, user string, nodes ...*testfarm.Node) {
 }
 
 func (m mirrorFarm) ownerOfLatest() *testfarm.Node {
-	return m.OwnerOfTag(oci.Repository{Upstream: oci.DockerHub, Path: testfarm.SecretRepo}, "latest")
+	return m.OwnerOfRepository(oci.Repository{Upstream: oci.DockerHub, Path: testfarm.SecretRepo})
 }
 
 // question asks a server about an object, with the token and the other options in q.

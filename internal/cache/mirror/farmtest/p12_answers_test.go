@@ -24,12 +24,10 @@ func TestAnAgentCannotForgeATag(t *testing.T) {
 		victim := f.AddAgent(nil)
 		f.Settle()
 		repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/app"}
-		var tags []string
-		for k := 0; len(tags) < 3; k++ {
-			if tag := fmt.Sprint("v", k); f.OwnerOfTag(repo, tag) == stolen {
-				tags = append(tags, tag)
-			}
+		for k := 0; f.OwnerOfRepository(repo) != stolen; k++ {
+			repo.Path = fmt.Sprint("library/app", k)
 		}
+		tags := []string{"v1", "v2", "v3"}
 		want := testfarm.PutImage(t, f, 6500, repo.Path, tags[0], 3000)
 		for _, tag := range tags[1:] {
 			if err := want.AddTo(f.Hub, repo.Path, tag); err != nil {

@@ -118,7 +118,7 @@ func TestWhatAnEngineWasGivenBeforeIsNotStartedAhead(t *testing.T) {
 	})
 }
 
-func TestSmallLayersAreNotStartedAhead(t *testing.T) {
+func TestSmallLayersAreStartedAhead(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2})
 		i := testfarm.PutImage(t, f, 1820, "library/smalls", "latest", mib, 4000, 256<<10, mib)
@@ -127,8 +127,7 @@ func TestSmallLayersAreNotStartedAhead(t *testing.T) {
 		if err := n.Pull(t.Context(), "library/smalls", i.Layers[0].Digest); err != nil {
 			t.Fatal(err)
 		}
-		f.Eventually("the other large layer", func() bool { return testfarm.UpstreamBytes(f, i.Layers[3].Digest) > 0 })
-		checkStarted(t, f, i, 2)
+		f.Eventually("all layers", func() bool { return started(f, i) == 4 })
 	})
 }
 

@@ -142,7 +142,7 @@ func TestPinnedAndKeptImagesSurviveAFloodOfRecords(t *testing.T) {
 func TestAServerWhoseClockIsBehindDoesNotMoveTagsBack(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1})
-		owner := m.ServerOfTag(oci.Repository{Upstream: oci.DockerHub, Path: testfarm.SecretRepo}, "latest")
+		owner := m.ServerOfRepository(oci.Repository{Upstream: oci.DockerHub, Path: testfarm.SecretRepo})
 		behind := m.Others(owner)[0]
 		m.publish(behind)
 		time.Sleep(testfarm.MirrorTagTTL)

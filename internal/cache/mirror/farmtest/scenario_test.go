@@ -144,7 +144,7 @@ func newStage(t *testing.T, s scenario, hosts int) *stage {
 		configure(c)
 		st.configureLogin(c)
 	}})
-	st.victim = f.ServerOfTag(oci.Repository{Upstream: st.name, Path: subjectRepo}, "1")
+	st.victim = f.ServerOfRepository(oci.Repository{Upstream: st.name, Path: subjectRepo})
 	st.push("library/hello-world", "latest")
 	st.prepareImage()
 	if s.hasMoved() {
