@@ -9,11 +9,11 @@ import (
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/timing"
-
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
+	"github.com/pullonce/pullonce/internal/support/recent"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -25,6 +25,8 @@ const (
 	// renewalWait is how long a client waits for the refresh of a repository link before it gets the old one. The
 	// refresh continues in the background.
 	renewalWait = 2 * time.Second
+	// failingPause is how long small prefetches and early link checks pause after an upstream failure.
+	failingPause = time.Minute
 	// ownTries is how often askItself sends a request that gets a bare 429.
 	ownTries = 5
 )
@@ -55,6 +57,8 @@ type resolver struct {
 	proofs   sharedRequests              // see prove
 	failures *lru.Cache[cacheKey, error] // see noteFailure
 	inFlight sync.Map                    // cacheKey to a channel, see awaitInFlight
+	// failing holds the upstreams that recently failed a request. See failingPause.
+	failing *recent.Set[string]
 }
 
 // lookUp returns the entry for k from this node's cache, or else a new one. If that takes long, it returns the last
@@ -102,7 +106,10 @@ func (n *resolver) lookUp(ctx context.Context, k cacheKey, r rights) (entry, err
 // a server learns the link from its own download.
 func (n *resolver) startLinkCheck(ctx context.Context, k cacheKey) {
 	d := k.ref.Digest
-	if !n.ring.isOpen() || !n.served.isNamedByOpenManifest(k.repo, d) || n.owners.IsOwnedByServer(d) {
+	if !n.ring.isOpen() || n.failing.Has(k.repo.Upstream) {
+		return
+	}
+	if !n.served.isNamedByOpenManifest(k.repo, d) || n.owners.IsOwnedByServer(d) {
 		return
 	}
 	n.requests.start(ctx, "link "+k.String(), func(ctx context.Context) {
@@ -302,6 +309,7 @@ func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r rights, t time.T
 func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
 	e.Expired, e.retryAt, e.staleCause = true, time.Now().Add(retryAfter), cause
 	n.keep(k, e)
+	n.failing.Add(k.repo.Upstream)
 	if !k.isRepoLink() {
 		n.metrics.staleResponses.Inc()
 	}

@@ -6,15 +6,15 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/timing"
-
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/support/progress"
+	"github.com/pullonce/pullonce/internal/support/recent"
 	"github.com/pullonce/pullonce/transfer"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
@@ -109,6 +109,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 		mayFallBack: parts.HasEgress && parts.MayFallBack,
 		proofs:      sharedRequests{timeout: proofTimeout},
 		failures:    lru.New[cacheKey, error](maxRepositories, failureTTL),
+		failing:     recent.NewSet[string](failingPause),
 	}
 	m.access = newAccessControl(m.names)
 	m.skipped = newSkippedLayers(m.names)

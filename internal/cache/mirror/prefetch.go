@@ -6,9 +6,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/timing"
-
 	"github.com/pullonce/pullonce/internal/cache/blobstore"
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/support/recent"
@@ -44,7 +43,7 @@ type prefetcher struct {
 	log    *slog.Logger
 
 	engineHas *lru.Cache[oci.Digest, struct{}] // blobs that this host's container engine has received
-	delivered *recent.Set[oci.Digest]          // blobs that a client has just received, including those on disk
+	delivered *recent.Set[oci.Digest]          // blobs that a client has just received from a download
 	slow      *recent.Set[string]              // names of upstreams
 	slots     chan struct{}                    // one element for each layer that is being prefetched
 	small     *smallBudget
@@ -63,8 +62,8 @@ func newPrefetcher(names *resolver, swarms Swarms) *prefetcher {
 	}
 }
 
-// onRequest is called when a client requests a whole blob. It starts the next small layers if the client has received
-// the image's config, which suggests that downloads work. It does not block.
+// onRequest is called when a client requests a whole blob. It starts the next small layers if the image's config has
+// just been downloaded, which suggests that downloads work. It does not block.
 func (p *prefetcher) onRequest(ctx context.Context, requested transfer.Want) {
 	next, config := p.layersAfter(requested.Repository, requested.Digest)
 	if p.isEnabled() && p.delivered.Has(config) {
@@ -76,7 +75,6 @@ func (p *prefetcher) onRequest(ctx context.Context, requested transfer.Want) {
 // not block.
 func (p *prefetcher) onFirstPiece(ctx context.Context, requested transfer.Want, waited time.Duration) {
 	repo := requested.Repository
-	p.delivered.Add(requested.Digest)
 	if waited > p.cfg.SlowPiece {
 		p.slow.Add(repo.Upstream)
 	}
@@ -157,7 +155,10 @@ func (p *prefetcher) fetchLayer(ctx context.Context, layer transfer.Want) error 
 
 // noteReceived records that this host's container engine is receiving the blob d. Because the engine will not request
 // it again, it is not prefetched for another image.
-func (p *prefetcher) noteReceived(d oci.Digest) { p.engineHas.Set(d, struct{}{}) }
+func (p *prefetcher) noteReceived(d oci.Digest) {
+	p.engineHas.Set(d, struct{}{})
+	p.delivered.Add(d)
+}
 
 // stop cancels all prefetches and blocks until they have ended.
 func (p *prefetcher) stop() { p.fetches.stop() }

@@ -22,6 +22,9 @@ const (
 // startSmall prefetches the small layers near the start of next. Round trips dominate their download time, so this
 // helps even if the upstream is slow.
 func (p *prefetcher) startSmall(ctx context.Context, requested transfer.Want, next []namedBlob) {
+	if p.names.failing.Has(requested.Repository.Upstream) {
+		return
+	}
 	for _, layer := range next[:min(len(next), smallLayerWindow)] {
 		isSmall := layer.Size > 0 && layer.Size <= p.cfg.SmallLayerMax
 		if !isSmall || !p.engineNeeds(layer) || p.isStored(layer) {

@@ -7,9 +7,8 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/timing"
-
 	"github.com/pullonce/pullonce/internal/cache/auth"
+	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/cache/upstream"
 	"github.com/pullonce/pullonce/transfer"
@@ -97,6 +96,9 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 	}
 	b, err := src.blob(ctx, ranged)
 	if err != nil {
+		if isOutage(err) {
+			m.names.failing.Add(layer.Repository.Upstream)
+		}
 		m.reportFailure(ctx, src.repository(), d, err)
 		return nil, err
 	}

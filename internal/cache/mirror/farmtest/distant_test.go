@@ -212,6 +212,42 @@ func TestPrefetchingSmallLayersDoesNotFloodAFailingCDN(t *testing.T) {
 	}
 }
 
+// P17.
+func TestCachedContentStartsNoSmallPrefetchesDuringAnOutage(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		fault  hub.Kind
+		layers []int // in the order of the client's requests; only layer 0 is cached
+	}{
+		"after a stale tag":    {hub.Any, []int{0, 1}},
+		"after a failed layer": {hub.Blob, []int{1, 0}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 1})
+				i, n := testfarm.PutImage(t, f, 1, testfarm.AppRepo, "1", 3*kB, 3*kB, 3*kB), f.Nodes[0]
+				testfarm.PullAt(t, testfarm.AppRepo, i.Config.Digest, n)
+				testfarm.PullAt(t, testfarm.AppRepo, i.Layers[0].Digest, n)
+				testfarm.GetManifest(t, n, testfarm.AppRepo+"/manifests/1")
+				time.Sleep(4 * time.Minute)
+
+				// The last layer stays available, so that a prefetch would be visible.
+				fault := hub.Fault{Kind: c.fault, Do: hub.Status, Status: http.StatusServiceUnavailable}
+				for _, ref := range []string{"1", i.Layers[1].Digest.String()} {
+					fault.Ref = ref
+					f.Hub.MustFault(fault)
+				}
+				testfarm.GetManifest(t, n, testfarm.AppRepo+"/manifests/1")
+				testfarm.PullAt(t, testfarm.AppRepo, i.Config.Digest, n)
+				for _, layer := range c.layers {
+					_ = n.Pull(t.Context(), testfarm.AppRepo, i.Layers[layer].Digest)
+				}
+				checkStarted(t, f, i, 1)
+			})
+		})
+	}
+}
+
 func TestOneRepositoryCanUseTheManifestQuotaOfEveryServer(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1, Hub: hub.Config{PullLimit: 10}})
