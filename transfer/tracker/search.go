@@ -492,7 +492,7 @@ func (r *search) noteResult(ctx context.Context, end result) (isOver bool) {
 	if concernsNode && r.isSecondTry { // the first error stands
 		return false
 	}
-	if scope != oci.ScopeNode || oci.ScopeOf(r.lastErr) != oci.ScopeAddress { // a 403 must not turn into an outage
+	if scope != oci.ScopeNode || oci.ScopeOf(r.lastErr) == oci.ScopeNode { // a 404 must not turn into an outage
 		r.lastErr = end.err
 	}
 	if !concernsNode {

@@ -92,9 +92,11 @@ func startNodes(t *testing.T, nodes sources) (members succession, self *peers.Ne
 
 func TestASearchAddsSourcesInOneOrder(t *testing.T) {
 	frozen, noEgress := source{silent: true, takes: time.Hour}, source{err: oci.ErrUnavailable}
+	timesOut := source{takes: 10 * time.Second, err: oci.ErrUnavailable}
 	for name, row := range map[string]struct {
 		nodes      sources
 		noFallback bool
+		hedgeDelay time.Duration
 		asked      string
 		err        error
 	}{
@@ -118,6 +120,12 @@ func TestASearchAddsSourcesInOneOrder(t *testing.T) {
 		"three are frozen, no fallback": {
 			nodes: sources{"a": frozen, "b": frozen, "c": frozen}, noFallback: true, asked: "a b c d",
 		},
+		"timeouts on other nodes do not replace a slow 404": {
+			nodes: sources{
+				"a": {takes: 5 * time.Second, err: oci.ErrNotFound}, "b": timesOut, "c": timesOut, "self": timesOut,
+			},
+			hedgeDelay: 4 * time.Second, asked: "a b c self", err: oci.ErrNotFound,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -138,6 +146,8 @@ func TestASearchAddsSourcesInOneOrder(t *testing.T) {
 					Owner:  members.owner,
 					Remote: func(ctx context.Context, m member.Member, _ []string) error { return ask(ctx, m.ID) },
 					Local:  func(ctx context.Context, _ Attempt) error { return ask(ctx, "self") },
+
+					Patience: row.hedgeDelay,
 				})
 				if got := strings.Join(asked, " "); got != row.asked || !errors.Is(err, row.err) {
 					t.Errorf("RunSearch asked %q and returned %v; want %q and %v", got, err, row.asked, row.err)
