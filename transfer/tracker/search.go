@@ -252,7 +252,7 @@ func (r *search) noteOverdue(ctx context.Context) (more bool) {
 		}
 		return true
 	}
-	if !slices.Contains(r.running, r.self) && r.hasEgress(r.self) && r.mayFallBack() {
+	if r.hasEgress(r.self) && r.mayFallBack() {
 		r.startHere(ctx, r.attempt(), true)
 	}
 	return false
@@ -346,6 +346,9 @@ func (r *search) start(ctx context.Context, id string, crawl *Delay) {
 // startHere adds this node as a source. If isFallback is set, Config.UpstreamFallback must allow that, unless the name
 // is hosted.
 func (r *search) startHere(ctx context.Context, a Attempt, isFallback bool) {
+	if slices.Contains(r.running, r.self) {
+		return
+	}
 	isFallback = isFallback && !r.Hosted
 	if isFallback {
 		a.Cause = r.lastErr

@@ -96,6 +96,7 @@ func TestASearchAddsSourcesInOneOrder(t *testing.T) {
 	for name, row := range map[string]struct {
 		nodes      sources
 		noFallback bool
+		isOwner    bool
 		hedgeDelay time.Duration
 		asked      string
 		err        error
@@ -126,12 +127,19 @@ func TestASearchAddsSourcesInOneOrder(t *testing.T) {
 			},
 			hedgeDelay: 4 * time.Second, asked: "a b c self", err: oci.ErrNotFound,
 		},
+		"a slow local source is not started twice": {
+			nodes:   sources{"self": {takes: 5 * time.Second}, "a": noEgress, "b": noEgress},
+			isOwner: true, hedgeDelay: 4 * time.Second, asked: "self a b",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				members, network := startNodes(t, row.nodes)
 				cfg := Config{Self: members[len(members)-1], UpstreamFallback: !row.noFallback}
 				tracker := must(New(cfg, Parts{Peers: network, Members: members}, slog.New(slog.DiscardHandler)))
+				if row.isOwner {
+					members = slices.Concat(succession{cfg.Self}, members.Others())
+				}
 				var mu sync.Mutex
 				var asked []string
 				ask := func(ctx context.Context, id string) error {
