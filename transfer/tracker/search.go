@@ -506,7 +506,9 @@ func (r *search) noteResult(ctx context.Context, end result) (isOver bool) {
 	}
 	r.refusals++
 	_, upstreamIsWrong := errors.AsType[*oci.MismatchError](end.err)
-	r.upstreamFailed = upstreamIsWrong && r.refusals >= maxRefusals
+	if upstreamIsWrong && r.refusals >= maxRefusals {
+		r.upstreamFailed = true
+	}
 	if end.node == r.self && r.Hosted {
 		r.refusals = maxRefusals // this node has queried every possible holder
 	}

@@ -125,7 +125,7 @@ func TestASearchAddsSourcesInOneOrder(t *testing.T) {
 			nodes: sources{
 				"a": {takes: 5 * time.Second, err: oci.ErrNotFound}, "b": timesOut, "c": timesOut, "self": timesOut,
 			},
-			hedgeDelay: 4 * time.Second, asked: "a b c self", err: oci.ErrNotFound,
+			hedgeDelay: 4 * time.Second, asked: "a b", err: oci.ErrNotFound,
 		},
 		"a slow local source is not started twice": {
 			nodes:   sources{"self": {takes: 5 * time.Second}, "a": noEgress, "b": noEgress},
