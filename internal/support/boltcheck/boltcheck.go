@@ -10,11 +10,21 @@ import (
 	"errors"
 	"fmt"
 	"hash/fnv"
+	"io"
 	"os"
 	"runtime/debug"
 	"time"
 
 	bolt "go.etcd.io/bbolt"
+)
+
+// The layout of a meta page in version 2 of the file format, in bytes. Offsets start after the page header.
+const (
+	pageHeaderSize  = 16
+	pageSizeOffset  = 8
+	pageCountOffset = 40
+	metaSize        = 56
+	checksumSize    = 8
 )
 
 // ErrDamaged means that the structure of a file is wrong.
@@ -57,18 +67,49 @@ func CheckSize(path string) error {
 	return err
 }
 
+// CheckHeader returns ErrDamaged if the file is shorter than either meta page specifies, or if its page size differs
+// from the host's. It accepts a missing or empty file, which bbolt initializes when opening it for writing.
+//
+// View applies only the weaker CheckSize, so that callers can recover data from a truncated file.
+func CheckHeader(path string) error {
+	file, err := os.Open(path)
+	if errors.Is(err, os.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer func() { _ = file.Close() }()
+	info, err := file.Stat()
+	if err != nil || info.Size() == 0 {
+		return err
+	}
+	for page := range 2 {
+		meta, err := readMeta(file, page, os.Getpagesize())
+		if err != nil {
+			return err
+		}
+		pageSize := int64(binary.NativeEndian.Uint32(meta[pageSizeOffset:]))
+		pageCount := binary.NativeEndian.Uint64(meta[pageCountOffset:])
+		if pageSize != int64(os.Getpagesize()) || pageCount > uint64(info.Size()/pageSize) {
+			return fmt.Errorf("%w: the file has %d bytes, but its header specifies %d pages of %d bytes",
+				ErrDamaged, info.Size(), pageCount, pageSize)
+		}
+	}
+	return nil
+}
+
 // CheckMetaPages returns ErrDamaged unless both meta pages match their checksums. With only one, bbolt may silently
 // lose the last transaction. No writer may have the file open.
 func CheckMetaPages(db *bolt.DB) error {
-	const pageHeaderSize, metaSize, checksumSize = 16, 56, 8 // in version 2 of the file format
 	file, err := os.Open(db.Path())
 	if err != nil {
 		return err
 	}
 	defer func() { _ = file.Close() }()
 	for page := range 2 {
-		meta := make([]byte, metaSize+checksumSize)
-		if _, err := file.ReadAt(meta, int64(page*db.Info().PageSize+pageHeaderSize)); err != nil {
+		meta, err := readMeta(file, page, db.Info().PageSize)
+		if err != nil {
 			return err
 		}
 		sum := fnv.New64a()
@@ -78,6 +119,16 @@ func CheckMetaPages(db *bolt.DB) error {
 		}
 	}
 	return nil
+}
+
+// readMeta returns the content of meta page 0 or 1, including its checksum.
+func readMeta(file *os.File, page, pageSize int) ([]byte, error) {
+	meta := make([]byte, metaSize+checksumSize)
+	_, err := file.ReadAt(meta, int64(page*pageSize+pageHeaderSize))
+	if err == io.EOF {
+		return nil, fmt.Errorf("%w: meta page %d is truncated", ErrDamaged, page)
+	}
+	return meta, err
 }
 
 // Walk calls visit with each key and value of a bucket, under Guard. It returns ErrDamaged if the bucket is nil, or if

@@ -68,7 +68,7 @@ func Open(path string, log *slog.Logger, full func()) (*Index, error) {
 
 // open opens or creates the index file, and reads all of it to find damage.
 func (x *Index) open() error {
-	if err := checkSize(x.path); err != nil {
+	if err := boltcheck.CheckHeader(x.path); err != nil {
 		return err
 	}
 	options := &bolt.Options{Timeout: time.Second, FreelistType: bolt.FreelistMapType}
