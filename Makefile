@@ -142,7 +142,7 @@ fmt: ## format the code and replace old forms
 	$(GO) fix -tags system ./...
 	$(GOFUMPT) -w .
 
-RACE_PATTERNS := ./transfer $(addprefix ./transfer/,exchange ingest tracker) ./registryapi ./node ./test/simnet \
+RACE_PATTERNS := ./transfer $(addprefix ./transfer/,exchange ingest search tracker) ./registryapi ./node ./test/simnet \
 	./internal/catalog ./internal/hosted/... ./internal/rollout ./internal/support/iolock ./internal/support/outbox \
 	$(addprefix ./internal/cache/,auth blobstore/... farm/gossip farm/peers farm/trust/... mirror upstream)
 # The farm tests would take too long. The random day runs whole nodes in their place.

@@ -24,7 +24,7 @@ var layers = [][]string{
 		"transfer/swarm", "ring", "internal/cache/blobstore", "internal/hosted/access", "internal/admin/engineconfig",
 		"internal/rollout/p2pengineapi", "registryapi/wire", "transfer/traffic",
 	},
-	{"internal/cache/farm/peers"},
+	{"internal/cache/farm/peers", "transfer/search"},
 	{
 		"transfer/tracker", "internal/cache/upstream", "internal/catalog", "internal/cache/farm/gossip",
 		"internal/cache/farm/trust", "internal/cache/farm/drain", "internal/faststart/unpack", "transfer/codec",

@@ -1,0 +1,111 @@
+package search
+
+import "slices"
+
+// A machine is the state of one search. The driver reports each event to onResult, onDelay or onHedgeTimeout, and then
+// calls advance to learn which calls to make.
+type machine struct {
+	req           Request
+	farm          Farm
+	allowFallback bool
+
+	sources sourceList
+	self    *source
+	pending []call // calls that advance has not returned yet
+
+	budget          budget
+	trials          trialRound
+	hedges          int  // how often the hedge timer has expired
+	noLocalRedirect bool // see Attempt.Final
+	upstreamFailed  bool // the upstream returned an error that other nodes would also receive
+	inSecondTry     bool // see Request.SecondTry
+
+	done bool
+	err  error // the result if done is set, and otherwise the most informative error so far
+}
+
+// A call instructs the driver to run Request.Local or Request.Remote.
+type call struct {
+	node       string
+	attempt    Attempt // a remote call uses only Without
+	isFallback bool    // this node contacts the upstream although it is not the owner
+}
+
+// A reason explains why a source is started. The zero value means that it is an owner or a redirect target.
+type reason struct {
+	lastResort bool
+	trial      *Delay
+}
+
+func newMachine(req Request, farm Farm, self string, allowFallback bool) *machine {
+	m := &machine{req: req, farm: farm, allowFallback: allowFallback, err: errNoFallback}
+	m.self = m.sources.get(self)
+	for _, id := range req.Without {
+		m.sources.get(id).state = excluded
+	}
+	return m
+}
+
+// advance adds a source if none is active, and returns the calls to make. The search fails if nothing is left running.
+func (m *machine) advance() []call {
+	if !m.done && !m.hasActiveSource() {
+		m.addSource()
+	}
+	if m.sources.count(isRunning) == 0 {
+		m.finish(m.err)
+	}
+	calls := m.pending
+	m.pending = nil
+	return calls
+}
+
+func (m *machine) finish(err error) { m.done, m.err = true, err }
+
+// isActive reports whether a source is running and can still be expected to succeed.
+func (m *machine) isActive(s *source) bool {
+	return isRunning(s) && !s.stalled && m.farm.Status(s.id) == Responsive
+}
+
+func (m *machine) hasActiveSource() bool { return slices.ContainsFunc(m.sources, m.isActive) }
+
+// start schedules a call to a node, unless one is already running. No other function starts a source.
+func (m *machine) start(id string, why reason) {
+	s := m.sources.get(id)
+	if isRunning(s) {
+		return
+	}
+	c := call{node: id, attempt: m.newAttempt(why.trial)}
+	if s != m.self {
+		others := slices.DeleteFunc(c.attempt.Without, func(other string) bool { return other == id })
+		c.attempt = Attempt{Without: others}
+	} else if m.isFallback(why) {
+		c.isFallback = true
+		c.attempt.Cause = m.err
+	}
+	s.state = running
+	s.isTrial = c.attempt.Trial != nil
+	if !s.isTrial {
+		m.budget.attempts++
+	}
+	m.pending = append(m.pending, c)
+}
+
+// isFallback reports whether a local call is a fallback. An isolated node never counts as the owner, because it may be
+// partitioned from the real owner.
+func (m *machine) isFallback(why reason) bool {
+	return !m.req.Hosted && (why.lastResort || m.farm.IsIsolated())
+}
+
+func (m *machine) newAttempt(trial *Delay) Attempt {
+	a := Attempt{Stalled: m.sources.ids(isStalled), Final: m.noLocalRedirect, Trial: trial}
+	if trial != nil {
+		a.Slow = m.slowNodes(*trial)
+	}
+	without := slices.Concat(m.farm.Lost(), m.sources.ids(isSkipped), a.Slow)
+	if m.isSelfImpaired() {
+		without = append(without, m.self.id)
+	}
+	slices.Sort(without)
+	a.Without = slices.Compact(without)
+	return a
+}

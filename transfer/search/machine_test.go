@@ -1,0 +1,48 @@
+package search
+
+import (
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/cache/oci"
+)
+
+func TestStartingSources(t *testing.T) {
+	scenarios{
+		"the first success completes the search": func(s *scenario) {
+			s.begin().starts("a")
+			s.result("a", nil).returns(nil)
+		},
+		"an unresponsive source keeps running in parallel with its successor": func(s *scenario) {
+			s.begin().starts("a")
+			s.freeze("a").starts("b")
+			s.result("a", nil).returns(nil)
+		},
+		"the local source is not started while it is running": func(s *scenario) {
+			s.order = "self a b c"
+			s.begin().starts("self")
+			s.hedge().starts("a")
+			s.result("a", oci.ErrUnreachable).starts("b")
+			s.result("b", oci.ErrUnreachable).waits()
+			s.result("self", nil).returns(nil)
+		},
+		"a peer is told which nodes were skipped": func(s *scenario) {
+			s.gone, s.req.Without = []string{"e"}, []string{"d", "e"}
+			s.begin().starts("a")
+			s.result("a", ErrDeclined).starts("b").with(Attempt{Without: []string{"a", "d", "e"}})
+		},
+		"a peer is not told to skip itself": func(s *scenario) {
+			s.impaired = []string{"c", "d"}
+			s.begin().starts("a")
+			s.redirect("a", "c").starts("c").with(Attempt{Without: []string{"d"}})
+		},
+		"a local owner is not a fallback": func(s *scenario) {
+			s.order = "self a"
+			s.begin().starts("self")
+		},
+		"an isolated owner is a fallback": func(s *scenario) {
+			s.order = "self a"
+			s.isolated = true
+			s.begin().starts("self").with(Attempt{Cause: errNoFallback})
+		},
+	}.run(t)
+}

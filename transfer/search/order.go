@@ -1,0 +1,112 @@
+package search
+
+import (
+	"errors"
+	"slices"
+
+	"github.com/pullonce/pullonce/internal/cache/oci"
+)
+
+const (
+	// maxAttempts limits the sources that are started without progress. Nodes whose rings differ can redirect a search
+	// in a loop.
+	maxAttempts = 32
+	// maxNodeErrors is how many nodes may fail to reach the upstream, or be denied by it, before this node falls back.
+	maxNodeErrors = 2
+	// maxUnresponsive is how many unresponsive nodes are skipped before this node falls back, because it may itself be
+	// partitioned.
+	maxUnresponsive = 3
+)
+
+// A budget counts the effort spent since the search last made progress.
+type budget struct {
+	progress   int // Request.Progress when counting began
+	attempts   int
+	nodeErrors int
+}
+
+func (b budget) isExhausted() bool { return b.attempts >= maxAttempts || b.nodeErrors >= maxNodeErrors }
+
+// addSource starts the next source, if there is one.
+func (m *machine) addSource() {
+	if m.upstreamFailed {
+		m.addUnresponsiveOwner()
+		return
+	}
+	if id := m.nextOwner(nil); id != "" && !m.budget.isExhausted() {
+		m.start(id, reason{})
+		return
+	}
+	if m.mayFallBack() {
+		m.start(m.self.id, reason{lastResort: true})
+		return
+	}
+	// Without a fallback, every remaining peer is worth trying, even if it appears to be unreachable.
+	tried := slices.Concat(m.sources.ids(isUnusable), m.sources.ids(isRunning), []string{m.self.id})
+	if id := m.owner(tried); id != "" && !m.budget.isExhausted() {
+		m.start(id, reason{})
+	}
+}
+
+// addUnresponsiveOwner tries a previously skipped owner during an upstream outage, because it may have a cached copy.
+func (m *machine) addUnresponsiveOwner() {
+	id := m.owner(m.sources.ids(isSkipped))
+	if m.farm.Status(id) == Unresponsive && errors.Is(m.err, oci.ErrUpstreamFailed) {
+		m.start(id, reason{})
+	}
+}
+
+// nextOwner returns the first responsive node that is neither skipped nor listed in slow, or "" if there is none. It
+// avoids impaired nodes, unless the alternative has no upstream access.
+func (m *machine) nextOwner(slow []string) string {
+	without := slices.Concat(m.sources.ids(isSkipped), slow)
+	avoided := slices.Concat(without, m.farm.Impaired())
+	if m.isSelfImpaired() {
+		avoided = append(avoided, m.self.id)
+	}
+	if id := m.firstResponsive(avoided); m.hasEgress(id) {
+		return id
+	}
+	return m.firstResponsive(without)
+}
+
+// firstResponsive returns the first responsive node in ownership order. It returns "" if there is none, or after
+// skipping maxUnresponsive unresponsive nodes.
+func (m *machine) firstResponsive(without []string) string {
+	for unresponsive := 0; unresponsive < maxUnresponsive; {
+		id := m.owner(without)
+		status := m.farm.Status(id)
+		if id == "" || status == Responsive {
+			return id
+		}
+		if status == Unresponsive {
+			unresponsive++
+		}
+		without = append(without, id)
+	}
+	return ""
+}
+
+// owner calls Request.Owner, but never returns a node that is gone or listed in without.
+func (m *machine) owner(without []string) string {
+	without = slices.Concat(m.farm.Gone(), without)
+	id := m.req.Owner(m.farm.View(), without)
+	if slices.Contains(without, id) {
+		return ""
+	}
+	return id
+}
+
+func (m *machine) mayFallBack() bool {
+	return !isUnusable(m.self) && (m.req.Hosted || m.allowFallback)
+}
+
+func (m *machine) isSelfImpaired() bool {
+	self, _ := m.farm.Lookup(m.self.id)
+	return m.req.Impaired || self.Impaired
+}
+
+func (m *machine) hasEgress(id string) bool {
+	node, _ := m.farm.View().Member(id)
+	return node.Egress
+}

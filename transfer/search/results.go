@@ -1,0 +1,107 @@
+package search
+
+import (
+	"errors"
+
+	"github.com/pullonce/pullonce/internal/cache/oci"
+)
+
+// onResult handles the completion of a call.
+func (m *machine) onResult(id string, err error) {
+	s := m.sources.get(id)
+	s.state = idle
+	if err == nil {
+		m.finish(nil)
+		return
+	}
+	if s.isTrial {
+		m.onTrialError(err)
+		return
+	}
+	if now := m.req.currentProgress(); now > m.budget.progress {
+		m.budget = budget{progress: now} // a long download may outlive many owners
+	}
+	if moved, ok := errors.AsType[*MovedError](err); ok {
+		m.onRedirect(s, m.sources.get(moved.Node))
+		return
+	}
+
+	s.state = failed
+	switch scope := oci.ScopeOf(err); {
+	case s != m.self && isPeerFault(err):
+	// The error reveals nothing about the upstream, so the search just continues with the next source.
+	case scope == oci.ScopeNode || scope == oci.ScopeAddress:
+		m.onNodeError(s, err)
+	default:
+		m.onUpstreamError(s, err)
+	}
+}
+
+func isPeerFault(err error) bool {
+	_, isCorrupt := errors.AsType[*CorruptPeerDataError](err)
+	return isCorrupt || errors.Is(err, ErrInterrupted) || errors.Is(err, ErrDeclined)
+}
+
+// onNodeError handles an error that another node might avoid, such as a connection timeout or status 403.
+func (m *machine) onNodeError(s *source, err error) {
+	if m.inSecondTry {
+		return // keep the first source's error
+	}
+	// A connectivity problem must not hide an upstream response, or a 404 would be reported as an outage.
+	if oci.ScopeOf(err) != oci.ScopeNode || oci.ScopeOf(m.err) == oci.ScopeNode {
+		m.err = err
+	}
+	m.budget.nodeErrors++
+	if oci.IsMismatch(err) && m.budget.nodeErrors >= maxNodeErrors {
+		m.upstreamFailed = true // the upstream itself is probably serving corrupt data
+	}
+	if s == m.self && m.req.Hosted {
+		m.budget.nodeErrors = maxNodeErrors // Local has already queried every possible holder
+	}
+}
+
+// onUpstreamError handles an error that other nodes would also receive, such as status 404 or 503.
+func (m *machine) onUpstreamError(s *source, err error) {
+	m.err = err
+	m.upstreamFailed = true
+	m.addSecondTry(s, err)
+
+	// During an outage, an unresponsive node may have the only copy. Wait for it, unless the search is already late.
+	awaitUnresponsive := errors.Is(err, oci.ErrUpstreamFailed) && m.sources.count(isStalled) == 0
+	if !awaitUnresponsive && !m.hasActiveSource() {
+		m.finish(err)
+	}
+}
+
+// addSecondTry starts the successor if s was the only source so far and Request.SecondTry accepts its error.
+func (m *machine) addSecondTry(s *source, err error) {
+	wasOnlySource := m.sources.count(isRunning) == 0 && m.sources.count(hasFailed) == 1
+	if !wasOnlySource || m.req.SecondTry == nil || !m.req.SecondTry(err, s == m.self) {
+		return
+	}
+	if id := m.nextOwner(nil); m.hasEgress(id) {
+		m.inSecondTry = true
+		m.start(id, reason{})
+	}
+}
+
+// onRedirect starts the target of a redirect. If that yields no active source, the redirect counts as a failure of its
+// sender, except that the local node gets one final attempt.
+func (m *machine) onRedirect(from, to *source) {
+	if hasFailed(to) && !to.revived { // it may have restarted
+		to.state = idle
+		to.revived = true
+	}
+	withinLimit := from == m.self || m.budget.attempts < maxAttempts
+	if withinLimit && to != from && !isUnusable(to) {
+		m.start(to.id, reason{})
+		if m.isActive(to) {
+			return
+		}
+	}
+	if from == m.self && !m.noLocalRedirect {
+		m.noLocalRedirect = true
+		return
+	}
+	from.state = failed
+}

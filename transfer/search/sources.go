@@ -1,0 +1,56 @@
+package search
+
+// A source records what a search knows about one node, which may be the local node.
+type source struct {
+	id      string
+	state   state
+	isTrial bool // the latest call is a local trial
+
+	// These flags are independent of state and survive its changes.
+	stalled bool // it was too slow, so the search no longer relies on it
+	revived bool // a redirect has already given it a second chance after a failure
+	starved bool // it has received no upstream data since the search last made progress
+}
+
+type state int
+
+const (
+	idle     state = iota // not called yet, or may be called again
+	running               // a call is in progress
+	failed                // may be called again only if a redirect revives it
+	excluded              // listed in Request.Without, and never called
+)
+
+func isRunning(s *source) bool  { return s.state == running }
+func hasFailed(s *source) bool  { return s.state == failed }
+func isUnusable(s *source) bool { return s.state == failed || s.state == excluded }
+func isStalled(s *source) bool  { return s.stalled }
+func isStarved(s *source) bool  { return s.starved }
+func isSkipped(s *source) bool  { return isUnusable(s) || s.stalled }
+
+// A sourceList holds one record for each node that a search has encountered.
+type sourceList []*source
+
+// get returns a node's record, creating it if necessary.
+func (l *sourceList) get(id string) *source {
+	for _, s := range *l {
+		if s.id == id {
+			return s
+		}
+	}
+	s := &source{id: id}
+	*l = append(*l, s)
+	return s
+}
+
+func (l *sourceList) ids(matches func(*source) bool) []string {
+	var ids []string
+	for _, s := range *l {
+		if matches(s) {
+			ids = append(ids, s.id)
+		}
+	}
+	return ids
+}
+
+func (l *sourceList) count(matches func(*source) bool) int { return len(l.ids(matches)) }
