@@ -15,6 +15,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/upstream"
 	"github.com/pullonce/pullonce/test/hub"
 	"github.com/pullonce/pullonce/test/registrytest"
+	"github.com/pullonce/pullonce/transfer/search"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -39,9 +40,9 @@ type onlyNode struct{}
 
 func (onlyNode) QueryOwner(
 	ctx context.Context, _ string, _ tracker.Query,
-	own func(context.Context, tracker.Attempt) (tracker.Response, error),
+	own func(context.Context, search.Attempt) (tracker.Response, error),
 ) (tracker.Response, error) {
-	return own(ctx, tracker.Attempt{})
+	return own(ctx, search.Attempt{})
 }
 
 func (onlyNode) QueryServers(context.Context, tracker.Query) []tracker.Response { return nil }

@@ -12,7 +12,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/internal/support/progress"
 	"github.com/pullonce/pullonce/transfer/exchange"
-	"github.com/pullonce/pullonce/transfer/tracker"
+	"github.com/pullonce/pullonce/transfer/search"
 )
 
 // A state is a phase in the life of a swarm on one node. docs/protocol.md has the diagram.
@@ -52,9 +52,9 @@ type blobSwarm struct {
 	readers    chan *upstreamRead // the fetch begins to read the upstream; nil: it has stopped
 	registered chan bool          // the fetch has registered with a node; true: one in another zone
 	// Events of run.
-	delays chan tracker.Delay // for the search: its sources are too slow
-	stored chan struct{}      // closed when the whole blob is in the store, or the store has refused it
-	closed chan struct{}      // closed when the blob's files are closed
+	delays chan search.Delay // for the search: its sources are too slow
+	stored chan struct{}     // closed when the whole blob is in the store, or the store has refused it
+	closed chan struct{}     // closed when the blob's files are closed
 
 	// Only run uses these.
 	state      state
@@ -71,7 +71,7 @@ func newBlobSwarm(node context.Context, r *resources, d oci.Digest) *blobSwarm {
 		life: &lifetime{}, demand: newDemand(r.isHosted, r.upstreams.Reprioritize),
 		rootPath: &rootPath{self: r.cfg.Self.ID},
 		ticks:    make(chan struct{}, 1), readers: make(chan *upstreamRead), registered: make(chan bool),
-		delays: make(chan tracker.Delay), stored: make(chan struct{}), closed: make(chan struct{}),
+		delays: make(chan search.Delay), stored: make(chan struct{}), closed: make(chan struct{}),
 	}
 	meter, release := r.meters.Acquire(d.String())
 	s.life.ctx, s.life.cancel = context.WithCancel(progress.With(node, meter))
@@ -271,7 +271,7 @@ func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 	if len(chain) == 0 {
 		return
 	}
-	delay := tracker.Delay{Node: chain[len(chain)-1]}
+	delay := search.Delay{Node: chain[len(chain)-1]}
 	hasLimit := p.throttled || s.peers.Download.Rate() > 0
 	report := s.life.meter().Report()
 	report.Timeout += timing.Silence // a root that waits for the upstream gets the time to report its error
@@ -291,7 +291,7 @@ func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 			return
 		}
 	}
-	if delay.Stalled == nil && !delay.IsSilence() && s.peers.IsShortOfCPU() {
+	if delay.Stalled == nil && !delay.IsUpstreamUnresponsive() && s.peers.IsShortOfCPU() {
 		return // the fault may be this host's
 	}
 	select {

@@ -8,6 +8,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/recent"
 	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/search"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -48,14 +49,14 @@ func (b *blocklist) about(of oci.Digest) []string {
 	return nodes
 }
 
-// blameSender adds the node that sent a false piece list to the blocklist, and returns a FalseError that names it. node
-// is "" if the list did not come from a peer.
+// blameSender adds the node that sent a false piece list to the blocklist, and returns a CorruptPeerDataError.
+// node is "" if the list did not come from a peer.
 func (r *resources) blameSender(d oci.Digest, node string) error {
 	r.traffic.FalseLists.Add(1)
 	if node != "" {
 		r.tracker.Distrust(d, node)
 	}
-	return &tracker.FalseError{Node: node, Err: &oci.MismatchError{Digest: d, Piece: -1}}
+	return &search.CorruptPeerDataError{Node: node, Err: &oci.MismatchError{Digest: d, Piece: -1}}
 }
 
 // ReceivedWrongPiece implements exchange.Observer. A wrong piece is the sender's fault, except in two cases that show
@@ -67,7 +68,7 @@ func (b *localBlob) ReceivedWrongPiece(list *piece.List, i int, node string) {
 		b.piecesDoNotLeadToDigest(list)
 		return
 	}
-	if b.rootPath.leave(node, fmt.Errorf("%w: it sends pieces that do not match", tracker.ErrDeclined)) {
+	if b.rootPath.leave(node, fmt.Errorf("%w: it sends pieces that do not match", search.ErrDeclined)) {
 		b.blocklist.addParent(b.digest, node)
 	}
 }
@@ -115,5 +116,5 @@ func (b *localBlob) parentCallsListFalse(parent string) {
 		b.blocklist.addParent(b.digest, parent)
 	}
 	b.log.Warn("parent reported a false piece list", slog.String("peer", parent), slog.String("sender", from))
-	b.life.end(&tracker.FalseError{Node: from, Err: &oci.MismatchError{Digest: b.digest, Piece: -1}})
+	b.life.end(&search.CorruptPeerDataError{Node: from, Err: &oci.MismatchError{Digest: b.digest, Piece: -1}})
 }

@@ -18,6 +18,6 @@
 //     and a content, which is a partial or a whole file.
 //   - demand records who needs the blob, rootPath the path to the root, and lifetime why the swarm has ended.
 //
-// Package tracker orders the sources, and package mirror implements the pull itself. A Manager is safe for concurrent
+// Package search orders the sources, and package mirror implements the pull itself. A Manager is safe for concurrent
 // use.
 package transfer

@@ -13,6 +13,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/exchange"
 	"github.com/pullonce/pullonce/transfer/ingest"
 	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/search"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -27,9 +28,9 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 		return s.life.failure()
 	}
 	var localErr error // RunSearch waits for Local
-	search := tracker.Search{
+	request := search.Request{
 		Remote: s.fetchFrom, Progress: s.local.pieceCount, Delays: s.delays,
-		Local: func(ctx context.Context, a tracker.Attempt) error {
+		Local: func(ctx context.Context, a search.Attempt) error {
 			localErr = s.fetchHere(ctx, a)
 			return localErr
 		},
@@ -38,13 +39,13 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 	}
 	staysHere := false
 	for !s.local.isWhole() {
-		search.Without, search.Hosted = s.blocklist.about(s.digest), s.demand.IsHosted()
-		search.Owner = s.thisNode
+		request.Without, request.Hosted = s.blocklist.about(s.digest), s.demand.IsHosted()
+		request.Owner = s.thisNode
 		if !staysHere {
-			search.Owner = s.ownerOf(ctx, s.digest, s.demand.Access())
+			request.Owner = s.ownerOf(ctx, s.digest, s.demand.Access())
 		}
 		localErr = nil
-		err := s.tracker.RunSearch(ctx, search)
+		err := s.tracker.RunSearch(ctx, request)
 		if s.local.isWhole() {
 			break
 		}
@@ -57,7 +58,7 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 	return nil
 }
 
-// thisNode is the tracker.Search.Owner of a search that calls no other node.
+// thisNode is the search.Request.Owner of a search that calls no other node.
 func (r *resources) thisNode(*ring.View, []string) string { return r.cfg.Self.ID }
 
 // ownerOf returns the function that names a blob's owner for a search. Only one node of each zone, the gateway, fetches
@@ -83,12 +84,12 @@ func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) 
 	}
 }
 
-// fetchFrom registers with node m and gets the blob from its swarm. It implements tracker.Search.Remote. Errors that
+// fetchFrom registers with node m and gets the blob from its swarm. It implements search.Request.Remote. Errors that
 // may be specific to m are converted so that the search fails over to another source.
 func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []string) error {
 	// That node cannot fetch the blob, and has itself requested it from this one.
 	if s.blocklist.unable.Has(suspect{s.digest, m.ID}) {
-		return tracker.ErrDeclined
+		return search.ErrDeclined
 	}
 	token, tokenErr := s.pullToken(ctx, s.demand.Access())
 	call := &parentCall{
@@ -101,23 +102,23 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 	}
 	if errors.Is(err, oci.ErrUnauthorized) && token != "" {
 		if renewed, err := s.pullToken(ctx, s.demand.Access()); err == nil && renewed != token {
-			return fmt.Errorf("%w: the token has expired", tracker.ErrInterrupted)
+			return fmt.Errorf("%w: the token has expired", search.ErrInterrupted)
 		}
 	}
 	if isRepositoryError(err) && tokenErr != nil { // the upstream may tell this node something else
-		return fmt.Errorf("%w: %v", tracker.ErrDeclined, err) //nolint:errorlint // it is not the upstream's response
+		return fmt.Errorf("%w: %v", search.ErrDeclined, err) //nolint:errorlint // it is not the upstream's response
 	}
-	if _, blamed := errors.AsType[*tracker.FalseError](err); oci.IsMismatch(err) && !blamed {
+	if _, blamed := errors.AsType[*search.CorruptPeerDataError](err); oci.IsMismatch(err) && !blamed {
 		return fmt.Errorf("%s says: %w: %w", m.Label(), oci.ErrUnavailable, err) // another node may get the right bytes
 	}
 	return err
 }
 
 // fetchHere gets the blob as its owner, or in place of the owner: it continues with what other nodes have, and reads
-// the rest from the upstream. It implements tracker.Search.Local.
-func (s *blobSwarm) fetchHere(ctx context.Context, a tracker.Attempt) error {
-	if a.Crawl != nil { // a trial beside a slow swarm
-		return s.tryUpstream(ctx, *a.Crawl, a.Slow)
+// the rest from the upstream. It implements search.Request.Local.
+func (s *blobSwarm) fetchHere(ctx context.Context, a search.Attempt) error {
+	if a.Trial != nil { // a trial beside a slow swarm
+		return s.tryUpstream(ctx, *a.Trial, a.Slow)
 	}
 	if err := s.store.CheckWritable(); err != nil {
 		return s.local.checkDisk(err)

@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/progress"
 	"github.com/pullonce/pullonce/transfer/exchange"
 	"github.com/pullonce/pullonce/transfer/piece"
-	"github.com/pullonce/pullonce/transfer/tracker"
+	"github.com/pullonce/pullonce/transfer/search"
 )
 
 // A Handle lets one client read a blob while it is being fetched, or after that. It is not safe for concurrent use.
@@ -176,7 +176,7 @@ func (h *Handle) try(ctx context.Context, operation func(context.Context) error)
 // prepareRetry prepares another attempt after err, and reports whether one is possible. Once the client has received a
 // byte, only the same piece list may be used, because a new list proves nothing about the bytes of the old one.
 func (h *Handle) prepareRetry(err error) bool {
-	_, isFalse := errors.AsType[*tracker.FalseError](err)
+	_, isCorrupt := errors.AsType[*search.CorruptPeerDataError](err)
 	switch {
 	case errors.Is(err, blobstore.ErrNotStored) && h.through == nil && h.want.passesThrough():
 		h.through = newPassThrough(h.manager, h.want)
@@ -190,7 +190,7 @@ func (h *Handle) prepareRetry(err error) bool {
 		return h.rejoin()
 	case h.sent:
 		return false
-	case isFalse && h.through != nil:
+	case isCorrupt && h.through != nil:
 		h.through.close()
 		h.through = newPassThrough(h.manager, h.want)
 		return true
@@ -199,7 +199,7 @@ func (h *Handle) prepareRetry(err error) bool {
 		h.swarm.local.content.files.RLock() // until the new list is in place
 		defer h.swarm.local.content.files.RUnlock()
 		return true
-	case isFalse:
+	case isCorrupt:
 		return h.rejoin()
 	}
 	return false

@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/transfer/exchange"
 	"github.com/pullonce/pullonce/transfer/piece"
-	"github.com/pullonce/pullonce/transfer/tracker"
+	"github.com/pullonce/pullonce/transfer/search"
 )
 
 var errDiskHangs = fmt.Errorf("%w: %w", blobstore.ErrNotStored, blobstore.ErrHangs)
@@ -284,7 +284,7 @@ func (b *localBlob) put(data []byte) error {
 	}
 	x := b.current()
 	if x.List.Count() != 1 || x.List.Size() != int64(len(data)) {
-		return fmt.Errorf("%w: it sends a blob of %d pieces in one message", tracker.ErrDeclined, x.List.Count())
+		return fmt.Errorf("%w: it sends a blob of %d pieces in one message", search.ErrDeclined, x.List.Count())
 	}
 	return x.StorePiece(0, data)
 }
@@ -313,7 +313,7 @@ func (b *localBlob) close() {
 		x.Close()
 	}
 	cause := b.life.failure()
-	if falseList, ok := errors.AsType[*tracker.FalseError](cause); ok {
+	if falseList, ok := errors.AsType[*search.CorruptPeerDataError](cause); ok {
 		b.log.Error("piece list does not match the digest, dropping its pieces", slog.String("peer", falseList.Node))
 	}
 	if _, data := b.content.get(); data.partial != nil && !b.isWhole() {

@@ -15,7 +15,7 @@ import (
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/codec"
 	"github.com/pullonce/pullonce/transfer/exchange"
-	"github.com/pullonce/pullonce/transfer/tracker"
+	"github.com/pullonce/pullonce/transfer/search"
 )
 
 // A parentCall is this node's registration with its parent: the root of the swarm, or a node that is registered in
@@ -37,7 +37,7 @@ type parentCall struct {
 
 // register joins the parent's swarm, and blocks until the blob is whole or the parent cannot help. without
 // are the nodes that the search has skipped, and token lets the parent read a private repository. The errors are those
-// of tracker.Search.Remote.
+// of search.Request.Remote.
 //
 // When the blob is whole, the registration stays open until the swarm ends, so that the parent can send others to this
 // node.
@@ -50,7 +50,7 @@ func (c *parentCall) register(ctx context.Context, without []string, token strin
 	stopCancelling()
 	if err != nil {
 		leave(nil)
-		return fmt.Errorf("%w: %w", tracker.ErrInterrupted, err)
+		return fmt.Errorf("%w: %w", search.ErrInterrupted, err)
 	}
 
 	c.rootPath.add(c.link)
@@ -138,7 +138,7 @@ func (c *parentCall) receive(ctx context.Context) error {
 			return context.Cause(ctx)
 		}
 		if err != nil {
-			return fmt.Errorf("%w: %w", tracker.ErrInterrupted, err)
+			return fmt.Errorf("%w: %w", search.ErrInterrupted, err)
 		}
 		c.peers.MarkAlive(c.parent.ID)
 		if err := c.handle(ctx, reply); err != nil {
@@ -151,7 +151,7 @@ func (c *parentCall) receive(ctx context.Context) error {
 func (c *parentCall) handle(ctx context.Context, r *transferpb.RegisterReply) error {
 	switch {
 	case r.GetDeclined():
-		return tracker.ErrDeclined
+		return search.ErrDeclined
 	case r.GetError() != nil:
 		err := peers.DecodeError(r.GetError(), c.parent.Label(), c.local.digest)
 		if oci.IsMismatch(err) {
@@ -180,13 +180,13 @@ func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 		return nil
 	}
 	if c.x != c.local.current() {
-		return fmt.Errorf("%w: the blob has another piece list now", tracker.ErrDeclined)
+		return fmt.Errorf("%w: the blob has another piece list now", search.ErrDeclined)
 	}
 	if err := c.x.AddMidstates(int(r.GetMidstatesFrom()), r.GetMidstates()); err != nil {
 		if c.local.yieldsToParent(c.x.List) {
 			c.local.piecesDoNotLeadToDigest(c.x.List)
 		}
-		return fmt.Errorf("%w: %w", tracker.ErrDeclined, err)
+		return fmt.Errorf("%w: %w", search.ErrDeclined, err)
 	}
 	if from := int(r.GetMidstatesFrom()); from > 0 {
 		c.local.noteMidstates(c.x.List, from-1+len(r.GetMidstates())/c.local.digest.New().Size())
@@ -209,7 +209,7 @@ func (c *parentCall) noteHeartbeat(r *transferpb.RegisterReply) error {
 		slowDownload: r.SlowDownload != nil, downloadRate: r.GetSlowDownload(),
 	})
 	if breaksCycle && !c.local.isRoot() {
-		return &tracker.MovedError{Node: c.cfg.Self.ID}
+		return &search.MovedError{Node: c.cfg.Self.ID}
 	}
 	return nil
 }
@@ -222,12 +222,12 @@ func (c *parentCall) useList(h *transferpb.ListHeader) error {
 		err = fmt.Errorf("the list is for %s", list.Digest())
 	}
 	if err != nil {
-		return fmt.Errorf("%w: %w", tracker.ErrDeclined, err)
+		return fmt.Errorf("%w: %w", search.ErrDeclined, err)
 	}
 	current, _ := c.local.content.get()
 	isNewest := c.rootPath.parent() == c.parent.ID && !c.local.isRoot()
 	if current != nil && current.ID() != list.ID() && !isNewest {
-		return fmt.Errorf("%w: %w", tracker.ErrDeclined, exchange.ErrIncompatibleList)
+		return fmt.Errorf("%w: %w", search.ErrDeclined, exchange.ErrIncompatibleList)
 	}
 	if err := c.local.useList(list, c.parent.ID); err != nil {
 		return err
@@ -251,9 +251,9 @@ func (c *parentCall) moved(r *transferpb.RegisterReply) error {
 		c.rootPath.addTried(c.parent.ID)
 	}
 	if slices.Contains(c.blocklist.about(c.local.digest), r.GetRedirect()) {
-		return fmt.Errorf("%w: it redirects to a node that has sent wrong bytes", tracker.ErrDeclined)
+		return fmt.Errorf("%w: it redirects to a node that has sent wrong bytes", search.ErrDeclined)
 	}
-	return &tracker.MovedError{Node: r.GetRedirect()}
+	return &search.MovedError{Node: r.GetRedirect()}
 }
 
 // receiveInline verifies and stores a small blob that the parent has sent in one message, after waiting for the

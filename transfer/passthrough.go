@@ -16,7 +16,7 @@ import (
 	"github.com/pullonce/pullonce/ring"
 	"github.com/pullonce/pullonce/transfer/ingest"
 	"github.com/pullonce/pullonce/transfer/piece"
-	"github.com/pullonce/pullonce/transfer/tracker"
+	"github.com/pullonce/pullonce/transfer/search"
 )
 
 // blockSize is how many bytes a node requests at a time outside of a swarm.
@@ -191,7 +191,7 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 	e, d, hosted := p.manager, p.want.Digest, p.manager.isHosted(p.want.Repository)
 	owner, avoided := e.ownerOf(ctx, d, p.want.access()), e.blocklist.about(d)
 	var first firstChunk
-	err := e.tracker.RunSearch(ctx, tracker.Search{
+	err := e.tracker.RunSearch(ctx, search.Request{
 		Owner: func(view *ring.View, without []string) string {
 			if p.sender != "" && !slices.Contains(without, p.sender) {
 				return p.sender
@@ -201,9 +201,9 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 		Remote: func(ctx context.Context, m member.Member, _ []string) error {
 			return first.keep(e.requestRange(ctx, m, p.want, transferpb.RangeRequest_MODE_IN_ORDER, off, n))
 		},
-		Local: func(ctx context.Context, a tracker.Attempt) error {
+		Local: func(ctx context.Context, a search.Attempt) error {
 			if holder := e.tracker.FindHolder(ctx, d, avoided, hosted); holder != "" && !a.Final {
-				return &tracker.MovedError{Node: holder}
+				return &search.MovedError{Node: holder}
 			}
 			if hosted {
 				return ingest.ErrNoHolder

@@ -18,7 +18,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/piece"
-	"github.com/pullonce/pullonce/transfer/tracker"
+	"github.com/pullonce/pullonce/transfer/search"
 )
 
 // firstChunk keeps the result of the first source of a search that succeeds.
@@ -31,7 +31,7 @@ func (f *firstChunk) keep(c chunk, err error) error {
 	return err
 }
 
-// requestRange requests n bytes at off from another node. Its errors are those of tracker.Search.Remote.
+// requestRange requests n bytes at off from another node. Its errors are those of search.Request.Remote.
 func (r *resources) requestRange(
 	ctx context.Context, m member.Member, w Want, mode transferpb.RangeRequest_Mode, off, n int64,
 ) (chunk, error) {
@@ -50,7 +50,7 @@ func (r *resources) requestRange(
 		Size: w.Size, Offset: off, Length: n, Token: token, Node: r.cfg.Self.ID, Mode: mode,
 	}, reply)
 	if err != nil {
-		return chunk{}, fmt.Errorf("%w: %w", tracker.ErrInterrupted, err)
+		return chunk{}, fmt.Errorf("%w: %w", search.ErrInterrupted, err)
 	}
 	defer reply.Free()
 	r.peers.MarkAlive(m.ID)
@@ -60,9 +60,9 @@ func (r *resources) requestRange(
 	case head.GetError() != nil:
 		return chunk{}, peers.DecodeError(head.GetError(), m.Label(), w.Digest)
 	case head.GetStatus() != transferpb.PieceReply_STATUS_OK:
-		return chunk{}, tracker.ErrDeclined
+		return chunk{}, search.ErrDeclined
 	case got > n:
-		return chunk{}, fmt.Errorf("%w: %s sent %d of %d bytes", tracker.ErrDeclined, m.Label(), got, n)
+		return chunk{}, fmt.Errorf("%w: %s sent %d of %d bytes", search.ErrDeclined, m.Label(), got, n)
 	}
 	r.traffic.Origins.Add(w.Digest, m.ID, got)
 	r.traffic.AddReceived(got, m.Zone)

@@ -21,7 +21,7 @@ import (
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/codec"
 	"github.com/pullonce/pullonce/transfer/exchange"
-	"github.com/pullonce/pullonce/transfer/tracker"
+	"github.com/pullonce/pullonce/transfer/search"
 )
 
 // maxOtherHolders is how many holders a node gets in addition to its neighbours.
@@ -138,7 +138,7 @@ func (s *blobSwarm) stopWaitingFor(q *transferpb.RegisterRequest) {
 	}
 	isAncestor := s.rootPath.isDelegate(chain[0]) // in the tree of a root that is lost
 	if isAncestor || cannotFetch(q) {
-		s.rootPath.leave(chain[0], tracker.ErrDeclined)
+		s.rootPath.leave(chain[0], search.ErrDeclined)
 	}
 }
 
@@ -238,7 +238,7 @@ func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest)
 		return err
 	}
 	if err := r.await(ctx, r.swarm.local.released); err != nil {
-		if _, isFalse := errors.AsType[*tracker.FalseError](err); isFalse {
+		if _, isCorrupt := errors.AsType[*search.CorruptPeerDataError](err); isCorrupt {
 			err = errEnded // the node has not seen that list, and only needs to register again
 		}
 		return sendError(r.stream, err)
@@ -266,7 +266,7 @@ func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 		case <-r.swarm.life.ctx.Done():
 			return r.swarm.life.await(ctx, step)
 		case <-r.handover.done:
-			return &tracker.MovedError{Node: r.handover.to}
+			return &search.MovedError{Node: r.handover.to}
 		case <-r.nextHeartbeat:
 			if err := r.sendHeartbeat(); err != nil {
 				return err
@@ -299,7 +299,7 @@ func (r *registration) sendHeartbeat() error {
 // cannot store the blob, or with err itself. When this node is only leaving the swarm, the call ends with Unavailable,
 // and the node registers again.
 func sendError(stream transferpb.Transfer_RegisterServer, err error) error {
-	if moved, ok := errors.AsType[*tracker.MovedError](err); ok {
+	if moved, ok := errors.AsType[*search.MovedError](err); ok {
 		return stream.Send(&transferpb.RegisterReply{Redirect: moved.Node})
 	}
 	if errors.Is(err, blobstore.ErrNotStored) {
@@ -389,7 +389,7 @@ func (r *registration) talk(ctx context.Context) error {
 		case <-r.ended:
 			return nil
 		case <-r.handover.done:
-			return sendError(r.stream, &tracker.MovedError{Node: r.handover.to})
+			return sendError(r.stream, &search.MovedError{Node: r.handover.to})
 		case <-r.x.Done():
 			return sendError(r.stream, cmp.Or[error](r.swarm.life.failure(), errEnded))
 		case <-r.child.Replies.Closed():

@@ -17,6 +17,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/transfer/search"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -74,7 +75,7 @@ func (b *localBlob) continueWith(found []tracker.Holding) error {
 
 // leftBehind returns the nodes that this one replaces: the ring's owner if the search has skipped it, and the root of a
 // swarm that this node is still registered in.
-func (s *blobSwarm) leftBehind(a tracker.Attempt) []string {
+func (s *blobSwarm) leftBehind(a search.Attempt) []string {
 	if !s.hasEgress() && !s.demand.IsHosted() { // it depends on those nodes, and replaces none
 		return nil
 	}
@@ -137,7 +138,7 @@ func (mgr *Manager) TakeOver(ctx context.Context, q *transferpb.TakeOverRequest)
 	if s := mgr.find(d); s != nil {
 		reader := s.reader.Load()
 		if reader != nil {
-			reader.stop(&tracker.MovedError{Node: q.GetNode()})
+			reader.stop(&search.MovedError{Node: q.GetNode()})
 		}
 		if reader != nil || q.GetOutrun() {
 			s.rootPath.handOver(q.GetNode())

@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 	"github.com/pullonce/pullonce/transfer/ingest"
+	"github.com/pullonce/pullonce/transfer/search"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -33,15 +34,15 @@ const (
 
 var errTrialLost = errors.New("the upstream is not clearly faster than the swarm")
 
-// tryUpstream runs a trial, or returns tracker.ErrNoTrial. If the upstream is clearly faster than the swarm, this node
+// tryUpstream runs a trial, or returns search.ErrNoTrial. If the upstream is clearly faster than the swarm, this node
 // takes over and the slow nodes stop. Otherwise the read ends with errTrialLost.
-func (s *blobSwarm) tryUpstream(ctx context.Context, delay tracker.Delay, slow []string) error {
+func (s *blobSwarm) tryUpstream(ctx context.Context, delay search.Delay, slow []string) error {
 	if s.trials.isPaused(delay) || !s.confirmDelay(ctx, delay) {
-		return tracker.ErrNoTrial
+		return search.ErrNoTrial
 	}
 	end, ok := s.trials.begin(ctx, delay)
 	if !ok {
-		return tracker.ErrNoTrial
+		return search.ErrNoTrial
 	}
 	x := s.local.current()
 	claim, err := s.tracker.Claim(ctx, tracker.ClaimRequest{Digest: s.digest, HasPieces: x != nil, Final: true})
@@ -88,12 +89,12 @@ func (s *blobSwarm) tryUpstream(ctx context.Context, delay tracker.Delay, slow [
 
 // confirmDelay watches the swarm for a while, and reports whether it is still as slow as delay says. A host whose disk
 // or CPU is busy confirms no rate, and waits longer before it confirms a silence.
-func (s *blobSwarm) confirmDelay(ctx context.Context, delay tracker.Delay) bool {
+func (s *blobSwarm) confirmDelay(ctx context.Context, delay search.Delay) bool {
 	writeTime, err := s.store.TimeWrite(blockSize) // when all disks stall, this waits for as long as the root does
 	if err != nil {
 		return false
 	}
-	if delay.IsSilence() {
+	if delay.IsUpstreamUnresponsive() {
 		start, patience := time.Now(), min(timing.MinPatience+4*writeTime+s.peers.CPUDelay(), timing.MaxPatience)
 		return s.awaitDelay(ctx, delay, patience) && !s.life.meter().Report().Moved.After(start)
 	}
@@ -114,7 +115,7 @@ func (s *blobSwarm) confirmDelay(ctx context.Context, delay tracker.Delay) bool 
 }
 
 // awaitDelay waits for a duration, and reports whether the delay has lasted for all of it.
-func (s *blobSwarm) awaitDelay(ctx context.Context, delay tracker.Delay, duration time.Duration) bool {
+func (s *blobSwarm) awaitDelay(ctx context.Context, delay search.Delay, duration time.Duration) bool {
 	const step = 50 * time.Millisecond // many timers, because few of them are late on a busy host
 	for end := time.Now().Add(duration); time.Now().Before(end); {
 		due := time.Now().Add(step)
@@ -127,20 +128,20 @@ func (s *blobSwarm) awaitDelay(ctx context.Context, delay tracker.Delay, duratio
 }
 
 // isDelayed reports whether this node still waits for the live root that delay names, and for the same reason.
-func (s *blobSwarm) isDelayed(delay tracker.Delay) bool {
+func (s *blobSwarm) isDelayed(delay search.Delay) bool {
 	chain, p := s.rootPath.chain()
 	if len(chain) == 0 || chain[len(chain)-1] != delay.Node || s.peers.StatusOf(delay.Node) != peers.Responsive {
 		return false
 	}
 	if delay.InDownload {
-		return p.slowDownload && (p.downloadRate == 0) == delay.IsSilence()
+		return p.slowDownload && (p.downloadRate == 0) == delay.IsUpstreamUnresponsive()
 	}
 	return s.local.current().LagsBehindRoot()
 }
 
 // deliveredBytes returns a total of the blob's whole pieces that grows as fast as the slow part of the swarm works. For
 // a slow download these are the pieces that the root has read, and otherwise those that peers have sent to this node.
-func (s *blobSwarm) deliveredBytes(delay tracker.Delay) int64 {
+func (s *blobSwarm) deliveredBytes(delay search.Delay) int64 {
 	if delay.InDownload {
 		return s.local.rootBytes.Load()
 	}
@@ -151,11 +152,11 @@ func (s *blobSwarm) deliveredBytes(delay tracker.Delay) int64 {
 //
 // Only verified and stored pieces win, against those that the swarm delivers in the same time. The bytes on the socket
 // can only end a hopeless trial early, because one piece takes long on a slow link.
-func (s *blobSwarm) judgeTrial(ctx context.Context, delay tracker.Delay, reader *ingest.Reader) (won bool) {
+func (s *blobSwarm) judgeTrial(ctx context.Context, delay search.Delay, reader *ingest.Reader) (won bool) {
 	before := s.deliveredBytes(delay)
 	for {
 		isOver := sleep.For(ctx, timing.Tick) != nil
-		if delay.IsSilence() && !isOver && !s.isDelayed(delay) {
+		if delay.IsUpstreamUnresponsive() && !isOver && !s.isDelayed(delay) {
 			return false // the upstream was silent for everybody
 		}
 		arrived, took := reader.Arrived()
@@ -182,14 +183,14 @@ type trialGate struct {
 	lastLost atomic.Pointer[time.Time]
 }
 
-func (g *trialGate) isPaused(delay tracker.Delay) bool {
+func (g *trialGate) isPaused(delay search.Delay) bool {
 	lost := g.lastLost.Load()
-	return !delay.IsSilence() && lost != nil && time.Since(*lost) < timing.TrialPause
+	return !delay.IsUpstreamUnresponsive() && lost != nil && time.Since(*lost) < timing.TrialPause
 }
 
 // begin waits for the trials before this one, and reports whether it may start. If so, the caller must call end.
-func (g *trialGate) begin(ctx context.Context, delay tracker.Delay) (end func(won bool), ok bool) {
-	if delay.IsSilence() {
+func (g *trialGate) begin(ctx context.Context, delay search.Delay) (end func(won bool), ok bool) {
+	if delay.IsUpstreamUnresponsive() {
 		return func(bool) {}, true
 	}
 	if g.turn.Acquire(ctx, 1) != nil {

@@ -7,7 +7,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/test/baddisk"
-	"github.com/pullonce/pullonce/transfer/tracker"
+	"github.com/pullonce/pullonce/transfer/search"
 )
 
 // A farm in virtual time cannot show this, because its timers are never late (P1).
@@ -32,7 +32,7 @@ func TestABusyHostStartsNoTrialBecauseOfARate(t *testing.T) {
 				mgr.peers.NotePause(c.pause)
 				disk.Limit(c.diskRate)
 
-				delay := tracker.Delay{Node: "n1", Rate: float64(c.rootRate), InDownload: true}
+				delay := search.Delay{Node: "n1", Rate: float64(c.rootRate), InDownload: true}
 				if got := s.confirmDelay(t.Context(), delay); got != c.want {
 					t.Errorf("confirmDelay = %v; want %v", got, c.want)
 				}

@@ -10,6 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/farm/member"
 	"github.com/pullonce/pullonce/internal/cache/farm/timing"
 	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/transfer/search"
 )
 
 // A ClaimRequest holds the arguments of Tracker.Claim.
@@ -50,7 +51,7 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 	}
 	skipped := slices.Concat(q.Without, q.Avoid)
 	if holder := t.Holder(q.Digest, t.cfg.Self.Zone, skipped); holder != "" {
-		return nil, &MovedError{holder}
+		return nil, &search.MovedError{Node: holder}
 	}
 	reading, began := t.claims.begin(q.Digest, q.HasPieces)
 	if !reading || q.Everybody {
@@ -65,7 +66,7 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 	// rival.
 	if rival := t.claims.start(q.Digest, began, q.Avoid, false); rival != "" {
 		c.Release(false)
-		return nil, &MovedError{rival}
+		return nil, &search.MovedError{Node: rival}
 	}
 	return c, nil
 }
@@ -94,7 +95,7 @@ func (t *Tracker) queryRivals(ctx context.Context, q ClaimRequest) ([]Holding, e
 		i = slices.IndexFunc(found, func(h Holding) bool { return h.claim != nil && h.claim.goesBefore(mine) })
 	}
 	if i >= 0 {
-		return nil, &MovedError{found[i].Node.ID}
+		return nil, &search.MovedError{Node: found[i].Node.ID}
 	}
 	return slices.DeleteFunc(found, func(h Holding) bool { return h.List == nil }), nil
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/transfer/search"
 )
 
 // maxDocument is the largest response of a peer in bytes: a list of tags from a registry that does not page.
@@ -28,7 +29,7 @@ const maxDocument = 17 << 20
 // QueryOwner calls local instead in three cases: this node is that server; only a client of this node can read the
 // repository; or no server has delivered. In the last case it returns an error if this node may not read the upstream.
 func (t *Tracker) QueryOwner(
-	ctx context.Context, key string, q Query, local func(context.Context, Attempt) (Response, error),
+	ctx context.Context, key string, q Query, local func(context.Context, search.Attempt) (Response, error),
 ) (Response, error) {
 	var first atomic.Pointer[Response]
 	keep := func(response Response, err error) error {
@@ -37,16 +38,16 @@ func (t *Tracker) QueryOwner(
 		}
 		return err
 	}
-	err := t.RunSearch(ctx, Search{
+	err := t.RunSearch(ctx, search.Request{
 		Owner: func(view *ring.View, without []string) string { return t.serverFor(view, key, q, without) },
 		Remote: func(ctx context.Context, m member.Member, _ []string) error {
 			return keep(t.queryServer(ctx, m, q))
 		},
-		Local:    func(ctx context.Context, a Attempt) error { return keep(local(ctx, a)) },
-		Patience: q.Patience,
+		Local:      func(ctx context.Context, a search.Attempt) error { return keep(local(ctx, a)) },
+		HedgeDelay: q.Patience,
 		// If the upstream is slow for everybody, all nodes end up asking it. That is harmless only for a tag: a
 		// manifest counts against rate limits, and a blob may have to be downloaded as a proof.
-		IsQuick: q.Kind == ResolveTag,
+		RepeatHedge: q.Kind == ResolveTag,
 		SecondTry: func(err error, _ bool) bool {
 			_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
 			return isLimited || errors.Is(err, oci.ErrServerStatus)
@@ -72,11 +73,11 @@ func (t *Tracker) IsOwnedByServer(d oci.Digest) bool {
 	return t.IsServer(t.parts.Members.View().OwnerWithout(d, t.Lost()...))
 }
 
-// queryServer sends q to one server. Its errors are those of Search.Remote.
+// queryServer sends q to one server. Its errors are those of search.Request.Remote.
 func (t *Tracker) queryServer(ctx context.Context, m member.Member, q Query) (_ Response, err error) {
 	if q.Token == "" && !q.Anonymous {
 		if q.Token, err = t.pullToken(ctx, q.Repository); err != nil {
-			return Response{}, &MovedError{t.cfg.Self.ID} // a client's login stays on its node
+			return Response{}, &search.MovedError{Node: t.cfg.Self.ID} // a client's login stays on its node
 		}
 	}
 	client, err := t.client(m)
@@ -85,7 +86,7 @@ func (t *Tracker) queryServer(ctx context.Context, m member.Member, q Query) (_ 
 	}
 	reply, err := client.Document(ctx, encodeQuery(q), grpc.MaxCallRecvMsgSize(maxDocument))
 	if err != nil {
-		return Response{}, fmt.Errorf("%w: server %s: %w", ErrInterrupted, m.Label(), err)
+		return Response{}, fmt.Errorf("%w: server %s: %w", search.ErrInterrupted, m.Label(), err)
 	}
 	t.parts.Peers.MarkAlive(m.ID)
 	_ = t.parts.Peers.Download.Spend(int64(len(reply.GetBody()))) // a client waits: pieces make up for it
@@ -100,7 +101,8 @@ func (t *Tracker) checkedResponse(m member.Member, q Query, reply *trackerpb.Doc
 	}
 	a.Digest = q.Reference.Digest
 	if !t.isManifest(m.ID, a.Digest, a.Body) {
-		return Response{}, &FalseError{m.ID, &oci.MismatchError{Digest: a.Digest, Piece: -1}}
+		mismatch := &oci.MismatchError{Digest: a.Digest, Piece: -1}
+		return Response{}, &search.CorruptPeerDataError{Node: m.ID, Err: mismatch}
 	}
 	return a, nil
 }

@@ -152,7 +152,7 @@ func (h *holders) drop(d oci.Digest, id string) {
 		return
 	}
 	delete(i.whole, d)
-	h.byDigest[d] = remove(h.byDigest[d], id)
+	h.byDigest[d] = slices.DeleteFunc(h.byDigest[d], func(other string) bool { return other == id })
 	if len(h.byDigest[d]) == 0 {
 		delete(h.byDigest, d)
 	}

@@ -57,11 +57,6 @@ func (t *Tracker) impaired() []string { return slices.Clip(t.absent().impaired) 
 // gone returns the members of the ring that do not run any more. Callers share the result.
 func (t *Tracker) gone() []string { return slices.Clip(t.absent().gone) }
 
-func (t *Tracker) isImpaired(id string) bool {
-	m, _ := t.parts.Members.Lookup(id)
-	return m.Impaired
-}
-
 func (t *Tracker) isOtherAndGone(id string) bool { return id != t.cfg.Self.ID && t.isGone(id) }
 
 func (t *Tracker) isGone(id string) bool {

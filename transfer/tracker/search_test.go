@@ -21,6 +21,7 @@ import (
 	"github.com/pullonce/pullonce/ring"
 	"github.com/pullonce/pullonce/test/certs"
 	"github.com/pullonce/pullonce/test/simnet"
+	"github.com/pullonce/pullonce/transfer/search"
 )
 
 // A source is how a node behaves in a search. The zero source delivers at once.
@@ -107,9 +108,9 @@ func TestASearchAddsSourcesInOneOrder(t *testing.T) {
 			nodes: sources{"a": {silent: true, takes: 5 * time.Second}, "b": {takes: time.Hour}}, asked: "a b",
 		},
 		"the owner is impaired":        {nodes: sources{"a": {impaired: true}}, asked: "b"},
-		"the owner declines":           {nodes: sources{"a": {err: ErrDeclined}}, asked: "a b"},
-		"the owner redirects":          {nodes: sources{"a": {err: &MovedError{"c"}}}, asked: "a c"},
-		"calls to the owner break off": {nodes: sources{"a": {err: ErrInterrupted}}, asked: "a a a b"},
+		"the owner declines":           {nodes: sources{"a": {err: search.ErrDeclined}}, asked: "a b"},
+		"the owner redirects":          {nodes: sources{"a": {err: &search.MovedError{Node: "c"}}}, asked: "a c"},
+		"calls to the owner break off": {nodes: sources{"a": {err: search.ErrInterrupted}}, asked: "a a a b"},
 		"the upstream has no such name": {
 			nodes: sources{"a": {err: oci.ErrNotFound}}, asked: "a", err: oci.ErrNotFound,
 		},
@@ -150,12 +151,12 @@ func TestASearchAddsSourcesInOneOrder(t *testing.T) {
 				}
 				ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 				defer cancel()
-				err := tracker.RunSearch(ctx, Search{
+				err := tracker.RunSearch(ctx, search.Request{
 					Owner:  members.owner,
 					Remote: func(ctx context.Context, m member.Member, _ []string) error { return ask(ctx, m.ID) },
-					Local:  func(ctx context.Context, _ Attempt) error { return ask(ctx, "self") },
+					Local:  func(ctx context.Context, _ search.Attempt) error { return ask(ctx, "self") },
 
-					Patience: row.hedgeDelay,
+					HedgeDelay: row.hedgeDelay,
 				})
 				if got := strings.Join(asked, " "); got != row.asked || !errors.Is(err, row.err) {
 					t.Errorf("RunSearch asked %q and returned %v; want %q and %v", got, err, row.asked, row.err)

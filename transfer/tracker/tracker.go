@@ -17,6 +17,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/recent"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 	"github.com/pullonce/pullonce/ring"
+	"github.com/pullonce/pullonce/transfer/search"
 )
 
 // Config holds the settings of a Tracker.
@@ -91,7 +92,7 @@ type Tracker struct {
 	claims    *claims
 	liars     *recent.Set[liar]
 	absences  atomic.Pointer[absences]
-	fallbacks atomic.Int64
+	searcher  *search.Searcher
 	swarms    Swarms // set by Register; nil before
 }
 
@@ -111,6 +112,9 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
 	}
 	t.holders = newHolders(cfg.Self, t.isGone)
 	t.announcer = newAnnouncer(t)
+	t.searcher = &search.Searcher{
+		Self: cfg.Self.ID, AllowFallback: cfg.UpstreamFallback, Farm: searchFarm{t}, Prober: parts.Peers, Log: log,
+	}
 	return t, nil
 }
 
@@ -211,7 +215,7 @@ func (t *Tracker) Heard(id string, ringHash uint64) {
 func (t *Tracker) AllowsFallback() bool { return t.cfg.UpstreamFallback }
 
 // Fallbacks returns how often this node has read the upstream because no owner was reachable.
-func (t *Tracker) Fallbacks() int64 { return t.fallbacks.Load() }
+func (t *Tracker) Fallbacks() int64 { return t.searcher.Fallbacks() }
 
 // pullToken returns the token that accompanies a query about a repository, or "" when none is needed. An error means
 // that only this node can read the repository from the upstream.

@@ -9,6 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/auth"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/transfer"
+	"github.com/pullonce/pullonce/transfer/search"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -66,13 +67,13 @@ func (m *Mirror) fetchHostedManifest(ctx context.Context, k cacheKey) (tracker.R
 			return tracker.Response{}, err
 		}
 		searched := false
-		here := func(ctx context.Context, _ tracker.Attempt) (tracker.Response, error) {
+		here := func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			searched = true
 			return m.findHostedManifest(ctx, k)
 		}
 		reply, err := m.owners.QueryOwner(ctx, k.ref.Digest.String(), k.query(), here)
 		if isOutage(err) && !searched { // QueryOwner falls back only as far as this node may read upstreams
-			reply, err = here(ctx, tracker.Attempt{})
+			reply, err = here(ctx, search.Attempt{})
 		}
 		if err == nil {
 			m.names.storeManifest(k.repo, reply.Digest, reply.MediaType, reply.Body)

@@ -14,6 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/support/recent"
+	"github.com/pullonce/pullonce/transfer/search"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -224,7 +225,7 @@ func (n *resolver) queryOwner(ctx context.Context, k cacheKey, r rights) (_ entr
 	}
 	var own entry
 	mayAsk = n.mayFallBack
-	here := func(ctx context.Context, a tracker.Attempt) (_ tracker.Response, err error) {
+	here := func(ctx context.Context, a search.Attempt) (_ tracker.Response, err error) {
 		if !n.cfg.Server && !n.hasEgress {
 			return tracker.Response{}, errNoEgress
 		}

@@ -16,6 +16,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/progress"
 	"github.com/pullonce/pullonce/internal/support/recent"
 	"github.com/pullonce/pullonce/transfer"
+	"github.com/pullonce/pullonce/transfer/search"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -30,7 +31,7 @@ const (
 type Owners interface {
 	QueryOwner(
 		ctx context.Context, key string, q tracker.Query,
-		here func(context.Context, tracker.Attempt) (tracker.Response, error),
+		here func(context.Context, search.Attempt) (tracker.Response, error),
 	) (tracker.Response, error)
 	QueryServers(ctx context.Context, q tracker.Query) []tracker.Response
 	FetchManifest(ctx context.Context, d oci.Digest, everywhere bool) (manifest []byte, ok bool)

@@ -11,6 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/cache/auth"
 	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/cache/upstream"
+	"github.com/pullonce/pullonce/transfer/search"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -140,7 +141,7 @@ func (a *accessControl) sendProbe(
 	q := k.query()
 	q.Token, q.CheckToken, q.Patience = string(token), true, client.Patience()
 	return a.names.owners.QueryOwner(ctx, k.ownerKey(), q,
-		func(ctx context.Context, _ tracker.Attempt) (tracker.Response, error) {
+		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			return probeCredential(ctx, client, k)
 		})
 }

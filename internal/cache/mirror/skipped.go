@@ -11,6 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/lru"
 	"github.com/pullonce/pullonce/internal/support/recent"
 	"github.com/pullonce/pullonce/internal/support/sleep"
+	"github.com/pullonce/pullonce/transfer/search"
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
@@ -143,7 +144,7 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 	q := k.query()
 	q.Anonymous, q.Background = true, true
 	reply, err := s.names.owners.QueryOwner(ctx, k.ownerKey(), q,
-		func(ctx context.Context, _ tracker.Attempt) (tracker.Response, error) {
+		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			if !s.names.cfg.Server { // no other node would learn the result
 				return tracker.Response{}, oci.FarmError("no server responds")
 			}
