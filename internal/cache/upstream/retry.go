@@ -29,8 +29,8 @@ type transient struct {
 func (t *transient) Unwrap() error { return t.error }
 
 // A budget is the retry policy. A request has one budget for its retries, token renewals, expired redirects and
-// resumes, so they add up and never multiply. A GET that replaces a failed HEAD shares its budget. Callers of this
-// package do not retry.
+// resumes, so they add up and never multiply. A GET that replaces a failed HEAD shares its budget. Callers may
+// repeat a failed request with a new budget; docs/protocol.md lists all retry mechanisms.
 //
 // A new request has Config.Retries, and only for transient errors, because its caller may have a cached result or
 // another source. An open Stream has more to lose, so it has Config.Resumes, and waits out a
