@@ -128,7 +128,7 @@ func (h *Handle) Close() error {
 }
 
 // maxRetries limits how often a Handle restarts a fetch.
-const maxRetries = 2
+const maxRetries = 3
 
 // do runs an operation, and retries it after errors that a different source or a pass-through can fix.
 func (h *Handle) do(ctx context.Context, operation func(context.Context) error) error {
@@ -139,7 +139,7 @@ func (h *Handle) do(ctx context.Context, operation func(context.Context) error) 
 		if err == nil || ctx.Err() != nil {
 			return err
 		}
-		if retries > maxRetries || !h.prepareRetry(err) {
+		if retries >= maxRetries || !h.prepareRetry(err) {
 			return explain(h.want.Digest, err)
 		}
 	}
