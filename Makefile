@@ -144,7 +144,7 @@ fmt: ## format the code and replace old forms
 
 RACE_PATTERNS := ./transfer $(addprefix ./transfer/,exchange ingest search tracker) ./registryapi ./node ./test/simnet \
 	./internal/catalog ./internal/hosted/... ./internal/rollout ./internal/support/iolock ./internal/support/outbox \
-	$(addprefix ./internal/cache/,auth blobstore/... farm/gossip farm/peers farm/trust/... mirror upstream)
+	$(addprefix ./internal/,auth/... blobstore/... farm/gossip farm/peers farm/trust/... mirror upstream)
 # The farm tests would take too long. The random day runs whole nodes in their place.
 RACE_PACKAGES = $(filter-out %/farmtest,$(shell $(GO) list $(RACE_PATTERNS)))
 # The race detector of Go 1.26 can crash when two timers of a synctest bubble fire at once. One CPU avoids that.

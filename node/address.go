@@ -8,7 +8,7 @@ import (
 	"net"
 	"net/netip"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/gossip"
 )
 
 // findAddress fills in the advertised addresses that are not configured, using the address of each listener. For a

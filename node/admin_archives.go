@@ -5,7 +5,7 @@ import (
 	"io"
 
 	"github.com/pullonce/pullonce/internal/admin/adminserver"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
 // ExportImages reads the manifests of the images that q selects, and returns the archive to write. It implements

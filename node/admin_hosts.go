@@ -8,9 +8,9 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/hosts"
-	"github.com/pullonce/pullonce/internal/cache/farm/drain"
-	"github.com/pullonce/pullonce/internal/cache/farm/peerid"
 	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/farm/drain"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
 )
 
 // MissingHosts implements adminserver.Farm.

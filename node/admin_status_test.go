@@ -4,7 +4,7 @@ import (
 	"maps"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/cache/mirror"
+	"github.com/pullonce/pullonce/internal/mirror"
 )
 
 func TestOnlyAnOwnNameForAnotherHostIsAnAlias(t *testing.T) {

@@ -6,8 +6,8 @@ import (
 	"fmt"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/cache/farm/trust"
-	"github.com/pullonce/pullonce/internal/cache/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
 func (o adminBackend) trustStatus() adminapi.NodeTrust {

@@ -9,8 +9,8 @@ import (
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/auth/access"
 	"github.com/pullonce/pullonce/internal/catalog"
-	"github.com/pullonce/pullonce/internal/hosted/access"
 )
 
 // Users returns the names of the farm's users, sorted.

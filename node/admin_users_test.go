@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/auth/access"
 	"github.com/pullonce/pullonce/internal/catalog"
-	"github.com/pullonce/pullonce/internal/hosted/access"
 )
 
 func TestUsersAndRightsSurviveARestoreOfTheCatalog(t *testing.T) {

@@ -7,10 +7,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+	"github.com/pullonce/pullonce/internal/farm/timing"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/gossip"
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/ring"
 )

@@ -3,8 +3,8 @@ package node
 import (
 	"context"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/drain"
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/drain"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 // openDrain creates the node's drainer. The features have added to n.drainParts what a server must hand over.

@@ -4,8 +4,8 @@ import (
 	"context"
 	"io"
 
-	"github.com/pullonce/pullonce/internal/cache/auth"
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/faststart"
 	"github.com/pullonce/pullonce/internal/faststart/unpack"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"

@@ -14,9 +14,9 @@ import (
 
 	"golang.org/x/crypto/bcrypt"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/archive"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
 // The fuzz tests in this file need a catalog and a store. All inputs of a test share one node, because it starts

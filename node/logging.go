@@ -6,7 +6,7 @@ import (
 	"log/slog"
 	"sync/atomic"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 // A hostNamer is a log handler that replaces the IDs of members with their names.

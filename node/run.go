@@ -12,7 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/peers"
+	"github.com/pullonce/pullonce/internal/farm/peers"
 )
 
 // peerGrace is how long pieces on their way to other nodes may take when the node stops. Those nodes have other

@@ -14,9 +14,9 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/cache/auth"
-	"github.com/pullonce/pullonce/internal/cache/oci"
-	"github.com/pullonce/pullonce/internal/hosted/access"
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/auth/access"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 

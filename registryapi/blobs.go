@@ -8,7 +8,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/mirror"
+	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 

@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/mirror"
+	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/internal/support/progress"
 )
 

@@ -11,7 +11,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/needs"
 	"github.com/pullonce/pullonce/test/registrytest"
 	"github.com/pullonce/pullonce/test/systemtest"

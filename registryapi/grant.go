@@ -3,8 +3,8 @@ package registryapi
 import (
 	"net/http"
 
-	"github.com/pullonce/pullonce/internal/cache/auth"
-	"github.com/pullonce/pullonce/internal/cache/mirror"
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 

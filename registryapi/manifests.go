@@ -6,11 +6,11 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/pullonce/pullonce/internal/cache/auth"
-	"github.com/pullonce/pullonce/internal/cache/mirror"
-	"github.com/pullonce/pullonce/internal/cache/oci"
-	"github.com/pullonce/pullonce/internal/cache/pulls"
-	"github.com/pullonce/pullonce/internal/cache/pulls/recorder"
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/pulls"
+	"github.com/pullonce/pullonce/internal/pulls/recorder"
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 

@@ -6,7 +6,7 @@ import (
 	"os"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/cache/mirror"
+	"github.com/pullonce/pullonce/internal/mirror"
 )
 
 // fileBlob writes from a file, as the store does with whole blobs.

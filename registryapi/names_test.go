@@ -5,8 +5,8 @@ import (
 	"net/url"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/cache/mirror"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 

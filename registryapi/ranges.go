@@ -7,7 +7,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/pullonce/pullonce/internal/cache/mirror"
+	"github.com/pullonce/pullonce/internal/mirror"
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/cache/mirror"
+	"github.com/pullonce/pullonce/internal/mirror"
 )
 
 // FuzzRange holds every range to lie within the blob, and to mean the same when written again.

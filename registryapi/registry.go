@@ -3,8 +3,8 @@ package registryapi
 import (
 	"context"
 
-	"github.com/pullonce/pullonce/internal/cache/mirror"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // Registry reads the content of upstream repositories. Its methods must be safe for concurrent use and return soon

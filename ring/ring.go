@@ -29,7 +29,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 // The maximum numbers of members that own partitions, and of gateways in one zone. All nodes of a farm must use the

@@ -4,7 +4,7 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
 // containersSetup returns the plan that sets up the engine's mirror, and opens the node to the containers of this host.

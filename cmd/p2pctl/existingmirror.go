@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
 const existingMirrorAdvice = `p2pctl: warning: the farm bypasses the existing mirror of %s unless the upstream's url

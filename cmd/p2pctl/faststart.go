@@ -4,7 +4,7 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
 // fastStartSetup returns the plan that turns fast start on, or off with undo. If reload is set, that command runs

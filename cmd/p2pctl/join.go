@@ -18,11 +18,11 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 	"github.com/pullonce/pullonce/internal/admin/adminclient"
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
-	"github.com/pullonce/pullonce/internal/cache/farm/gossip"
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/cache/farm/trust"
-	"github.com/pullonce/pullonce/internal/cache/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/trust"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 

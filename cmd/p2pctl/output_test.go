@@ -11,7 +11,7 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 func TestWarningsAreRedOnlyInColour(t *testing.T) {

@@ -11,7 +11,7 @@ import (
 
 	"golang.org/x/term"
 
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
 // proxySetup returns the plan that sets up Docker's mirror and its registry proxy. With undo, the plan removes the

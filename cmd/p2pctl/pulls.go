@@ -10,7 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/pullonce/pullonce/internal/cache/pulls"
+	"github.com/pullonce/pullonce/internal/pulls"
 )
 
 var pullID = regexp.MustCompile(`^[0-9a-f]{8}$`)

@@ -3,7 +3,7 @@ package main
 import (
 	"context"
 
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
 // withRestart returns a plan that also reports a Docker restart. If the restart needs consent and yes is false, the

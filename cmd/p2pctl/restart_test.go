@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
 // mockDocker returns a Docker whose programs are scripts. info has additional fields for docker info. The file "calls"

@@ -11,8 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/pullonce/pullonce/internal/admin/config"
-	"github.com/pullonce/pullonce/internal/cache/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/config"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
 // newCheck returns the hidden command "p2pd check", which p2pctl config check runs. It checks the configuration without

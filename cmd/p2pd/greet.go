@@ -10,7 +10,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/node"
 )
 

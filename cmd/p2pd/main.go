@@ -18,9 +18,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/pullonce/pullonce/internal/admin/config"
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
-	"github.com/pullonce/pullonce/internal/cache/blobstore"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/config"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 	"github.com/pullonce/pullonce/internal/support/version"
 	"github.com/pullonce/pullonce/node"

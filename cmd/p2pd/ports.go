@@ -11,8 +11,8 @@ import (
 
 	"github.com/prometheus/procfs"
 
-	"github.com/pullonce/pullonce/internal/admin/config"
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+	"github.com/pullonce/pullonce/internal/config"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 	"github.com/pullonce/pullonce/node"
 )

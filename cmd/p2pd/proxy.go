@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/net/http/httpproxy"
 
-	"github.com/pullonce/pullonce/internal/cache/dockerproxy"
+	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
 )
 
 // newProxy returns the hidden command "p2pd proxy", which p2pd-proxy.service runs.

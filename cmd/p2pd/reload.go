@@ -10,7 +10,7 @@ import (
 
 	"github.com/fsnotify/fsnotify"
 
-	"github.com/pullonce/pullonce/internal/admin/config"
+	"github.com/pullonce/pullonce/internal/config"
 	"github.com/pullonce/pullonce/internal/support/filesum"
 )
 

@@ -9,7 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/pullonce/pullonce/internal/admin/config"
+	"github.com/pullonce/pullonce/internal/config"
 )
 
 // newReserve returns the hidden command "p2pd reserve", which p2pd-ports.service runs.

@@ -23,7 +23,7 @@ import (
 	"github.com/pullonce/pullonce/cmd/p2pengine/snapshotter"
 	"github.com/pullonce/pullonce/internal/admin/adminclient"
 	"github.com/pullonce/pullonce/internal/admin/doctor"
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 	"github.com/pullonce/pullonce/internal/support/version"
 )

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/cmd/p2pengine/snapshotter"
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
 // purgeTimeout keeps a hung engine from blocking the undo of fast start.

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // farmSeeds is the number of seeds for tests in which nodes are lost, cut off or restarted at random times.

@@ -7,8 +7,8 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // Servers that start without their data would found an empty catalog, which accepts anonymous pushes and has no pins.

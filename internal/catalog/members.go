@@ -11,8 +11,8 @@ import (
 	"github.com/hashicorp/raft"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/cache/farm/peerid"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 func digestOf(text string) oci.Digest { return oci.FromBytes(oci.SHA256, []byte(text)) }

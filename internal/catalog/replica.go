@@ -15,8 +15,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/latency"
 	"github.com/pullonce/pullonce/internal/catalog/state"
+	"github.com/pullonce/pullonce/internal/farm/latency"
 	"github.com/pullonce/pullonce/internal/support/iolock"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )

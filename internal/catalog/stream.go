@@ -15,7 +15,7 @@ import (
 	"github.com/hashicorp/raft"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/peerid"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 

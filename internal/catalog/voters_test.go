@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 func TestThePlanKeepsTheNumberOfVotersAndTheirQuorum(t *testing.T) {

@@ -7,9 +7,9 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/hosted/replicas"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A Collection reports what a garbage collection removed, or would remove.

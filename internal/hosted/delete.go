@@ -3,8 +3,8 @@ package hosted
 import (
 	"context"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // DeleteTag removes a tag from repo. Its manifest stays and can still be pulled by digest.

@@ -5,9 +5,9 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // The blob is deleted during the renewal of its replicas, which begins with the list of servers.

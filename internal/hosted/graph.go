@@ -7,9 +7,9 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/catalog"
 	"github.com/pullonce/pullonce/internal/catalog/state"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A graph holds the manifests of one repository and the references that retain them. Call keep for the manifests that

@@ -5,9 +5,9 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/pullonce/pullonce/internal/cache/blobstore"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A PushedManifest is a manifest as a client sent it. The caller has checked that Raw has the digest Digest and parses

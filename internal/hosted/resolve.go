@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // ResolveTag returns the digest of a tag in repo, or oci.ErrNotFound.

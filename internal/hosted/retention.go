@@ -10,10 +10,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/auth"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/catalog"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // KeepAll is the value of Rule.KeepTags and Rule.KeepDigests that removes nothing.

@@ -6,7 +6,7 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // maxAttestations limits the attestations of one goal. BuildKit makes one for each platform.

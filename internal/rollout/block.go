@@ -10,8 +10,8 @@ import (
 	"time"
 	"unicode"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // The limits of imageapi.Block.Manifests and Repositories, so that a block fits into one setting of the catalog.

@@ -6,10 +6,10 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
-	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 // A cache lists, watches and removes the images on this node's disk.

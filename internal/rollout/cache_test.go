@@ -8,9 +8,9 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/pullonce/pullonce/internal/cache/blobstore"
-	"github.com/pullonce/pullonce/internal/cache/mirror"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // BenchmarkCache measures one server's work for "image ls" and "image rm" when its record table is full of tags.

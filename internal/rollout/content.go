@@ -8,8 +8,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // Limits for one image, with all its platforms. They bound the memory that a client can make a node use.

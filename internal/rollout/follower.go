@@ -11,10 +11,10 @@ import (
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+	"github.com/pullonce/pullonce/internal/farm/timing"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/catalog"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/chans"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )

@@ -7,9 +7,9 @@ import (
 	"io"
 	"slices"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/archive"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
 )
 
 // maxTagsAtOnce is how many tags of an import go into one request to the leader.

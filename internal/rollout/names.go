@@ -9,8 +9,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // withShortDigest matches a name whose digest has too few hex digits for SHA-256. The algorithm may be missing, too.

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 const (

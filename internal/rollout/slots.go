@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/sleep"
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )

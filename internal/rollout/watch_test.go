@@ -5,10 +5,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/imageapi"
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
-	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 func TestAMemberReportsProgressOnlyForItselfAndWithinLimits(t *testing.T) {

@@ -12,8 +12,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/auth"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // ContextError returns the cause of ctx if that has ended, unless err names the party at fault.

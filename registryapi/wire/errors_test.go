@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 func TestClientsThatWaitForRetryAfterGetAShortOne(t *testing.T) {

@@ -8,8 +8,8 @@ import (
 	"net/url"
 	"strings"
 
-	"github.com/pullonce/pullonce/internal/cache/auth"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // ActionOf returns the permission that a request needs. All requests for an upload need auth.Write, even those that

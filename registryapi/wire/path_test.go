@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 var testNames = oci.Names{Default: oci.DockerHub, Upstreams: []string{oci.DockerHub, "quay.io"}}

@@ -12,7 +12,7 @@ import (
 	"github.com/distribution/reference"
 	"github.com/dustin/go-humanize"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // options are the command line.

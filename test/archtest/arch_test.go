@@ -59,7 +59,7 @@ func TestEachRuleFindsWhatBreaksIt(t *testing.T) {
 		{"down", "transfer/a.go", `import "github.com/pullonce/pullonce/transfer/swarm"`, layering, ""},
 		{"up", "transfer/swarm/a.go", `import "github.com/pullonce/pullonce/transfer"`, layering, "never point up"},
 		{
-			"out of the cache", "internal/cache/upstream/a.go", `import "github.com/pullonce/pullonce/node"`, layering,
+			"out of the cache", "internal/upstream/a.go", `import "github.com/pullonce/pullonce/node"`, layering,
 			"the cache stands alone",
 		},
 		{
@@ -76,11 +76,11 @@ func TestEachRuleFindsWhatBreaksIt(t *testing.T) {
 		},
 		{"proto in transfer", "transfer/a.go", `import p "github.com/pullonce/pullonce/proto/transfer"`, layering, ""},
 		{
-			"stand-in in the product", "internal/cache/upstream/a.go", `import "github.com/pullonce/pullonce/test/hub"`,
+			"stand-in in the product", "internal/upstream/a.go", `import "github.com/pullonce/pullonce/test/hub"`,
 			layering, "test support",
 		},
 		{
-			"stand-in in a test", "internal/cache/upstream/a_test.go", `import "github.com/pullonce/pullonce/test/hub"`,
+			"stand-in in a test", "internal/upstream/a_test.go", `import "github.com/pullonce/pullonce/test/hub"`,
 			layering, "",
 		},
 		{
@@ -101,7 +101,7 @@ func TestEachRuleFindsWhatBreaksIt(t *testing.T) {
 			"does without",
 		},
 		{
-			"unknown package", "cache/a.go", `import "github.com/pullonce/pullonce/internal/cache/oci"`, layering,
+			"unknown package", "cache/a.go", `import "github.com/pullonce/pullonce/internal/oci"`, layering,
 			"not in the package diagram",
 		},
 		{"util", "oci/util/a.go", ``, naming, "no name for a package"},
@@ -115,13 +115,13 @@ func TestEachRuleFindsWhatBreaksIt(t *testing.T) {
 		},
 		{"global logger", "node/a.go", `import "log/slog"; func f() { slog.Info("x") }`, banned, "handed in"},
 		{
-			"environment", "internal/cache/upstream/a.go", `import o "os"; var c = o.Getenv("X")`, banned,
+			"environment", "internal/upstream/a.go", `import o "os"; var c = o.Getenv("X")`, banned,
 			"reads the environment",
 		},
 		{"socket", "node/a.go", `import "net"; var d net.Dialer`, banned, "hostnet.Network"},
 		{"clock in swarm", "transfer/swarm/a.go", `import "time"; var c = time.Now()`, impure, "swarm is pure"},
 		{"goroutine in swarm", "transfer/swarm/a.go", `func f() { go f() }`, impure, "no goroutine"},
-		{"network in oci", "internal/cache/oci/a.go", `import "net/http"; var c http.Client`, impure, "is pure"},
+		{"network in oci", "internal/oci/a.go", `import "net/http"; var c http.Client`, impure, "is pure"},
 		{"testing", "node/a.go", `import "testing"; var t testing.T`, testingOutside, "imports testing"},
 		{"variable", "node/a.go", `var n int; func f() { n = 1 }`, changing, "n changes"},
 		{

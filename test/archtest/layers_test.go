@@ -10,59 +10,66 @@ import (
 // layers lists the packages of the product from the bottom up. A package may import only packages of lower layers. A
 // package that is not listed belongs to the nearest listed directory above it.
 var layers = [][]string{
-	{"internal/support", "internal/cache/farm/portcheck", "internal/cache/farm/timing"},
+	{"internal/support", "internal/farm/portcheck", "internal/farm/timing"},
 	{
-		"internal/faststart/erofs", "internal/cache/farm/bulk", "internal/cache/farm/latency",
-		"internal/cache/farm/peerid",
+		"internal/faststart/erofs", "internal/farm/bulk", "internal/farm/latency",
+		"internal/farm/peerid",
 	},
-	{"internal/cache/oci", "internal/cache/farm/member", "internal/cache/farm/lane"},
+	{"internal/oci", "internal/farm/member", "internal/farm/lane"},
 	{
-		"transfer/piece", "internal/rollout/imageapi", "internal/cache/auth", "internal/cache/pulls",
-		"internal/cache/dockerproxy",
+		"internal/blobstore/piece", "internal/imageapi", "internal/auth", "internal/pulls",
+		"internal/engine/dockerproxy",
 	},
 	{
-		"transfer/swarm", "ring", "internal/cache/blobstore", "internal/hosted/access", "internal/admin/engineconfig",
+		"transfer/swarm", "ring", "internal/blobstore", "internal/auth/access", "internal/engine/engineconfig",
 		"internal/rollout/p2pengineapi", "registryapi/wire", "transfer/traffic",
 	},
-	{"internal/cache/farm/peers", "transfer/search"},
+	{"internal/farm/peers", "transfer/search"},
 	{
-		"transfer/tracker", "internal/cache/upstream", "internal/catalog", "internal/cache/farm/gossip",
-		"internal/cache/farm/trust", "internal/cache/farm/drain", "internal/faststart/unpack", "transfer/codec",
+		"transfer/tracker", "internal/upstream", "internal/catalog", "internal/farm/gossip",
+		"internal/farm/trust", "internal/farm/drain", "internal/faststart/unpack", "transfer/codec",
 	},
 	{"transfer/exchange"},
 	{"transfer/ingest"},
 	{"transfer", "internal/hosted/replicas", "internal/hosted/relay", "internal/admin/hosts"},
-	{"internal/cache/mirror", "internal/hosted"},
+	{"internal/mirror", "internal/hosted"},
 	{"internal/rollout", "internal/faststart", "registryapi"},
 	{"internal/hosted/pushapi", "internal/admin/adminapi"},
 	{"internal/admin/adminclient", "internal/admin/health"},
 	{"internal/admin/adminserver"},
 	{"internal/admin/monitor", "internal/admin/dashboard"},
 	{"node", "internal/admin/doctor"},
-	{"internal/admin/config"},
+	{"internal/config"},
 	{"cmd/p2pd", "cmd/p2pctl", "cmd/p2pengine"},
 }
 
 // cache lists the packages of the cache and their helpers. They import nothing else of the product, so no feature and
 // not the catalog.
 var cache = []string{
-	"internal/support", "internal/cache", "registryapi", "ring", "transfer",
+	"internal/support", "registryapi", "ring", "transfer", "internal/mirror", "internal/upstream", "internal/blobstore",
+	"internal/farm", "internal/auth", "internal/oci", "internal/pulls", "internal/engine/dockerproxy",
 	"proto/drain", "proto/gossip", "proto/peers", "proto/tracker", "proto/transfer", "proto/trust",
+}
+
+// isCache reports whether the package in dir is part of the cache. The permissions in auth/access belong to the private
+// registry, although they are in one of the cache's directories.
+func isCache(dir string) bool {
+	return within(dir, cache) && !within(dir, []string{"internal/auth/access"})
 }
 
 // notImported lists, for some packages, packages of lower layers that they must do without.
 var notImported = map[string][]string{
 	// It is a client of the admin API.
-	"cmd/p2pctl": {"node", "internal/admin/config", "internal/cache/blobstore", "internal/catalog"},
+	"cmd/p2pctl": {"node", "internal/config", "internal/blobstore", "internal/catalog"},
 	// It simulates the network.
-	"test/p2psim": {"node", "internal/cache/farm/peers"},
+	"test/p2psim": {"node", "internal/farm/peers"},
 	// It must not share the product's faults.
-	"test/hub": {"node", "registryapi", "internal/cache/upstream"},
+	"test/hub": {"node", "registryapi", "internal/upstream"},
 }
 
 // protoUsers lists the only packages of the product that may use generated types: those that talk to other machines.
 var protoUsers = []string{
-	"proto", "transfer", "internal/cache/farm", "internal/catalog", "internal/hosted", "internal/rollout",
+	"proto", "transfer", "internal/farm", "internal/catalog", "internal/hosted", "internal/rollout",
 	"internal/faststart/unpack", "internal/admin/hosts",
 }
 
@@ -121,7 +128,7 @@ func refused(f *file, imported string) string {
 		}
 		return "test support is for tests"
 	}
-	if within(f.dir, cache) && !within(imported, cache) {
+	if isCache(f.dir) && !isCache(imported) {
 		return "the cache stands alone"
 	}
 	if within(imported, []string{"proto"}) {

@@ -100,7 +100,7 @@ var bans = []ban{
 	{
 		"os",
 		[]string{"Getenv", "LookupEnv", "Environ"},
-		[]string{"internal/admin/config", "cmd", "scripts", "test"},
+		[]string{"internal/config", "cmd", "scripts", "test"},
 		"nothing below config reads the environment",
 	},
 	{
@@ -119,7 +119,7 @@ var bans = []ban{
 		// The last four are no part of a node: clients that p2pctl runs, and Docker's proxy.
 		[]string{
 			"internal/support/hostnet", "cmd", "scripts", "test", "internal/admin/adminclient", "internal/admin/doctor",
-			"internal/admin/engineconfig", "internal/cache/dockerproxy",
+			"internal/engine/engineconfig", "internal/engine/dockerproxy",
 		},
 		"a node uses its hostnet.Network",
 	},
@@ -186,7 +186,7 @@ func (f *file) localName(pkg string) string {
 }
 
 // purePackages do no I/O, read no clock and start nothing.
-var purePackages = []string{"transfer/swarm", "internal/cache/oci", "transfer/piece", "ring", "internal/catalog/state"}
+var purePackages = []string{"transfer/swarm", "internal/oci", "internal/blobstore/piece", "ring", "internal/catalog/state"}
 
 // impure returns uses of the network, files, clocks and goroutines in packages of pure logic, and of locks in swarm.
 func impure(files []*file) []string {

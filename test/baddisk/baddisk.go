@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
 )
 
 // Size is the capacity that a Disk stands for. Four fifths of it are free, whatever the real file system has left.

@@ -5,8 +5,8 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/cache/blobstore"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // Commit stores data in s as a whole blob, piece by piece. It fails the test when the store returns an error.

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"hash"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // Tune changes the last two bytes of data until accept likes its digest, for example because a certain node owns it.

@@ -19,7 +19,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/peerid"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
 )
 
 // lifetime is how long certificates are valid, before and after their issue: some tests run in another year.

@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/trust/token"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/netfarm"
 	"github.com/pullonce/pullonce/test/process"
 )

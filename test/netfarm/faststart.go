@@ -11,7 +11,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 	"github.com/pullonce/pullonce/test/process"
 )
 

@@ -19,7 +19,7 @@ import (
 	"github.com/hashicorp/memberlist"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/gossip"
+	"github.com/pullonce/pullonce/internal/farm/gossip"
 	gossippb "github.com/pullonce/pullonce/proto/gossip"
 )
 

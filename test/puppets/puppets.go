@@ -27,9 +27,9 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/cache/farm/peers"
-	"github.com/pullonce/pullonce/internal/cache/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
 // A Crowd is the puppets of one farm. They share three sockets; the address that a real node dials tells the puppets

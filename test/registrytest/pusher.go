@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/images"
 )
 

@@ -7,8 +7,8 @@ import (
 	"testing"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/cache/oci"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/images"

@@ -43,9 +43,9 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/admin/config"
-	"github.com/pullonce/pullonce/internal/cache/blobstore/disk"
-	"github.com/pullonce/pullonce/internal/cache/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/config"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
 	"github.com/pullonce/pullonce/node"
 	"github.com/pullonce/pullonce/test/baddisk"
 	"github.com/pullonce/pullonce/test/hub"

@@ -1,7 +1,7 @@
 package exchange
 
 import (
-	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
 )
 
 // SetElsewhere records pieces that live nodes have, so that they are not read from the upstream before those nodes have

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+	"github.com/pullonce/pullonce/internal/farm/timing"
 )
 
 // A sendWindow limits the bytes of pieces in flight to other nodes, in all swarms together.

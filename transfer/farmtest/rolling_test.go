@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/simnet"
 	"github.com/pullonce/pullonce/test/testfarm"
 	"github.com/pullonce/pullonce/test/testsize"

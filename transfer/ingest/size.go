@@ -4,8 +4,8 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
-	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // The size of a blob comes from the upstream's headers or from a manifest. Both can be wrong; only the digest decides.

@@ -5,7 +5,7 @@ import (
 	"io"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // An Upstream reads blobs from the registries outside the farm.

@@ -3,7 +3,7 @@ package search
 import (
 	"context"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/ring"
 )
 

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 const (

@@ -3,7 +3,7 @@ package search
 import (
 	"errors"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // onResult handles the completion of a call.

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 var errMismatch = fmt.Errorf("%w: %w", oci.ErrUnavailable, &oci.MismatchError{})

@@ -5,7 +5,7 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
 )
 
 // A PeerInfo describes a neighbour.

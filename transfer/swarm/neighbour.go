@@ -5,7 +5,7 @@ import (
 	"math/bits"
 	"time"
 
-	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
 )
 
 // A neighbour is the state of one peer that a Fetcher can send requests to.

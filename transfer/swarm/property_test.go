@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 

@@ -3,7 +3,7 @@ package swarm
 import (
 	"time"
 
-	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
 )
 
 // A target is a peer that accepts scatters.

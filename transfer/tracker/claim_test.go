@@ -5,7 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/timing"
+	"github.com/pullonce/pullonce/internal/farm/timing"
 )
 
 // P1.

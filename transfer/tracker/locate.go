@@ -4,10 +4,10 @@ import (
 	"context"
 	"slices"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
-	"github.com/pullonce/pullonce/transfer/piece"
 )
 
 // A Holding is what another node has of a blob.

@@ -3,7 +3,7 @@ package tracker
 import (
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A Query requests an upstream's metadata about a repository from a server.

@@ -3,7 +3,7 @@ package tracker
 import (
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 func TestAServerCopiesFromTheNextFour(t *testing.T) {

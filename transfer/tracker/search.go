@@ -3,8 +3,8 @@ package tracker
 import (
 	"context"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/cache/farm/peers"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peers"
 	"github.com/pullonce/pullonce/ring"
 	"github.com/pullonce/pullonce/transfer/search"
 )

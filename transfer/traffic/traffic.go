@@ -5,7 +5,7 @@ package traffic
 import (
 	"sync/atomic"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/support/lru"
 )
 

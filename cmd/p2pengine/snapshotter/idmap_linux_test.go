@@ -11,7 +11,7 @@ import (
 	"github.com/containerd/containerd/v2/core/snapshots"
 	"golang.org/x/sys/unix"
 
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
 func TestSystemAUserNamespaceOwnsItsFilesWithAndWithoutACopy(t *testing.T) {

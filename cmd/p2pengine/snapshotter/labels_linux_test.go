@@ -16,7 +16,7 @@ import (
 	"github.com/containerd/containerd/v2/plugins/snapshots/overlay"
 	"go.etcd.io/bbolt"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 

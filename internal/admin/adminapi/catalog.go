@@ -7,7 +7,7 @@ import (
 	"io"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
 // The catalog states of a node.

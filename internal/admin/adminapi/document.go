@@ -4,7 +4,7 @@ import (
 	"encoding/json"
 	"runtime"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/member"
 	"github.com/pullonce/pullonce/internal/support/version"
 )
 

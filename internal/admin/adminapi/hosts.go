@@ -3,7 +3,7 @@ package adminapi
 import (
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 // MissingHosts lists the hosts that belong to the farm but are not running. Gossip may have forgotten them.

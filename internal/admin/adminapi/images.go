@@ -1,8 +1,8 @@
 package adminapi
 
 import (
-	"github.com/pullonce/pullonce/internal/cache/pulls"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/pulls"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 

@@ -3,7 +3,7 @@ package adminapi
 import (
 	"time"
 
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
 // NodeStatus describes one node, as the node itself sees it. Counters other than Savings start at zero when the node

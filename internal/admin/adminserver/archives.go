@@ -8,7 +8,7 @@ import (
 	"strconv"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
 // Archives moves images between the farm and tar files in the OCI image layout. Its errors are those of Images.

@@ -13,7 +13,7 @@ import (
 	"testing/synctest"
 
 	"github.com/pullonce/pullonce/internal/admin/adminserver"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
 // refusesImages is a Backend whose commands for images fail.

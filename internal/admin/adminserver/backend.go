@@ -5,8 +5,8 @@ import (
 	"io"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
 // Backend is the node that a Handler serves. Its methods must be safe for concurrent use and return soon after ctx is

@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 func byID(a, b member.Member) int { return strings.Compare(a.ID, b.ID) }

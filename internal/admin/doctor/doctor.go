@@ -20,8 +20,8 @@ import (
 	"oras.land/oras-go/v2/registry/remote/auth"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
 	"github.com/pullonce/pullonce/internal/admin/health"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
 // A Level is the severity of a check's result.

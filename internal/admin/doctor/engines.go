@@ -7,8 +7,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // checkEngines returns a result for each engine, followed by those for its registries. An engine without the mirror is

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
 func TestOutdatedSettingsOfAnUnreachedRegistryNeedSetupFirst(t *testing.T) {

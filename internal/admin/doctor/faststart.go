@@ -3,8 +3,8 @@ package doctor
 import (
 	"context"
 
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
+	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
 const fastStart = "fast start"

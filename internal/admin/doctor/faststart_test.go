@@ -6,8 +6,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/admin/engineconfig"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/engine/engineconfig"
+	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
 func TestInAPodTheReportOfP2pengineDecidesAboutFastStart(t *testing.T) {

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 func TestTheSummarySaysWhatIsWrongAndWhatToDo(t *testing.T) {

@@ -27,9 +27,10 @@ func TestStatusAdvisesKubectlOnlyInAPod(t *testing.T) {
 func TestNoAdviceInAPodNamesSystemd(t *testing.T) {
 	systemd := regexp.MustCompile(`"[^"\n]*(systemctl|journalctl)[^"\n]*"`)
 	files, _ := filepath.Glob("../*/*.go")
+	config, _ := filepath.Glob("../../config/*.go")
 	found := 0
-	for _, file := range files {
-		if strings.HasSuffix(file, "_test.go") || strings.Contains(file, "engineconfig") { // it manages services
+	for _, file := range append(files, config...) {
+		if strings.HasSuffix(file, "_test.go") {
 			continue
 		}
 		source, err := os.ReadFile(file)
@@ -57,10 +58,13 @@ func TestEveryReplacedPhraseStillOccursInAMessage(t *testing.T) {
 	commentOrJoint := regexp.MustCompile(`(?m)^\s*//.*|" \+\s+"`)
 	var sources strings.Builder
 	for _, pattern := range []string{
-		"../*/*.go", "../../cache/farm/*/*.go", "../../catalog/*.go",
-		"../../hosted/*.go", "../../cache/oci/*.go",
+		"../*/*.go", "../../farm/*/*.go", "../../catalog/*.go",
+		"../../hosted/*.go", "../../oci/*.go", "../../config/*.go", "../../engine/engineconfig/*.go",
 	} {
 		files, _ := filepath.Glob(pattern)
+		if len(files) == 0 {
+			t.Errorf("no file matches %s", pattern)
+		}
 		for _, file := range files {
 			if strings.HasSuffix(file, "_test.go") || filepath.Base(file) == "podadvice.go" {
 				continue

@@ -5,7 +5,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // apply stores the manifest and makes its tags point to it. A manifest that is stored again also

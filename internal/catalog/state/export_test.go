@@ -3,7 +3,7 @@ package state
 import (
 	"iter"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // TagsOf returns the tags that point to a manifest, sorted.

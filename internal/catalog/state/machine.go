@@ -9,7 +9,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A Machine applies the commands of raft's log to the state. It implements raft.FSM. Readers use the last published

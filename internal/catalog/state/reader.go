@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 

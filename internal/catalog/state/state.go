@@ -7,7 +7,7 @@ import (
 
 	"github.com/google/btree"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A Manifest is what the catalog stores about a hosted manifest. Callers must not change it.

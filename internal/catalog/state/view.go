@@ -5,7 +5,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A View is the content of the catalog after one command. It is immutable, so all pages of a list from one View are

@@ -11,9 +11,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/peers"
-	"github.com/pullonce/pullonce/internal/cache/oci"
-	"github.com/pullonce/pullonce/internal/cache/pulls"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/pulls"
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 	"github.com/pullonce/pullonce/node"
 	unpackpb "github.com/pullonce/pullonce/proto/unpack"

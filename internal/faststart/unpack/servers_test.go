@@ -4,8 +4,8 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 func TestASlowServerIsAskedOnlyIfNoOtherRuns(t *testing.T) {

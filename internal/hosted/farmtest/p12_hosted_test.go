@@ -11,9 +11,9 @@ import (
 	grpcstatus "google.golang.org/grpc/status"
 	emptypb "google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/pullonce/pullonce/internal/auth/access"
 	"github.com/pullonce/pullonce/internal/catalog/state"
-	"github.com/pullonce/pullonce/internal/hosted/access"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 	"github.com/pullonce/pullonce/test/attacker"
 	"github.com/pullonce/pullonce/test/testfarm"

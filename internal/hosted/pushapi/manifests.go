@@ -6,9 +6,9 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/auth"
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/auth"
 	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 

@@ -3,8 +3,8 @@ package pushapi
 import (
 	"context"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // A Registry stores the hosted repositories; *hosted.Registry implements it and documents its errors. Its

@@ -9,7 +9,7 @@ import (
 	"net/http"
 	"testing"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/registrytest"
 )
 

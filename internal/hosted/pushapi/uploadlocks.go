@@ -4,8 +4,8 @@ import (
 	"context"
 	"sync"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
 	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // uploadLocks ensures that only one request at a time writes to an upload. A new request takes the upload over from

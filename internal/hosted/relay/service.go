@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/bulk"
+	"github.com/pullonce/pullonce/internal/farm/bulk"
 	relaypb "github.com/pullonce/pullonce/proto/relay"
 )
 

@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 	replicaspb "github.com/pullonce/pullonce/proto/replicas"
 )
 

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // rarelyChecking keeps tests fast in which hours pass.

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/blobstore"
+	"github.com/pullonce/pullonce/internal/blobstore"
 	replicaspb "github.com/pullonce/pullonce/proto/replicas"
 )
 

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
 // An inventory lists the hosted blobs of one server. It never changes.

@@ -23,8 +23,8 @@ import (
 
 	"github.com/klauspost/compress/zstd"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // The files of a layout, beside its blobs (OCI image specification, "Image Layout").

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/rollout/imageapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
 	"github.com/pullonce/pullonce/test/testfarm"
 )
 

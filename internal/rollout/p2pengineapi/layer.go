@@ -1,6 +1,6 @@
 package p2pengineapi
 
-import "github.com/pullonce/pullonce/internal/cache/oci"
+import "github.com/pullonce/pullonce/internal/oci"
 
 // A LayerQuery names a layer that the snapshotter of p2pengine wants from its node.
 type LayerQuery struct {

@@ -10,7 +10,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/pullonce/pullonce/internal/cache/oci"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // MaxWait is how long a node delays its response while the orders are unchanged.

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 

@@ -3,7 +3,7 @@ package sim
 import (
 	"time"
 
-	"github.com/pullonce/pullonce/transfer/piece"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 

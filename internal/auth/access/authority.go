@@ -1,0 +1,278 @@
+package access
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"runtime"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/crypto/bcrypt"
+	"golang.org/x/time/rate"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/lru"
+	"github.com/pullonce/pullonce/internal/support/sleep"
+)
+
+const (
+	// Keys is the key prefix of all settings that hold users, rights and login records.
+	Keys = "access/"
+	// RightsKey is the key of the catalog setting that holds the farm's rights document. Without that setting the farm
+	// has no access control.
+	RightsKey = Keys + "rights"
+	// UserKeys is the key prefix of the settings that hold password hashes. The user name follows it.
+	UserKeys = Keys + "user/"
+)
+
+const (
+	// loginMemory is how long a successful login is cached, so that its password is not hashed again.
+	loginMemory = 5 * time.Minute
+	// maxLogins is how many successful logins are cached.
+	maxLogins = 4096
+	// Rate per second and burst of the password checks for one member, which keep an attacker on that member from
+	// guessing passwords quickly.
+	checkRate, checkBurst = 1, 60
+	// maxMembers is how many members are limited separately.
+	maxMembers = 4096
+)
+
+// errWrongLogin reports a wrong user or password without revealing which.
+var errWrongLogin = errors.New("wrong user or password")
+
+// ErrUnconfirmed means that no reachable server has a setting, and that there is no leader to confirm its absence.
+var ErrUnconfirmed = errors.New("no reachable server has the setting")
+
+// Settings reads and writes the settings of the catalog. All methods fail when no server can be reached.
+type Settings interface {
+	// Setting returns the value of a setting, or nil if there is none. With stale, it reads this node's replica, which
+	// may lack the latest writes. Without stale, it may fail with ErrUnconfirmed.
+	Setting(ctx context.Context, key string, stale bool) ([]byte, error)
+	// Settings returns the values of all settings whose keys begin with prefix, by key.
+	Settings(ctx context.Context, prefix string, stale bool) (map[string][]byte, error)
+	// SetSetting writes a setting. It removes the setting when value is nil.
+	SetSetting(ctx context.Context, key string, value []byte) error
+}
+
+// An Authority checks logins against the farm's users and rights. It reads them from the catalog on every call, so
+// changes take effect immediately. It runs only on the catalog's servers, because password hashes must not reach other
+// nodes.
+type Authority struct {
+	prefix               string
+	settings             Settings
+	takesAnonymousWrites func() bool
+	log                  *slog.Logger
+	limitLog             *rate.Limiter // for warnings about members that send too many logins
+
+	isOpen  atomic.Bool            // the leader has confirmed that the farm has no rights, and none were seen since
+	rights  atomic.Pointer[rights] // the document that was parsed last
+	secret  *auth.Secret
+	logins  *lru.Cache[auth.Key, successfulLogin]
+	shown   *lru.Cache[memberLogin, successfulLogin] // logins that do not count against their member's limit again
+	members *lru.Cache[string, *memberLimit]         // by node ID
+	checks  chan struct{}                            // semaphore: one slot for each password being hashed
+	sample  atomic.Pointer[[]byte]                   // a user's hash, see hashFor
+
+	recorded *lru.Cache[string, struct{}] // keys of logins that need no new record now, see recordLogin
+
+	oldMu sync.Mutex
+	old   []string // keys of records that may be too old, see oldRecords
+	oldAt string   // the day on which old was read
+}
+
+// A successfulLogin is a cached valid credential. It stays valid as long as its user has this password hash.
+type successfulLogin struct{ hash []byte }
+
+// A memberLogin is a credential that a member has sent.
+type memberLogin struct {
+	node       string
+	credential auth.Key
+}
+
+// A memberLimit limits the password checks for one member.
+type memberLimit struct {
+	rate *rate.Limiter
+	busy chan struct{} // semaphore held while one of the member's passwords is hashed
+}
+
+// NewAuthority returns an Authority that reads users and rights from settings. prefix is the first element of the names
+// of hosted repositories, such as "farm.internal". takesAnonymousWrites applies while the farm has no rights.
+func NewAuthority(prefix string, settings Settings, takesAnonymousWrites func() bool, log *slog.Logger) *Authority {
+	a := &Authority{
+		prefix: prefix, settings: settings, takesAnonymousWrites: takesAnonymousWrites,
+		log: log, limitLog: rate.NewLimiter(rate.Every(time.Minute), 1),
+		secret: auth.NewSecret(), logins: lru.New[auth.Key, successfulLogin](maxLogins, loginMemory),
+		members: lru.New[string, *memberLimit](maxMembers, time.Hour),
+		// Pulls need the rest of the CPU, however many clients try to log in.
+		checks:   make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/4)),
+		recorded: lru.New[string, struct{}](maxLogins, 0),
+		shown:    lru.New[memberLogin, successfulLogin](maxLogins, loginMemory),
+	}
+	a.sample.Store(&unknownUserHash)
+	return a
+}
+
+// unknownUserHash is the bcrypt hash of a random password, with the default cost.
+var unknownUserHash = []byte("$2a$10$Xq3vTn8sWb5yKd1mRf7uJeL/NiuSDWo6monfgkcub8.e1LdZp/KR6")
+
+// Run polls the leader until it confirms whether the farm has rights, and then returns nil. Without that confirmation,
+// a freshly started node may have to deny hosted content when the quorum is lost. On an agent, which may not read the
+// setting, Run also returns nil. It returns the error of ctx if ctx ends first.
+func (a *Authority) Run(ctx context.Context) error {
+	for {
+		// An agent is denied, and gets its Grants from servers instead.
+		if _, err := a.currentRights(ctx); err == nil || errors.Is(err, oci.ErrDenied) {
+			return nil
+		}
+		if err := sleep.For(ctx, time.Second); err != nil {
+			return err
+		}
+	}
+}
+
+// Grant returns what a login allows. An empty login is that of an anonymous client. node is the ID of the member that
+// has received the login from its client; the number of logins of each member is limited. A wrong login and an exceeded
+// rate limit are not errors: see Grant.Wrong and Grant.RetryAfter. Grant may block while a password is hashed, and
+// records a successful password login in the catalog.
+func (a *Authority) Grant(ctx context.Context, node string, login auth.Credential) (Grant, error) {
+	r, err := a.currentRights(ctx)
+	mayGoOn := errors.Is(err, ErrUnconfirmed) && mayBeStale(ctx) // pulls continue without a quorum
+	if err != nil && !mayGoOn {
+		return Grant{}, err
+	}
+	if r == nil {
+		return Grant{Open: true, ReadOnly: !a.takesAnonymousWrites()}, nil
+	}
+	g := Grant{}
+	if r.tokens != nil {
+		g.Realm, g.Service = r.tokens.service.Realm, r.tokens.service.Service
+	}
+	if _, isToken := login.Bearer(); isToken {
+		at, _ := ctx.Value(confirmKey{}).(time.Time)
+		g.Token, err = r.tokens.check(login, a.prefix, cmp.Or(at, time.Now()))
+	} else if login != "" {
+		g.User, err = a.login(ctx, node, login)
+	}
+	if many, ok := errors.AsType[*auth.TooManyLoginsError](err); ok {
+		g.RetryAfter = many.RetryAfter
+		return g, nil
+	}
+	if errors.Is(err, errWrongLogin) || errors.Is(err, errWrongToken) {
+		g.Wrong = true
+		return g, nil
+	}
+	if err != nil {
+		return Grant{}, err
+	}
+	g.Rules, g.Deploy = r.rules.forUser(g.User), r.deploy.patternsFor(g.User)
+	return g, nil
+}
+
+// currentRights returns the farm's rights, or nil when it has none. It parses the document only when that has changed.
+func (a *Authority) currentRights(ctx context.Context) (*rights, error) {
+	raw, err := a.settings.Setting(ctx, RightsKey, mayBeStale(ctx))
+	if err == nil && len(raw) == 0 && !a.isOpen.Load() {
+		// After a restart this node's replica may not have the rights yet, so the leader must confirm that there are
+		// none.
+		raw, err = a.settings.Setting(ctx, RightsKey, false)
+	}
+	if err == nil {
+		a.isOpen.Store(len(raw) == 0)
+	}
+	if err != nil || len(raw) == 0 {
+		return nil, err
+	}
+	if r := a.rights.Load(); r != nil && bytes.Equal(r.raw, raw) {
+		return r, nil
+	}
+	r, err := parseRights(a.prefix, raw)
+	if err != nil {
+		return nil, fmt.Errorf("rights of the farm: %w", err)
+	}
+	a.rights.Store(r)
+	return r, nil
+}
+
+// login checks a Basic credential, records that the user has logged in through the member node, and returns the user's
+// name. A successful login is cached until the user's password changes, but at most for loginMemory. errWrongLogin and
+// a TooManyLoginsError are rejections; any other error means that the login could not be checked.
+func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (user string, err error) {
+	user, password, ok := c.Basic()
+	if !ok || checkUserName(user) != nil {
+		return "", errWrongLogin
+	}
+	hash, err := a.settings.Setting(ctx, UserKeys+user, mayBeStale(ctx))
+	if err != nil {
+		return "", err
+	}
+	// A login that only other members have sent still counts against the limit. Otherwise a member could guess a cached
+	// password as fast as it can call.
+	own := memberLogin{node, a.secret.KeyOf(c)}
+	if known, ok := a.shown.Get(own); ok && bytes.Equal(known.hash, hash) {
+		a.recordLogin(ctx, node, user)
+		return user, nil
+	}
+	limit := a.limitOf(node)
+	if !limit.rate.Allow() {
+		if a.limitLog.Allow() {
+			a.log.LogAttrs(ctx, slog.LevelWarn, "member sends too many logins", slog.String("member", node))
+		}
+		return "", &auth.TooManyLoginsError{RetryAfter: time.Second}
+	}
+	if known, ok := a.logins.Get(own.credential); !ok || !bytes.Equal(known.hash, hash) {
+		matches, err := a.compare(ctx, limit, a.hashFor(hash), password)
+		if err != nil {
+			return "", err
+		}
+		if !matches || len(hash) == 0 {
+			return "", errWrongLogin
+		}
+		a.logins.Set(own.credential, successfulLogin{hash})
+	}
+	a.shown.Set(own, successfulLogin{hash})
+	a.recordLogin(ctx, node, user)
+	return user, nil
+}
+
+// compare reports whether password matches hash. It first waits for a hashing slot. Each member may use only one slot
+// at a time, so that the clients of one host cannot starve all others.
+func (a *Authority) compare(ctx context.Context, limit *memberLimit, hash []byte, password string) (bool, error) {
+	for _, slots := range []chan struct{}{limit.busy, a.checks} {
+		select {
+		case slots <- struct{}{}:
+			defer func() { <-slots }()
+		case <-ctx.Done():
+			return false, ctx.Err()
+		}
+	}
+	return bcrypt.CompareHashAndPassword(hash, []byte(password)) == nil, nil
+}
+
+// hashFor returns the hash with which a password is compared. For an unknown user, whose hash is empty, it returns that
+// of the user who was looked up last, so that timing does not reveal which users exist.
+func (a *Authority) hashFor(hash []byte) []byte {
+	if len(hash) == 0 {
+		return *a.sample.Load()
+	}
+	a.sample.Store(&hash)
+	return hash
+}
+
+// limitOf returns the limiter for the password checks of a member. It creates a missing one, and keeps it for another
+// hour.
+func (a *Authority) limitOf(node string) *memberLimit {
+	var found *memberLimit
+	a.members.Update(node, func(old *memberLimit, ok bool) *memberLimit {
+		if found = old; !ok {
+			found = &memberLimit{rate.NewLimiter(checkRate, checkBurst), make(chan struct{}, 1)}
+		}
+		return found
+	})
+	return found
+}

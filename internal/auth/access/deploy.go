@@ -1,0 +1,52 @@
+package access
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Deployer is a user who may warm and pin some repositories. The zero Deployer may do nothing.
+type Deployer struct {
+	User  string
+	names []auth.Pattern
+}
+
+// May reports whether the user may deploy from repo.
+func (d Deployer) May(repo oci.Repository) bool {
+	return slices.ContainsFunc(d.names, func(p auth.Pattern) bool { return p.Match(repo.String()) })
+}
+
+// Deployer authenticates the caller as Login does, and returns what the user may deploy. With confirm, the check uses
+// the leader's users and rights. A rejection is an UnauthorizedError, a TooManyLoginsError, or a DeniedError for a user
+// who may deploy nothing.
+func (p *Policy) Deployer(ctx context.Context, c auth.Caller, confirm bool) (Deployer, error) {
+	g, err := p.grantOf(ctx, c, auth.Deploy) // a confirmation alone would not slow down wrong passwords
+	if err == nil && g.User != "" && confirm {
+		g, err = p.grantFor(ctx, auth.Request{Caller: c, ConfirmAt: time.Now()})
+	}
+	switch {
+	case err != nil:
+		return Deployer{}, err
+	case g.User == "":
+		return Deployer{}, &auth.UnauthorizedError{Message: "wrong user or password"}
+	case len(g.Deploy) == 0:
+		return Deployer{}, &auth.DeniedError{
+			Message: "no rule allows this user to deploy; see p2pctl user rights on a server",
+		}
+	}
+	return Deployer{User: g.User, names: g.Deploy}, nil
+}
+
+// patternsFor returns the patterns of the rules that allow a user anything.
+func (r Rules) patternsFor(user string) (patterns []auth.Pattern) {
+	for _, rule := range r {
+		if rule.allowed(user) != 0 {
+			patterns = append(patterns, rule.Match)
+		}
+	}
+	return patterns
+}

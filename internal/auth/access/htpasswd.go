@@ -1,0 +1,75 @@
+package access
+
+import (
+	"bufio"
+	"bytes"
+	"errors"
+	"fmt"
+	"strings"
+	"unicode/utf8"
+
+	"golang.org/x/crypto/bcrypt"
+
+	"github.com/pullonce/pullonce/internal/auth"
+)
+
+// maxCost is the largest bcrypt cost that is accepted. Each step doubles the time of a login; this one takes seconds.
+const maxCost = 16
+
+// ParseHtpasswd parses lines of user:hash, as `htpasswd -B` writes them, and returns the hashes by user. It skips empty
+// lines and comments. The error names the number of every invalid line and every user that occurs twice, but no hash.
+// The valid lines are returned even with an error.
+func ParseHtpasswd(raw []byte) (map[string]string, error) {
+	users := make(map[string]string)
+	var problems []error
+	lines := bufio.NewScanner(bytes.NewReader(raw))
+	for n := 1; lines.Scan(); n++ {
+		line := strings.TrimSpace(lines.Text())
+		if line == "" || strings.HasPrefix(line, "#") {
+			continue
+		}
+		user, hash, _ := strings.Cut(line, ":")
+		err := checkUser(user, hash)
+		if _, twice := users[user]; err == nil && twice {
+			err = fmt.Errorf("user %q appears twice", user)
+		}
+		if err != nil {
+			problems = append(problems, fmt.Errorf("line %d: %w", n, err))
+			continue
+		}
+		users[user] = hash
+	}
+	return users, errors.Join(append(problems, lines.Err())...)
+}
+
+// checkUser returns an error when a user cannot have that name, when the hash is not from bcrypt, and when its cost is
+// above maxCost.
+func checkUser(user, hash string) error {
+	if err := checkUserName(user); err != nil {
+		return err
+	}
+	isBcrypt := strings.HasPrefix(hash, "$2a$") || strings.HasPrefix(hash, "$2b$") || strings.HasPrefix(hash, "$2y$")
+	cost, err := bcrypt.Cost([]byte(hash))
+	switch {
+	case !isBcrypt:
+		return fmt.Errorf("user %q: the password is not hashed with bcrypt: write the line with `htpasswd -B`", user)
+	case err != nil:
+		return fmt.Errorf("user %q: %w", user, err)
+	case cost > maxCost:
+		return fmt.Errorf("user %q: bcrypt cost %d would make each login take seconds: want at most %d",
+			user, cost, maxCost)
+	}
+	return nil
+}
+
+// checkUserName returns an error for a name that is empty, too long, not printable or reserved for rules.
+func checkUserName(user string) error {
+	switch {
+	case user == "" || len(user) > 255 || auth.HasControl(user) || !utf8.ValidString(user) ||
+		strings.Contains(user, ":"):
+		return errors.New("want user:hash, one per line")
+	case user == WhoAll || user == WhoAnonymous:
+		return fmt.Errorf("user %q: the name is reserved in rules", user)
+	}
+	return nil
+}

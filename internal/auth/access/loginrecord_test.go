@@ -1,0 +1,123 @@
+package access_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/auth/access"
+)
+
+func TestTheFarmKnowsForAMonthWhoLoggedInThroughANode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, access.DefaultRights, line(t, "alice", "a"), line(t, "bob", "b"))
+		one, other := f.authority(), f.authority() // of two voters
+		login := func(a *access.Authority, node, user, password string) {
+			t.Helper()
+			if _, err := a.Grant(t.Context(), node, basic(user, password)); err != nil {
+				t.Fatal(err)
+			}
+		}
+		through := func(node string, want ...string) {
+			t.Helper()
+			for _, a := range []*access.Authority{one, other} {
+				if got, err := a.UsersThrough(t.Context(), node); err != nil || !slices.Equal(got, want) {
+					t.Errorf("after %v UsersThrough(%s) = %v, %v; want %v", f.age(), node, got, err, want)
+				}
+			}
+		}
+		login(one, "n1", "bob", "b")
+		login(one, "n1", "alice", "a")
+		login(one, "n1", "carol", "a")
+		login(one, "n2", "bob", "wrong")
+		login(one, "n11", "bob", "b")
+		through("n1", "alice", "bob")
+		through("n2")
+		written := f.writes()
+		for range 10 {
+			login(one, "n1", "bob", "b")
+			login(other, "n1", "alice", "a")
+		}
+		if got := f.writes(); got != written {
+			t.Errorf("further logins on the same day wrote %d settings; want 0", got-written)
+		}
+		time.Sleep(20 * 24 * time.Hour)
+		login(other, "n1", "bob", "b")
+		time.Sleep(20 * 24 * time.Hour)
+		through("n1", "bob")
+		login(one, "n2", "bob", "b")
+		if got := f.keys("access/login/"); !slices.Equal(got, []string{"access/login/n1/bob", "access/login/n2/bob"}) {
+			t.Errorf("after 40 days the records are %q; want those of the last 30 days", got)
+		}
+	})
+}
+
+func TestALoginWorksWhenItCannotBeRecorded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, access.DefaultRights, line(t, "alice", "a"))
+		a := f.authority()
+		f.refuseWrites(errors.New("no quorum"))
+		for range 3 {
+			if g, err := a.Grant(t.Context(), "n1", basic("alice", "a")); err != nil || g.User != "alice" {
+				t.Errorf("Grant without a quorum = %+v, %v; want the login accepted", g, err)
+			}
+		}
+		f.refuseWrites(nil)
+		time.Sleep(time.Minute)
+		if _, err := a.Grant(t.Context(), "n1", basic("alice", "a")); err != nil {
+			t.Fatal(err)
+		}
+		if got := f.keys("access/login/"); len(got) != 1 || !strings.HasSuffix(got[0], "n1/alice") {
+			t.Errorf("a minute later the records are %q; want that of alice", got)
+		}
+	})
+}
+
+func TestTheFirstLoginsOfADayReadAllRecordsOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFarm(t, access.DefaultRights, line(t, "alice", "a"))
+		a := f.authority()
+		login := func() {
+			t.Helper()
+			for i := range 100 {
+				if _, err := a.Grant(t.Context(), fmt.Sprint("n", i), basic("alice", "a")); err != nil {
+					t.Fatal(err)
+				}
+			}
+		}
+		login()
+		if got := f.listed.Load(); got != 1 {
+			t.Errorf("100 first logins of a day read all records %d times; want once", got)
+		}
+		time.Sleep(40 * 24 * time.Hour)
+		for i := range 20 { // each removes some
+			if _, err := a.Grant(t.Context(), fmt.Sprint("new", i), basic("alice", "a")); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if got := len(f.keys("access/login/")); got != 20 {
+			t.Errorf("after 40 days and 20 logins there are %d records; want 20", got)
+		}
+	})
+}
+
+func TestAMemberThatCancelsItsCallHidesNoLogin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newFarm(t, access.DefaultRights, line(t, "alice", "a")).authority()
+		cancelled, cancel := context.WithCancel(t.Context())
+		cancel()
+		_, _ = a.Grant(t.Context(), "honest", basic("alice", "a"))
+		_, _ = a.Grant(cancelled, "thief", basic("alice", "a"))
+		if _, err := a.Grant(t.Context(), "thief", basic("alice", "a")); err != nil {
+			t.Fatal(err)
+		}
+		if got, err := a.UsersThrough(t.Context(), "thief"); err != nil || !slices.Equal(got, []string{"alice"}) {
+			t.Errorf("UsersThrough(thief) = %v, %v; want alice", got, err)
+		}
+	})
+}

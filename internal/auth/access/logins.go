@@ -1,0 +1,212 @@
+package access
+
+import (
+	"context"
+	"net/netip"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/support/lru"
+)
+
+const (
+	// grantFresh is how long a Grant from another node is cached, and thus how long a removed user can still read.
+	grantFresh = 2 * time.Minute
+	// grantStale is how long a stale Grant is used for reads while no server is reachable.
+	grantStale = 24 * time.Hour
+	// grantRetry is the interval at which the servers are retried while a stale Grant is in use.
+	grantRetry = 10 * time.Second
+	// maxGrants and maxFailures limit how many Grants and failed logins are cached.
+	maxGrants, maxFailures = 4096, 16384
+	// maxPerAddress limits the passwords from one client address that are being checked or wait for it.
+	maxPerAddress = 8
+)
+
+// A GrantFunc fetches the Grant for a login from an Authority. isLocal reports whether the Authority runs on this node,
+// in which case the Grant is not cached as fresh, so that changes take effect immediately. It fails if no server is
+// reachable.
+type GrantFunc func(ctx context.Context, login auth.Credential) (g Grant, isLocal bool, err error)
+
+// logins fetches the Grants of clients from a server and caches them. Failed logins delay the next ones of the same
+// user from the same address.
+type logins struct {
+	fetch  GrantFunc
+	secret *auth.Secret
+	grants *lru.Cache[auth.Key, cachedGrant]
+	shown  *lru.Cache[clientLogin, struct{}] // correct passwords, which are not delayed for the same address
+	delays loginDelays
+
+	mu         sync.Mutex
+	inFlight   map[auth.Key]*loginCheck // by credential
+	perAddress map[netip.Addr]int       // number of passwords in inFlight
+}
+
+// A clientLogin is a credential that a client has sent.
+type clientLogin struct {
+	from       netip.Addr
+	credential auth.Key
+}
+
+// A cachedGrant is the latest Grant for a login. It is fresh until freshUntil, and usable until the time until while no
+// server is reachable.
+type cachedGrant struct {
+	grant             *Grant
+	freshUntil, until time.Time
+}
+
+// A loginCheck is an in-flight check of a login on a server. Requests with the same credential share its result.
+type loginCheck struct {
+	done      chan struct{} // closed when the other fields are set
+	grant     *Grant
+	err       error
+	cancelled bool // the request that started the check ended before the response
+}
+
+// newLogins returns logins that get their Grants from fetch.
+func newLogins(fetch GrantFunc) *logins {
+	return &logins{
+		fetch: fetch, secret: auth.NewSecret(), grants: lru.New[auth.Key, cachedGrant](maxGrants, 0),
+		delays:   newLoginDelays(maxFailures),
+		inFlight: make(map[auth.Key]*loginCheck), perAddress: make(map[netip.Addr]int),
+		shown: lru.New[clientLogin, struct{}](maxGrants, 0),
+	}
+}
+
+// grantOf returns what the caller's credential allows; the caller must not change the result. A wrong credential is not
+// an error; see Grant.Wrong. Unless a cached Grant is usable for the action, grantOf blocks while a server checks the
+// credential, and longer after failed logins. Concurrent calls with the same credential share one check.
+func (l *logins) grantOf(ctx context.Context, c auth.Caller, action auth.Action) (*Grant, error) {
+	credential := l.secret.KeyOf(c.Authorization)
+	user, _, isPassword := c.Authorization.Basic()
+	source := loginSource{from: auth.Network(c.Address)}
+	if isPassword {
+		source.user = l.secret.KeyOf(auth.Credential(user))
+	}
+	for {
+		known, ok := l.grants.Get(credential)
+		isFresh := ok && time.Now().Before(known.freshUntil) && known.grant.isUsableFor(action)
+		if isFresh && known.grant.Open && action&^(auth.Read|auth.List) != 0 {
+			isFresh = !known.grant.ReadOnly && c.Local // the refusal advises to add a user, which must help at once
+		}
+		mayBeGuess := isPassword && !l.wasShown(source, credential)
+		if isFresh && !mayBeGuess {
+			return known.grant, nil
+		}
+		check, first, err := l.join(credential, source.from, isPassword)
+		if err != nil {
+			return nil, err
+		}
+		if first {
+			check.grant, check.err = l.check(ctx, c.Authorization, credential, source, isPassword)
+			check.cancelled = check.err != nil && ctx.Err() != nil
+			l.finish(credential, check, source.from, isPassword)
+			return check.grant, check.err
+		}
+		select {
+		case <-check.done:
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+		if !check.cancelled {
+			return check.grant, check.err
+		}
+	}
+}
+
+// wasShown reports whether this valid credential has come from the address of source before. Other addresses must wait
+// for their delay, or they could guess a cached password as fast as they can send requests.
+func (l *logins) wasShown(source loginSource, credential auth.Key) bool {
+	_, ok := l.shown.Get(clientLogin{source.from, credential})
+	return ok
+}
+
+// join returns the in-flight check for the same credential. If there is none, it creates one and first is true: the
+// caller must then query a server and call finish. It returns a TooManyLoginsError if the address already has
+// maxPerAddress passwords in flight.
+func (l *logins) join(
+	credential auth.Key, from netip.Addr, isPassword bool) (check *loginCheck, first bool, err error,
+) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if check := l.inFlight[credential]; check != nil {
+		return check, false, nil
+	}
+	if isPassword {
+		if l.perAddress[from] >= maxPerAddress {
+			return nil, false, &auth.TooManyLoginsError{RetryAfter: time.Second}
+		}
+		l.perAddress[from]++
+	}
+	check = &loginCheck{done: make(chan struct{})}
+	l.inFlight[credential] = check
+	return check, true, nil
+}
+
+// finish ends a check that join created: it removes the check, frees its slot of maxPerAddress, and wakes all waiting
+// requests.
+func (l *logins) finish(credential auth.Key, check *loginCheck, from netip.Addr, isPassword bool) {
+	l.mu.Lock()
+	delete(l.inFlight, credential)
+	if isPassword {
+		if l.perAddress[from]--; l.perAddress[from] == 0 {
+			delete(l.perAddress, from)
+		}
+	}
+	l.mu.Unlock()
+	close(check.done)
+}
+
+// check fetches the Grant for a login from a server, and caches it unless the login is wrong. If no server is
+// reachable, it falls back to the cached Grant, marked as unconfirmed.
+//
+// To slow down guessing, check first waits for the delay of the source, unless the login has succeeded from that
+// address before. A wrong password raises the delay, and a correct one resets it.
+func (l *logins) check(
+	ctx context.Context, login auth.Credential, credential auth.Key, source loginSource, isPassword bool,
+) (*Grant, error) {
+	known, isKnown := l.grants.Get(credential)
+	if isPassword && !(isKnown && l.wasShown(source, credential)) {
+		if err := l.delays.wait(ctx, source); err != nil {
+			return nil, err
+		}
+	}
+	g, isLocal, err := l.fetch(ctx, login)
+	now := time.Now()
+	switch {
+	case err != nil && isKnown && ctx.Err() == nil:
+		last := *known.grant
+		last.unconfirmed = err
+		l.remember(credential, cachedGrant{&last, now.Add(grantRetry), known.until})
+		l.shown.SetFor(clientLogin{source.from, credential}, struct{}{}, time.Until(known.until))
+		return &last, nil
+	case err != nil:
+		return nil, err
+	case g.RetryAfter > 0:
+		return nil, &auth.TooManyLoginsError{RetryAfter: g.RetryAfter}
+	case g.Wrong:
+		l.grants.Remove(credential)
+		if isPassword {
+			l.delays.addFailure(source)
+		}
+		return &g, nil
+	}
+	if isPassword {
+		l.delays.failed.Remove(source)
+		l.shown.SetFor(clientLogin{source.from, credential}, struct{}{}, grantStale)
+	}
+	cached := cachedGrant{&g, now.Add(grantFresh), now.Add(grantStale)}
+	if isLocal {
+		cached.freshUntil = now
+	}
+	if g.Token != nil && g.Token.Until.Before(cached.until) {
+		cached.until = g.Token.Until
+	}
+	l.remember(credential, cached)
+	return &g, nil
+}
+
+// remember caches a Grant until it expires.
+func (l *logins) remember(credential auth.Key, cached cachedGrant) {
+	l.grants.SetFor(credential, cached, time.Until(cached.until))
+}

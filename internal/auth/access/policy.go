@@ -1,0 +1,164 @@
+package access
+
+import (
+	"context"
+	"log/slog"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"github.com/pullonce/pullonce/internal/auth"
+)
+
+// A Policy decides what clients may do with hosted repositories. It implements pushapi.Access.
+//
+// While the farm has no access control, every client may read, and one on loopback may write unless the Grant is
+// ReadOnly. Otherwise the Grant of the client's login decides, on every address.
+type Policy struct {
+	prefix     string
+	logins     *logins
+	log        *slog.Logger
+	failureLog *rate.Limiter
+}
+
+// NewPolicy returns a Policy that gets the Grants of clients from fetch. prefix is the farm's own name, and the first
+// element of the names of hosted repositories, such as "farm.internal". The Policy logs failed logins, at most one per
+// second with a burst of ten.
+func NewPolicy(prefix string, fetch GrantFunc, log *slog.Logger) *Policy {
+	return &Policy{
+		prefix: prefix, logins: newLogins(fetch), log: log, failureLog: rate.NewLimiter(rate.Every(time.Second), 10),
+	}
+}
+
+// Login returns nil if the caller's credential is valid or the farm has no access control. It returns an
+// UnauthorizedError for a missing or wrong credential, and a TooManyLoginsError after many of them. Checking an
+// uncached password needs a server and takes a fraction of a second.
+func (p *Policy) Login(ctx context.Context, c auth.Caller) error {
+	g, err := p.grantOf(ctx, c, 0)
+	if err != nil {
+		return err
+	}
+	loggedIn := c.Authorization != "" && !g.Wrong
+	if g.Open || loggedIn {
+		return nil
+	}
+	return p.unauthorized(c, g, "", 0)
+}
+
+// Allow returns nil when the caller may perform the action on the hosted repository. A rejection is an
+// UnauthorizedError when another credential could help, a DeniedError when the user lacks the permission, or a
+// TooManyLoginsError. A wrong credential is rejected even for actions that need none, unless it may be a token for an
+// upstream. The result does not depend on whether the repository exists.
+//
+// While no server is reachable, Allow can only authorize reads with a cached credential.
+func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
+	c, path, action := r.Caller, r.Repository.Path, r.Action
+	// After the challenge of a mirror, Docker sends the upstream's token with every request.
+	if _, hasToken := c.Authorization.Bearer(); hasToken && !c.OwnName && action == auth.Read {
+		anonymous := r
+		anonymous.Caller.Authorization = ""
+		if p.Allow(ctx, anonymous) == nil {
+			return nil
+		}
+	}
+	g, err := p.grantFor(ctx, r)
+	switch {
+	case err != nil:
+		return err
+	case g.Open:
+		return allowWithoutLogins(c, g, action)
+	case g.allowed(path)&action == action:
+		return nil
+	case g.User != "":
+		return &auth.DeniedError{Message: "this user may not " + action.String() + " in this repository"}
+	}
+	return p.unauthorized(c, g, path, action)
+}
+
+// Everywhere reports whether the caller may perform the action on every hosted repository. It reports false for a wrong
+// credential, and when no server is reachable. It may also report false when only several rules together allow the
+// action everywhere.
+func (p *Policy) Everywhere(ctx context.Context, c auth.Caller, action auth.Action) bool {
+	g, err := p.grantOf(ctx, c, action)
+	if err != nil {
+		return false
+	}
+	if g.Open {
+		return allowWithoutLogins(c, g, action) == nil
+	}
+	return g.allowedEverywhere()&action == action
+}
+
+// confirmKey is the key of Request.ConfirmAt in the context of Authority.Grant.
+type confirmKey struct{}
+
+// grantFor returns the Grant that applies to r. A request with ConfirmAt bypasses the cache and shares no in-flight
+// check.
+func (p *Policy) grantFor(ctx context.Context, r auth.Request) (*Grant, error) {
+	if r.ConfirmAt.IsZero() {
+		return p.grantOf(ctx, r.Caller, r.Action)
+	}
+	g, _, err := p.logins.fetch(context.WithValue(ctx, confirmKey{}, r.ConfirmAt), r.Caller.Authorization)
+	if err == nil && g.RetryAfter > 0 {
+		err = &auth.TooManyLoginsError{RetryAfter: g.RetryAfter}
+	}
+	return &g, err
+}
+
+// mayBeStale reports whether this server's own replica may be used to check the login of ctx.
+func mayBeStale(ctx context.Context) bool { return ctx.Value(confirmKey{}) == nil }
+
+// grantOf returns what the caller's credential allows. It logs a wrong credential without the user's name, because some
+// people type their password there.
+func (p *Policy) grantOf(ctx context.Context, c auth.Caller, action auth.Action) (*Grant, error) {
+	g, err := p.logins.grantOf(ctx, c, action)
+	if err == nil && !g.isUsableFor(action) { // nobody checks the login after this
+		return nil, g.unconfirmed
+	}
+	if err == nil && g.Wrong && p.failureLog.Allow() {
+		p.log.LogAttrs(ctx, slog.LevelWarn, "login failed", slog.String("client", c.Address.String()))
+	}
+	return g, err
+}
+
+// allowWithoutLogins returns nil when the action is allowed in a farm without access control, else a DeniedError.
+func allowWithoutLogins(c auth.Caller, g *Grant, action auth.Action) error {
+	switch {
+	case action&^(auth.Read|auth.List) == 0:
+		return nil
+	case g.ReadOnly:
+		return &auth.DeniedError{Message: "only users may change hosted images, and there are none: " +
+			"add one with p2pctl user add, or set hosted.anonymous_writes: true on the servers"}
+	case !c.Local:
+		return &auth.DeniedError{Message: "from other hosts only users may change anything, and there are none: " +
+			"add one with p2pctl user add, or push over loopback"}
+	}
+	return nil
+}
+
+// unauthorized returns an UnauthorizedError that challenges the client for a different credential than that of g. If
+// the farm has a token service, the challenge is for a token that allows the action on the repository path; path is ""
+// when any login will do. Otherwise a client that used the farm's own name is challenged for a password. Under any
+// other name it only gets a message, because it might send another registry's password.
+func (p *Policy) unauthorized(c auth.Caller, g *Grant, path string, action auth.Action) error {
+	e := &auth.UnauthorizedError{Message: "log in, or log in as another user"}
+	_, hasToken := c.Authorization.Bearer()
+	switch {
+	case g.Realm != "":
+		e.Challenge = `Bearer realm="` + g.Realm + `",service="` + g.Service + `"`
+		if path != "" {
+			e.Challenge += `,scope="repository:` + path + `:` + tokenScope(action) + `"`
+		}
+		if hasToken && g.Wrong { // the error codes of RFC 6750
+			e.Challenge += `,error="invalid_token"`
+		} else if hasToken {
+			e.Challenge += `,error="insufficient_scope"`
+		}
+	case c.OwnName:
+		e.Challenge = `Basic realm="` + p.prefix + `"`
+	default:
+		e.Message = "log in, and use the name " +
+			p.prefix + " for this registry, as in: docker login " + p.prefix + ":5000"
+	}
+	return e
+}

@@ -1,0 +1,148 @@
+package access
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"go.yaml.in/yaml/v4"
+
+	"github.com/pullonce/pullonce/internal/auth"
+)
+
+// rights is the parsed form of the farm's rights document.
+type rights struct {
+	raw    []byte
+	rules  Rules   // for hosted paths
+	deploy Rules   // for whole names
+	tokens *tokens // nil: the farm has no token service
+}
+
+// DefaultRights is the document of a farm that has users, but no rules yet.
+const DefaultRights = `# Everybody may read. Users may also write and delete.
+rules: []
+`
+
+// A rightsDocument is the YAML form of the rights.
+type rightsDocument struct {
+	Rules []ruleDocument `yaml:"rules"`
+	Token *TokenService  `yaml:"token"`
+}
+
+// A ruleDocument is the YAML form of a Rule. All keys are required: a forgotten key must not mean "nobody" or
+// "nothing".
+type ruleDocument struct {
+	Match *string `yaml:"match"`
+	Who   *words  `yaml:"who"`
+	Allow *words  `yaml:"allow"`
+}
+
+// words is a list of strings. In YAML a single string stands for a list of one.
+type words []string
+
+// UnmarshalYAML decodes a string or a list of strings.
+func (w *words) UnmarshalYAML(n *yaml.Node) error {
+	if n.Kind == yaml.ScalarNode {
+		*w = words{n.Value}
+		return nil
+	}
+	list := []string{}
+	err := n.Decode(&list)
+	*w = list
+	return err
+}
+
+// CheckRights validates a rights document. The error lists all problems found, with line numbers where possible. An
+// empty document is valid and disables access control. prefix is as for NewAuthority.
+func CheckRights(prefix string, document []byte) error {
+	if len(document) == 0 {
+		return nil
+	}
+	_, err := parseRights(prefix, document)
+	return err
+}
+
+// parseRights parses and validates the YAML rights document.
+func parseRights(prefix string, document []byte) (*rights, error) {
+	var d rightsDocument
+	if err := yaml.Load(document, &d, yaml.WithKnownFields()); err != nil {
+		return nil, err
+	}
+	r := &rights{raw: bytes.Clone(document)}
+	var problems []error
+	for i, text := range d.Rules {
+		rule, err := text.parse()
+		if err == nil {
+			err = r.add(prefix, rule)
+		}
+		if err != nil {
+			problems = append(problems, fmt.Errorf("rule %d: %w", i+1, err))
+		}
+	}
+	if d.Token != nil {
+		var err error
+		if r.tokens, err = newTokens(*d.Token); err != nil {
+			problems = append(problems, fmt.Errorf("token: %w", err))
+		}
+	}
+	return r, errors.Join(problems...)
+}
+
+// add adds a rule of the document, which matches whole names. It rejects a pattern without a registry, because that
+// would match nothing, and so leave open the repositories that it was meant to restrict.
+func (r *rights) add(prefix string, rule Rule) error {
+	registry, path, hasPath := strings.Cut(rule.Match.String(), "/")
+	isHosted := hasPath && registry == prefix
+	isUpstream := hasPath && !isHosted && strings.Contains(registry, ".")
+	if !isHosted && !isUpstream && !rule.Match.All {
+		return fmt.Errorf("match must begin with the registry, such as %s/%v", prefix, rule.Match)
+	}
+	if rule.Allow&auth.Deploy != 0 {
+		r.deploy = append(r.deploy, rule)
+	}
+	if rule.Allow == auth.Deploy {
+		return nil // the rule restricts no repository
+	}
+	if isUpstream {
+		return fmt.Errorf("the only right outside %s/ is deploy: the upstream decides who may pull from it", prefix)
+	}
+	var err error
+	if isHosted {
+		rule.Match, err = auth.ParsePattern(path)
+	}
+	rule.Allow &^= auth.Deploy
+	r.rules = append(r.rules, rule)
+	return err
+}
+
+// parse converts the YAML form into a Rule.
+func (d ruleDocument) parse() (Rule, error) {
+	if d.Match == nil || d.Who == nil || d.Allow == nil {
+		return Rule{}, errors.New(
+			"want the keys match, who and allow, such as {match: farm.internal/team/*, who: alice, allow: read}")
+	}
+	var r Rule
+	var err error
+	if r.Match, err = auth.ParsePattern(*d.Match); err != nil {
+		return r, err
+	}
+	for _, name := range *d.Who {
+		if name == "" {
+			return r, errors.New("who has an empty name")
+		}
+		r.Who = append(r.Who, name)
+	}
+	for _, text := range *d.Allow {
+		action, err := auth.ParseAction(text)
+		if err != nil {
+			return r, err
+		}
+		r.Allow |= action
+	}
+	if r.Allow&auth.Deploy != 0 && slices.Contains(r.Who, WhoAnonymous) {
+		return r, errors.New("only users can have the right to deploy")
+	}
+	return r, nil
+}

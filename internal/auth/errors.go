@@ -1,0 +1,45 @@
+package auth
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// An UnauthorizedError challenges the client for a credential, or for a different one. It wraps oci.ErrUnauthorized.
+type UnauthorizedError struct {
+	// Challenge is the value for WWW-Authenticate, such as `Bearer realm="…",service="…",scope="…"`. It is "" when the
+	// client must not be challenged, because it would send a credential that is meant for another registry.
+	Challenge string
+	// Message is an optional human-readable explanation.
+	Message string
+}
+
+func (e *UnauthorizedError) Error() string {
+	if e.Message == "" {
+		return oci.ErrUnauthorized.Error()
+	}
+	return oci.ErrUnauthorized.Error() + ": " + e.Message
+}
+
+// Unwrap returns oci.ErrUnauthorized.
+func (e *UnauthorizedError) Unwrap() error { return oci.ErrUnauthorized }
+
+// A DeniedError denies a request and explains why. It wraps oci.ErrDenied.
+type DeniedError struct {
+	Message string
+	Blocked bool // the operator has blocked the content for everybody
+}
+
+func (e *DeniedError) Error() string { return oci.ErrDenied.Error() + ": " + e.Message }
+
+// Unwrap returns oci.ErrDenied.
+func (e *DeniedError) Unwrap() error { return oci.ErrDenied }
+
+// A TooManyLoginsError reports that a login was not checked, because too many others are waiting or have failed.
+type TooManyLoginsError struct{ RetryAfter time.Duration }
+
+func (e *TooManyLoginsError) Error() string {
+	return fmt.Sprintf("too many concurrent or failed logins: try again in %v", e.RetryAfter)
+}

@@ -1,0 +1,95 @@
+package auth
+
+import (
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/lru"
+)
+
+// A Permission is an upstream's verdict on whether a credential may read a repository.
+type Permission uint8
+
+// The permissions. The zero Permission means that the upstream was not queried.
+const (
+	Granted      Permission = iota + 1
+	Unauthorized            // 401: it wants another credential
+	Denied                  // 403
+	NotFound                // 404: many registries return this instead of 403
+)
+
+// Err converts p into an error: nil for Granted, oci.ErrUnauthorized, oci.ErrDenied or oci.ErrNotFound for the other
+// known values, and oci.ErrUnavailable for the zero Permission.
+func (p Permission) Err() error {
+	switch p {
+	case Granted:
+		return nil
+	case Unauthorized:
+		return oci.ErrUnauthorized
+	case Denied:
+		return oci.ErrDenied
+	case NotFound:
+		return oci.ErrNotFound
+	}
+	return oci.ErrUnavailable
+}
+
+// Permissions briefly caches which credential may read which repository of an upstream. Granted and refused permissions
+// have separate limits, so many wrong credentials cannot evict a granted one.
+type Permissions struct {
+	granted, refused *lru.Cache[permissionKey, timedPermission]
+}
+
+type permissionKey struct {
+	credential Key
+	repo       oci.Repository
+}
+
+type timedPermission struct {
+	permission Permission
+	freshUntil time.Time
+}
+
+// NewPermissions returns Permissions that keep at most limit granted and limit refused ones, at least one of each.
+func NewPermissions(limit int) *Permissions {
+	limit = max(1, limit)
+	return &Permissions{
+		granted: lru.New[permissionKey, timedPermission](limit, 0),
+		refused: lru.New[permissionKey, timedPermission](limit, 0),
+	}
+}
+
+// Get returns the cached permission of a credential for a repository. known is false when there is
+// none.
+func (p *Permissions) Get(credential Key, repo oci.Repository) (permission Permission, fresh, known bool) {
+	now, key := time.Now(), permissionKey{credential, repo}
+	found, ok := p.granted.Get(key)
+	if !ok {
+		found, ok = p.refused.Get(key)
+	}
+	return found.permission, ok && now.Before(found.freshUntil), ok
+}
+
+// Grant records that a credential may read repo. The permission is fresh for ttl, and forgotten after ttl plus stale.
+func (p *Permissions) Grant(credential Key, repo oci.Repository, ttl, stale time.Duration) {
+	now, key := time.Now(), permissionKey{credential, repo}
+	p.granted.SetFor(key, timedPermission{Granted, now.Add(ttl)}, ttl+max(0, stale))
+	p.refused.Remove(key)
+}
+
+// Refuse caches for ttl how the upstream rejected a credential for repo, replacing any earlier permission. It panics if
+// how is Granted.
+func (p *Permissions) Refuse(credential Key, repo oci.Repository, how Permission, ttl time.Duration) {
+	if how == Granted {
+		panic("access: refuse with a granted permission")
+	}
+	until, key := time.Now().Add(ttl), permissionKey{credential, repo}
+	p.granted.Remove(key)
+	p.refused.SetFor(key, timedPermission{how, until}, ttl)
+}
+
+// Forget drops the cached permission of a credential for repo.
+func (p *Permissions) Forget(credential Key, repo oci.Repository) {
+	p.granted.Remove(permissionKey{credential, repo})
+	p.refused.Remove(permissionKey{credential, repo})
+}

@@ -1,0 +1,99 @@
+package blobstore
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"sync"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Blob is an open whole blob. It stays readable after the blob is deleted and is safe for concurrent use. The caller
+// must close it.
+type Blob struct {
+	blobs *blobs
+	entry *entry
+	file  *os.File
+	size  int64
+	close sync.Once
+}
+
+// Digest returns the blob's digest.
+func (b *Blob) Digest() oci.Digest { return b.entry.digest }
+
+// Size returns the blob's size in bytes.
+func (b *Blob) Size() int64 { return b.size }
+
+// File returns the blob's file, opened for this Blob alone. Its bytes are verified only when Checked returns true; a
+// Reader verifies them while it reads.
+func (b *Blob) File() *os.File { return b.file }
+
+// Checked reports whether all bytes were verified by this process within the scrub interval.
+func (b *Blob) Checked() bool { return b.blobs.checker.verified(b.entry) }
+
+// List returns the blob's complete piece list, or nil if the index has lost it. EnsureList recomputes a lost list.
+func (b *Blob) List() *piece.List { return b.blobs.checker.loadList(b.entry) }
+
+// EnsureList returns the blob's complete piece list. When the index has lost it, EnsureList first reads and hashes the
+// whole blob. If the bytes are corrupt, the error is an *oci.MismatchError and the blob is deleted.
+func (b *Blob) EnsureList(ctx context.Context) (*piece.List, error) {
+	if l := b.List(); l != nil {
+		return l, nil
+	}
+	if err := b.blobs.checker.verificationOf(b.entry).checkAll(ctx, b.file); err != nil {
+		return nil, fmt.Errorf("list pieces of %s: %w", b.Digest(), err)
+	}
+	return b.List(), nil
+}
+
+// ReadPiece reads piece i into buf and returns its length, verifying the piece first if necessary. If the piece is
+// corrupt on disk, the error is an *oci.MismatchError and the blob becomes a partial blob without that piece.
+func (b *Blob) ReadPiece(ctx context.Context, i int, buf []byte) (int, error) {
+	l, err := b.EnsureList(ctx)
+	if err != nil {
+		return 0, err
+	}
+	off, n := l.Bounds(i)
+	if i < 0 || i >= l.Count() || int64(len(buf)) < n {
+		return 0, fmt.Errorf("read piece %d of %s into %d bytes", i, b.Digest(), len(buf))
+	}
+	if !b.Checked() {
+		if err := b.blobs.checker.verificationOf(b.entry).check(ctx, b.file, i); err != nil {
+			return 0, fmt.Errorf("read piece %d of %s: %w", i, b.Digest(), err)
+		}
+	}
+	if err := b.blobs.dir.ReadAt(b.file, buf[:n], off); err != nil {
+		b.blobs.checker.distrust(b.entry)
+		return 0, fmt.Errorf("read piece %d of %s: %w", i, b.Digest(), err)
+	}
+	return int(n), nil
+}
+
+// Reopen returns the blob's file with an offset of its own, for sendfile. The caller closes it. It returns nil if the
+// bytes need the checks of ReadPiece.
+func (b *Blob) Reopen() *os.File {
+	if !b.Checked() {
+		return nil
+	}
+	f, _ := disk.Reopen(b.file) // ReadPiece reports what is wrong
+	return f
+}
+
+// NewReader returns a reader for one client. The caller closes it. It stays usable after the Blob is closed.
+func (b *Blob) NewReader() (*Reader, error) {
+	f, err := disk.Reopen(b.file)
+	if err != nil {
+		return nil, fmt.Errorf("read blob %s: %w", b.Digest(), err)
+	}
+	return &Reader{blob: b, file: f}, nil
+}
+
+// Close closes the blob's file. It may be called twice.
+func (b *Blob) Close() error {
+	var err error
+	b.close.Do(func() { err = b.file.Close() })
+	return err
+}

@@ -1,0 +1,481 @@
+package blobstore
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"maps"
+	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/blobstore/eviction"
+	"github.com/pullonce/pullonce/internal/blobstore/index"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// lastUseSeconds is the resolution of last-use times, so a popular blob's use is recorded at most this often.
+const lastUseSeconds = 60
+
+// maxFileClockTick is longer than one tick of any file system's clock. Two versions of a file can get the same stamp
+// within one tick.
+const maxFileClockTick = 3 * time.Second
+
+// blobs holds the whole blobs of a store: their data and metadata files, and their entries in memory and in the index.
+// Changing a blob's files requires its digest's lock.
+type blobs struct {
+	cfg       Config
+	dir       *disk.Dir
+	index     *index.Index
+	locks     *digestLocks
+	checker   *checker
+	manifests *manifestCache
+	alarm     *alarm
+	log       *slog.Logger
+
+	mu            sync.RWMutex
+	entries       map[oci.Digest]*entry
+	hosted        map[oci.Digest]*entry    // the entries that are hosted
+	hostedChanges uint64                   // additions to hosted and removals from it
+	bytes         int64                    // of all entries
+	hostedBytes   int64                    // of hosted
+	oversizeBytes int64                    // of the other entries that are larger than the cache
+	hardLinked    map[oci.Digest]time.Time // when ExpectHardLink was called; zero for a hard link found by load
+	denied        map[oci.Digest]*entry    // removed from entries while their files may not be opened
+
+	pendingMu sync.Mutex
+	pending   map[*entry]struct{} // entries whose last use or metadata is not in the index yet
+}
+
+// An entry is the in-memory state of a whole blob. A blob that is deleted and stored again gets a
+// new entry.
+type entry struct {
+	digest  oci.Digest
+	lastUse atomic.Int64 // Unix seconds
+
+	mu       sync.Mutex
+	metadata metadata // as in the metadata file
+	stamp    stamp    // of the metadata file; zero when the file may differ from metadata
+	// When this process wrote or read the file; zero when it took the metadata from the index.
+	stampedAt    time.Time
+	list         *piece.List   // complete; nil until it is needed, and when the index has lost it
+	verification *verification // the latest one; nil before the first read
+}
+
+// newEntry returns an entry that was used just now.
+func newEntry(d oci.Digest, m metadata) *entry {
+	e := &entry{digest: d, metadata: m}
+	e.lastUse.Store(time.Now().Unix())
+	return e
+}
+
+// snapshot returns a copy of the current metadata.
+func (e *entry) snapshot() metadata {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.metadata
+}
+
+func (e *entry) size() int64 { return e.snapshot().Size }
+
+// find returns the entry of a whole blob. The error is oci.ErrNotFound when there is none.
+func (b *blobs) find(d oci.Digest) (*entry, error) {
+	b.mu.RLock()
+	e := b.entries[d]
+	b.mu.RUnlock()
+	if e == nil {
+		return nil, fmt.Errorf("blob %s: %w", d, oci.ErrNotFound)
+	}
+	return e, nil
+}
+
+// metadata returns the metadata of a whole blob, and false when there is none.
+func (b *blobs) metadata(d oci.Digest) (metadata, bool) {
+	e, err := b.find(d)
+	if err != nil {
+		return metadata{}, false
+	}
+	return e.snapshot(), true
+}
+
+// all returns the entries of all whole blobs, in any order.
+func (b *blobs) all() []*entry { return b.list(b.entries) }
+
+// list returns the values of entries, which must be a map guarded by mu.
+func (b *blobs) list(entries map[oci.Digest]*entry) []*entry {
+	b.mu.RLock()
+	defer b.mu.RUnlock()
+	return slices.Collect(maps.Values(entries))
+}
+
+// An Info describes a whole blob.
+type Info struct {
+	Digest    oci.Digest
+	Size      int64
+	MediaType string         // "" when not known
+	Origin    oci.Repository // the repository through which the blob first arrived; zero when not known
+	Hosted    bool           // the blob is never evicted
+	LastUse   time.Time      // to about a minute
+	Checked   bool           // all bytes were verified by this process within the scrub interval
+}
+
+// Stat returns the size, type, origin and last use of a whole blob. It does not count as a use. It fails with
+// oci.ErrNotFound when there is no such blob.
+func (b *blobs) Stat(d oci.Digest) (Info, error) {
+	e, err := b.find(d)
+	if err != nil {
+		return Info{}, err
+	}
+	m := e.snapshot()
+	return Info{
+		Digest: d, Size: m.Size, MediaType: m.MediaType, Origin: m.Origin, Hosted: m.Hosted,
+		LastUse: time.Unix(e.lastUse.Load(), 0), Checked: b.checker.verified(e),
+	}, nil
+}
+
+// Each calls f with the digest and size of every whole blob until f returns false. Blobs that are
+// stored during the call are left out. f may call the store.
+func (b *blobs) Each(f func(d oci.Digest, size int64) bool) { each(b.all(), f) }
+
+// EachHosted calls f with the digest and size of every hosted blob until f returns false. Blobs
+// that become hosted during the call are left out. f may call the store.
+func (b *blobs) EachHosted(f func(d oci.Digest, size int64) bool) { each(b.list(b.hosted), f) }
+
+// each calls f for each entry until f returns false.
+func each(all []*entry, f func(oci.Digest, int64) bool) {
+	for _, e := range all {
+		if !f(e.digest, e.size()) {
+			return
+		}
+	}
+}
+
+// HostedChanges returns a counter that increases whenever the set of hosted blobs changes. Callers use it to detect
+// that the result of EachHosted is stale.
+func (b *blobs) HostedChanges() uint64 {
+	b.mu.RLock()
+	defer b.mu.RUnlock()
+	return b.hostedChanges
+}
+
+// Open opens a whole blob for reading and counts that as a use. It returns oci.ErrNotFound when there is no such blob,
+// or access to its file is denied. The caller must close the Blob.
+func (b *blobs) Open(d oci.Digest) (*Blob, error) {
+	e, err := b.find(d)
+	if err != nil {
+		return nil, err
+	}
+	f, err := b.dir.Open(blobPath(d), os.O_RDONLY)
+	if errors.Is(err, fs.ErrPermission) {
+		b.hideDenied(e, err)
+		err = oci.ErrNotFound
+	}
+	if errors.Is(err, fs.ErrNotExist) { // deleted since find, and perhaps stored again
+		e, f, err = b.openLocked(d)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("open blob %s: %w", d, err)
+	}
+	b.touch(e)
+	return &Blob{blobs: b, entry: e, file: f, size: e.size()}, nil
+}
+
+// openLocked opens the file of a whole blob under the digest's lock, so that it cannot be deleted or replaced
+// concurrently. If the file was removed by hand, openLocked forgets the blob and returns oci.ErrNotFound.
+func (b *blobs) openLocked(d oci.Digest) (*entry, *os.File, error) {
+	defer b.locks.lock(d)()
+	e, err := b.find(d)
+	if err != nil {
+		return nil, nil, oci.ErrNotFound
+	}
+	f, err := b.dir.Open(blobPath(d), os.O_RDONLY)
+	if errors.Is(err, fs.ErrNotExist) {
+		b.forget(d)
+		return nil, nil, oci.ErrNotFound
+	}
+	return e, f, err
+}
+
+// Touch counts as a use of the blob d, if it is stored, so that it is evicted later. It does not wait for the disk.
+func (b *blobs) Touch(d oci.Digest) {
+	if e, err := b.find(d); err == nil {
+		b.touch(e)
+	}
+}
+
+// touch sets the last use of e to the current time, in memory only. It ignores further uses within lastUseSeconds.
+// savePending writes the times to the index later.
+func (b *blobs) touch(e *entry) {
+	now := time.Now().Unix()
+	last := e.lastUse.Load()
+	recent := now >= last && now-last < lastUseSeconds
+	if recent || !e.lastUse.CompareAndSwap(last, now) {
+		return
+	}
+	b.saveLater(e)
+}
+
+// saveLater adds e to the entries that the next call of savePending writes to the index.
+func (b *blobs) saveLater(e *entry) {
+	b.pendingMu.Lock()
+	defer b.pendingMu.Unlock()
+	b.pending[e] = struct{}{}
+}
+
+// savePending queues the entries from saveLater for the index. It skips blobs that were deleted meanwhile.
+func (b *blobs) savePending() {
+	b.pendingMu.Lock()
+	pending := b.pending
+	b.pending = make(map[*entry]struct{})
+	b.pendingMu.Unlock()
+	for e := range pending {
+		unlock := b.locks.lock(e.digest)
+		if current, err := b.find(e.digest); err == nil && current == e {
+			b.saveToIndex(e)
+		}
+		unlock()
+	}
+}
+
+// saveToIndex queues the entry's last-use time and metadata for the index without waiting for the disk. While the stamp
+// is too recent to identify the file's version, the metadata is omitted, which makes the next start read the file. The
+// caller must hold the digest's lock, unless the store is still opening.
+func (b *blobs) saveToIndex(e *entry) {
+	e.mu.Lock()
+	k := indexedBlob{lastUse: e.lastUse.Load(), stamp: e.stamp, metadata: e.metadata}
+	recent := time.Since(e.stampedAt) < maxFileClockTick
+	e.mu.Unlock()
+	if recent {
+		b.saveLater(e)
+		k.stamp, k.metadata = stamp{}, metadata{Size: k.metadata.Size}
+	}
+	b.index.Put(blobBucket, e.digest.String(), k.marshal())
+}
+
+// install turns a synced file into a whole blob: it writes the metadata file, renames file to the blob's path, and adds
+// the blob to memory. l is the blob's complete piece list; the caller has verified the bytes. On a disk error the file
+// stays where it was. The caller must hold the digest's lock.
+func (b *blobs) install(l *piece.List, file string, m metadata) error {
+	d := l.Digest()
+	if err := b.dir.Chmod(file, 0o444); err != nil {
+		return err
+	}
+	if err := b.move(d, file, m); err != nil {
+		return errors.Join(err, b.dir.Chmod(file, 0o600))
+	}
+	e := newEntry(d, m)
+	e.stamp, e.stampedAt = b.stampOf(metadataPath(d)), time.Now()
+	b.checker.setVerified(e, l)
+	b.add(e)
+	return nil
+}
+
+// move writes the metadata file of d and then renames file to the blob's final path. Both changes are durable when it
+// returns. On a disk error it rolls both back.
+func (b *blobs) move(d oci.Digest, file string, m metadata) error {
+	if err := b.dir.Replace(metadataPath(d), m.marshal(), true); err != nil {
+		return err
+	}
+	err := b.dir.Rename(file, blobPath(d))
+	if err == nil {
+		if err = b.dir.SyncDir(blobDir(d)); err == nil {
+			return nil
+		}
+		err = errors.Join(err, b.dir.Rename(blobPath(d), file))
+	}
+	return errors.Join(err, b.dir.Remove(metadataPath(d)))
+}
+
+// add adds the entry of a new whole blob to memory and to the index. It replaces an older entry of the same digest.
+func (b *blobs) add(e *entry) {
+	b.mu.Lock()
+	if old := b.entries[e.digest]; old != nil {
+		b.bytes -= old.size()
+		b.oversizeBytes -= b.cfg.oversize(old.size())
+	}
+	b.entries[e.digest] = e
+	b.bytes += e.size()
+	b.oversizeBytes += b.cfg.oversize(e.size())
+	b.mu.Unlock()
+	b.updateHosted(e)
+	b.saveToIndex(e)
+}
+
+// updateHosted adds e to the set of hosted blobs, or removes it, according to its metadata. It must be called after
+// each change of the metadata. It does nothing when the blob was deleted or replaced since the caller got e.
+func (b *blobs) updateHosted(e *entry) {
+	hosted := e.snapshot().Hosted
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.entries[e.digest] != e {
+		return
+	}
+	if !hosted {
+		b.removeHosted(e.digest)
+		return
+	}
+	if b.hosted[e.digest] == nil {
+		b.hostedChanges++
+		b.hostedBytes += e.size()
+		b.oversizeBytes -= b.cfg.oversize(e.size())
+	}
+	b.hosted[e.digest] = e
+}
+
+// removeHosted removes d from the hosted blobs. The caller holds mu.
+func (b *blobs) removeHosted(d oci.Digest) {
+	if e := b.hosted[d]; e != nil {
+		delete(b.hosted, d)
+		b.hostedChanges++
+		b.hostedBytes -= e.size()
+		b.oversizeBytes += b.cfg.oversize(e.size())
+	}
+}
+
+// remove deletes a whole blob and its metadata, if the blob exists. The metadata file is deleted last, because a crash
+// in between must not leave a blob without its hosted flag. The blob is gone from memory even after a disk error. The
+// caller must hold the digest's lock.
+func (b *blobs) remove(d oci.Digest) error {
+	if !b.forget(d) {
+		return nil
+	}
+	if err := b.dir.Remove(blobPath(d)); err != nil {
+		return err
+	}
+	return b.dir.Remove(metadataPath(d))
+}
+
+// removeVersion deletes the whole blob e. It reports false, and deletes nothing, when the blob was deleted or replaced
+// since the caller got e.
+func (b *blobs) removeVersion(e *entry) (bool, error) {
+	defer b.locks.lock(e.digest)()
+	if current, err := b.find(e.digest); err != nil || current != e {
+		return false, nil
+	}
+	return true, b.remove(e.digest)
+}
+
+// forget removes a whole blob from memory and from the index. Its files stay on disk. It reports whether the blob was
+// known.
+func (b *blobs) forget(d oci.Digest) bool {
+	b.mu.Lock()
+	e := b.entries[d]
+	if e != nil {
+		delete(b.entries, d)
+		b.bytes -= e.size()
+		b.oversizeBytes -= b.cfg.oversize(e.size())
+		b.removeHosted(d)
+	}
+	b.mu.Unlock()
+	b.manifests.remove(d)
+	if e != nil {
+		b.index.Delete(blobBucket, d.String())
+		b.index.Delete(listBucket, d.String())
+	}
+	return e != nil
+}
+
+// changeMetadata applies change to the metadata of whole blob d. found is false if there is no such blob. If the write
+// fails, a change of the hosted flag returns ErrNotStored and has no effect; any other change is kept in memory so that
+// the pull can continue. The caller must hold the digest's lock.
+func (b *blobs) changeMetadata(d oci.Digest, change func(metadata) metadata) (found bool, err error) {
+	e, err := b.find(d)
+	if err != nil {
+		return false, nil
+	}
+	before := e.snapshot()
+	after := change(before)
+	if after.Hosted && b.forgetIfDeleted(d) { // the caller relies on the file from now on
+		return false, nil
+	}
+	if err = b.setMetadata(e, after); err != nil && after.Hosted == before.Hosted {
+		b.rememberMetadata(e, after, stamp{})
+		return true, nil
+	}
+	return true, err
+}
+
+// setMetadata durably writes m as the metadata of e, unless it is unchanged, and then updates memory and the index. On
+// a disk error it raises an alarm, keeps the old metadata and returns ErrNotStored. The caller must hold the digest's
+// lock.
+func (b *blobs) setMetadata(e *entry, m metadata) error {
+	if e.snapshot().equal(m) {
+		return nil
+	}
+	err := b.dir.Replace(metadataPath(e.digest), m.marshal(), true)
+	if err == nil {
+		err = b.dir.SyncDir(blobDir(e.digest))
+	}
+	if err != nil {
+		b.rememberMetadata(e, e.snapshot(), stamp{}) // the file may be the new one
+		b.alarm.raise("cannot write metadata", err)
+		return fmt.Errorf("change metadata of blob %s: %w: %w", e.digest, ErrNotStored, err)
+	}
+	b.rememberMetadata(e, m, b.stampOf(metadataPath(e.digest)))
+	return nil
+}
+
+// rememberMetadata sets the metadata of e in memory and in the index. file is the stamp of the file that contains m, or
+// zero if unknown.
+func (b *blobs) rememberMetadata(e *entry, m metadata, file stamp) {
+	e.mu.Lock()
+	e.metadata, e.stamp, e.stampedAt = m, file, time.Now()
+	e.mu.Unlock()
+	b.updateHosted(e)
+	b.saveToIndex(e)
+}
+
+// stampOf returns the stamp of a file, and the zero stamp when there is none.
+func (b *blobs) stampOf(name string) stamp {
+	info, err := b.dir.Stat(name)
+	if err != nil {
+		return stamp{}
+	}
+	return stamp{ModTime: info.ModTime().UnixNano(), Size: info.Size()}
+}
+
+// DiskUsage returns the bytes of cached and of hosted blobs, for eviction.Space.
+func (b *blobs) DiskUsage() eviction.Usage {
+	b.mu.RLock()
+	defer b.mu.RUnlock()
+	hardLinked, oversize := b.hardLinkedBytes()
+	return eviction.Usage{
+		Cached: b.bytes - b.hostedBytes - hardLinked, Oversize: b.oversizeBytes - oversize, Hosted: b.hostedBytes,
+	}
+}
+
+// Candidates returns all whole blobs that may be evicted: those that are neither hosted nor hard-linked. Package
+// eviction chooses among them.
+func (b *blobs) Candidates() []eviction.Candidate {
+	b.mu.RLock()
+	defer b.mu.RUnlock()
+	all := make([]eviction.Candidate, 0, len(b.entries))
+	for d, e := range b.entries {
+		_, hardLinked := b.hardLinked[d]
+		if m := e.snapshot(); !m.Hosted && !hardLinked {
+			all = append(all, eviction.Candidate{
+				Digest: d, Size: m.Size, LastUse: e.lastUse.Load(), Manifest: m.MediaType != "", Version: e,
+			})
+		}
+	}
+	return all
+}
+
+// Evict deletes a whole blob for eviction.Space. It reports false, and deletes nothing, when the blob became hosted or
+// hard-linked, or was replaced, since Candidates.
+func (b *blobs) Evict(c eviction.Candidate) (bool, error) {
+	defer b.locks.lock(c.Digest)()
+	e, err := b.find(c.Digest)
+	b.mu.RLock()
+	_, hardLinked := b.hardLinked[c.Digest]
+	b.mu.RUnlock()
+	if err != nil || e != c.Version || e.snapshot().Hosted || hardLinked {
+		return false, nil
+	}
+	return true, b.remove(c.Digest)
+}

@@ -1,0 +1,47 @@
+package blobstore_test
+
+import (
+	"bytes"
+	"errors"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/blobstoretest"
+)
+
+// The blob may be the only copy, so it must come back when the error ends (P5, P18).
+func TestABlobCountsAsMissingOnlyWhileAccessIsDenied(t *testing.T) {
+	for cause, wantMissing := range map[syscall.Errno]bool{
+		syscall.EACCES: true, syscall.EPERM: true, syscall.EMFILE: false, syscall.ENOMEM: false,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			data := blobstoretest.Data(1, 1000)
+			d := blobstoretest.Digest(data)
+			bad := &fault{err: cause, ops: "open", only: d.Hex()}
+			s := openFaulty(t, bad, nil)
+			defer running(t, s)()
+			if err := s.Put(t.Context(), d, data, pushed); err != nil {
+				t.Fatal(err)
+			}
+			if _, err := s.Open(d); errors.Is(err, oci.ErrNotFound) != wantMissing {
+				t.Errorf("%v: Open = %v; want ErrNotFound: %t", cause, err, wantMissing)
+			}
+			time.Sleep(time.Minute)
+			if _, err := s.Stat(d); errors.Is(err, oci.ErrNotFound) != wantMissing {
+				t.Errorf("%v: Stat = %v; want ErrNotFound: %t", cause, err, wantMissing)
+			}
+
+			bad.off.Store(true)
+			time.Sleep(time.Minute)
+			if got, err := blobstoretest.Read(t, s, d); err != nil || !bytes.Equal(got, data) {
+				t.Errorf("after %v: read %d bytes, %v; want the blob", cause, len(got), err)
+			}
+			if u := s.Usage(); u.Bytes != 1000 || u.HostedBytes != 1000 {
+				t.Errorf("after %v: Usage = %+v; want 1000 bytes, all hosted", cause, u)
+			}
+		})
+	}
+}

@@ -1,0 +1,34 @@
+package blobstore
+
+import (
+	"errors"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/blobstore/upload"
+)
+
+// Errors that callers distinguish with errors.Is.
+var (
+	// ErrWhole reports that the blob is already whole: open it with Store.Open.
+	ErrWhole = errors.New("blob is whole")
+	// ErrOtherList reports that the partial blob is open with another piece list. Drop or Fail that one first.
+	ErrOtherList = errors.New("partial blob is open with another piece list")
+	// ErrNotStored reports that the bytes were valid but not stored: the disk is full, broken or read-only, or the
+	// budget is too small.
+	ErrNotStored = disk.ErrNotStored
+	// ErrHangs reports that the disk is not responding; see Store.Hangs. Such an error also matches ErrNotStored.
+	ErrHangs = disk.ErrHangs
+	// ErrDropped reports that the partial blob was dropped.
+	ErrDropped = errors.New("partial blob was dropped")
+	// ErrIncomplete reports that pieces of the partial blob are missing.
+	ErrIncomplete = errors.New("pieces of the partial blob are missing")
+	// ErrBusy reports that another caller has the upload open.
+	ErrBusy = upload.ErrBusy
+	// ErrTooManyUploads reports that the limit of uploads is reached.
+	ErrTooManyUploads = upload.ErrTooMany
+	// ErrClosed reports that the store or the partial blob is closed.
+	ErrClosed = errors.New("closed")
+)
+
+// A LockedError reports that another process uses the store's directory.
+type LockedError = disk.LockedError

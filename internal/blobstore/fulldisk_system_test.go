@@ -1,0 +1,107 @@
+//go:build system
+
+package blobstore_test
+
+import (
+	"bytes"
+	"errors"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/blobstoretest"
+	"github.com/pullonce/pullonce/test/needs"
+)
+
+// mountSmall mounts a file system of 4 MiB for the test.
+func mountSmall(t *testing.T) (dir string) {
+	t.Helper()
+	needs.Root(t)
+	dir = t.TempDir()
+	needs.NoError(t, syscall.Mount("tmpfs", dir, "tmpfs", 0, "size=4m"))
+	t.Cleanup(func() {
+		if err := syscall.Unmount(dir, syscall.MNT_DETACH); err != nil {
+			t.Errorf("unmount %s: %v", dir, err)
+		}
+	})
+	return dir
+}
+
+func TestSystemAFullDiskWithinTheBudgetEvictsBlobs(t *testing.T) {
+	s := openDir(t, mountSmall(t), nil)
+	for k := range uint64(8) {
+		data := blobstoretest.Data(k, mebi)
+		blobstoretest.Commit(t, s, data)
+		if err := s.Put(t.Context(), blobstoretest.Digest(data[:k]), data[:k], blobstore.Origin{}); err != nil {
+			t.Errorf("Put %d = %v; want nil", k, err)
+		}
+	}
+	if got := s.Stats(); got.Evicted == 0 {
+		t.Errorf("Stats = %+v; want blobs evicted", got)
+	}
+}
+
+// P4.
+func TestSystemARealFullDiskRefusesBlobs(t *testing.T) {
+	dir := mountSmall(t)
+	s, err := blobstore.Open(blobstore.Default(dir), quiet(t))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = s.Close() }()
+	stop := running(t, s)
+	defer stop()
+	var pulls sync.WaitGroup
+	for k := range uint64(4) {
+		pulls.Go(func() {
+			if err := pull(t, s, blobstoretest.Data(k, 6*mebi)); !errors.Is(err, blobstore.ErrNotStored) {
+				t.Errorf("pull %d to a full disk = %v; want ErrNotStored", k, err)
+			}
+		})
+	}
+	pulls.Wait()
+	if u := s.Usage(); u.Alarm == "" {
+		t.Errorf("Usage = %+v; want an alarm", u)
+	}
+	small := []byte("small")
+	if err := s.Put(t.Context(), blobstoretest.Digest(small), small, blobstore.Origin{}); err != nil &&
+		!errors.Is(err, blobstore.ErrNotStored) {
+		t.Errorf("Put on a full disk = %v; want nil or ErrNotStored", err)
+	}
+}
+
+func TestSystemAReadOnlyFileSystemServesWhatItHasAndRefusesTheRest(t *testing.T) {
+	dir := mountSmall(t)
+	kept := blobstoretest.Data(1, mebi)
+	s := openDir(t, dir, nil)
+	blobstoretest.Commit(t, s, kept)
+	if err := s.Close(); err != nil {
+		t.Fatal(err)
+	}
+	if err := syscall.Mount("", dir, "", syscall.MS_REMOUNT|syscall.MS_RDONLY, ""); err != nil {
+		t.Fatal(err)
+	}
+	s = openDir(t, dir, nil)
+	if got, err := blobstoretest.Read(t, s, blobstoretest.Digest(kept)); err != nil || !bytes.Equal(got, kept) {
+		t.Errorf("read from a read-only disk: %d bytes, %v; want all", len(got), err)
+	}
+	if err := pull(t, s, blobstoretest.Data(2, mebi)); !errors.Is(err, blobstore.ErrNotStored) {
+		t.Errorf("pull to a read-only disk = %v; want ErrNotStored", err)
+	}
+	if err := s.AddRepoLink(oci.Repository{Upstream: "ghcr.io", Path: "org/app"},
+		blobstoretest.Digest(kept)); err != nil {
+		t.Errorf("Link on a read-only disk = %v; want nil", err)
+	}
+	if alarm := s.Usage().Alarm; alarm == "" {
+		t.Error("no alarm; want one")
+	}
+	if err := s.PutRecord("tag", "x", []byte("y"), time.Time{}); err != nil {
+		t.Errorf("PutRecord on a read-only disk = %v; want nil", err)
+	}
+	if got, _, err := s.Record("tag", "x"); err != nil || string(got) != "y" {
+		t.Errorf("Record = %q, %v; want it from memory", got, err)
+	}
+}

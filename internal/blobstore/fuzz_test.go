@@ -1,0 +1,63 @@
+package blobstore_test
+
+import (
+	"bytes"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/test/blobstoretest"
+)
+
+// checkReencode fails the test when a decoder accepts raw, but not what it encodes again.
+func checkReencode(t *testing.T, raw []byte, reencode func([]byte) ([]byte, bool)) {
+	t.Helper()
+	written, ok := reencode(raw)
+	if !ok {
+		return
+	}
+	again, ok := reencode(written)
+	if !ok || !bytes.Equal(written, again) {
+		t.Errorf("%q was accepted and written as %q, which reads as %q, %v", raw, written, again, ok)
+	}
+}
+
+func FuzzMetadata(f *testing.F) {
+	f.Add(
+		[]byte(
+			`{"size":5,"media_type":"x","origin":{"Upstream":"docker.io","Path":"library/nginx"},` +
+				`"links":[{"Upstream":"b","Path":"a"},{"Upstream":"a","Path":"a"}]}`))
+	f.Add([]byte(`{"size":-1}`))
+	f.Add([]byte(`{"links":[{},{"Upstream":"a","Path":"b"},{"Upstream":"a","Path":"b"}]}`))
+	f.Fuzz(func(t *testing.T, raw []byte) { checkReencode(t, raw, blobstore.ReencodeMetadata) })
+}
+
+func FuzzPartialState(f *testing.F) {
+	data := blobstoretest.Data(1, 3*blobstoretest.PieceSize)
+	s := openStore(f, nil)
+	p, err := s.OpenPartial(blobstoretest.List(f, data))
+	if err != nil {
+		f.Fatal(err)
+	}
+	defer p.Close()
+	if err := p.WritePiece(1, blobstoretest.Piece(p.List(), data, 1)); err != nil {
+		f.Fatal(err)
+	}
+	magic := []byte("pullonce partial 4\n")
+	f.Add(blobstore.StateOf(p)[len(magic)+4:])
+	f.Add([]byte{})
+	f.Fuzz(func(t *testing.T, body []byte) {
+		raw := append(bytes.Clone(magic), disk.AddChecksum(body)...) // a wrong checksum would end the test early
+		checkReencode(t, raw, blobstore.ReencodePartialState)
+	})
+}
+
+func FuzzRecord(f *testing.F) {
+	f.Add([]byte("0123456789abcdef value"))
+	f.Fuzz(func(t *testing.T, raw []byte) { checkReencode(t, raw, blobstore.ReencodeRecord) })
+}
+
+func FuzzIndexedBlob(f *testing.F) {
+	f.Add([]byte("0123456789abcdef01234567{\"size\":5}"))
+	f.Fuzz(func(t *testing.T, raw []byte) { checkReencode(t, raw, blobstore.ReencodeIndexedBlob) })
+}

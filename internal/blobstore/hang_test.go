@@ -1,0 +1,100 @@
+package blobstore_test
+
+import (
+	"errors"
+	"log/slog"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/test/baddisk"
+)
+
+func openOnBadDisk(t *testing.T) (*blobstore.Store, *baddisk.Disk) {
+	t.Helper()
+	bad := &baddisk.Disk{}
+	s, err := blobstore.OpenOn(blobstore.Default(t.TempDir()), slog.New(slog.DiscardHandler), bad)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		bad.Repair()
+		synctest.Wait()
+		_ = s.Close()
+	})
+	return s, bad
+}
+
+// P3.
+func TestOnlyPartialBlobsWaitForADiskThatHangs(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, bad := openOnBadDisk(t)
+		bad.Freeze()
+		small := []byte("small")
+		if err := s.Put(t.Context(), oci.FromBytes(oci.SHA256, small), small, blobstore.Origin{}); !errors.Is(err,
+			blobstore.ErrHangs) {
+			t.Errorf("Put = %v; want ErrHangs", err)
+		}
+		if _, err := s.StartUpload(oci.Repository{}, oci.SHA256); !errors.Is(err, blobstore.ErrHangs) {
+			t.Errorf("StartUpload = %v; want ErrHangs", err)
+		}
+		opened := make(chan error)
+		go func() {
+			p, err := s.OpenPartial(piece.Common(oci.FromBytes(oci.SHA256, []byte("other")), 5))
+			if err == nil {
+				p.Close()
+			}
+			opened <- err
+		}()
+		time.Sleep(26 * time.Second)
+		if !s.Unwritable() || s.IsFrozen() {
+			t.Errorf("after 29 s: Unwritable = %v, IsFrozen = %v; want true, false", s.Unwritable(), s.IsFrozen())
+		}
+		if time.Sleep(time.Second); !s.IsFrozen() {
+			t.Error("after 30 s: IsFrozen = false; want true")
+		}
+		if alarm := s.Usage().Alarm; !strings.Contains(alarm, "hangs") {
+			t.Errorf("alarm = %q; want that the disk hangs", alarm)
+		}
+
+		bad.Repair()
+		if err := <-opened; err != nil {
+			t.Errorf("OpenPartial = %v; want it to wait for the repair", err)
+		}
+		synctest.Wait()
+		if _, err := s.Stat(oci.FromBytes(oci.SHA256, small)); s.Hangs() || err != nil {
+			t.Errorf("after the repair: Hangs = %v, Stat of the first blob = %v; want false, nil", s.Hangs(), err)
+		}
+	})
+}
+
+func TestALongOperationOnADiskThatAnswersIsNoHang(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, bad := openOnBadDisk(t)
+		defer s.WatchDisk()()
+		time.Sleep(time.Minute)
+		if s.Hangs() {
+			t.Error("the disk hangs, although probes get through")
+		}
+		bad.Freeze()
+		time.Sleep(3 * time.Second)
+		synctest.Wait()
+		if !s.Hangs() {
+			t.Fatal("the disk froze during the operation, and does not hang")
+		}
+	})
+}
+
+func TestTheWriteOfAnotherPackageDoesNotWaitForADiskThatHangs(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, bad := openOnBadDisk(t)
+		bad.Freeze()
+		if err := s.UnlessDiskHangs(func() error { bad.AwaitThaw(); return nil }); !errors.Is(err, blobstore.ErrHangs) {
+			t.Errorf("UnlessDiskHangs = %v; want ErrHangs", err)
+		}
+	})
+}

@@ -1,0 +1,280 @@
+// Package index is a write-behind cache in one bbolt file, for small values that can be recomputed or fetched again.
+//
+// Put only changes memory. Flush writes all changes in one synced transaction, so no caller waits for an fsync and an
+// idle node writes nothing. The sync is needed because a power loss could otherwise corrupt the bbolt file. A crash
+// loses the changes since the last Flush. A damaged file is replaced with an empty one, which the caller refills.
+//
+// An Index is safe for concurrent use.
+package index
+
+import (
+	"errors"
+	"log/slog"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	bolt "go.etcd.io/bbolt"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/support/boltcheck"
+)
+
+// maxQueuedBytes is how many bytes of changes wait in memory before they are written early.
+const maxQueuedBytes = 8 << 20
+
+// MaxKeyBytes is the length of the longest key.
+const MaxKeyBytes = bolt.MaxKeySize
+
+// ErrUnavailable reports that the file cannot be used. New changes then stay in memory.
+var ErrUnavailable = errors.New("index is not available")
+
+// An Index maps keys to values in named buckets. Without a usable file it works from memory alone.
+type Index struct {
+	path string
+	log  *slog.Logger
+	full func() // called when Flush should run early; must not block
+
+	db      atomic.Pointer[bolt.DB] // nil while the file cannot be used
+	damaged atomic.Bool             // the file showed damage and waits for Recreate
+
+	flushing sync.Mutex // held by the one goroutine that writes or replaces the file
+
+	mu      sync.Mutex
+	queue   map[entryKey][]byte // changes that are not written yet; a nil value deletes
+	writing map[entryKey][]byte // changes that Flush is writing
+	queued  int                 // bytes of queue
+}
+
+type entryKey struct{ bucket, key string }
+
+// Open opens the index file at path, or creates it. It reads the whole file to find damage, and replaces a damaged file
+// with an empty one. full is called when too many changes wait to be written.
+//
+// Even when Open returns an error, the Index can be used: it holds changes in memory until Reopen succeeds. The caller
+// must close it in both cases.
+func Open(path string, log *slog.Logger, full func()) (*Index, error) {
+	x := &Index{path: path, log: log, full: full, queue: make(map[entryKey][]byte)}
+	err := x.open()
+	if err == nil {
+		return x, nil
+	}
+	if _, statErr := os.Stat(path); statErr == nil {
+		log.Warn("index is corrupt, rebuilding it from the files", slog.Any("error", err))
+	}
+	return x, x.replace()
+}
+
+// open opens or creates the index file, and reads all of it to find damage.
+func (x *Index) open() error {
+	if err := boltcheck.CheckHeader(x.path); err != nil {
+		return err
+	}
+	options := &bolt.Options{Timeout: time.Second, FreelistType: bolt.FreelistMapType}
+	return boltcheck.Guard(func() error {
+		db, err := bolt.Open(x.path, 0o600, options)
+		if err != nil {
+			return err
+		}
+		if err := readAll(db); err != nil {
+			return errors.Join(err, db.Close())
+		}
+		x.db.Store(db)
+		return nil
+	})
+}
+
+// replace deletes the file and opens an empty one.
+func (x *Index) replace() error {
+	if err := os.Remove(x.path); err != nil && !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+	return x.open()
+}
+
+// Put sets the value of a key. Get returns it at once; Flush writes it to disk.
+func (x *Index) Put(bucket, key string, value []byte) {
+	x.change(bucket, key, disk.AddChecksum(value))
+}
+
+// Delete removes a key; a missing one is not an error.
+func (x *Index) Delete(bucket, key string) { x.change(bucket, key, nil) }
+
+// change queues a change for Flush. checksummed is the new value with its checksum; nil deletes the key. When more than
+// maxQueuedBytes are queued, change calls x.full to request an early Flush.
+func (x *Index) change(bucket, key string, checksummed []byte) {
+	x.mu.Lock()
+	x.queue[entryKey{bucket, key}] = checksummed
+	x.queued += len(checksummed) + len(key)
+	full := x.queued > maxQueuedBytes
+	x.mu.Unlock()
+	if full {
+		x.full()
+	}
+}
+
+// Get returns the value of a key, including one that is not flushed yet. It returns nil if the key is missing, the
+// checksum is wrong or the index cannot be read. The caller must not modify the value.
+func (x *Index) Get(bucket, key string) []byte {
+	x.mu.Lock()
+	checksummed, ok := x.queue[entryKey{bucket, key}]
+	if !ok {
+		checksummed, ok = x.writing[entryKey{bucket, key}]
+	}
+	x.mu.Unlock()
+	if !ok {
+		_ = x.view(func(tx *bolt.Tx) error { // an index that cannot be read has no values
+			if b := tx.Bucket([]byte(bucket)); b != nil {
+				if found := b.Get([]byte(key)); found != nil {
+					checksummed = append([]byte{}, found...)
+				}
+			}
+			return nil
+		})
+	}
+	value, valid := disk.VerifyChecksum(checksummed)
+	if !valid {
+		return nil
+	}
+	return value
+}
+
+// Each calls f with every key and value of a bucket on disk. It skips changes since the last Flush, and values with a
+// wrong checksum. The value is valid only during the call.
+func (x *Index) Each(bucket string, f func(key string, value []byte)) error {
+	return x.view(func(tx *bolt.Tx) error {
+		b := tx.Bucket([]byte(bucket))
+		if b == nil {
+			return nil
+		}
+		return b.ForEach(func(key, checksummed []byte) error {
+			if value, valid := disk.VerifyChecksum(checksummed); valid {
+				f(string(key), value)
+			}
+			return nil
+		})
+	})
+}
+
+// view calls f with a read transaction and returns its error. It returns ErrUnavailable when there is no usable file.
+func (x *Index) view(f func(*bolt.Tx) error) error {
+	return x.withDB(func(db *bolt.DB) error { return db.View(f) })
+}
+
+// withDB calls f with the open database and returns its error. It returns ErrUnavailable when there
+// is no usable file. When f finds damage in the file, the index stops using it, and Damaged reports
+// true from then on. The database is then not closed, since bbolt may still hold its locks.
+func (x *Index) withDB(f func(*bolt.DB) error) error {
+	db := x.db.Load()
+	if db == nil {
+		return ErrUnavailable
+	}
+	err := boltcheck.Guard(func() error { return f(db) })
+	if errors.Is(err, boltcheck.ErrDamaged) && x.db.CompareAndSwap(db, nil) {
+		x.log.Warn("index is corrupt and will be rebuilt", slog.Any("error", err))
+		x.damaged.Store(true)
+	}
+	return err
+}
+
+// Flush writes all changes since the last call to disk and blocks until they are synced. After an
+// error the changes stay in memory for the next call, unless there are too many.
+func (x *Index) Flush() error {
+	x.flushing.Lock()
+	defer x.flushing.Unlock()
+	x.mu.Lock()
+	batch := x.queue
+	x.writing, x.queue, x.queued = batch, make(map[entryKey][]byte), 0
+	x.mu.Unlock()
+	if len(batch) == 0 {
+		return nil
+	}
+	err := x.withDB(func(db *bolt.DB) error {
+		return db.Update(func(tx *bolt.Tx) error { return write(tx, batch) })
+	})
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.writing = nil
+	if err != nil {
+		x.requeue(batch)
+	}
+	return err
+}
+
+// FlushIfFull calls Flush when many changes wait in memory.
+func (x *Index) FlushIfFull() {
+	x.mu.Lock()
+	full := x.queued > maxQueuedBytes
+	x.mu.Unlock()
+	if full {
+		_ = x.Flush() // the changes that stay in memory are bounded
+	}
+}
+
+// requeue puts the changes of a failed Flush back into the queue, except where a newer change
+// exists. The caller holds mu.
+func (x *Index) requeue(batch map[entryKey][]byte) {
+	for key, value := range batch {
+		if _, newer := x.queue[key]; !newer && x.queued < maxQueuedBytes/2 {
+			x.queue[key] = value
+			x.queued += len(value) + len(key.key)
+		}
+	}
+}
+
+// write applies all changes of a batch in the transaction tx. A nil value deletes its key.
+func write(tx *bolt.Tx, batch map[entryKey][]byte) error {
+	for key, value := range batch {
+		b, err := tx.CreateBucketIfNotExists([]byte(key.bucket))
+		if err != nil {
+			return err
+		}
+		if value == nil {
+			err = b.Delete([]byte(key.key))
+		} else {
+			err = b.Put([]byte(key.key), value)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Damaged reports whether the file has shown damage since it was opened. The owner then calls Recreate.
+func (x *Index) Damaged() bool { return x.damaged.Load() }
+
+// Recreate replaces a damaged file with an empty one, which the caller must refill. If it fails, Damaged stays true.
+func (x *Index) Recreate() error {
+	x.flushing.Lock()
+	defer x.flushing.Unlock()
+	if err := x.replace(); err != nil {
+		return err
+	}
+	x.damaged.Store(false)
+	return nil
+}
+
+// Reopen retries opening a file that could not be opened before, and reports whether the file is usable.
+func (x *Index) Reopen() bool {
+	x.flushing.Lock()
+	defer x.flushing.Unlock()
+	if x.db.Load() == nil && !x.damaged.Load() {
+		_ = x.open()
+	}
+	return x.db.Load() != nil
+}
+
+// Close writes the remaining changes to disk and closes the file. If the changes cannot be written, it logs that, and
+// they are lost. It returns an error only when the file cannot be closed.
+func (x *Index) Close() error {
+	if err := x.Flush(); err != nil {
+		x.log.Warn("cannot write the index, so the next start will read the files instead", slog.Any("error", err))
+	}
+	db := x.db.Swap(nil)
+	if db == nil {
+		return nil
+	}
+	return boltcheck.Guard(db.Close)
+}

@@ -1,0 +1,45 @@
+package blobstore
+
+import (
+	"path"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// Names inside the store's directory.
+const (
+	indexName      = "index.db"
+	blobsDir       = "blobs"   // whole blobs: blobs/<algorithm>/<first two hex digits>/<hex>
+	partialDir     = "partial" // partial blobs: partial/<algorithm>-<hex>
+	metadataSuffix = ".meta"   // the metadata of a whole blob
+	dataSuffix     = ".data"   // the bytes of a partial blob
+	stateSuffix    = ".state"  // which of those bytes are valid
+)
+
+// Buckets of the index. When the format of a bucket changes, its name does too, and the old one is ignored.
+const (
+	blobBucket   = "blobs.2"   // digest to indexedBlob
+	listBucket   = "lists.2"   // digest to complete piece list
+	recordBucket = "records.2" // record kind, NUL, key to record
+
+)
+
+func blobDir(d oci.Digest) string      { return path.Join(blobsDir, d.Algorithm(), d.Hex()[:2]) }
+func blobPath(d oci.Digest) string     { return path.Join(blobDir(d), d.Hex()) }
+func metadataPath(d oci.Digest) string { return blobPath(d) + metadataSuffix }
+
+func partialPath(d oci.Digest, suffix string) string {
+	return path.Join(partialDir, d.Algorithm()+"-"+d.Hex()+suffix)
+}
+
+// parsePartialName returns the digest in the file name of a partial blob, and false when the name has another form or
+// suffix.
+func parsePartialName(name, suffix string) (oci.Digest, bool) {
+	name, ok := strings.CutSuffix(name, suffix)
+	if !ok {
+		return oci.Digest{}, false
+	}
+	d, err := oci.ParseDigest(strings.Replace(name, "-", ":", 1))
+	return d, err == nil
+}

@@ -1,0 +1,175 @@
+package blobstore
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"math"
+	"slices"
+	"sync"
+
+	"github.com/hashicorp/golang-lru/v2/simplelru"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// PutManifest stores a manifest with the media type and repository link given by o. It returns an *oci.MismatchError if
+// raw does not match d, oci.ErrTooLarge if raw is too large, and ErrNotStored if the write fails. After a failed write,
+// Manifest still serves the manifest from memory for a while.
+func (s *Store) PutManifest(d oci.Digest, raw []byte, o Origin) error {
+	if len(raw) > oci.MaxManifestBytes {
+		return fmt.Errorf("put manifest %s of %d bytes: %w", d, len(raw), oci.ErrTooLarge)
+	}
+	if oci.FromBytes(d.Algorithm(), raw) != d {
+		return fmt.Errorf("put manifest: %w", &oci.MismatchError{Digest: d, Piece: -1})
+	}
+	// Cache it first, so that a concurrent Delete removes both copies.
+	s.blobs.manifests.put(&manifest{digest: d, mediaType: o.MediaType, raw: raw})
+	return s.put(d, raw, o)
+}
+
+// FlushManifest writes a manifest to disk if it is only in memory, because PutManifest is still running or has failed.
+// It adds no repository link. It returns ErrNotStored if the write fails.
+func (s *Store) FlushManifest(d oci.Digest) error {
+	m := s.blobs.manifests.get(d)
+	if _, err := s.blobs.find(d); err == nil || m == nil {
+		return nil
+	}
+	return s.put(d, m.raw, Origin{MediaType: m.mediaType})
+}
+
+// Manifest returns the media type and the bytes of a stored manifest, from memory if it was used recently. The caller
+// must not change the bytes. When no media type was stored, Manifest derives it from the bytes.
+//
+// The error is oci.ErrNotFound if the manifest is missing or corrupt, in which case it is deleted, and oci.ErrTooLarge
+// if the blob is too large for a manifest.
+func (s *Store) Manifest(d oci.Digest) (mediaType string, raw []byte, err error) {
+	if m := s.blobs.manifests.get(d); m != nil {
+		s.Touch(d)
+		return m.mediaType, m.raw, nil
+	}
+	b, err := s.Open(d)
+	if err != nil {
+		return "", nil, fmt.Errorf("manifest: %w", err)
+	}
+	defer func() { _ = b.Close() }()
+	if b.Size() > oci.MaxManifestBytes {
+		return "", nil, fmt.Errorf("manifest %s of %d bytes: %w", d, b.Size(), oci.ErrTooLarge)
+	}
+	raw = make([]byte, b.Size())
+	// A file that is too short is corrupt.
+	if err := s.dir.ReadAt(b.file, raw, 0); err != nil && !errors.Is(err, io.EOF) {
+		return "", nil, fmt.Errorf("read manifest %s: %w", d, err)
+	}
+	if oci.FromBytes(d.Algorithm(), raw) != d {
+		s.corrupted.Add(1)
+		s.log.Warn("stored manifest is corrupt", slog.String("digest", d.String()))
+		_, err := s.blobs.removeVersion(b.entry)
+		return "", nil, errors.Join(fmt.Errorf("manifest %s: %w", d, oci.ErrNotFound), err)
+	}
+	m := &manifest{digest: d, mediaType: manifestType(b.entry.snapshot().MediaType, raw), raw: raw}
+	s.cacheManifest(m, b.entry)
+	return m.mediaType, raw, nil
+}
+
+// PeekManifest is like Manifest, but does not count as a use or verify the digest. It is meant for listing all
+// manifests.
+func (s *Store) PeekManifest(d oci.Digest) (mediaType string, raw []byte, err error) {
+	m, ok := s.blobs.metadata(d)
+	if !ok || m.Size > oci.MaxManifestBytes {
+		return "", nil, fmt.Errorf("manifest %s: %w", d, oci.ErrNotFound)
+	}
+	raw, err = s.dir.ReadFile(blobPath(d), oci.MaxManifestBytes)
+	return manifestType(m.MediaType, raw), raw, err
+}
+
+// manifestType prefers the manifest's own field to an unknown stored type, because metadata files have no checksum.
+func manifestType(stored string, raw []byte) string {
+	if stored == "" {
+		return oci.DetectManifestType(raw)
+	}
+	if slices.Contains(oci.ManifestTypes(), stored) {
+		return stored
+	}
+	var own struct{ MediaType string }
+	if json.Unmarshal(raw, &own) == nil && slices.Contains(oci.ManifestTypes(), own.MediaType) {
+		return own.MediaType
+	}
+	return stored
+}
+
+// cacheManifest keeps m in memory unless its blob e was deleted or replaced meanwhile.
+func (s *Store) cacheManifest(m *manifest, e *entry) {
+	defer s.locks.lock(m.digest)()
+	if current, err := s.blobs.find(m.digest); err == nil && current == e {
+		s.blobs.manifests.put(m)
+	}
+}
+
+// Put verifies data and stores it as the whole blob d. It is meant for small blobs. If the blob already exists, Put
+// only merges o into its metadata. The error is an *oci.MismatchError if data does not match d, and ErrNotStored if the
+// write fails.
+func (s *Store) Put(ctx context.Context, d oci.Digest, data []byte, o Origin) error {
+	if err := ctx.Err(); err != nil {
+		return fmt.Errorf("put blob %s: %w", d, err)
+	}
+	return s.put(d, data, o)
+}
+
+type manifest struct {
+	digest    oci.Digest
+	mediaType string
+	raw       []byte
+}
+
+// A manifestCache keeps the most recently used manifests in memory, up to a number of bytes.
+type manifestCache struct {
+	maxBytes int64
+
+	mu     sync.Mutex
+	recent simplelru.LRUCache[oci.Digest, *manifest] // an interface keeps builds fast; see package lru
+	bytes  int64
+}
+
+func newManifestCache(maxBytes int64) *manifestCache {
+	c := &manifestCache{maxBytes: maxBytes}
+	// NewLRU fails only for a size below 1.
+	c.recent, _ = simplelru.NewLRU(math.MaxInt, func(_ oci.Digest, m *manifest) { c.bytes -= m.cost() })
+	return c
+}
+
+// get returns a manifest and makes it the most recently used one. It returns nil when the cache does not have it.
+func (c *manifestCache) get(d oci.Digest) *manifest {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	m, _ := c.recent.Get(d)
+	return m
+}
+
+// put adds m to the cache and evicts the least recently used manifests if necessary. It ignores a manifest larger than
+// half of the limit.
+func (c *manifestCache) put(m *manifest) {
+	if m.cost() > c.maxBytes/2 {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.recent.Remove(m.digest)
+	c.recent.Add(m.digest, m)
+	c.bytes += m.cost()
+	for c.bytes > c.maxBytes {
+		c.recent.RemoveOldest()
+	}
+}
+
+func (c *manifestCache) remove(d oci.Digest) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.recent.Remove(d)
+}
+
+// cost returns the memory of a manifest in bytes: its content and about 512 bytes of bookkeeping.
+func (m *manifest) cost() int64 { return int64(len(m.raw)) + 512 }

@@ -1,0 +1,189 @@
+package blobstore
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+const (
+	// maxMetadataBytes limits the size of a metadata file that is read. maxRepoLinks entries take less than a quarter
+	// of that.
+	maxMetadataBytes = 16 << 20
+	// maxRepoLinks limits the repository links of one blob, because anybody can add a blob to any number of
+	// repositories of a public upstream.
+	maxRepoLinks = 1000
+)
+
+// An Origin describes where a blob came from. The store merges it into the blob's metadata.
+type Origin struct {
+	// The repository that confirmed the blob. Unless it is zero, the blob gets a repository link to it.
+	Repository oci.Repository
+	MediaType  string // "" when not known
+	Hosted     bool   // pushed to the farm itself: it cannot be fetched again, so it is never evicted
+}
+
+// A metadata holds the facts about a blob that cannot be computed from its bytes. It is stored as JSON in a file beside
+// the blob. RepoLinks is never modified in place, because copies share it.
+type metadata struct {
+	Size      int64            `json:"size"`
+	MediaType string           `json:"media_type,omitempty"`
+	Origin    oci.Repository   `json:"origin,omitzero"`
+	Hosted    bool             `json:"hosted,omitempty"`
+	RepoLinks []oci.Repository `json:"links,omitempty"` // repositories through which the blob may be read, sorted
+
+	unknown string // the fields that only a later release knows, as members of a JSON object
+}
+
+// marshal returns the content of the metadata file. parseMetadata decodes it.
+func (m metadata) marshal() []byte {
+	raw, err := json.Marshal(m)
+	if err != nil {
+		panic(fmt.Sprintf("blobstore: metadata not encoded: %v", err)) // strings and numbers always can be
+	}
+	if m.unknown != "" {
+		raw = fmt.Appendf(raw[:len(raw)-1], ",%s}", m.unknown)
+	}
+	return append(raw, '\n')
+}
+
+// unknownFields returns the members of the JSON object raw that are not fields of metadata, without the braces.
+func unknownFields(raw []byte) string {
+	var fields map[string]json.RawMessage
+	if json.Unmarshal(raw, &fields) != nil || fields == nil {
+		return ""
+	}
+	for field := range reflect.TypeFor[metadata]().Fields() {
+		known, _, _ := strings.Cut(field.Tag.Get("json"), ",")
+		maps.DeleteFunc(fields, func(name string, _ json.RawMessage) bool { return strings.EqualFold(name, known) })
+	}
+	object, _ := json.Marshal(fields) // they were valid JSON
+	return string(object[1 : len(object)-1])
+}
+
+// parseMetadata decodes a metadata file. It sorts the repository links and drops incomplete and duplicate ones.
+func parseMetadata(raw []byte) (metadata, error) {
+	var m metadata
+	if len(raw) > maxMetadataBytes {
+		return metadata{}, fmt.Errorf("metadata of %d bytes", len(raw))
+	}
+	if err := json.Unmarshal(raw, &m); err != nil {
+		return metadata{}, fmt.Errorf("metadata: %w", err)
+	}
+	if m.Size < 0 {
+		return metadata{}, fmt.Errorf("metadata with size %d", m.Size)
+	}
+	if !bytes.Equal(raw, m.marshal()) { // cheaper than decoding every file twice
+		m.unknown = unknownFields(raw)
+	}
+	m.RepoLinks = slices.DeleteFunc(m.RepoLinks, func(r oci.Repository) bool {
+		return r.Upstream == "" || r.Path == ""
+	})
+	slices.SortFunc(m.RepoLinks, compareRepositories)
+	m.RepoLinks = slices.Clip(slices.Compact(m.RepoLinks))
+	if len(m.RepoLinks) == 0 {
+		m.RepoLinks = nil
+	}
+	return m, nil
+}
+
+// compareRepositories orders repositories by path, then by upstream.
+func compareRepositories(a, b oci.Repository) int {
+	return cmp.Or(strings.Compare(a.Path, b.Path), strings.Compare(a.Upstream, b.Upstream))
+}
+
+// hasRepoLink reports whether the blob may be read through repo.
+func (m metadata) hasRepoLink(repo oci.Repository) bool {
+	_, ok := slices.BinarySearchFunc(m.RepoLinks, repo, compareRepositories)
+	return ok
+}
+
+// withRepoLink returns m with a repository link to repo, unless m already has maxRepoLinks others.
+func (m metadata) withRepoLink(repo oci.Repository) metadata {
+	at, ok := slices.BinarySearchFunc(m.RepoLinks, repo, compareRepositories)
+	if !ok && len(m.RepoLinks) < maxRepoLinks && repo.Upstream != "" && repo.Path != "" {
+		m.RepoLinks = slices.Insert(slices.Clone(m.RepoLinks), at, repo)
+	}
+	return m
+}
+
+// withoutRepoLink returns m without its repository link to repo.
+func (m metadata) withoutRepoLink(repo oci.Repository) metadata {
+	if at, ok := slices.BinarySearchFunc(m.RepoLinks, repo, compareRepositories); ok {
+		m.RepoLinks = slices.Delete(slices.Clone(m.RepoLinks), at, at+1)
+	}
+	return m
+}
+
+// equal reports whether m and other are the same. It compares only the number of repository links, so one must be
+// derived from the other by only adding or only removing them.
+func (m metadata) equal(other metadata) bool {
+	return len(m.RepoLinks) == len(other.RepoLinks) && m.MediaType == other.MediaType && m.Hosted == other.Hosted
+}
+
+// withOrigin returns m updated for a new source o of the blob: it adds a repository link and sets the media type. An
+// existing origin is kept, and a hosted blob stays hosted.
+func (m metadata) withOrigin(o Origin) metadata {
+	m.MediaType = cmp.Or(o.MediaType, m.MediaType)
+	m.Origin = cmp.Or(m.Origin, o.Repository)
+	m.Hosted = m.Hosted || o.Hosted
+	return m.withRepoLink(o.Repository)
+}
+
+// merged returns m with the repository links of both m and other. Type, origin and unknown fields come from other if m
+// has none. The result is hosted if either is.
+func (m metadata) merged(other metadata) metadata {
+	m.MediaType = cmp.Or(m.MediaType, other.MediaType)
+	m.Origin = cmp.Or(m.Origin, other.Origin)
+	m.Hosted = m.Hosted || other.Hosted
+	m.unknown = cmp.Or(m.unknown, other.unknown)
+	for _, repo := range other.RepoLinks {
+		m = m.withRepoLink(repo)
+	}
+	return m
+}
+
+// A stamp identifies one version of a file, so that the index can tell whether its copy of the metadata is current.
+type stamp struct {
+	ModTime int64 // Unix nanoseconds
+	Size    int64
+}
+
+// An indexedBlob is the index's copy of what the store knows about a whole blob.
+type indexedBlob struct {
+	lastUse  int64 // Unix seconds
+	stamp    stamp // of the metadata file
+	metadata metadata
+}
+
+// marshal returns the entry as it is stored in the index. parseIndexedBlob decodes it.
+func (k indexedBlob) marshal() []byte {
+	b := binary.BigEndian.AppendUint64(nil, uint64(k.lastUse))
+	b = binary.BigEndian.AppendUint64(b, uint64(k.stamp.ModTime))
+	b = binary.BigEndian.AppendUint64(b, uint64(k.stamp.Size))
+	return append(b, k.metadata.marshal()...)
+}
+
+// parseIndexedBlob decodes a blob's entry in the index. It returns false when raw is too short or its metadata is
+// invalid.
+func parseIndexedBlob(raw []byte) (indexedBlob, bool) {
+	if len(raw) < 24 {
+		return indexedBlob{}, false
+	}
+	m, err := parseMetadata(raw[24:])
+	return indexedBlob{
+		lastUse: int64(binary.BigEndian.Uint64(raw)),
+		stamp: stamp{
+			ModTime: int64(binary.BigEndian.Uint64(raw[8:])), Size: int64(binary.BigEndian.Uint64(raw[16:])),
+		},
+		metadata: m,
+	}, err == nil
+}

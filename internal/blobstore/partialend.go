@@ -1,0 +1,192 @@
+package blobstore
+
+import (
+	"cmp"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// Commit turns the partial blob into a whole one: it syncs the file, moves it to its final path, and adds o to the
+// metadata. Open readers can continue. A second Commit does nothing. The caller must still close the Partial.
+//
+// The error is ErrIncomplete if pieces are missing, and ErrNotStored if the write fails. Readers can continue in both
+// cases.
+func (p *Partial) Commit(o Origin) error {
+	p.Verify()
+	p.writing.Lock()
+	defer p.writing.Unlock()
+	whole, err := p.checkCommit()
+	if err == nil && !whole {
+		err = p.install(o)
+	}
+	if err != nil {
+		return fmt.Errorf("commit blob %s: %w", p.list.Digest(), err)
+	}
+	return nil
+}
+
+// checkCommit reports whether the blob is whole already. Otherwise it returns why the blob cannot be committed, or nil.
+func (p *Partial) checkCommit() (whole bool, err error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch {
+	case p.whole:
+		return true, nil
+	case p.err != nil:
+		return false, p.err
+	case p.detached:
+		return false, ErrClosed
+	case !p.set.verified.Full():
+		return false, ErrIncomplete
+	}
+	return false, nil
+}
+
+// install syncs the file of a complete partial blob and moves it to the whole blobs. On a disk error it returns
+// ErrNotStored, and the Partial stays readable. The caller must hold p.writing.
+func (p *Partial) install(o Origin) error {
+	ps, d := p.store, p.list.Digest()
+	if err := ps.dir.Sync(p.file); err != nil {
+		p.syncFailed(err)
+		return fmt.Errorf("%w: %w", ErrNotStored, err)
+	}
+	if !p.Complete() { // a read has failed during the sync
+		return ErrIncomplete
+	}
+	defer ps.locks.lock(d)()
+	p.saving.Lock()
+	defer p.saving.Unlock()
+	p.mu.Lock()
+	m := p.metadata.withOrigin(o)
+	p.mu.Unlock()
+	if old, ok := ps.blobs.metadata(d); ok { // pushed while it was pulled: it must stay hosted
+		m = m.merged(old)
+	}
+	if err := ps.blobs.install(p.list, partialPath(d, dataSuffix), m); err != nil {
+		ps.alarm.raise("cannot commit a blob", err)
+		return fmt.Errorf("%w: %w", ErrNotStored, err)
+	}
+	disk.DropWriteAccess(p.file) // readers keep it open, and p2pengine does not hard-link a file with a writer
+	p.mu.Lock()
+	p.whole, p.detached, p.dirty = true, true, false
+	p.notify()
+	p.mu.Unlock()
+	ps.removeOpen(p) // after the blob is listed as whole, so that it can be found at any time
+	p.logNotRemoved(ps.dir.Remove(partialPath(d, stateSuffix)))
+	return nil
+}
+
+// Fail ends the partial blob with err: its readers get err instead of the last piece, and no piece can be written any
+// more. The pieces stay on disk, and OpenPartial can continue with them at once. If err is nil, readers get ErrClosed.
+// Each caller must still close the Partial. After Commit or an earlier Fail it does nothing.
+func (p *Partial) Fail(err error) {
+	p.writing.Lock()
+	defer p.writing.Unlock()
+	defer p.store.locks.lock(p.list.Digest())()
+	_ = p.save() // it raises an alarm
+	if st, ended := p.end(cmp.Or(err, ErrClosed)); ended {
+		p.store.addClosed(st, time.Now())
+	}
+}
+
+// Drop ends the partial blob and deletes its files, even after Fail. Callers use it when the piece list is wrong, or
+// nobody needs the blob. Readers get ErrDropped, or the error of an earlier Fail. Each caller must still close the
+// Partial. After Commit, Drop does nothing to the whole blob.
+func (p *Partial) Drop() {
+	p.writing.Lock()
+	defer p.writing.Unlock()
+	ps, d := p.store, p.list.Digest()
+	defer ps.locks.lock(d)()
+	p.saving.Lock()
+	defer p.saving.Unlock()
+	if _, ended := p.end(ErrDropped); ended {
+		p.logNotRemoved(ps.removeFiles(d))
+		return
+	}
+	// After Fail the files may belong to a newer Partial, or to another list.
+	ps.mu.RLock()
+	reopened := ps.open[d] != nil
+	ps.mu.RUnlock()
+	if st, err := ps.readState(d); err == nil && !reopened && st.list.ID() == p.list.ID() {
+		p.logNotRemoved(ps.removeClosed(d))
+	}
+}
+
+// end ends the partial blob: readers get err, and the Partial no longer writes to its files. It returns the state of
+// the pieces at that time. ended is false, and nothing changes, when the blob is whole or had ended before.
+func (p *Partial) end(err error) (last partialState, ended bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.whole || p.err != nil {
+		return partialState{}, false
+	}
+	last = p.state()
+	p.err, p.detached = err, true
+	p.notify()
+	p.store.removeOpen(p)
+	return last, true
+}
+
+// Close releases one caller's reference. After the last one, the pieces stay on disk for the next OpenPartial or
+// FindPartial.
+func (p *Partial) Close() {
+	if !p.removeUser() {
+		return
+	}
+	unlock := p.store.locks.lock(p.list.Digest())
+	p.release()
+	unlock()
+	p.store.space.Trim(oci.Digest{}) // blobs that have arrived together may exceed the cache
+}
+
+// removeUser decrements the reference count and reports whether it reached zero.
+func (p *Partial) removeUser() bool {
+	p.store.mu.Lock()
+	defer p.store.mu.Unlock()
+	p.users--
+	return p.users <= 0
+}
+
+// release saves and closes a Partial that has no users left, unless it was reopened in the meantime. It deletes the
+// files of a blob that has neither pieces nor repository links. The caller must hold the digest's lock.
+func (p *Partial) release() {
+	ps := p.store
+	ps.mu.Lock()
+	if p.users > 0 || p.closed {
+		ps.mu.Unlock()
+		return
+	}
+	p.closed = true
+	ended := ps.ended
+	ps.mu.Unlock()
+	ps.removeOpen(p)
+	if !ended {
+		_ = p.save() // it raises an alarm
+	}
+	p.saving.Lock() // Run may be saving it
+	defer p.saving.Unlock()
+	p.mu.Lock()
+	last, keep := p.state(), !p.detached && !ended
+	p.detached = true
+	p.mu.Unlock()
+	_ = p.file.Close()
+	switch {
+	case !keep:
+	case last.has.Count() == 0 && len(last.metadata.RepoLinks) == 0:
+		p.logNotRemoved(ps.removeFiles(p.list.Digest()))
+	default:
+		ps.addClosed(last, time.Now())
+	}
+}
+
+// logNotRemoved logs that files of the blob could not be deleted. It does nothing when err is nil.
+func (p *Partial) logNotRemoved(err error) {
+	if err != nil {
+		p.store.log.Error("cannot remove the files of a partial blob", slog.String("digest", p.list.Digest().String()),
+			slog.Any("error", err))
+	}
+}

@@ -1,0 +1,107 @@
+package blobstore
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"sync"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+)
+
+// A PartialReader reads a blob for one client while the blob arrives, with its own file offset. It stays usable after
+// Commit and eviction. It is not safe for concurrent use, and the caller must close it.
+type PartialReader struct {
+	partial *Partial
+	file    *os.File
+	next    int64 // see Offset
+	close   sync.Once
+}
+
+// OpenReader returns a reader for one client. The Partial stays open until the caller closes the reader.
+func (p *Partial) OpenReader() (*PartialReader, error) {
+	f, err := disk.Reopen(p.file)
+	if err != nil {
+		return nil, fmt.Errorf("read partial blob %s: %w", p.list.Digest(), err)
+	}
+	p.store.mu.Lock()
+	p.users++
+	p.store.mu.Unlock()
+	return &PartialReader{partial: p, file: f}, nil
+}
+
+// Size returns the blob's size in bytes.
+func (r *PartialReader) Size() int64 { return r.partial.Size() }
+
+// Offset returns the offset after the bytes that the last WriteRange wrote. It is not reliable after an error of the
+// writer or the file.
+func (r *PartialReader) Offset() int64 { return r.next }
+
+// WriteRange writes n bytes from off to w as they become readable, holding back the last piece until all pieces are
+// verified. It uses io.Copy from the file, so a w that implements io.ReaderFrom can use sendfile. It fails if the blob
+// fails.
+func (r *PartialReader) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
+	p := r.partial
+	if off < 0 || n < 0 || off+n > r.Size() {
+		return fmt.Errorf("read partial blob %s: %d bytes at %d of %d", p.list.Digest(), n, off, r.Size())
+	}
+	r.next = off
+	if n == 0 && r.Size() > 0 {
+		return nil
+	}
+	for {
+		if err := r.writeNext(ctx, w, off+n); err != nil {
+			return fmt.Errorf("read partial blob %s: %w", p.list.Digest(), err)
+		}
+		if r.next == off+n {
+			return nil
+		}
+	}
+}
+
+// writeNext waits for the byte at r.next, and writes some of the bytes from there up to end.
+func (r *PartialReader) writeNext(ctx context.Context, w io.Writer, end int64) error {
+	readable, err := r.partial.Readable(ctx, r.next)
+	if err != nil {
+		return err
+	}
+	end = min(end, readable, r.next+copyStep)
+	if err := copyRange(ctx, w, r.file, r.next, end-r.next); err != nil {
+		if fileFailed(err) {
+			r.partial.distrust(r.next, end)
+		}
+		return err
+	}
+	r.next = end
+	return nil
+}
+
+// Close closes the reader's file, and closes the Partial for this reader. It may be called twice. It returns the error
+// of closing the file.
+func (r *PartialReader) Close() error {
+	var err error
+	r.close.Do(func() {
+		err = r.file.Close()
+		r.partial.Close()
+	})
+	return err
+}
+
+// distrust marks the pieces that contain the bytes from off up to end as not verified, so that they are verified again
+// before their next use. It is called after sendfile has failed, which does not say which piece is bad. If the blob is
+// whole by now, all of it is verified again.
+func (p *Partial) distrust(off, end int64) {
+	if e, err := p.store.blobs.find(p.list.Digest()); err == nil {
+		p.store.blobs.checker.distrust(e)
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.whole {
+		return
+	}
+	for i := int(off / p.list.PieceSize()); i <= int((end-1)/p.list.PieceSize()); i++ {
+		p.set.distrust(i)
+	}
+	p.notify()
+}

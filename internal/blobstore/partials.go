@@ -1,0 +1,482 @@
+package blobstore
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"path"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/blobstore/eviction"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// partials holds the partial blobs of a store: the open ones, and those on disk that nobody has open. Changing a blob's
+// files requires its digest's lock.
+type partials struct {
+	cfg     Config
+	dir     *disk.Dir
+	locks   *digestLocks
+	blobs   *blobs
+	space   *eviction.Space
+	buffers *pieceBuffers
+	alarm   *alarm
+	log     *slog.Logger
+
+	corrupted  *atomic.Int64 // corrupt pieces found on disk since the start
+	refusing   atomic.Bool   // the last blob could not be stored
+	unverified chan *Partial // partial blobs with pieces of an earlier process, for verifyResumed
+
+	mu     sync.RWMutex // may be locked while a Partial's mu is held, not the other way round
+	open   map[oci.Digest]*Partial
+	closed map[oci.Digest]*closedPartial
+	ended  bool // the store is closed
+}
+
+// A closedPartial is the in-memory state of a partial blob that nobody has open. It is replaced,
+// never changed.
+type closedPartial struct {
+	metadata metadata
+	bytes    int64 // of its pieces
+	lastUse  time.Time
+}
+
+// OpenPartial opens the partial blob of l's digest, or creates it. It may evict other blobs to get the space. All
+// callers share one Partial, and each of them must close it. Pieces that an earlier process has stored are kept if all
+// of them fit l. If the blob is open with the same list, the midstates of l are added to that list.
+//
+// It fails with ErrWhole when the blob is whole already, with ErrOtherList when it is open with another list, and with
+// ErrClosed after the store was closed. The error is ErrNotStored when the disk cannot store the blob.
+func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
+	d := l.Digest()
+	release, noSpace := ps.reserve(l) // before the lock, since eviction locks other blobs
+	defer release()
+	if noSpace != nil {
+		return nil, ps.refuse(noSpace)
+	}
+	defer ps.locks.lock(d)()
+	p, err := ps.openAgain(d)
+	if p != nil {
+		err = p.addList(l)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("open partial blob %s: %w", d, err)
+	}
+	if p != nil {
+		return p, nil
+	}
+	if _, err := ps.blobs.find(d); err == nil {
+		return nil, fmt.Errorf("open partial blob %s: %w", d, ErrWhole)
+	}
+	p = newPartial(ps, l)
+	if ps.takeClosed(d) {
+		p.resume()
+	}
+	if p.file == nil {
+		if err := p.createFile(); err != nil {
+			return nil, ps.refuse(err)
+		}
+	}
+	ps.refusing.Store(false)
+	ps.add(p)
+	return p, nil
+}
+
+// refuse raises the alarm for a blob that cannot be stored, and returns cause wrapped in ErrNotStored.
+func (ps *partials) refuse(cause error) error {
+	ps.refusing.Store(true)
+	ps.alarm.raise("streaming without caching", cause)
+	return fmt.Errorf("%w: %w", ErrNotStored, cause)
+}
+
+// CheckWritable returns ErrNotStored when the disk has no room for any blob.
+func (ps *partials) CheckWritable() error {
+	release, err := ps.space.Reserve(1, oci.Digest{})
+	release()
+	if err != nil {
+		return ps.refuse(err)
+	}
+	return nil
+}
+
+// Unwritable reports whether the disk hangs, or failed to store the last blob and has not recovered since. It never
+// blocks.
+func (ps *partials) Unwritable() bool { return ps.dir.Hangs() || ps.refusing.Load() }
+
+// reserve reserves disk space for the bytes of l's blob that are not on disk yet. For that it may evict other blobs.
+// The caller must call release, even after an error.
+func (ps *partials) reserve(l *piece.List) (release func(), err error) {
+	d := l.Digest()
+	need := l.Size()
+	ps.mu.RLock()
+	isOpen := ps.open[d] != nil
+	if closed := ps.closed[d]; closed != nil {
+		need -= closed.bytes
+	}
+	ps.mu.RUnlock()
+	if _, err := ps.blobs.find(d); isOpen || err == nil {
+		return func() {}, nil
+	}
+	return ps.space.Reserve(need, d)
+}
+
+// FindPartial opens a partial blob with the piece list that it was stored with. A node calls it before it creates a new
+// list, since pieces under the old list need not be fetched again. It returns oci.ErrNotFound when there is no usable
+// partial blob. The caller must close the Partial.
+func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
+	defer ps.locks.lock(d)()
+	if p, err := ps.openAgain(d); err != nil || p != nil {
+		return p, err
+	}
+	if ps.takeClosed(d) {
+		if st, err := ps.readState(d); err == nil {
+			p := newPartial(ps, st.list)
+			p.resume()
+			if p.file != nil {
+				ps.add(p)
+				return p, nil
+			}
+		}
+		_ = ps.removeFiles(d) // unreadable, so of no use
+	}
+	return nil, fmt.Errorf("partial blob %s: %w", d, oci.ErrNotFound)
+}
+
+// openAgain returns the open Partial of d with its reference count incremented, or nil if it is not open.
+func (ps *partials) openAgain(d oci.Digest) (*Partial, error) {
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	if ps.ended {
+		return nil, ErrClosed
+	}
+	p := ps.open[d]
+	if p != nil {
+		p.users++
+	}
+	return p, nil
+}
+
+// takeClosed removes d from the closed partial blobs and reports whether it was there.
+func (ps *partials) takeClosed(d oci.Digest) bool {
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	_, ok := ps.closed[d]
+	delete(ps.closed, d)
+	return ok
+}
+
+// add registers a new Partial as open, with one user. If it has pieces from an earlier process, add queues them to be
+// verified in the background.
+func (ps *partials) add(p *Partial) {
+	ps.mu.Lock()
+	p.users = 1
+	ps.open[p.list.Digest()] = p
+	ps.mu.Unlock()
+	if p.set.resumed.Count() > 0 {
+		select {
+		case ps.unverified <- p:
+		default: // the queue is full: the pieces are verified when they are read
+		}
+	}
+}
+
+// removeOpen removes p from the open partial blobs.
+func (ps *partials) removeOpen(p *Partial) {
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	if d := p.list.Digest(); ps.open[d] == p {
+		delete(ps.open, d)
+	}
+}
+
+// addClosed registers a partial blob on disk that nobody has open.
+func (ps *partials) addClosed(st partialState, lastUse time.Time) {
+	c := &closedPartial{
+		metadata: st.metadata, bytes: pieceBytes(st.list, st.has.Count(), st.has.Has(st.list.Count()-1)),
+		lastUse: lastUse,
+	}
+	ps.mu.Lock()
+	defer ps.mu.Unlock()
+	ps.closed[st.list.Digest()] = c
+}
+
+// adopt turns the file of a corrupt whole blob into a partial blob that lacks piece bad, so that only this piece is
+// fetched again. The other pieces are reverified before their next use. If the partial blob is open or the disk fails,
+// adopt returns an error and leaves the file in place. The caller must hold the digest's lock.
+func (ps *partials) adopt(l *piece.List, bad int, m metadata, file string) error {
+	d := l.Digest()
+	ps.mu.RLock()
+	isOpen := ps.open[d] != nil
+	ps.mu.RUnlock()
+	if isOpen {
+		return errors.New("the partial blob is open")
+	}
+	st := partialState{list: l, has: piece.FullBitmap(l.Count()), metadata: m}
+	st.has.Clear(bad)
+	err := ps.dir.Replace(partialPath(d, stateSuffix), st.marshal(), true)
+	if err == nil {
+		err = ps.dir.Chmod(file, 0o600)
+	}
+	if err == nil {
+		err = ps.dir.Rename(file, partialPath(d, dataSuffix))
+	}
+	if err != nil {
+		return errors.Join(err, ps.dir.Remove(partialPath(d, stateSuffix)))
+	}
+	ps.addClosed(st, time.Now())
+	return nil
+}
+
+// PartialDigests returns the digests of the partial blobs that have pieces on disk and that nobody has open.
+func (ps *partials) PartialDigests() []oci.Digest {
+	ps.mu.RLock()
+	defer ps.mu.RUnlock()
+	var out []oci.Digest
+	for d, c := range ps.closed {
+		if c.bytes > 0 {
+			out = append(out, d)
+		}
+	}
+	return out
+}
+
+// HasPartial reports whether a partial blob is open, or on disk with pieces.
+func (ps *partials) HasPartial(d oci.Digest) bool {
+	ps.mu.RLock()
+	defer ps.mu.RUnlock()
+	if ps.open[d] != nil {
+		return true
+	}
+	c := ps.closed[d]
+	return c != nil && c.bytes > 0
+}
+
+// metadata returns the metadata of a partial blob, and false when there is none.
+func (ps *partials) metadata(d oci.Digest) (metadata, bool) {
+	ps.mu.RLock()
+	p, c := ps.open[d], ps.closed[d]
+	ps.mu.RUnlock()
+	switch {
+	case p != nil:
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		return p.metadata, true
+	case c != nil:
+		return c.metadata, true
+	}
+	return metadata{}, false
+}
+
+// changeMetadata applies change to the metadata of a partial blob. For an open blob, the next save writes it to disk;
+// for a closed one, it is written at once. A failed write only raises an alarm. The caller must hold the digest's lock.
+func (ps *partials) changeMetadata(d oci.Digest, change func(metadata) metadata) error {
+	ps.mu.Lock()
+	p, c := ps.open[d], ps.closed[d]
+	if c != nil {
+		ps.closed[d] = &closedPartial{metadata: change(c.metadata), bytes: c.bytes, lastUse: c.lastUse}
+	}
+	ps.mu.Unlock()
+	switch {
+	case p != nil:
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.metadata, p.dirty = change(p.metadata), true
+		return nil
+	case c == nil:
+		return fmt.Errorf("change metadata of blob %s: %w", d, oci.ErrNotFound)
+	}
+	st, err := ps.readState(d)
+	if err != nil {
+		return fmt.Errorf("change metadata of partial blob %s: %w", d, err)
+	}
+	st.metadata = change(st.metadata)
+	if err := ps.dir.Replace(partialPath(d, stateSuffix), st.marshal(), true); err != nil {
+		ps.alarm.raise("cannot write the state of a partial blob", err)
+	}
+	return nil
+}
+
+// allOpen returns the open partial blobs.
+func (ps *partials) allOpen() []*Partial {
+	ps.mu.RLock()
+	defer ps.mu.RUnlock()
+	return slices.Collect(maps.Values(ps.open))
+}
+
+// total returns the number of partial blobs, open or not, and the number of bytes in their pieces on disk.
+func (ps *partials) total() (n int, bytes int64) {
+	ps.mu.RLock()
+	n = len(ps.open) + len(ps.closed)
+	for _, c := range ps.closed {
+		bytes += c.bytes
+	}
+	ps.mu.RUnlock()
+	for _, p := range ps.allOpen() {
+		bytes += p.diskBytes()
+	}
+	return n, bytes
+}
+
+// save writes the state of all open partial blobs that have changed.
+func (ps *partials) save() {
+	for _, p := range ps.allOpen() {
+		_ = p.save() // it raises an alarm
+	}
+}
+
+// close saves the open partial blobs and refuses to open further ones.
+func (ps *partials) close() {
+	ps.mu.Lock()
+	ps.ended = true
+	ps.mu.Unlock()
+	ps.save()
+}
+
+// verifyResumed runs until ctx ends. It verifies the pieces left by an earlier process whenever a partial blob is
+// reopened, so that corrupt ones are found before peers request them.
+func (ps *partials) verifyResumed(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case p := <-ps.unverified:
+			for i := 0; i >= 0 && ctx.Err() == nil; {
+				i = p.verifyNext(i)
+			}
+		}
+	}
+}
+
+// expire deletes the partial blobs that nobody has used for Config.PartialTTL, except hosted ones. Errors are only
+// logged.
+func (ps *partials) expire() {
+	for _, c := range ps.Candidates() {
+		if time.Since(c.Version.(*closedPartial).lastUse) <= ps.cfg.PartialTTL {
+			continue
+		}
+		if _, err := ps.Evict(c); err != nil {
+			ps.log.Error("cannot remove an expired partial blob", slog.String("digest", c.Digest.String()),
+				slog.Any("error", err))
+		}
+	}
+}
+
+// removeClosed deletes a partial blob that nobody has open, if there is one. The caller must hold the digest's lock.
+func (ps *partials) removeClosed(d oci.Digest) error {
+	if !ps.takeClosed(d) {
+		return nil
+	}
+	return ps.removeFiles(d)
+}
+
+// removeFiles deletes the files of a partial blob. The state goes first, since data without a state is deleted at the
+// next start.
+func (ps *partials) removeFiles(d oci.Digest) error {
+	if err := ps.dir.Remove(partialPath(d, stateSuffix)); err != nil {
+		return err
+	}
+	return ps.dir.Remove(partialPath(d, dataSuffix))
+}
+
+// load adds the partial blobs on disk to memory when the store opens. It deletes all other files in their directory,
+// such as those of blobs that are whole by now.
+func (ps *partials) load() error {
+	files, err := ps.dir.List(partialDir)
+	if err != nil {
+		return err
+	}
+	for _, f := range files {
+		if d, ok := parsePartialName(f.Name(), stateSuffix); ok {
+			ps.loadState(d)
+		}
+	}
+	for _, f := range files {
+		d, isData := parsePartialName(f.Name(), dataSuffix)
+		if !isData {
+			d, _ = parsePartialName(f.Name(), stateSuffix)
+		}
+		if ps.closed[d] == nil {
+			ps.dir.RemoveLeftover(path.Join(partialDir, f.Name()), ps.log)
+		}
+	}
+	return nil
+}
+
+// loadState adds the partial blob d to memory if its state file is valid and its data has the right size. It does
+// nothing otherwise, or when the blob is whole.
+func (ps *partials) loadState(d oci.Digest) {
+	if _, err := ps.blobs.find(d); err == nil {
+		return
+	}
+	st, err := ps.readState(d)
+	if err != nil {
+		return
+	}
+	if info, err := ps.dir.Stat(partialPath(d, dataSuffix)); err == nil && info.Size() == st.list.Size() {
+		ps.addClosed(st, info.ModTime())
+	}
+}
+
+func (ps *partials) readState(d oci.Digest) (partialState, error) {
+	raw, err := ps.dir.ReadFile(partialPath(d, stateSuffix), maxStateBytes)
+	if err != nil {
+		return partialState{}, err
+	}
+	st, err := parsePartialState(raw)
+	if err == nil && st.list.Digest() != d {
+		err = fmt.Errorf("state of partial blob %s belongs to %s", d, st.list.Digest())
+	}
+	return st, err
+}
+
+// DiskUsage returns the disk space that partial blobs take. An open blob counts with its full size in Cached, and its
+// missing bytes also count as Promised, because they will be written soon.
+func (ps *partials) DiskUsage() (u eviction.Usage) {
+	ps.mu.RLock()
+	for _, c := range ps.closed {
+		u.Cached += c.bytes
+		u.Oversize += ps.cfg.oversize(c.bytes)
+	}
+	ps.mu.RUnlock()
+	for _, p := range ps.allOpen() {
+		u.Cached += p.Size()
+		u.Oversize += ps.cfg.oversize(p.Size())
+		u.Promised += p.Size() - p.diskBytes()
+	}
+	return u
+}
+
+// Candidates returns the partial blobs that may be evicted: those that nobody has open and that are not hosted. Package
+// eviction chooses among them.
+func (ps *partials) Candidates() []eviction.Candidate {
+	ps.mu.RLock()
+	defer ps.mu.RUnlock()
+	all := make([]eviction.Candidate, 0, len(ps.closed))
+	for d, c := range ps.closed {
+		if !c.metadata.Hosted {
+			all = append(all,
+				eviction.Candidate{Digest: d, Size: c.bytes, LastUse: c.lastUse.Unix(), Partial: true, Version: c})
+		}
+	}
+	return all
+}
+
+// Evict deletes the files of a partial blob. It reports false, and deletes nothing, when the blob was opened or changed
+// since Candidates returned c.
+func (ps *partials) Evict(c eviction.Candidate) (bool, error) {
+	defer ps.locks.lock(c.Digest)()
+	ps.mu.RLock()
+	current := ps.closed[c.Digest]
+	ps.mu.RUnlock()
+	if current == nil || current != c.Version {
+		return false, nil
+	}
+	return true, ps.removeClosed(c.Digest)
+}

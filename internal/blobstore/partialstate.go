@@ -1,0 +1,204 @@
+package blobstore
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"os"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
+)
+
+// partialMagic begins the state file of a partial blob. Another format gets another number.
+const partialMagic = "pullonce partial 4\n"
+
+// maxStateBytes bounds a state file: the piece list of the largest blob, and its repository links.
+const maxStateBytes = 64 << 20
+
+// A partialState is the content of the state file beside the bytes of a partial blob. The pieces in has were on disk,
+// synced, before the file was written.
+type partialState struct {
+	list     *piece.List
+	has      *piece.Bitmap
+	metadata metadata
+}
+
+// marshal returns the content of the state file, with a checksum. parsePartialState decodes it.
+func (st partialState) marshal() []byte {
+	list, err := st.list.MarshalBinary()
+	if err != nil {
+		panic(fmt.Sprintf("blobstore: piece list not encoded: %v", err)) // memory only
+	}
+	body := disk.AppendPart(nil, list)
+	body = disk.AppendPart(body, st.has.Bytes())
+	body = append(body, st.metadata.marshal()...)
+	return append([]byte(partialMagic), disk.AddChecksum(body)...)
+}
+
+var errStateShort = errors.New("state of a partial blob is truncated")
+
+// parsePartialState decodes the state file of a partial blob. A crash or a bad disk may have left any bytes.
+func parsePartialState(raw []byte) (partialState, error) {
+	raw, ok := bytes.CutPrefix(raw, []byte(partialMagic))
+	if !ok {
+		return partialState{}, fmt.Errorf("state of a partial blob has an unknown format")
+	}
+	raw, ok = disk.VerifyChecksum(raw)
+	if !ok {
+		return partialState{}, fmt.Errorf("state of a partial blob has a wrong checksum")
+	}
+	rawList, raw, ok1 := disk.CutPart(raw)
+	rawBits, raw, ok2 := disk.CutPart(raw)
+	if !ok1 || !ok2 {
+		return partialState{}, errStateShort
+	}
+	list, err := piece.UnmarshalList(rawList)
+	if err != nil {
+		return partialState{}, err
+	}
+	has, err := piece.BitmapFromBytes(list.Count(), rawBits)
+	if err != nil {
+		return partialState{}, err
+	}
+	m, err := parseMetadata(raw)
+	if err != nil {
+		return partialState{}, err
+	}
+	return partialState{list: list, has: has, metadata: m}, nil
+}
+
+// pieceBytes returns the total size of the given number of pieces. hasLast says whether they include the blob's last
+// piece, which may be shorter.
+func pieceBytes(l *piece.List, pieces int, hasLast bool) int64 {
+	bytes := int64(pieces) * l.PieceSize()
+	if hasLast {
+		_, length := l.Bounds(l.Count() - 1)
+		bytes -= l.PieceSize() - length
+	}
+	return bytes
+}
+
+// state returns the content for the state file: the pieces on disk and the metadata. The caller must hold p.mu.
+func (p *Partial) state() partialState {
+	has := p.set.verified.Clone()
+	for i := p.set.resumed.Next(0); i >= 0; i = p.set.resumed.Next(i + 1) {
+		has.Set(i)
+	}
+	return partialState{list: p.list, has: has, metadata: p.metadata}
+}
+
+// save writes the state file, which lists the pieces on disk, if something has changed. It first syncs the data, so
+// that a power cut never leaves a listed piece whose bytes are missing. After an error it raises an alarm.
+func (p *Partial) save() error {
+	p.saving.Lock()
+	defer p.saving.Unlock()
+	p.mu.Lock()
+	if !p.dirty || p.detached {
+		p.mu.Unlock()
+		return nil
+	}
+	st := p.state()
+	p.dirty = false
+	p.mu.Unlock()
+	if err := p.store.dir.Sync(p.file); err != nil {
+		p.syncFailed(err)
+		return err
+	}
+	err := p.store.dir.Replace(partialPath(p.list.Digest(), stateSuffix), st.marshal(), true)
+	if err != nil {
+		p.store.alarm.raise("cannot write the state of a partial blob", err)
+		p.mu.Lock()
+		p.dirty = true
+		p.mu.Unlock()
+	}
+	return err
+}
+
+// syncFailed handles a failed sync of the data file. It marks all pieces on disk as not verified, since the kernel may
+// have discarded any of them.
+func (p *Partial) syncFailed(cause error) {
+	p.mu.Lock()
+	for i := p.set.verified.Next(0); i >= 0; i = p.set.verified.Next(i + 1) {
+		p.set.distrust(i)
+	}
+	p.notify()
+	p.mu.Unlock()
+	p.store.alarm.raise("cannot sync a partial blob", cause)
+}
+
+// createFile creates the sparse file of a new partial blob.
+func (p *Partial) createFile() error {
+	dir, name := p.store.dir, partialPath(p.list.Digest(), dataSuffix)
+	f, err := dir.Open(name, os.O_RDWR|os.O_CREATE|os.O_TRUNC)
+	if err != nil {
+		return err
+	}
+	if err := dir.Truncate(f, p.list.Size()); err != nil {
+		_ = f.Close()
+		_ = dir.Remove(name)
+		return err
+	}
+	p.file = f
+	return nil
+}
+
+// addList adds the midstates of l to the piece list of an open Partial. It fails with ErrOtherList when l has another
+// ID, and when the midstates contradict each other. On an error it releases the caller's reference, so the caller must
+// not close the Partial. The caller must hold the digest's lock.
+func (p *Partial) addList(l *piece.List) error {
+	var err error
+	if l.ID() != p.list.ID() {
+		err = ErrOtherList
+	} else if states := l.Midstates(1); len(states) > 0 && l != p.list {
+		err = p.list.Extend(1, states)
+	}
+	if err != nil && p.removeUser() {
+		p.release()
+	}
+	return err
+}
+
+// resume opens the file that an earlier process has left on disk, and adds its pieces and metadata to p. The pieces are
+// verified again before their first use. When the files are damaged or do not fit p's piece list, it deletes them, and
+// p.file stays nil.
+func (p *Partial) resume() {
+	ps, d := p.store, p.list.Digest()
+	st, err := ps.readState(d)
+	if err == nil && st.list.ID() == p.list.ID() {
+		_ = p.list.Extend(1, st.list.Midstates(1)) // fits finds a contradiction too
+	}
+	if err == nil && st.fits(p.list) {
+		f, err := ps.dir.Open(partialPath(d, dataSuffix), os.O_RDWR)
+		if err == nil {
+			if info, err := f.Stat(); err == nil && info.Size() == p.list.Size() {
+				p.file = f
+				p.set.resumed = st.has
+				p.metadata, p.dirty = p.metadata.merged(st.metadata), true
+				return
+			}
+			_ = f.Close()
+		}
+	}
+	_ = ps.removeFiles(d)
+}
+
+// fits reports whether a download with list l may resume from the stored file: the sizes must match, and so must the
+// midstates up to the end of every stored piece. Otherwise pieces of two lists could complete a blob whose digest was
+// never verified, or a piece of l could overwrite one that a client is still reading.
+func (st partialState) fits(l *piece.List) bool {
+	if st.list.Size() != l.Size() || st.list.PieceSize() != l.PieceSize() {
+		return false
+	}
+	same := commonMidstates(l, st.list)
+	return same == l.Count()-1 || st.has.Next(same) < 0 // the digest verifies the last piece
+}
+
+// commonMidstates returns how many midstates, counted from the first, two lists of one blob have in common.
+func commonMidstates(a, b *piece.List) (n int) {
+	ofA, ofB, size := a.Midstates(1), b.Midstates(1), a.Digest().New().Size()
+	for at := 0; at+size <= min(len(ofA), len(ofB)) && bytes.Equal(ofA[at:at+size], ofB[at:at+size]); at += size {
+		n++
+	}
+	return n
+}

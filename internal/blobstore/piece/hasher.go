@@ -1,0 +1,52 @@
+package piece
+
+import (
+	"fmt"
+	"hash"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Hasher hashes the pieces of a blob in order and adds their midstates to the list. The issuer of the list uses it.
+type Hasher struct {
+	list *List
+	hash hash.Hash
+	next int
+}
+
+// NewHasher returns a Hasher that continues after the last midstate of l. For a list without midstates it starts with
+// the first piece.
+func NewHasher(l *List) *Hasher {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	size := l.alg.stateSize
+	next := len(l.states) / size
+	var state []byte
+	if next > 0 {
+		state = l.states[(next-1)*size : next*size]
+	}
+	return &Hasher{list: l, hash: l.alg.resume(state, int64(next)*l.PieceSize()), next: next}
+}
+
+// Next returns the number of the next piece to hash. After the last piece it returns the list's
+// Count.
+func (h *Hasher) Next() int { return h.next }
+
+// Piece hashes data, the whole next piece of the blob, and adds the midstate after it to the list.
+// Wrong bytes show only at the last piece, when the blob's digest can be compared: Piece then
+// returns an *oci.MismatchError.
+func (h *Hasher) Piece(data []byte) error {
+	if _, n := h.list.Bounds(h.next); h.next >= h.list.Count() || int64(len(data)) != n {
+		return fmt.Errorf("hash piece %d of %s: %d bytes given", h.next, h.list.Digest(), len(data))
+	}
+	_, _ = h.hash.Write(data)
+	h.next++
+	d := h.list.Digest()
+	if h.next < h.list.Count() {
+		return h.list.Extend(h.next, h.list.alg.state(h.hash))
+	}
+	if oci.FromHash(d.Algorithm(), h.hash) != d {
+		return &oci.MismatchError{Digest: d, Piece: -1}
+	}
+	return nil
+}

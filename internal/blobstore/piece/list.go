@@ -1,0 +1,317 @@
+package piece
+
+import (
+	"bytes"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/binary"
+	"encoding/hex"
+	"fmt"
+	"sync"
+	"unicode/utf8"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// Limits of a list from another node.
+const (
+	MinSize  = 1 << 10 // bytes of the smallest piece
+	MaxSize  = 4 << 20 // bytes of the largest piece
+	MaxCount = 1 << 18 // pieces of one blob: 1 TiB at the largest piece
+
+	MaxBlobSize = MaxCount * MaxSize // bytes of the largest blob that can have a list
+
+	maxIssuer      = 255     // bytes
+	maxSmallPieces = 1 << 15 // pieces of one blob, if they are smaller than SizeFor says
+)
+
+// SizeFor returns the piece size in bytes for a blob of blobSize bytes: enough pieces to spread over a swarm, and few
+// enough to keep the list small. Only the issuer of a list calls it. All other nodes take the size from the list.
+func SizeFor(blobSize int64) int64 {
+	switch {
+	case blobSize <= 4<<30:
+		return 1 << 20
+	case blobSize <= 16<<30:
+		return 2 << 20
+	default:
+		return MaxSize
+	}
+}
+
+// An ID identifies a piece list. Nodes send it with pieces and announcements, so that two lists of one digest never
+// mix.
+type ID [16]byte
+
+// String returns the id in hex digits.
+func (id ID) String() string { return hex.EncodeToString(id[:]) }
+
+// A Header holds the properties of a list that are fixed when it is issued.
+type Header struct {
+	Digest    oci.Digest
+	Size      int64  // bytes of the blob
+	PieceSize int64  // bytes of every piece but the last
+	Issuer    string // node id of the issuer; "" in a Common list
+	Nonce     [8]byte
+}
+
+// ID returns the id of the list with this header. Lists with different headers have different ids.
+func (h Header) ID() ID {
+	sum := sha256.Sum256(fmt.Appendf(nil, "%s\n%d\n%d\n%q\n%x", h.Digest, h.Size, h.PieceSize, h.Issuer, h.Nonce))
+	return ID(sum[:16])
+}
+
+// Count returns the number of pieces. An empty blob has one empty piece.
+func (h Header) Count() int {
+	if h.Size == 0 {
+		return 1
+	}
+	return int((h.Size + h.PieceSize - 1) / h.PieceSize)
+}
+
+// Validate returns an error if a header from another node is outside the limits of a list. A list
+// stays with its blob, so the node must be able to store it and send it again. Only the empty blob
+// may have the size 0, because a response without bytes cannot be aborted.
+func (h Header) Validate() error {
+	switch {
+	case h.Digest.IsZero():
+		return fmt.Errorf("piece list without a digest")
+	case h.PieceSize < MinSize || h.PieceSize > MaxSize || h.PieceSize%MinSize != 0:
+		return fmt.Errorf("piece size %d of %s", h.PieceSize, h.Digest)
+	case h.Size < 0 || h.Size > MaxCount*h.PieceSize,
+		h.Size == 0 && h.Digest != oci.FromBytes(h.Digest.Algorithm(), nil):
+		return fmt.Errorf("size %d of %s", h.Size, h.Digest)
+	case h.Count() > maxSmallPieces && h.PieceSize < SizeFor(h.Size):
+		return fmt.Errorf("%d pieces of only %d bytes of %s", h.Count(), h.PieceSize, h.Digest)
+	case len(h.Issuer) > maxIssuer || !utf8.ValidString(h.Issuer):
+		return fmt.Errorf("issuer %.64q of %s", h.Issuer, h.Digest)
+	}
+	return nil
+}
+
+// A List holds the size, the piece size and the midstates of a blob, as one node has issued them. It grows while the
+// issuer hashes the blob. It is safe for concurrent use.
+type List struct {
+	header Header
+	id     ID
+	alg    algorithm
+
+	mu     sync.RWMutex
+	states []byte // midstates 1, 2, … one after the other; midstate 0 is the standard's constant
+	grown  chan struct{}
+}
+
+// Issue returns a new list without midstates. Issuer is the id of this node. Two lists of the same blob get different
+// ids. Size and pieceSize must be valid, see Header.Validate.
+func Issue(d oci.Digest, size, pieceSize int64, issuer string) *List {
+	h := Header{Digest: d, Size: size, PieceSize: pieceSize, Issuer: issuer}
+	_, _ = rand.Read(h.Nonce[:])
+	return newList(h)
+}
+
+// Common returns a list without midstates that has the same id on every node, because it has no issuer and no nonce.
+// Two nodes that read the same blob from the upstream therefore serve one swarm, and a client never has to change lists
+// between honest nodes.
+func Common(d oci.Digest, size int64) *List {
+	return newList(Header{Digest: d, Size: size, PieceSize: SizeFor(size)})
+}
+
+// FromHeader returns the list that another node has issued, without midstates; Extend adds them. The error is that of
+// Header.Validate.
+func FromHeader(h Header) (*List, error) {
+	if err := h.Validate(); err != nil {
+		return nil, err
+	}
+	return newList(h), nil
+}
+
+func newList(h Header) *List {
+	return &List{header: h, id: h.ID(), alg: algorithmOf(h.Digest), grown: make(chan struct{})}
+}
+
+// Clone returns a list with the same header and midstates, which grows independently.
+func (l *List) Clone() *List {
+	clone := newList(l.header)
+	clone.states = l.Midstates(1)
+	return clone
+}
+
+// Header returns the properties that were fixed when the list was issued.
+func (l *List) Header() Header { return l.header }
+
+// ID returns the id of the list.
+func (l *List) ID() ID { return l.id }
+
+// Digest returns the blob's digest.
+func (l *List) Digest() oci.Digest { return l.header.Digest }
+
+// Size returns the blob's size in bytes.
+func (l *List) Size() int64 { return l.header.Size }
+
+// PieceSize returns the size in bytes of every piece but the last.
+func (l *List) PieceSize() int64 { return l.header.PieceSize }
+
+// Count returns the number of pieces, which is at least one.
+func (l *List) Count() int { return l.header.Count() }
+
+// Bounds returns the offset and the length of piece i in bytes. The blob must have a piece i.
+func (l *List) Bounds(i int) (off, n int64) {
+	off = int64(i) * l.header.PieceSize
+	return off, min(l.header.PieceSize, l.header.Size-off)
+}
+
+// Known returns how many pieces, counted from the first, can be verified now. It returns Count when the midstates of
+// all pieces but the last are known: the digest verifies the last one.
+func (l *List) Known() int {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	return l.known()
+}
+
+// known is Known for callers that hold mu.
+func (l *List) known() int {
+	if n := len(l.states) / l.alg.stateSize; n < l.Count()-1 {
+		return n
+	}
+	return l.Count()
+}
+
+// Grown returns a channel that is closed when the list gets new midstates.
+func (l *List) Grown() <-chan struct{} {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	return l.grown
+}
+
+// Midstates returns a copy of the known midstates, concatenated, starting with the one after from
+// pieces. It returns nil if there are none, or if from is less than 1.
+func (l *List) Midstates(from int) []byte {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	at := (from - 1) * l.alg.stateSize
+	if from < 1 || at >= len(l.states) {
+		return nil
+	}
+	return bytes.Clone(l.states[at:])
+}
+
+// Extend appends midstates to the list and closes the channel of Grown. states holds concatenated
+// midstates, starting with the one after first pieces. They may repeat known midstates, but a gap
+// or a contradiction is an error and changes nothing.
+func (l *List) Extend(first int, states []byte) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	size := l.alg.stateSize
+	at := (first - 1) * size
+	if first < 1 || len(states)%size != 0 || at > len(l.states) {
+		return fmt.Errorf("piece list of %s: midstates from %d do not continue %d known",
+			l.header.Digest, first, len(l.states)/size)
+	}
+	if at+len(states) > (l.Count()-1)*size {
+		return fmt.Errorf("piece list of %s: more midstates than pieces", l.header.Digest)
+	}
+	both := min(len(l.states)-at, len(states))
+	if !bytes.Equal(l.states[at:at+both], states[:both]) {
+		return fmt.Errorf("piece list of %s: two midstates for one piece", l.header.Digest)
+	}
+	if both < len(states) {
+		l.states = append(l.states, states[both:]...)
+		close(l.grown)
+		l.grown = make(chan struct{})
+	}
+	return nil
+}
+
+// Check returns nil if the concatenated parts are piece i. It returns an *oci.MismatchError when
+// the bytes or their number are wrong. For the last piece it compares the digest of the whole blob.
+// It panics when i is not below Known.
+func (l *List) Check(i int, parts ...[]byte) error {
+	off, n := l.Bounds(i)
+	for _, part := range parts {
+		n -= int64(len(part))
+	}
+	if n != 0 {
+		return &oci.MismatchError{Digest: l.header.Digest, Piece: i}
+	}
+	start, end := l.ends(i)
+	h := l.alg.resume(start, off)
+	for _, part := range parts {
+		_, _ = h.Write(part)
+	}
+	if end != nil && bytes.Equal(l.alg.state(h), end) {
+		return nil
+	}
+	if i == l.Count()-1 && oci.FromHash(l.header.Digest.Algorithm(), h) == l.header.Digest {
+		return nil
+	}
+	return &oci.MismatchError{Digest: l.header.Digest, Piece: i}
+}
+
+// ends returns the midstates before and after piece i. start is nil for the first piece, and end is nil for the last
+// one. It panics when the midstate after piece i is not known yet.
+func (l *List) ends(i int) (start, end []byte) {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	if i >= l.known() {
+		panic(fmt.Sprintf("piece: check of piece %d, %d are known", i, l.known()))
+	}
+	size := l.alg.stateSize
+	if i > 0 {
+		start = l.states[(i-1)*size : i*size]
+	}
+	if i < l.Count()-1 {
+		end = l.states[i*size : (i+1)*size]
+	}
+	return start, end
+}
+
+// MarshalBinary encodes the header and the known midstates, for disk and network. It never fails.
+func (l *List) MarshalBinary() ([]byte, error) {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	b := appendText(nil, l.header.Digest.String())
+	b = appendText(b, l.header.Issuer)
+	b = binary.BigEndian.AppendUint64(b, uint64(l.header.Size))
+	b = binary.BigEndian.AppendUint64(b, uint64(l.header.PieceSize))
+	b = append(b, l.header.Nonce[:]...)
+	return append(b, l.states...), nil
+}
+
+// UnmarshalList decodes the output of MarshalBinary. It checks the bytes, which may come from
+// another node.
+func UnmarshalList(raw []byte) (*List, error) {
+	digest, raw, ok1 := cutText(raw)
+	issuer, raw, ok2 := cutText(raw)
+	if !ok1 || !ok2 || len(raw) < 24 {
+		return nil, fmt.Errorf("piece list cut short")
+	}
+	d, err := oci.ParseDigest(digest)
+	if err != nil {
+		return nil, fmt.Errorf("piece list: %w", err)
+	}
+	h := Header{Digest: d, Issuer: issuer, Nonce: [8]byte(raw[16:24])}
+	h.Size = int64(binary.BigEndian.Uint64(raw))
+	h.PieceSize = int64(binary.BigEndian.Uint64(raw[8:]))
+	l, err := FromHeader(h)
+	if err != nil {
+		return nil, err
+	}
+	return l, l.Extend(1, raw[24:])
+}
+
+// appendText appends s to b, with its length in front. s must be shorter than 64 KiB.
+func appendText(b []byte, s string) []byte {
+	return append(binary.BigEndian.AppendUint16(b, uint16(len(s))), s...)
+}
+
+// cutText returns the string that appendText has written at the start of b, and the bytes after it. ok is false when b
+// is too short.
+func cutText(b []byte) (s string, rest []byte, ok bool) {
+	if len(b) < 2 {
+		return "", nil, false
+	}
+	n := int(binary.BigEndian.Uint16(b))
+	if len(b) < 2+n {
+		return "", nil, false
+	}
+	return string(b[2 : 2+n]), b[2+n:], true
+}

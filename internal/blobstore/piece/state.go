@@ -1,0 +1,61 @@
+package piece
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"crypto/sha512"
+	"encoding"
+	"encoding/binary"
+	"fmt"
+	"hash"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// An algorithm describes how Go's SHA-2 hashes encode their state: a magic string, the chaining value, the input of an
+// unfinished block, and the length in bytes. Pieces are whole blocks, so there is no unfinished block at the end of a
+// piece.
+type algorithm struct {
+	magic     string
+	stateSize int // bytes of the chaining value, which is the midstate
+	blockSize int
+	newHash   func() hash.Hash
+}
+
+func algorithmOf(d oci.Digest) algorithm { return algorithmNamed(d.Algorithm()) }
+
+// algorithmNamed returns the algorithm for oci.SHA512, and SHA-256 for every other name.
+func algorithmNamed(name string) algorithm {
+	if name == oci.SHA512 {
+		return algorithm{"sha\x07", sha512.Size, sha512.BlockSize, sha512.New}
+	}
+	return algorithm{"sha\x03", sha256.Size, sha256.BlockSize, sha256.New}
+}
+
+// resume returns a hash that continues from a midstate: state is the chaining value after the first length bytes. With
+// a nil state it returns a new hash, as before the first byte. It panics when state has the wrong length.
+func (a algorithm) resume(state []byte, length int64) hash.Hash {
+	h := a.newHash()
+	if state == nil {
+		return h
+	}
+	blob := make([]byte, 0, len(a.magic)+a.stateSize+a.blockSize+8)
+	blob = append(blob, a.magic...)
+	blob = append(blob, state...)
+	blob = append(blob, make([]byte, a.blockSize)...)
+	blob = binary.BigEndian.AppendUint64(blob, uint64(length))
+	if err := h.(encoding.BinaryUnmarshaler).UnmarshalBinary(blob); err != nil {
+		panic(fmt.Sprintf("piece: hash state refused: %v", err)) // the layout of a released Go is fixed
+	}
+	return h
+}
+
+// state returns the chaining value of h. It is a midstate when h has hashed whole blocks only. It panics when h is a
+// hash of another algorithm.
+func (a algorithm) state(h hash.Hash) []byte {
+	blob, err := h.(encoding.BinaryMarshaler).MarshalBinary()
+	if err != nil || !bytes.HasPrefix(blob, []byte(a.magic)) {
+		panic(fmt.Sprintf("piece: hash state not readable: %v", err))
+	}
+	return blob[len(a.magic) : len(a.magic)+a.stateSize : len(a.magic)+a.stateSize]
+}

@@ -1,0 +1,104 @@
+package piece
+
+import (
+	"encoding"
+	"encoding/binary"
+	"fmt"
+	"hash"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// tallySize is the piece size in bytes for which a Tally records midstates. It is the smallest result of SizeFor, so
+// the midstates of all larger piece sizes are among them.
+const tallySize = 1 << 20
+
+// A Tally hashes a stream of bytes whose size and digest are not known yet, and makes its piece list at the end. It is
+// not safe for concurrent use.
+type Tally struct {
+	algorithm string
+	alg       algorithm
+	hash      hash.Hash
+	size      int64
+	states    []byte
+}
+
+// NewTally returns a Tally that has hashed nothing. Algorithm is oci.SHA256 or oci.SHA512.
+func NewTally(algorithm string) *Tally {
+	alg := algorithmNamed(algorithm)
+	return &Tally{algorithm: algorithm, alg: alg, hash: alg.newHash()}
+}
+
+// Algorithm returns the hash algorithm.
+func (t *Tally) Algorithm() string { return t.algorithm }
+
+// Size returns how many bytes were hashed.
+func (t *Tally) Size() int64 { return t.size }
+
+// Write hashes data and stores the midstate after every tallySize bytes of the blob. It never fails.
+func (t *Tally) Write(data []byte) (int, error) {
+	n := len(data)
+	for len(data) > 0 {
+		part := data[:min(int64(len(data)), tallySize-t.size%tallySize)]
+		_, _ = t.hash.Write(part)
+		t.size += int64(len(part))
+		data = data[len(part):]
+		if t.size%tallySize == 0 {
+			t.states = append(t.states, t.alg.state(t.hash)...)
+		}
+	}
+	return n, nil
+}
+
+// Digest returns the digest of the bytes that were hashed so far.
+func (t *Tally) Digest() oci.Digest { return oci.FromHash(t.algorithm, t.hash) }
+
+// List returns the complete piece list of all bytes that were written. issuer is the ID of this node.
+func (t *Tally) List(issuer string) (*List, error) {
+	h := Header{Digest: t.Digest(), Size: t.size, PieceSize: SizeFor(t.size)}
+	if err := h.Validate(); err != nil {
+		return nil, err
+	}
+	l := Issue(h.Digest, h.Size, h.PieceSize, issuer)
+	every, size := int(h.PieceSize/tallySize), t.alg.stateSize
+	states := make([]byte, 0, (l.Count()-1)*size)
+	for i := 1; i < l.Count(); i++ {
+		at := (i*every - 1) * size
+		states = append(states, t.states[at:at+size]...)
+	}
+	return l, l.Extend(1, states)
+}
+
+// MarshalBinary encodes the hash state and all midstates, so that hashing can continue after a restart. UnmarshalTally
+// decodes them.
+func (t *Tally) MarshalBinary() ([]byte, error) {
+	state, err := t.hash.(encoding.BinaryMarshaler).MarshalBinary()
+	if err != nil {
+		return nil, fmt.Errorf("write tally: %w", err)
+	}
+	b := appendText(nil, t.algorithm)
+	b = binary.BigEndian.AppendUint64(b, uint64(t.size))
+	b = appendText(b, string(state))
+	return append(b, t.states...), nil
+}
+
+// UnmarshalTally decodes the output of MarshalBinary and returns a Tally that continues after the
+// last byte hashed.
+func UnmarshalTally(raw []byte) (*Tally, error) {
+	name, raw, ok := cutText(raw)
+	supported := name == oci.SHA256 || name == oci.SHA512
+	if !ok || len(raw) < 8 || !supported {
+		return nil, fmt.Errorf("tally cut short or of algorithm %.20q", name)
+	}
+	t := NewTally(name)
+	t.size = int64(binary.BigEndian.Uint64(raw))
+	state, states, ok := cutText(raw[8:])
+	if !ok || t.size < 0 || int64(len(states)) != t.size/tallySize*int64(t.alg.stateSize) {
+		return nil, fmt.Errorf("tally of %d bytes cut short", t.size)
+	}
+	if err := t.hash.(encoding.BinaryUnmarshaler).UnmarshalBinary([]byte(state)); err != nil {
+		return nil, fmt.Errorf("read tally: %w", err)
+	}
+	t.states = append(t.states, states...)
+	return t, nil
+}

@@ -1,0 +1,77 @@
+package blobstore
+
+import "github.com/pullonce/pullonce/internal/blobstore/piece"
+
+// A pieceSet records which pieces of a partial blob can be read, and which of them are verified. It does no I/O. Its
+// owner locks it.
+type pieceSet struct {
+	list     *piece.List
+	verified *piece.Bitmap // pieces that can be read and were verified in this process
+	resumed  *piece.Bitmap // pieces that an earlier process left on disk; each is verified before its first use
+}
+
+func newPieceSet(l *piece.List) *pieceSet {
+	n := l.Count()
+	return &pieceSet{list: l, verified: piece.NewBitmap(n), resumed: piece.NewBitmap(n)}
+}
+
+// has reports whether piece i can be read, after verification if need be.
+func (s *pieceSet) has(i int) bool { return s.verified.Has(i) || s.canVerify(i) }
+
+// canVerify reports whether piece i is on disk from an earlier process and its midstates are known.
+func (s *pieceSet) canVerify(i int) bool { return s.resumed.Has(i) && i < s.list.Known() }
+
+// nextToVerify returns the first piece at or after from for which canVerify is true, and -1 without one.
+func (s *pieceSet) nextToVerify(from int) int {
+	if i := s.resumed.Next(from); i < s.list.Known() {
+		return i
+	}
+	return -1
+}
+
+// available returns a copy of the set of pieces for which has is true.
+func (s *pieceSet) available() *piece.Bitmap {
+	all := s.verified.Clone()
+	for i := s.nextToVerify(0); i >= 0; i = s.nextToVerify(i + 1) {
+		all.Set(i)
+	}
+	return all
+}
+
+// complete reports whether every piece is either verified or on disk and verifiable.
+func (s *pieceSet) complete() bool {
+	n := s.list.Count()
+	return s.verified.Count()+s.resumed.Count() == n && s.list.Known() == n
+}
+
+// add records that piece i can be read and is verified.
+func (s *pieceSet) add(i int) {
+	s.verified.Set(i)
+	s.resumed.Clear(i)
+}
+
+// remove removes a piece that turned out wrong, and reports whether it was there.
+func (s *pieceSet) remove(i int) bool {
+	verified, resumed := s.verified.Clear(i), s.resumed.Clear(i)
+	return verified || resumed
+}
+
+// distrust marks a verified piece to be verified again.
+func (s *pieceSet) distrust(i int) {
+	if s.verified.Clear(i) {
+		s.resumed.Set(i)
+	}
+}
+
+// readableEnd returns the offset after the last consecutive verified piece, starting at piece i. It excludes the last
+// piece of the blob until all other pieces are verified, so that no client gets a complete wrong blob.
+func (s *pieceSet) readableEnd(i int) int64 {
+	next := s.verified.NextClear(i)
+	if next < 0 {
+		next = s.list.Count()
+	}
+	if next == s.list.Count() && !s.verified.Full() {
+		next--
+	}
+	return min(int64(next)*s.list.PieceSize(), s.list.Size())
+}

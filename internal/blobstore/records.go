@@ -1,0 +1,245 @@
+package blobstore
+
+import (
+	"cmp"
+	"encoding/binary"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore/index"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// records keeps small values for other packages in the index: the digest of a tag, tag lists, referrers. They are a
+// cache: they survive a restart but not the loss of the index, and old ones are deleted when there are too many.
+type records struct {
+	index    *index.Index
+	max      int   // number of records
+	maxBytes int64 // of their keys and values
+	// groupOf is called with mu held, so it must not block or access records.
+	groupOf func(kind, key string) recordGroup
+
+	mu    sync.Mutex
+	known map[string]recordInfo // by kind, NUL, key
+	bytes int64                 // of the keys and values in known
+}
+
+type recordInfo struct {
+	stored, expires int64 // Unix nanoseconds; expires is 0 for a record that never does
+	size            int   // bytes of the value
+}
+
+func (i recordInfo) expired(now int64) bool { return i.expires != 0 && i.expires <= now }
+
+// A recordGroup is a set of records that is entitled to an equal share of the limits. Exactly one field is set.
+type recordGroup struct {
+	kept   bool   // records about blobs that Store.Keep protects
+	stored bool   // records about other blobs in the store
+	kind   string // all other records of this kind
+}
+
+// recordGroupOf returns the group to which a record currently belongs.
+func (s *Store) recordGroupOf(kind, key string) recordGroup {
+	_, suffix, _ := strings.Cut(key, "@")
+	d, err := oci.ParseDigest(suffix)
+	if err != nil {
+		return recordGroup{kind: kind}
+	}
+	if s.space.IsKept(d) {
+		return recordGroup{kept: true}
+	}
+	if _, err := s.blobs.find(d); err == nil {
+		return recordGroup{stored: true}
+	}
+	return recordGroup{kind: kind}
+}
+
+// loadRecords returns the records that an earlier process has left in the index. limit is the number of records to
+// keep, and maxBytes their size.
+func loadRecords(x *index.Index, limit int, maxBytes int64, groupOf func(kind, key string) recordGroup) *records {
+	r := &records{index: x, max: limit, maxBytes: maxBytes, groupOf: groupOf, known: make(map[string]recordInfo)}
+	_ = x.Each(recordBucket, func(name string, raw []byte) { // without an index there are none
+		if info, _, ok := parseRecord(raw); ok {
+			r.count(name, info)
+		}
+	})
+	return r
+}
+
+// marshalRecord returns a record as it is stored in the index. parseRecord decodes it.
+func marshalRecord(info recordInfo, value []byte) []byte {
+	b := binary.BigEndian.AppendUint64(make([]byte, 0, 16+len(value)), uint64(info.stored))
+	b = binary.BigEndian.AppendUint64(b, uint64(info.expires))
+	return append(b, value...)
+}
+
+// parseRecord splits a record from the index into its times and its value. It returns false when raw is too short.
+func parseRecord(raw []byte) (recordInfo, []byte, bool) {
+	if len(raw) < 16 {
+		return recordInfo{}, nil, false
+	}
+	return recordInfo{
+		stored:  int64(binary.BigEndian.Uint64(raw)),
+		expires: int64(binary.BigEndian.Uint64(raw[8:])),
+		size:    len(raw) - 16,
+	}, raw[16:], true
+}
+
+// PutRecord stores a small value under a kind, such as "tag", and a key, and replaces an older value. The value expires
+// at the given time, or never if that is zero. It may be deleted earlier when there are too many records. PutRecord
+// does not wait for the disk. It returns oci.ErrTooLarge if the value is larger than half of Config.MaxRecordBytes. The
+// kind must be non-empty and free of NUL, and kind and key together must fit into an index key.
+//
+// A key of the form "name@digest" marks the record as being about that blob. Records about kept blobs and records about
+// other stored blobs each have their own share of the limits, so unrelated records cannot displace them.
+func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) error {
+	if kind == "" || strings.ContainsRune(kind, 0) || len(kind)+len(key)+1 > index.MaxKeyBytes {
+		return fmt.Errorf("store record: kind %q with a key of %d bytes", kind, len(key))
+	}
+	name := kind + "\x00" + key
+	if int64(len(value)+len(name)) > r.maxBytes/2 {
+		return fmt.Errorf("store record %s %q: %w", kind, key, oci.ErrTooLarge)
+	}
+	info := recordInfo{stored: time.Now().UnixNano(), size: len(value)}
+	if !expires.IsZero() {
+		info.expires = expires.UnixNano()
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.uncount(name)
+	r.count(name, info)
+	r.index.Put(recordBucket, name, marshalRecord(info, value))
+	r.shrink()
+	return nil
+}
+
+// Record returns the value under a kind and a key, and the time when it was stored. The caller must not change the
+// value. It fails with oci.ErrNotFound when there is none or it has expired. It deletes an expired or unreadable
+// record.
+func (r *records) Record(kind, key string) (value []byte, stored time.Time, err error) {
+	name := kind + "\x00" + key
+	r.mu.Lock()
+	known, ok := r.known[name]
+	r.mu.Unlock()
+	if ok && !known.expired(time.Now().UnixNano()) {
+		if info, value, ok := parseRecord(r.index.Get(recordBucket, name)); ok {
+			return value, time.Unix(0, info.stored), nil
+		}
+	}
+	if ok {
+		r.delete(name, &known)
+	}
+	return nil, time.Time{}, fmt.Errorf("record %s %q: %w", kind, key, oci.ErrNotFound)
+}
+
+// HasRecord reports whether an unexpired record exists. It does not access the disk.
+func (r *records) HasRecord(kind, key string) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	info, ok := r.known[kind+"\x00"+key]
+	return ok && !info.expired(time.Now().UnixNano())
+}
+
+// RecordKeys returns the keys of all records of a kind, in any order. Some of them may have expired.
+func (r *records) RecordKeys(kind string) []string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	var keys []string
+	for name := range r.known {
+		if key, ok := strings.CutPrefix(name, kind+"\x00"); ok {
+			keys = append(keys, key)
+		}
+	}
+	return keys
+}
+
+// DropRecord deletes a record; a missing one is not an error.
+func (r *records) DropRecord(kind, key string) { r.delete(kind+"\x00"+key, nil) }
+
+// DropRecords deletes all records and flushes the index. Records cache what servers reported about upstreams, which is
+// valid only within their farm.
+func (r *records) DropRecords() {
+	r.mu.Lock()
+	for name := range r.known {
+		r.remove(name)
+	}
+	r.mu.Unlock()
+	_ = r.index.Flush() // Run retries and raises the alarm
+}
+
+// delete deletes the record name, if there is one. If version is not nil, it deletes the record only if it is still
+// that version, not one that was stored meanwhile.
+func (r *records) delete(name string, version *recordInfo) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if version != nil && r.known[name] != *version {
+		return
+	}
+	r.remove(name)
+}
+
+// remove deletes the record name, if there is one. The caller holds mu.
+func (r *records) remove(name string) {
+	if r.uncount(name) {
+		r.index.Delete(recordBucket, name)
+	}
+}
+
+// count adds a record that is not known yet to the counters. The caller holds mu.
+func (r *records) count(name string, info recordInfo) {
+	r.known[name] = info
+	r.bytes += int64(info.size + len(name))
+}
+
+// uncount removes a record from the counters and reports whether there was one. The caller holds mu.
+func (r *records) uncount(name string) bool {
+	info, ok := r.known[name]
+	if ok {
+		r.bytes -= int64(info.size + len(name))
+		delete(r.known, name)
+	}
+	return ok
+}
+
+// evictionOrder returns the names of all records in eviction order: expired records first, then the oldest of the group
+// that uses the largest share of the limits, so that many large lists do not displace tags. The caller holds mu.
+func (r *records) evictionOrder() []string {
+	names := slices.SortedFunc(maps.Keys(r.known), func(a, b string) int {
+		return cmp.Compare(r.known[b].stored, r.known[a].stored)
+	})
+	now := time.Now().UnixNano()
+	byGroup := map[recordGroup]float64{}
+	share := make(map[string]float64, len(names)) // of a record and all newer ones in its group
+	for _, name := range names {
+		info := r.known[name]
+		if info.expired(now) {
+			share[name] = math.Inf(1)
+			continue
+		}
+		kind, key, _ := strings.Cut(name, "\x00")
+		group := r.groupOf(kind, key)
+		byGroup[group] += max(1/float64(r.max), float64(info.size+len(name))/float64(r.maxBytes))
+		share[name] = byGroup[group]
+	}
+	slices.SortFunc(names, func(a, b string) int { return cmp.Compare(share[b], share[a]) })
+	return names
+}
+
+// shrink deletes records when they exceed a limit, until their number and size are a tenth below the limits. This
+// margin avoids sorting at every PutRecord. The caller holds mu.
+func (r *records) shrink() {
+	if len(r.known) <= r.max && r.bytes <= r.maxBytes {
+		return
+	}
+	for _, name := range r.evictionOrder() {
+		if len(r.known) <= r.max*9/10 && r.bytes <= r.maxBytes*9/10 {
+			return
+		}
+		r.remove(name)
+	}
+}

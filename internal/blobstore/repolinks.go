@@ -1,0 +1,82 @@
+package blobstore
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// AddRepoLink records that repo has confirmed the blob d, so that clients may read it through repo. The blob may be
+// whole or partial. If the write to disk fails, the repository link lasts until the process exits. The error is
+// oci.ErrNotFound if the blob is missing, and oci.ErrTooLarge if it already has 1,000 other repository links.
+func (s *Store) AddRepoLink(repo oci.Repository, d oci.Digest) error {
+	full := false
+	err := s.changeMetadata(d, func(m metadata) metadata {
+		full = len(m.RepoLinks) >= maxRepoLinks && !m.hasRepoLink(repo)
+		return m.withRepoLink(repo)
+	})
+	if full {
+		return fmt.Errorf("add another repository link to %s: %w", d, oci.ErrTooLarge)
+	}
+	return err
+}
+
+// RemoveRepoLink removes the repository link from repo to the blob d, if there is one.
+func (s *Store) RemoveRepoLink(repo oci.Repository, d oci.Digest) error {
+	if !s.HasRepoLink(repo, d) {
+		return nil
+	}
+	return s.changeMetadata(d, func(m metadata) metadata { return m.withoutRepoLink(repo) })
+}
+
+// HasRepoLink reports whether repo has confirmed the blob d. It reads memory only.
+func (s *Store) HasRepoLink(repo oci.Repository, d oci.Digest) bool {
+	m, ok := s.metadata(d)
+	return ok && m.hasRepoLink(repo)
+}
+
+// RepoLinks returns the repositories that have confirmed the blob d, or nil if the blob is missing.
+func (s *Store) RepoLinks(d oci.Digest) []oci.Repository {
+	m, _ := s.metadata(d)
+	return slices.Clone(m.RepoLinks)
+}
+
+// SetHosted marks a blob as hosted, so that it is never evicted, or as cached. For a whole blob the change is durable.
+// Only a whole blob can become hosted, because the piece list of a partial blob may be wrong. The error is
+// oci.ErrNotFound if the blob is missing, and ErrNotStored if the write fails.
+func (s *Store) SetHosted(d oci.Digest, hosted bool) error {
+	change := func(m metadata) metadata {
+		m.Hosted = hosted
+		return m
+	}
+	if !hosted {
+		return s.changeMetadata(d, change)
+	}
+	defer s.locks.lock(d)()
+	if found, err := s.blobs.changeMetadata(d, change); found {
+		return err
+	}
+	return fmt.Errorf("mark blob %s as hosted: %w", d, oci.ErrNotFound)
+}
+
+// metadata returns the metadata of a whole or partial blob, or false if the blob is missing.
+func (s *Store) metadata(d oci.Digest) (metadata, bool) {
+	if m, ok := s.blobs.metadata(d); ok {
+		return m, true
+	}
+	if m, ok := s.partials.metadata(d); ok {
+		return m, true
+	}
+	return s.blobs.metadata(d) // it may have become whole between the two look-ups
+}
+
+// changeMetadata applies change to the metadata of a whole or partial blob and writes the result to disk. The errors
+// are those of blobs.changeMetadata, and oci.ErrNotFound if the blob is missing.
+func (s *Store) changeMetadata(d oci.Digest, change func(metadata) metadata) error {
+	defer s.locks.lock(d)()
+	if found, err := s.blobs.changeMetadata(d, change); found {
+		return err
+	}
+	return s.partials.changeMetadata(d, change)
+}

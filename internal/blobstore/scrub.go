@@ -1,0 +1,75 @@
+package blobstore
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"os"
+	"sync/atomic"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/sleep"
+)
+
+// scrubPause is how long the scrubber sleeps when every blob is verified.
+const scrubPause = 10 * time.Minute
+
+// A scrubber verifies whole blobs in the background, so that corruption is found in blobs that nobody reads.
+type scrubber struct {
+	blobs *blobs
+	rate  int64 // bytes per second
+	log   *slog.Logger
+	bytes atomic.Int64 // verified since the start
+}
+
+// run verifies each whole blob once after the start, and once in Config.ScrubInterval, until ctx ends.
+func (s *scrubber) run(ctx context.Context) error {
+	for {
+		pause := scrubPause
+		for _, e := range s.blobs.all() {
+			if s.blobs.checker.verified(e) {
+				continue
+			}
+			pause = time.Second
+			err := s.scrub(ctx, e)
+			if ctx.Err() != nil {
+				return ctx.Err()
+			}
+			if _, corrupt := errors.AsType[*oci.MismatchError](err); err != nil && !corrupt {
+				s.log.Debug("cannot scrub a blob", slog.String("digest", e.digest.String()), slog.Any("error", err))
+			}
+		}
+		if err := sleep.For(ctx, pause); err != nil {
+			return err
+		}
+	}
+}
+
+// scrub verifies all pieces of one blob, and sleeps after each piece to limit the rate.
+func (s *scrubber) scrub(ctx context.Context, e *entry) error {
+	f, err := s.blobs.dir.Open(blobPath(e.digest), os.O_RDONLY)
+	if errors.Is(err, fs.ErrPermission) {
+		s.blobs.hideDenied(e, err)
+	}
+	if err != nil { // deleted meanwhile; if it was stored again, it is verified already
+		return err
+	}
+	defer func() { _ = f.Close() }()
+	v := s.blobs.checker.verificationOf(e)
+	for i := range v.list.Count() {
+		if v.has(i) {
+			continue
+		}
+		if err := v.check(ctx, f, i); err != nil {
+			return err
+		}
+		_, n := v.list.Bounds(i)
+		s.bytes.Add(n)
+		if err := sleep.For(ctx, time.Duration(float64(n)/float64(s.rate)*float64(time.Second))); err != nil {
+			return err
+		}
+	}
+	return nil
+}

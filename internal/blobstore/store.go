@@ -1,0 +1,361 @@
+package blobstore
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/blobstore/eviction"
+	"github.com/pullonce/pullonce/internal/blobstore/index"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
+	"github.com/pullonce/pullonce/internal/blobstore/upload"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/iolock"
+)
+
+// A Store keeps blobs in one directory, which no other process can open until Close. It is safe for concurrent use.
+//
+// The embedded parts own the state. The methods of Store itself are those that need several parts.
+type Store struct {
+	*blobs    // whole blobs
+	*partials // blobs that are still arriving
+	*records  // small values of other packages
+
+	cfg      Config
+	log      *slog.Logger
+	dir      *disk.Dir
+	index    *index.Index
+	locks    *digestLocks
+	alarm    *alarm
+	uploads  *upload.Store
+	space    *eviction.Space
+	scrubber *scrubber
+
+	corrupted  *atomic.Int64 // corrupt pieces found on disk since the start
+	evictSoon  chan struct{} // wakes the eviction loop of Run
+	closing    sync.Once
+	closeError error
+}
+
+// Open opens the store in cfg.Dir, creating it if necessary. It recovers from a crash and rebuilds a lost or damaged
+// index. The error is a *LockedError if another process has the directory open. An unwritable disk only raises an
+// alarm. The caller must call Run and then Close.
+func Open(cfg Config, log *slog.Logger) (*Store, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+	cfg = cfg.withDefaults()
+	dir, err := disk.Open(cfg.Dir, cfg.Syscalls, cfg.HangTimeout)
+	if err != nil {
+		return nil, fmt.Errorf("open blob store: %w", err)
+	}
+	s := newStore(cfg, log, dir)
+	if err := s.load(); err != nil {
+		return nil, errors.Join(fmt.Errorf("open blob store: %w", err), s.Close())
+	}
+	return s, nil
+}
+
+// newStore creates the parts of a store and connects them. It opens the index, but does not read the blobs; load does
+// that. An index that cannot be opened only raises an alarm.
+func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
+	s := &Store{
+		cfg: cfg, log: log, dir: dir, locks: newDigestLocks(), alarm: &alarm{log: log},
+		corrupted: new(atomic.Int64), evictSoon: make(chan struct{}, 1),
+	}
+	x, err := index.Open(dir.Path(indexName), log, s.wakeEviction)
+	if err != nil {
+		s.alarm.raise("cannot open the index", err)
+	}
+	s.index = x
+	s.space = eviction.New(eviction.Config{
+		MaxCached: cfg.MaxBytes, MaxHosted: cfg.MaxHosted, MinFreeCached: cfg.MinFreeBytes,
+		MinFreeHosted: cfg.MinFreeHosted,
+		HighMark:      cfg.HighMark, LowMark: cfg.LowMark, Floor: cfg.Floor, MinFreeFloor: cfg.MinFreeFloor,
+		Free: dir.Free, MayEvict: cfg.MayEvict, OnEvict: cfg.OnEvict, OnSpare: cfg.OnSpare, Wake: s.wakeEviction,
+	}, log)
+	buffers := newPieceBuffers()
+	s.blobs = &blobs{
+		cfg: cfg, dir: dir, index: x, locks: s.locks, alarm: s.alarm, log: log,
+		checker: &checker{
+			dir: dir, index: x, buffers: buffers, issuer: cfg.Issuer, interval: cfg.ScrubInterval,
+			onCorrupt: s.takeOutOfService,
+		},
+		manifests:  newManifestCache(cfg.ManifestCache),
+		entries:    make(map[oci.Digest]*entry),
+		hosted:     make(map[oci.Digest]*entry),
+		hardLinked: make(map[oci.Digest]time.Time),
+		denied:     make(map[oci.Digest]*entry),
+		pending:    make(map[*entry]struct{}),
+	}
+	s.scrubber = &scrubber{blobs: s.blobs, rate: cfg.ScrubRate, log: log}
+	s.partials = &partials{
+		cfg: cfg, dir: dir, locks: s.locks, blobs: s.blobs, space: s.space, buffers: buffers, alarm: s.alarm, log: log,
+		corrupted: s.corrupted,
+		open:      make(map[oci.Digest]*Partial), closed: make(map[oci.Digest]*closedPartial),
+		unverified: make(chan *Partial, 64),
+	}
+	s.uploads = upload.New(upload.Config{
+		Issuer: cfg.Issuer, MaxBytes: cfg.MaxUpload, MaxUploads: cfg.MaxUploads, Expiry: cfg.UploadExpiry,
+		SyncInterval: cfg.SyncInterval,
+	}, dir, s.space, s.alarm.raise, log)
+	s.space.Add(s.blobs, s.partials, s.uploads)
+	s.records = loadRecords(x, cfg.MaxRecords, cfg.MaxRecordBytes, s.recordGroupOf)
+	return s
+}
+
+// load adds the blobs and uploads on disk to memory when the store opens. If the disk is full or
+// read-only, it only raises an alarm.
+func (s *Store) load() error {
+	for _, dir := range []string{blobsDir, partialDir} {
+		if err := s.dir.MakeDirs(dir); err != nil {
+			if !disk.Failed(err) {
+				return err
+			}
+			s.alarm.raise("cannot create a directory", err)
+		}
+	}
+	if err := s.blobs.load(); err != nil {
+		return err
+	}
+	if err := s.partials.load(); err != nil {
+		return err
+	}
+	return s.uploads.Load()
+}
+
+// Close writes everything to disk and unlocks the directory. Run must have returned. Open blobs and partial blobs stay
+// readable until they are closed themselves. It may be called twice.
+func (s *Store) Close() error {
+	s.closing.Do(func() {
+		s.partials.close()
+		s.blobs.savePending()
+		s.closeError = errors.Join(s.index.Close(), s.dir.Close())
+	})
+	return s.closeError
+}
+
+// Hangs reports whether the disk hangs. Put and new uploads then fail, and partial blobs wait. It never blocks.
+func (s *Store) Hangs() bool { return s.dir.Hangs() }
+
+// IsFrozen reports whether the disk has hung for Config.FreezeTimeout, so that waiting for it is pointless. It never
+// blocks.
+func (s *Store) IsFrozen() bool { return s.dir.HasHungFor(s.cfg.FreezeTimeout) }
+
+// TimeWrite returns how long the disk now needs to store a piece of n bytes. It blocks while the disk hangs.
+func (s *Store) TimeWrite(n int) (time.Duration, error) { return s.dir.TimeWrite(partialDir, n) }
+
+// WatchDisk lets the store detect a hang in another package's operation on the same disk. The caller must call done
+// when the operation ends.
+func (s *Store) WatchDisk() (done func()) { return s.dir.Watch() }
+
+// UnlessDiskHangs returns the result of work, which writes to the same disk, or ErrHangs as soon as the disk hangs.
+// work may then continue in the background.
+func (s *Store) UnlessDiskHangs(work func() error) error {
+	return s.dir.Unless(func() error {
+		defer s.dir.Watch()()
+		return work()
+	}, nil)
+}
+
+// Delete deletes a whole blob with its metadata, and a partial blob unless somebody has it open. Open readers can
+// continue. A missing blob is not an error.
+func (s *Store) Delete(d oci.Digest) error {
+	defer s.locks.lock(d)()
+	return s.deleteLocked(d)
+}
+
+// DeleteCached is Delete, but does nothing for a hosted blob.
+func (s *Store) DeleteCached(d oci.Digest) error {
+	defer s.locks.lock(d)()
+	if m, _ := s.metadata(d); m.Hosted {
+		return nil
+	}
+	return s.deleteLocked(d)
+}
+
+// DeletePartial is Delete, but leaves a whole blob alone.
+func (s *Store) DeletePartial(d oci.Digest) error {
+	defer s.locks.lock(d)()
+	return s.partials.removeClosed(d)
+}
+
+// deleteLocked is Delete for a caller that holds the digest's lock.
+func (s *Store) deleteLocked(d oci.Digest) error {
+	if err := s.partials.removeClosed(d); err != nil {
+		return fmt.Errorf("delete partial blob %s: %w", d, err)
+	}
+	if err := s.blobs.remove(d); err != nil {
+		return fmt.Errorf("delete blob %s: %w", d, err)
+	}
+	return nil
+}
+
+// put stores data as whole blob d. If the blob is whole already, put only adds o to its metadata. It fails with an
+// *oci.MismatchError when data does not have digest d, and with ErrNotStored when the write fails. The caller must not
+// change data afterwards: a hung disk may store it later.
+func (s *Store) put(d oci.Digest, data []byte, o Origin) error {
+	size := int64(len(data))
+	l := piece.Issue(d, size, piece.SizeFor(size), s.cfg.Issuer)
+	h := piece.NewHasher(l)
+	for i := range l.Count() {
+		off, n := l.Bounds(i)
+		if err := h.Piece(data[off : off+n]); err != nil {
+			return fmt.Errorf("put blob %s: %w", d, err)
+		}
+	}
+	err := s.dir.Unless(func() error {
+		if found, err := s.addOrigin(d, o); found {
+			return err
+		}
+		return s.write(l, data, o)
+	}, nil)
+	if err != nil {
+		s.alarm.raise("cannot store a blob", err)
+		return fmt.Errorf("put blob %s: %w: %w", d, ErrNotStored, err)
+	}
+	return nil
+}
+
+// addOrigin adds o to the metadata of a whole blob, and reports whether the blob exists.
+func (s *Store) addOrigin(d oci.Digest, o Origin) (found bool, err error) {
+	defer s.locks.lock(d)()
+	return s.blobs.changeMetadata(d, func(m metadata) metadata { return m.withOrigin(o) })
+}
+
+// write writes data to a temporary file and turns that into the whole blob of l. It may evict other blobs to get the
+// space. An error leaves no file behind.
+func (s *Store) write(l *piece.List, data []byte, o Origin) error {
+	var release func()
+	var err error
+	if o.Hosted {
+		release, err = s.space.ReserveHosted(l.Size())
+	} else {
+		release, err = s.space.Reserve(l.Size(), l.Digest())
+	}
+	if err != nil {
+		return err
+	}
+	defer s.space.Trim(l.Digest()) // blobs that are written at the same time may exceed the cache
+	defer release()
+	temp, err := s.dir.WriteTemp(partialDir, data)
+	if err != nil && s.space.Relieve(err, l.Digest()) {
+		temp, err = s.dir.WriteTemp(partialDir, data)
+	}
+	if err != nil {
+		return err
+	}
+	defer func() { _ = s.dir.Remove(temp) }() // a commit that succeeds has moved it
+	return s.commitFile(l, temp, o)
+}
+
+// commitFile turns a synced file into the whole blob of l. The caller must have verified the bytes. The metadata of a
+// partial blob with this digest is kept, and its files are deleted unless somebody has it open. If the blob is whole
+// already, commitFile only adds o to its metadata, and the file stays where it is. It also stays there after a disk
+// error.
+func (s *Store) commitFile(l *piece.List, file string, o Origin) error {
+	d := l.Digest()
+	defer s.locks.lock(d)()
+	s.blobs.forgetIfDeleted(d)
+	if e, err := s.blobs.find(d); err == nil {
+		return s.blobs.setMetadata(e, e.snapshot().withOrigin(o))
+	}
+	m := metadata{Size: l.Size()}
+	if old, ok := s.partials.metadata(d); ok {
+		m = m.merged(old)
+	}
+	if err := s.blobs.install(l, file, m.withOrigin(o)); err != nil {
+		return err
+	}
+	if err := s.partials.removeClosed(d); err != nil {
+		s.log.Error("cannot remove a partial blob", slog.String("digest", d.String()), slog.Any("error", err))
+	}
+	return nil
+}
+
+// takeOutOfService handles a whole blob whose piece i is corrupt: it demotes the blob, logs the corruption and calls
+// Config.OnCorrupt. cause is the read error, or nil for a hash mismatch. If several readers report the same piece, only
+// the first report has an effect.
+func (s *Store) takeOutOfService(v *verification, i int, cause error) {
+	d := v.list.Digest()
+	if !s.demote(v, i) {
+		return
+	}
+	s.corrupted.Add(1)
+	s.log.Warn("stored blob is corrupt", slog.String("digest", d.String()), slog.Int("piece", i),
+		slog.Any("error", cause))
+	if v.hasher != nil {
+		i = -1
+	}
+	if s.cfg.OnCorrupt != nil {
+		s.cfg.OnCorrupt(d, i)
+	}
+}
+
+// demote turns a corrupt whole blob into a partial blob without piece i. It deletes the blob instead if that fails, if
+// the piece list was lost, or if p2pengine has taken over the file. It reports false and changes nothing if the blob
+// was deleted or replaced since verification v began.
+func (s *Store) demote(v *verification, i int) bool {
+	d := v.list.Digest()
+	defer s.locks.lock(d)()
+	current, err := s.blobs.find(d)
+	if err != nil || current != v.entry {
+		return false
+	}
+	if v.hasher == nil && !s.blobs.isTakenOver(d) {
+		if err = s.partials.adopt(v.list, i, current.snapshot(), blobPath(d)); err == nil {
+			s.blobs.forget(d)
+			err = s.dir.Remove(metadataPath(d))
+		} else {
+			err = errors.Join(err, s.blobs.remove(d))
+		}
+	} else {
+		err = s.blobs.remove(d)
+	}
+	if err != nil {
+		s.log.Error("cannot take a corrupt blob out of service", slog.String("digest", d.String()),
+			slog.Any("error", err))
+	}
+	return true
+}
+
+// digestLocks serializes changes to the files of a blob. Locks are held during I/O. Each digest has its own, so that a
+// hung operation blocks no other blob. A goroutine must never hold two.
+type digestLocks struct {
+	mu    sync.Mutex
+	inUse map[oci.Digest]*digestLock
+}
+
+type digestLock struct {
+	iolock.Mutex
+	users int // holders and waiters; guarded by digestLocks.mu
+}
+
+func newDigestLocks() *digestLocks { return &digestLocks{inUse: make(map[oci.Digest]*digestLock)} }
+
+// lock acquires the lock on the files of blob d. The caller must call unlock.
+func (ls *digestLocks) lock(d oci.Digest) (unlock func()) {
+	ls.mu.Lock()
+	l := ls.inUse[d]
+	if l == nil {
+		l = &digestLock{}
+		ls.inUse[d] = l
+	}
+	l.users++
+	ls.mu.Unlock()
+
+	l.Lock()
+	return func() {
+		l.Unlock()
+		ls.mu.Lock()
+		defer ls.mu.Unlock()
+		l.users--
+		if l.users == 0 {
+			delete(ls.inUse, d)
+		}
+	}
+}

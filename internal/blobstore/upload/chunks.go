@@ -1,0 +1,89 @@
+package upload
+
+import (
+	"context"
+	"fmt"
+	"io"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+)
+
+const (
+	// unhashedChunks is how many chunks may wait to be hashed while others are written.
+	unhashedChunks = 2
+	// cachedBytes is how many of the latest bytes stay in the kernel's page cache.
+	cachedBytes = 2 * flushStep
+)
+
+// A Chunk holds consecutive bytes in the buffers in which the network delivered them. Free, which
+// may be nil, is called once the bytes are not needed any more.
+type Chunk struct {
+	Parts [][]byte
+	Free  func()
+}
+
+func (c Chunk) free() {
+	if c.Free != nil {
+		c.Free()
+	}
+}
+
+// AppendChunks appends the chunks that next returns to the upload, until next returns io.EOF. It
+// copies no bytes, and hashes a chunk while the next one is written. Unlike Append it does not
+// sync; Commit does.
+func (u *Upload) AppendChunks(ctx context.Context, next func(context.Context) (Chunk, error)) error {
+	if err := u.usable(); err != nil {
+		return u.wrap("append to", err)
+	}
+	unhashed, done := make(chan Chunk, unhashedChunks), make(chan struct{})
+	go func() {
+		defer close(done)
+		for c := range unhashed {
+			for _, part := range c.Parts {
+				_, _ = u.tally.Write(part)
+			}
+			c.free()
+		}
+	}()
+	err := u.writeChunks(ctx, next, unhashed)
+	close(unhashed)
+	<-done
+	return u.wrap("append to", err)
+}
+
+// writeChunks appends the chunks that next returns to the file, until next returns io.EOF. It sends
+// each chunk to written, whose reader must free it.
+func (u *Upload) writeChunks(
+	ctx context.Context, next func(context.Context) (Chunk, error), written chan<- Chunk,
+) error {
+	for {
+		c, err := next(ctx)
+		if err == io.EOF {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		if err := u.write(c.Parts...); err != nil {
+			c.free()
+			return err
+		}
+		written <- c
+	}
+}
+
+// freePageCache writes back the older bytes of the upload and drops them from the page cache. No program on this host
+// has requested the replica, and gigabytes of it would displace files that are in use. On a disk error it returns
+// disk.ErrNotStored, and the upload cannot continue.
+func (u *Upload) freePageCache() error {
+	n := u.flushed - cachedBytes - u.uncached
+	if n <= 0 {
+		return nil
+	}
+	if err := disk.Uncache(u.file, u.uncached, n); disk.Failed(err) {
+		u.broken = fmt.Errorf("%w: %w", disk.ErrNotStored, err)
+		return u.broken
+	}
+	u.uncached += n
+	return nil
+}

@@ -1,0 +1,109 @@
+package upload
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Follower reads an upload while it grows. Because it reads from the file, it never slows the upload down. It is not
+// safe for concurrent use, and the caller must close it.
+type Follower struct {
+	store     *Store
+	session   *session
+	file      *os.File
+	algorithm string
+	offset    int64
+}
+
+// Follow returns a Follower that reads an upload from its start while the client is still sending. The caller must
+// close the Follower. It returns oci.ErrNotFound for an unknown ID.
+func (us *Store) Follow(id string) (*Follower, error) {
+	us.mu.Lock()
+	se := us.sessions[id]
+	us.mu.Unlock()
+	if se == nil || se.fromPeer {
+		return nil, fmt.Errorf("follow upload %.40q: %w", id, oci.ErrNotFound)
+	}
+	f, err := us.dir.Open(dataPath(id), os.O_RDONLY)
+	if os.IsNotExist(err) { // committed or removed meanwhile
+		err = oci.ErrNotFound
+	}
+	if err != nil {
+		return nil, fmt.Errorf("follow upload %s: %w", id, err)
+	}
+	return &Follower{store: us, session: se, file: f, algorithm: se.algorithm}, nil
+}
+
+// Read reads the next bytes of the upload into buf. It blocks until there are some. It returns
+// io.EOF after the last byte, when the upload's digest is verified; Digest then returns it. The
+// bytes may not be on disk yet at that time. The error is ErrCancelled when the upload was
+// cancelled, or has lost bytes that were read already.
+func (f *Follower) Read(ctx context.Context, buf []byte) (int, error) {
+	for {
+		n, changed, err := f.available(int64(len(buf)))
+		if n > 0 {
+			if err := f.store.dir.ReadAt(f.file, buf[:n], f.offset); err != nil {
+				return 0, f.wrap(err)
+			}
+			f.offset += n
+			return int(n), nil
+		}
+		if err != nil {
+			return 0, f.wrap(err)
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return 0, f.wrap(context.Cause(ctx))
+		}
+	}
+}
+
+// available returns how many bytes can be read now, at most limit. If there are none, it returns a
+// channel that is closed at the next change, or the error that ends Read.
+func (f *Follower) available(limit int64) (n int64, changed <-chan struct{}, err error) {
+	se := f.session
+	f.store.mu.Lock()
+	defer f.store.mu.Unlock()
+	complete := !se.digest.IsZero()
+	cancelled := se.gone && !complete
+	n = min(se.written-f.offset, limit)
+	switch {
+	case cancelled || n < 0:
+		return 0, nil, ErrCancelled
+	case n > 0:
+		return n, nil, nil
+	case complete:
+		return 0, nil, io.EOF
+	}
+	if se.changed == nil {
+		se.changed = make(chan struct{})
+	}
+	return 0, se.changed, nil
+}
+
+// wrap adds the upload's ID to err. It returns io.EOF unchanged.
+func (f *Follower) wrap(err error) error {
+	if err == io.EOF {
+		return err
+	}
+	return fmt.Errorf("follow upload %s: %w", f.session.id, err)
+}
+
+// Algorithm returns the algorithm with which the upload is hashed as it arrives. Commit may still get a digest of the
+// other one.
+func (f *Follower) Algorithm() string { return f.algorithm }
+
+// Digest returns the digest of the upload once Read has returned io.EOF.
+func (f *Follower) Digest() oci.Digest {
+	f.store.mu.Lock()
+	defer f.store.mu.Unlock()
+	return f.session.digest
+}
+
+// Close closes the file. The upload continues.
+func (f *Follower) Close() error { return f.file.Close() }

@@ -1,0 +1,333 @@
+package upload
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"sync/atomic"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+const (
+	// bufferSize is how many bytes are read before they are written. Each upload that is appending
+	// has two such buffers.
+	bufferSize = 512 << 10
+	// flushStep is the number of bytes after which writeback is started, which keeps the final sync short.
+	flushStep = 8 << 20
+	// The size of an upload is not known before its end, so disk space is reserved in growing steps.
+	minReserve, maxReserve = 1 << 20, 16 << 20
+)
+
+// An Upload is a blob that a client or a peer is sending. Its size and digest are unknown until it ends. Only Offset is
+// safe for concurrent use. A client's upload survives a restart with the bytes of every completed Append.
+type Upload struct {
+	store   *Store
+	session *session
+	file    *os.File
+	repo    oci.Repository
+	created time.Time
+
+	tally    *piece.Tally // of the bytes before offset
+	offset   atomic.Int64
+	saved    int64     // the offset in the state file
+	savedAt  time.Time // of the last attempt
+	flushed  int64     // writeback was started for all bytes before this offset
+	uncached int64     // all bytes before this offset were dropped from the page cache
+	durable  bool      // the names of the files have been synced
+	ended    bool      // committed, cancelled or closed
+	broken   error     // the error that left the offset on disk unknown; the upload cannot continue
+}
+
+// ID returns the id of the upload. Whoever knows it can resume the upload.
+func (u *Upload) ID() string { return u.session.id }
+
+// Repository returns the repository that the blob is pushed to.
+func (u *Upload) Repository() oci.Repository { return u.repo }
+
+// Offset returns how many bytes have arrived. It may be called at any time.
+func (u *Upload) Offset() int64 { return u.offset.Load() }
+
+// Digest returns the digest of the bytes that have arrived, with the algorithm of the upload.
+func (u *Upload) Digest() oci.Digest { return u.tally.Digest() }
+
+// usable returns ErrClosed after Commit, Cancel and Close, the error that broke the upload, or nil.
+func (u *Upload) usable() error {
+	if u.ended {
+		return ErrClosed
+	}
+	return u.broken
+}
+
+// wrap adds the action and the upload's id to err, and returns nil for nil.
+func (u *Upload) wrap(action string, err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("%s upload %s: %w", action, u.ID(), err)
+}
+
+// Append reads r to its end and appends the bytes to the upload. It returns the number of bytes
+// that it has stored; they are on disk, synced. After an error the upload can continue at Offset.
+// Callers test for oci.ErrTooLarge (above Config.MaxBytes), disk.ErrNotStored and ErrTooMany (no
+// free slot for ten seconds).
+func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
+	if err := u.usable(); err != nil {
+		return 0, u.wrap("append to", err)
+	}
+	if err := u.store.beginAppend(ctx); err != nil {
+		return 0, u.wrap("append to", err)
+	}
+	defer u.store.endAppend()
+	u.store.setDigest(u.session, oci.Digest{}) // in case an earlier commit failed
+	begin := u.Offset()
+	err := errors.Join(u.copyFrom(ctx, r), u.save())
+	u.store.setSize(u.session, u.Offset(), u.Offset())
+	return max(0, u.Offset()-begin), u.wrap("append to", err)
+}
+
+// copyFrom appends the bytes of r to the upload until io.EOF, and hashes them in another goroutine.
+// It saves the state from time to time.
+func (u *Upload) copyFrom(ctx context.Context, r io.Reader) error {
+	h := u.startHashing()
+	defer h.stop()
+	for {
+		buf := <-h.free
+		n, readErr := u.fill(ctx, r, buf)
+		if err := u.write(buf[:n]); err != nil {
+			return err
+		}
+		h.work <- buf[:n]
+		if readErr == io.EOF {
+			return nil
+		}
+		if readErr != nil {
+			return readErr
+		}
+		if time.Since(u.savedAt) >= u.store.cfg.SyncInterval {
+			h.wait() // the state file needs the hash of all bytes
+			if err := u.save(); err != nil {
+				return err
+			}
+		}
+	}
+}
+
+// fill reads from r until buf is full or a sync interval has passed, so that many small reads
+// become one write. It returns the number of bytes read, which are valid even with an error. Bytes
+// beyond Config.MaxBytes give oci.ErrTooLarge and do not count.
+func (u *Upload) fill(ctx context.Context, r io.Reader, buf []byte) (n int, err error) {
+	allowed, limit := int64(len(buf)), u.store.cfg.MaxBytes
+	if limit > 0 {
+		allowed = min(allowed, limit-u.Offset()+1) // one more byte shows that the upload is too large
+	}
+	begin := time.Now()
+	for err == nil && int64(n) < allowed && time.Since(begin) < u.store.cfg.SyncInterval {
+		if err = ctx.Err(); err != nil {
+			break
+		}
+		var k int
+		k, err = r.Read(buf[n:allowed])
+		n += k
+	}
+	if limit > 0 && u.Offset()+int64(n) > limit {
+		return int(limit - u.Offset()), fmt.Errorf("%w: the limit is %d bytes", oci.ErrTooLarge, limit)
+	}
+	return n, err
+}
+
+// write appends the parts to the upload's file and advances Offset. It does not sync. When there is no space
+// or the append fails, it returns disk.ErrNotStored, and Offset does not change.
+//
+// For the upload of a peer, write also waits until older bytes are written to disk. If that fails, write returns
+// disk.ErrNotStored with Offset already advanced, and the upload cannot continue.
+func (u *Upload) write(parts ...[]byte) error {
+	us, off, n := u.store, u.Offset(), disk.TotalSize(parts)
+	if n == 0 {
+		return nil
+	}
+	err := u.reserve(off + n)
+	if err == nil {
+		err = us.dir.WriteAt(u.file, off, parts...)
+		if err != nil && us.space.Relieve(err, oci.Digest{}) {
+			err = us.dir.WriteAt(u.file, off, parts...)
+		}
+	}
+	if err != nil {
+		us.alarm("cannot store an upload", err)
+		return fmt.Errorf("%w: %w", disk.ErrNotStored, err)
+	}
+	off += n
+	u.offset.Store(off)
+	us.setSize(u.session, off, max(off, u.session.reserved))
+	if off-u.flushed < flushStep {
+		return nil
+	}
+	disk.StartWriting(u.file, u.flushed, off-u.flushed)
+	u.flushed = off
+	if u.session.fromPeer {
+		return u.freePageCache()
+	}
+	return nil
+}
+
+// reserve reserves disk space for the upload up to the offset end, and some more if there is
+// enough. It may evict cached blobs.
+func (u *Upload) reserve(end int64) error {
+	us, have := u.store, u.session.reserved
+	if end <= have {
+		return nil
+	}
+	need := max(end-have, min(maxReserve, max(minReserve, end/4)))
+	release, err := us.space.ReserveHosted(need)
+	if err != nil && need > end-have {
+		need = end - have
+		release, err = us.space.ReserveHosted(need)
+	}
+	if err != nil {
+		return err
+	}
+	us.setSize(u.session, u.Offset(), have+need)
+	release()
+	return nil
+}
+
+// A hasher is the goroutine that hashes the buffers of one Append in order.
+type hasher struct {
+	free, work chan []byte // buffers to fill, and buffers to hash
+	done       chan struct{}
+}
+
+// startHashing starts a goroutine that hashes the buffers of one Append. The caller must call stop.
+func (u *Upload) startHashing() *hasher {
+	h := &hasher{free: make(chan []byte, 2), work: make(chan []byte, 2), done: make(chan struct{})}
+	for range cap(h.free) {
+		buf, _ := u.store.buffers.Get().(*[]byte)
+		if buf == nil {
+			fresh := make([]byte, bufferSize)
+			buf = &fresh
+		}
+		h.free <- *buf
+	}
+	go func() {
+		defer close(h.done)
+		for data := range h.work {
+			_, _ = u.tally.Write(data)
+			h.free <- data[:cap(data)]
+		}
+		for range len(h.free) {
+			buf := <-h.free
+			u.store.buffers.Put(&buf)
+		}
+	}()
+	return h
+}
+
+// wait blocks until all buffers in work are hashed.
+func (h *hasher) wait() {
+	a, b := <-h.free, <-h.free
+	h.free <- a
+	h.free <- b
+}
+
+// stop hashes the buffers in work and ends the goroutine.
+func (h *hasher) stop() {
+	close(h.work)
+	<-h.done
+}
+
+// Cancel deletes the upload, even after an error. After Commit or Close it does nothing.
+func (u *Upload) Cancel() error {
+	if u.ended {
+		return nil
+	}
+	u.ended = true
+	err := u.file.Close()
+	u.store.remove(u.session)
+	return u.wrap("cancel", err)
+}
+
+// Close closes the upload, so that another caller can resume it. The upload of a peer is deleted
+// instead. After Commit or Cancel it does nothing, and it may be called twice.
+func (u *Upload) Close() error {
+	if u.ended {
+		return nil
+	}
+	if u.session.fromPeer {
+		return u.Cancel()
+	}
+	u.ended = true
+	err := u.file.Close()
+	u.store.release(u.session)
+	return u.wrap("close", err)
+}
+
+// Commit turns the upload into blob d. It verifies the digest, syncs the file, and calls move with
+// the blob's piece list and the file's name. move must rename the file to its final path, or leave
+// it when the blob exists already.
+//
+// The error is an *oci.MismatchError if the digest does not match. The upload can continue after an error, except for a
+// peer's upload whose sync failed. After success the caller only calls Close.
+func (u *Upload) Commit(ctx context.Context, d oci.Digest, move func(l *piece.List, file string) error) error {
+	if err := u.usable(); err != nil {
+		return u.wrap("commit", err)
+	}
+	l, err := u.verify(ctx, d)
+	if err != nil {
+		return u.wrap("commit", err)
+	}
+	u.store.setDigest(u.session, d)
+	if err := u.save(); err != nil {
+		return u.wrap("commit", err)
+	}
+	if err := move(l, dataPath(u.ID())); err != nil {
+		u.store.alarm("cannot commit an upload", err)
+		return u.wrap("commit", fmt.Errorf("%w: %w", disk.ErrNotStored, err))
+	}
+	u.ended = true
+	_ = u.file.Close() // all of it was synced
+	u.store.remove(u.session)
+	return nil
+}
+
+// verify checks that the upload has digest d, and returns its complete piece list. If d uses a different hash algorithm
+// than the upload, it rereads all bytes from disk.
+func (u *Upload) verify(ctx context.Context, d oci.Digest) (*piece.List, error) {
+	tally := u.tally
+	if d.Algorithm() != tally.Algorithm() {
+		var err error
+		if tally, err = u.hashAgain(ctx, d.Algorithm()); err != nil {
+			return nil, err
+		}
+	}
+	if tally.Digest() != d {
+		return nil, &oci.MismatchError{Digest: d, Piece: -1}
+	}
+	l, err := tally.List(u.store.cfg.Issuer)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", oci.ErrTooLarge, err)
+	}
+	return l, nil
+}
+
+// hashAgain reads the whole upload from disk and hashes it with another algorithm.
+func (u *Upload) hashAgain(ctx context.Context, algorithm string) (*piece.Tally, error) {
+	tally := piece.NewTally(algorithm)
+	buf := make([]byte, bufferSize)
+	for tally.Size() < u.Offset() {
+		if err := ctx.Err(); err != nil {
+			return nil, err
+		}
+		part := buf[:min(int64(len(buf)), u.Offset()-tally.Size())]
+		if err := u.store.dir.ReadAt(u.file, part, tally.Size()); err != nil && !errors.Is(err, io.EOF) {
+			return nil, fmt.Errorf("read it again: %w", err)
+		}
+		_, _ = tally.Write(part)
+	}
+	return tally, nil
+}

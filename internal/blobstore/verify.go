@@ -1,0 +1,291 @@
+package blobstore
+
+import (
+	"context"
+	"errors"
+	"os"
+	"runtime"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/pullonce/pullonce/internal/blobstore/disk"
+	"github.com/pullonce/pullonce/internal/blobstore/index"
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// maxChecks bounds how many pieces are verified at once, so that memory is bounded too.
+const maxChecks = 16
+
+// A checker verifies whole blobs on disk and keeps their piece lists in the index. A blob counts as verified for one
+// scrub interval.
+type checker struct {
+	dir      *disk.Dir
+	index    *index.Index
+	buffers  *pieceBuffers
+	issuer   string        // of piece lists that it computes
+	interval time.Duration // Config.ScrubInterval
+	// onCorrupt is called once for each corrupt piece. cause is the read error, or nil for a hash mismatch.
+	onCorrupt func(v *verification, i int, cause error)
+}
+
+// A verification is one check of a whole blob, piece by piece. All readers of the blob share it. With a piece list, the
+// pieces are checked in any order. When the list was lost, they are hashed in order into a new one.
+type verification struct {
+	checker *checker
+	entry   *entry
+	list    *piece.List
+	hasher  *piece.Hasher // nil when the list was complete from the start
+	hashing chan struct{} // a lock for hasher that a context can interrupt
+
+	doneAt atomic.Int64 // Unix nanoseconds; 0 until all pieces are verified
+
+	mu   sync.Mutex
+	good *piece.Bitmap
+	busy map[int]chan struct{} // pieces that are being checked; the channel is closed at the end
+}
+
+// verificationOf returns the current verification of e, and a new one when the last one ended longer ago than the scrub
+// interval.
+func (c *checker) verificationOf(e *entry) *verification {
+	c.loadList(e)
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.verification == nil || e.verification.expired() {
+		e.verification = c.newVerification(e, e.list, e.metadata.Size)
+	}
+	return e.verification
+}
+
+// newVerification returns a verification of e that has not checked any piece. l is the complete piece list of e, or nil
+// when it was lost. size is that of the blob in bytes.
+func (c *checker) newVerification(e *entry, l *piece.List, size int64) *verification {
+	v := &verification{checker: c, entry: e, list: l, busy: make(map[int]chan struct{})}
+	if l == nil {
+		v.list = piece.Issue(e.digest, size, piece.SizeFor(size), c.issuer)
+		v.hasher = piece.NewHasher(v.list)
+		v.hashing = make(chan struct{}, 1)
+	}
+	v.good = piece.NewBitmap(v.list.Count())
+	return v
+}
+
+// loadList returns the complete piece list of e from memory or the index. It returns nil when the list was lost or does
+// not fit the blob.
+func (c *checker) loadList(e *entry) *piece.List {
+	e.mu.Lock()
+	l, size := e.list, e.metadata.Size
+	e.mu.Unlock()
+	if l != nil {
+		return l
+	}
+	l, err := piece.UnmarshalList(c.index.Get(listBucket, e.digest.String()))
+	if err != nil || l.Digest() != e.digest || l.Size() != size || l.Known() != l.Count() {
+		return nil
+	}
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.list == nil {
+		e.list = l
+	}
+	return e.list
+}
+
+// saveList puts a complete piece list into the index.
+func (c *checker) saveList(l *piece.List) {
+	if raw, err := l.MarshalBinary(); err == nil {
+		c.index.Put(listBucket, l.Digest().String(), raw)
+	}
+}
+
+// setVerified records that all bytes of e were verified against the complete list l before they were written.
+func (c *checker) setVerified(e *entry, l *piece.List) {
+	v := c.newVerification(e, l, l.Size())
+	v.good = piece.FullBitmap(l.Count())
+	v.doneAt.Store(time.Now().UnixNano())
+	e.mu.Lock()
+	e.list, e.verification = l, v
+	e.mu.Unlock()
+	c.saveList(l)
+}
+
+// verified reports whether all bytes of e were verified within the scrub interval.
+func (c *checker) verified(e *entry) bool {
+	e.mu.Lock()
+	v := e.verification
+	e.mu.Unlock()
+	return v != nil && v.doneAt.Load() != 0 && !v.expired()
+}
+
+// distrust makes the next reader of e verify it again. It is called when sendfile failed and the bad piece is not
+// known.
+func (c *checker) distrust(e *entry) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.verification = nil
+}
+
+// expired reports whether the verification ended longer ago than the scrub interval.
+func (v *verification) expired() bool {
+	at := v.doneAt.Load()
+	return at != 0 && time.Now().UnixNano()-at >= int64(v.checker.interval)
+}
+
+// has reports whether piece i was verified.
+func (v *verification) has(i int) bool {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	return v.good.Has(i)
+}
+
+// check blocks until piece i of the blob in file f is verified, by this caller or another one. After an
+// *oci.MismatchError the blob is a partial one without this piece, or was deleted.
+func (v *verification) check(ctx context.Context, f *os.File, i int) error {
+	if v.hasher != nil {
+		return v.checkInOrder(ctx, f, i)
+	}
+	for {
+		v.mu.Lock()
+		if v.good.Has(i) {
+			v.mu.Unlock()
+			return nil
+		}
+		other := v.busy[i]
+		if other == nil {
+			break
+		}
+		v.mu.Unlock()
+		select {
+		case <-other:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	done := make(chan struct{})
+	v.busy[i] = done
+	v.mu.Unlock()
+	err := v.read(f, i, func(data []byte) error { return v.list.Check(i, data) })
+	v.finish(i, err == nil)
+	close(done)
+	return err
+}
+
+// checkInOrder hashes the pieces up to i of a blob whose piece list was lost. Only the digest shows whether the bytes
+// are correct, so an *oci.MismatchError comes only at the last piece.
+func (v *verification) checkInOrder(ctx context.Context, f *os.File, i int) error {
+	for !v.has(i) {
+		select {
+		case v.hashing <- struct{}{}:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		err := v.hashNext(f)
+		<-v.hashing
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// hashNext hashes the next piece of a blob whose piece list was lost. The caller must hold v.hashing.
+func (v *verification) hashNext(f *os.File) error {
+	next := v.hasher.Next()
+	if next == v.list.Count() {
+		if v.has(next - 1) {
+			return nil
+		}
+		return &oci.MismatchError{Digest: v.list.Digest(), Piece: -1}
+	}
+	err := v.read(f, next, v.hasher.Piece)
+	if err == nil {
+		v.finish(next, true)
+	}
+	return err
+}
+
+// read reads piece i from f and passes it to verify. If the file cannot be read or verify fails, the piece counts as
+// corrupt: read calls onCorrupt and returns an *oci.MismatchError. If f was closed meanwhile, it returns os.ErrClosed
+// and reports nothing.
+func (v *verification) read(f *os.File, i int, verify func([]byte) error) error {
+	off, n := v.list.Bounds(i)
+	data, release := v.checker.buffers.get(n)
+	cause := v.checker.dir.ReadAt(f, data, off)
+	err := cause
+	if err == nil {
+		err = verify(data)
+	}
+	release() // before onCorrupt, which may verify pieces itself
+	if err == nil || errors.Is(err, os.ErrClosed) {
+		return err
+	}
+	v.checker.onCorrupt(v, i, cause)
+	if v.hasher != nil {
+		i = -1 // without a list it is not known which piece is wrong
+	}
+	return &oci.MismatchError{Digest: v.list.Digest(), Piece: i}
+}
+
+// finish records whether piece i is valid, and lets other callers check it again if not. Once all pieces are valid, the
+// blob counts as verified and a recomputed piece list is saved.
+func (v *verification) finish(i int, good bool) {
+	v.mu.Lock()
+	delete(v.busy, i)
+	if good {
+		v.good.Set(i)
+	}
+	full := v.good.Full()
+	v.mu.Unlock()
+	if !full || !v.doneAt.CompareAndSwap(0, time.Now().UnixNano()) || v.hasher == nil {
+		return
+	}
+	v.checker.saveList(v.list)
+	v.entry.mu.Lock()
+	v.entry.list = v.list
+	v.entry.mu.Unlock()
+}
+
+// checkRange verifies the pieces from first to last, using all cores.
+func (v *verification) checkRange(ctx context.Context, f *os.File, first, last int) error {
+	if first == last || v.hasher != nil {
+		return v.check(ctx, f, last)
+	}
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(runtime.GOMAXPROCS(0))
+	for i := first; i <= last; i++ {
+		g.Go(func() error { return v.check(ctx, f, i) })
+	}
+	return g.Wait()
+}
+
+func (v *verification) checkAll(ctx context.Context, f *os.File) error {
+	return v.checkRange(ctx, f, 0, v.list.Count()-1)
+}
+
+// pieceBuffers is a bounded pool of buffers for pieces that are being verified.
+type pieceBuffers struct {
+	pool  sync.Pool     // of *[]byte
+	slots chan struct{} // one for each buffer in use
+}
+
+func newPieceBuffers() *pieceBuffers {
+	return &pieceBuffers{slots: make(chan struct{}, min(maxChecks, runtime.GOMAXPROCS(0)))}
+}
+
+// get returns a buffer of n bytes. The number of buffers in use is limited to the number of cores: get blocks until one
+// is free. The caller must call release.
+func (b *pieceBuffers) get(n int64) (buf []byte, release func()) {
+	b.slots <- struct{}{}
+	pooled, ok := b.pool.Get().(*[]byte)
+	if !ok || int64(cap(*pooled)) < n {
+		fresh := make([]byte, n)
+		pooled = &fresh
+	}
+	return (*pooled)[:n], func() {
+		b.pool.Put(pooled)
+		<-b.slots
+	}
+}

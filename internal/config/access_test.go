@@ -1,0 +1,107 @@
+package config_test
+
+import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/x509"
+	"encoding/pem"
+	"math/big"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/config"
+	"github.com/pullonce/pullonce/node"
+)
+
+// secretFiles writes a certificate, its key and an admin token, and returns their directory.
+func secretFiles(t *testing.T) (dir string) {
+	t.Helper()
+	dir = t.TempDir()
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		t.Fatal(err)
+	}
+	template := &x509.Certificate{SerialNumber: big.NewInt(1)}
+	certificate, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	private, err := x509.MarshalPKCS8PrivateKey(key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name, raw := range map[string][]byte{
+		"crt":   pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: certificate}),
+		"key":   pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: private}),
+		"admin": []byte(strings.Repeat("a", 20) + "\n"), "short": []byte("a\n"),
+	} {
+		if err := os.WriteFile(filepath.Join(dir, name), raw, 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return dir
+}
+
+const protected = `registry:
+  listen: ["127.0.0.1:5000", "10.0.0.5:5000"]
+  tls: {cert_file: DIR/crt, key_file: DIR/key}
+admin: {token_file: DIR/admin}
+`
+
+func TestCertificatesAndTheAdminTokenAreRead(t *testing.T) {
+	dir := secretFiles(t)
+	c := load(t, config.Sources{File: file(t, strings.ReplaceAll(protected, "DIR", dir))})
+	wantTLS := node.RegistryTLS{Mode: node.TLSFiles, CertFile: dir + "/crt", KeyFile: dir + "/key"}
+	if c.Node.RegistryTLS != wantTLS || c.Node.AdminTokenFile != dir+"/admin" {
+		t.Errorf("Load gives TLS %+v and token file %s; want %+v and %s/admin",
+			c.Node.RegistryTLS, c.Node.AdminTokenFile, wantTLS, dir)
+	}
+	if want := []string{dir + "/crt", dir + "/key"}; !slices.Equal(c.SecretFiles, want) {
+		t.Errorf("SecretFiles = %v; want %v", c.SecretFiles, want)
+	}
+}
+
+func TestARegistryForOtherHostsNeedsATLSMode(t *testing.T) {
+	for _, listen := range []string{"0.0.0.0:5000", "10.0.0.5:5000", "[::]:5000", "127.0.0.1:5000, 10.0.0.5:5000"} {
+		s := config.Sources{File: file(t, "registry: {listen: ["+strings.ReplaceAll(`"`+listen+`"`, ", ", `", "`)+"]}")}
+		if _, err := config.Load(s); err == nil || !strings.Contains(err.Error(), "registry.tls.mode: off") ||
+			!strings.Contains(err.Error(), "p2pd.yaml:1: registry.listen") {
+			t.Errorf("Load of listen %s = %v; want an error that says what to set", listen, err)
+		}
+		for _, mode := range []string{"off", "farm"} {
+			s.Environ = []string{"P2PD_REGISTRY_TLS_MODE=" + mode}
+			if c := load(t, s).Node; string(c.RegistryTLS.Mode) != mode {
+				t.Errorf("mode %s became %q", mode, c.RegistryTLS.Mode)
+			}
+		}
+	}
+	for _, mode := range []string{"off", "false"} { // as YAML 1.1 reads off
+		load(t, config.Sources{File: file(t, "registry: {listen: '0.0.0.0:5000', tls: {mode: "+mode+"}}")})
+	}
+}
+
+func TestContradictionsInCertificatesAndTokensAreReported(t *testing.T) {
+	dir := secretFiles(t)
+	for text, want := range map[string]string{
+		"registry: {tls: {cert_file: DIR/crt}}": "registry.tls.key_file: is missing",
+		"registry: {tls: {mode: files}}":        "registry.tls.cert_file: is missing",
+		"registry: {tls: {mode: off, cert_file: DIR/crt, key_file: DIR/key}}": "registry.tls.cert_file: " +
+			"applies only to registry.tls.mode files",
+		"registry: {tls: {cert_file: DIR/crt, key_file: DIR/admin}}": "registry.tls.cert_file: tls: ",
+		"registry: {tls: {cert_file: DIR/none, key_file: DIR/key}}":  "no such file",
+		"registry: {tls: {mode: on}}":                                "want off, files or farm",
+		"registry: {tls: on}": "registry.tls: want nested keys, " +
+			"such as mode",
+		"admin: {token_file: DIR/none}":  "admin.token_file: open ",
+		"admin: {token_file: DIR/short}": "could be guessed",
+	} {
+		_, err := config.Load(config.Sources{File: file(t, strings.ReplaceAll(text, "DIR", dir))})
+		if err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("Load(%s) = %v; want an error with %q", text, err, want)
+		}
+	}
+}

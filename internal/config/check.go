@@ -1,0 +1,227 @@
+package config
+
+import (
+	"bytes"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/node"
+)
+
+const (
+	maxSocketPath = 107 // the kernel's limit on the length of a unix socket's path, in bytes
+	minAdminToken = 16  // in bytes; a shorter token could be guessed
+)
+
+// check records the problems that parsing single keys cannot find: keys that contradict each other,
+// missing keys, and unusable files. Call it after derive.
+func (l *loader) check() {
+	l.checkPaths()
+	l.checkTrust()
+	l.checkTLS()
+	l.checkListeners()
+	l.checkUpstreams()
+	l.checkHosted()
+}
+
+// wrong records a problem with the key at path, unless its value could not even be parsed.
+func (l *loader) wrong(path, format string, args ...any) {
+	if !l.invalid[path] {
+		l.report(path, fmt.Sprintf(format, args...))
+	}
+}
+
+// A setting is the path of a key and its value.
+type setting struct{ path, value string }
+
+// checkReadable returns an error if the file cannot be read.
+func checkReadable(path string) error {
+	if path == "" {
+		return errors.New("is empty")
+	}
+	_, err := os.ReadFile(path)
+	return err
+}
+
+// checkPaths records these problems in l: an empty data directory, a socket path that is too long, and an admin token
+// that cannot be read or is too short.
+func (l *loader) checkPaths() {
+	n := l.settings.Node
+	if strings.TrimSpace(n.DataDir) == "" {
+		l.wrong("data_dir", "is empty")
+	}
+	if len(n.AdminSocket) > maxSocketPath {
+		l.wrong("admin.socket", "%s is %d bytes long: the limit for a socket path is %d",
+			n.AdminSocket, len(n.AdminSocket), maxSocketPath)
+	}
+	if n.AdminTokenFile == "" {
+		return
+	}
+	if raw, err := os.ReadFile(n.AdminTokenFile); err != nil {
+		l.wrong("admin.token_file", "%v", err)
+	} else if len(bytes.TrimSpace(raw)) < minAdminToken {
+		l.wrong("admin.token_file", "%s has fewer than %d characters, so it could be guessed",
+			n.AdminTokenFile, minAdminToken)
+	}
+}
+
+// checkTrust rejects a malformed trust.token, and one that is set together with trust.token_file.
+func (l *loader) checkTrust() {
+	t := l.settings.Node.Trust
+	if token.Resembles(t.TokenFile) {
+		l.wrong("trust.token_file", "this is a token: want the name of a file that contains it")
+	}
+	if t.Token != "" && t.TokenFile != "" {
+		l.wrong("trust.token_file", "trust.token is also set: use only one of them")
+	}
+	if _, err := token.Parse(t.Token); t.Token != "" && err != nil {
+		l.wrong("trust.token", "%v", err)
+	}
+}
+
+// checkTLS records the problems of the registry.tls settings in l. Mode files needs a certificate file and a key file
+// that load as a pair; other modes allow neither. registry.tls.mode must be set, if only to off, when the registry
+// listens on a non-loopback address.
+func (l *loader) checkTLS() {
+	n := l.settings.Node
+	t := n.RegistryTLS
+	for _, s := range []setting{{"registry.tls.cert_file", t.CertFile}, {"registry.tls.key_file", t.KeyFile}} {
+		switch {
+		case t.Mode == node.TLSFiles && s.value == "":
+			l.wrong(s.path, "is missing: registry.tls.mode files needs it")
+		case t.Mode != node.TLSFiles && s.value != "":
+			l.wrong(s.path, "applies only to registry.tls.mode files, but registry.tls.mode is %s", t.Mode)
+		}
+	}
+	if t.Mode == node.TLSFiles && t.CertFile != "" && t.KeyFile != "" {
+		if _, err := tls.LoadX509KeyPair(t.CertFile, t.KeyFile); err != nil {
+			l.wrong("registry.tls.cert_file", "%v", err)
+		}
+	}
+	if t.Mode != "" || l.invalid["registry.tls.mode"] {
+		return
+	}
+	for _, text := range n.Registry.Listen {
+		if a, err := netip.ParseAddrPort(text); err == nil && !a.Addr().Unmap().IsLoopback() {
+			l.wrong("registry.listen",
+				"%s: other hosts could read and modify the traffic: set registry.tls.cert_file and key_file, "+
+					"or registry.tls.mode: farm, or registry.tls.mode: off if the network is trusted", text)
+		}
+	}
+}
+
+// checkListeners records a problem in l when registry.listen is empty, and for each pair of listeners with the same
+// port and overlapping addresses. Port 0 is never a conflict.
+func (l *loader) checkListeners() {
+	n := l.settings.Node
+	if len(n.Registry.Listen) == 0 {
+		l.wrong("registry.listen", "is empty: want at least one address")
+	}
+	listeners := []setting{
+		{"peer.listen", n.PeerListen},
+		{"gossip.listen", n.Gossip.Listen},
+		{"admin.listen", n.AdminListen},
+		{"metrics.listen", n.MetricsListen},
+	}
+	for _, address := range slices.Backward(n.Registry.Listen) {
+		listeners = slices.Insert(listeners, 0, setting{"registry.listen", address})
+	}
+	listeners = append(listeners, setting{"registry.container_port", fmt.Sprint("[::]:", n.Registry.ContainerPort)})
+	for i, later := range listeners {
+		for _, earlier := range listeners[:i] {
+			a, err := netip.ParseAddrPort(earlier.value)
+			b, err2 := netip.ParseAddrPort(later.value)
+			if err != nil || err2 != nil || a.Port() == 0 || a.Port() != b.Port() || !overlap(a.Addr(), b.Addr()) {
+				continue
+			}
+			if l.isSet(earlier.path) && !l.isSet(later.path) { // report the key that the user has set
+				l.wrong(earlier.path, "%s is taken by %s (%s, by default)", a, later.path, b)
+			} else {
+				l.wrong(later.path, "%s is taken by %s (%s)", b, earlier.path, a)
+			}
+		}
+	}
+}
+
+// overlap reports whether two listeners on these addresses and the same port would conflict. [::] includes all IPv4
+// addresses.
+func overlap(a, b netip.Addr) bool {
+	a, b = a.Unmap(), b.Unmap()
+	switch {
+	case a == b:
+		return true
+	case a.IsUnspecified():
+		return a.Is6() || b.Is4()
+	case b.IsUnspecified():
+		return b.Is6() || a.Is4()
+	}
+	return false
+}
+
+// checkUpstreams records a problem in l when the default upstream is not configured, or has no auth_realm although
+// mirror_auth is bearer. It also records a username without a password file or the reverse, and password or CA files
+// that cannot be used.
+func (l *loader) checkUpstreams() {
+	n, upstreams := l.settings.Node, l.settings.upstreams
+	defaultUpstream := n.Registry.Names.Default
+	if upstreams[defaultUpstream] == nil {
+		l.wrong("default_upstream", "%s is not among the upstreams", defaultUpstream)
+	} else if n.MirrorAuth == node.MirrorAuthBearer && upstreams[defaultUpstream].Client.AuthRealm == "" {
+		l.wrong("mirror_auth",
+			"upstreams.%s.auth_realm is missing: set it to the token service that clients should use",
+			defaultUpstream)
+	}
+	for _, name := range slices.Sorted(maps.Keys(upstreams)) {
+		u, prefix := upstreams[name], "upstreams."+name+"."
+		if u.username != "" && u.passwordFile == "" {
+			l.wrong(prefix+"username", "a password_file is missing")
+		}
+		if u.passwordFile != "" {
+			if u.username == "" {
+				l.wrong(prefix+"password_file", "a username is missing")
+			}
+			if err := checkReadable(u.passwordFile); err != nil {
+				l.wrong(prefix+"password_file", "%v", err)
+			}
+		}
+		if cert, key := u.Client.CertFile, u.Client.KeyFile; cert == "" && key != "" {
+			l.wrong(prefix+"key_file", "needs cert_file")
+		} else if cert != "" && key == "" {
+			l.wrong(prefix+"cert_file", "needs key_file")
+		} else if _, err := tls.LoadX509KeyPair(cert, key); cert != "" && err != nil {
+			l.wrong(prefix+"cert_file", "%v", err)
+		}
+		if u.Client.CAFile == "" {
+			continue
+		}
+		if raw, err := os.ReadFile(u.Client.CAFile); err != nil {
+			l.wrong(prefix+"ca_file", "%v", err)
+		} else if !x509.NewCertPool().AppendCertsFromPEM(raw) {
+			l.wrong(prefix+"ca_file", "%s has no certificate in PEM form", u.Client.CAFile)
+		}
+	}
+}
+
+// checkHosted records a problem in l when hosted.prefix names Docker Hub or a configured upstream, and when
+// hosted.min_copies is above hosted.copies.
+func (l *loader) checkHosted() {
+	n := l.settings.Node
+	switch prefix := n.Hosted.Prefix; {
+	case slices.Contains([]string{dockerHub, "registry-1.docker.io", "index.docker.io", "registry.hub.docker.com"},
+		prefix):
+		l.wrong("hosted.prefix", "%s belongs to Docker Hub: pushes would shadow its images", prefix)
+	case l.settings.upstreams[prefix] != nil:
+		l.wrong("hosted.prefix", "%s is an upstream: pushes would shadow its images", prefix)
+	}
+	if c := n.Replicas; c.MinCopies > c.Copies && !l.invalid["hosted.copies"] {
+		l.wrong("hosted.min_copies", "%d is more than hosted.copies, which is %d", c.MinCopies, c.Copies)
+	}
+}

@@ -1,0 +1,155 @@
+package config
+
+import (
+	"errors"
+	"fmt"
+	"net/url"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/upstream"
+)
+
+// upstreamSettings are the settings of one upstream. Its mirror.Upstream gets the credentials from the other fields,
+// see rules.
+type upstreamSettings struct {
+	mirror.Upstream
+	credentials            []credential
+	username, passwordFile string // for repositories that no rule in credentials matches
+}
+
+// A credential is one rule of upstreams.<name>.credentials. It selects the credentials for the repositories that match
+// a pattern. Exactly one of passwordFile, dockerConfig, helper and exec is set. To support another source of
+// credentials, add a field here, a key in credentialSyntax, a case in source, and an implementation of
+// upstream.CredentialSource.
+type credential struct {
+	match        auth.Pattern // the zero Pattern stands for "*"
+	username     string       // for passwordFile; for exec if the program prints only a token
+	passwordFile string       // path of a file with a password or access token
+	dockerConfig string       // path of a Docker config.json
+	helper       string       // NAME of a program docker-credential-NAME
+	exec         []string     // program and its arguments
+}
+
+// source returns the origin of the credentials. host is the upstream's name in Docker's credential files.
+func (c credential) source(host string) upstream.CredentialSource {
+	switch {
+	case c.dockerConfig != "":
+		return upstream.DockerConfig(c.dockerConfig, host)
+	case c.helper != "":
+		return upstream.Helper(c.helper, host)
+	case len(c.exec) > 0:
+		return upstream.Exec(c.username, c.exec...)
+	}
+	return upstream.PasswordFile(c.username, c.passwordFile)
+}
+
+// rules returns the rules that select the farm's credentials for the upstream. The upstream's own username and password
+// file, if set, form a last rule for all repositories. It reads no file and runs no program.
+func (u *upstreamSettings) rules() []upstream.Rule {
+	credentials := u.credentials
+	if u.username != "" {
+		credentials = append(slices.Clone(credentials), credential{username: u.username, passwordFile: u.passwordFile})
+	}
+	var rules []upstream.Rule
+	for _, c := range credentials {
+		if c.match == (auth.Pattern{}) {
+			c.match = everyRepository()
+		}
+		rules = append(rules, upstream.Rule{Match: c.match, Source: c.source(u.dockerHost())})
+	}
+	return rules
+}
+
+// dockerHost returns the upstream's name in Docker's credential files and for credential helpers.
+func (u *upstreamSettings) dockerHost() string {
+	if u.Client.Name == dockerHub {
+		return "https://index.docker.io/v1/"
+	}
+	if at, err := url.Parse(u.Client.URL); err == nil && at.Host != "" {
+		return at.Host
+	}
+	return u.Client.Name
+}
+
+// everyRepository returns the pattern "*".
+func everyRepository() auth.Pattern {
+	pattern, err := auth.ParsePattern("*")
+	if err != nil {
+		panic(err) // the pattern is constant and valid
+	}
+	return pattern
+}
+
+var helperPattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
+
+// credentialSyntax describes the rules in upstreams.<name>.credentials.
+func credentialSyntax() ruleSyntax[credential] {
+	return ruleSyntax[credential]{
+		listExample: "{match: team/*, username: robot, password_file: /etc/p2pd/robot}",
+		ruleExample: "{match: team/*, helper: ecr-login}",
+		jsonExample: `[{"match":"team/*","username":"robot","password_file":"/etc/p2pd/robot"}]`,
+		check:       checkCredential,
+		keys: []ruleKey[credential]{
+			{name: "match", set: func(c *credential, texts []string) (err error) {
+				c.match, err = auth.ParsePattern(texts[0])
+				return err
+			}},
+			{name: "username", set: func(c *credential, texts []string) error {
+				c.username = texts[0]
+				if c.username == "" || strings.ContainsFunc(c.username, func(r rune) bool {
+					return r == ':' || r < ' '
+				}) {
+					return errors.New("is not a valid username: it must not be empty or contain a colon")
+				}
+				return nil
+			}},
+			{name: "password_file", set: func(c *credential, texts []string) error {
+				c.passwordFile = texts[0]
+				return checkReadable(c.passwordFile)
+			}},
+			{name: "docker_config", set: func(c *credential, texts []string) error {
+				c.dockerConfig = texts[0]
+				return checkReadable(c.dockerConfig)
+			}},
+			{name: "helper", set: func(c *credential, texts []string) error {
+				c.helper = texts[0]
+				if !helperPattern.MatchString(c.helper) {
+					return errors.New(
+						"is not a valid helper: want the NAME of a program docker-credential-NAME in $PATH")
+				}
+				return nil
+			}},
+			{name: "exec", isList: true, set: func(c *credential, texts []string) error {
+				c.exec = texts
+				if len(texts) == 0 || texts[0] == "" {
+					return errors.New("want a program and its arguments, as a list")
+				}
+				return nil
+			}},
+		},
+	}
+}
+
+// checkCredential returns an error unless c has exactly one source of credentials. A username is required with
+// password_file, optional with exec, and forbidden otherwise. key is ".username" for a forbidden username, else "".
+func checkCredential(c credential) (key string, err error) {
+	sources := 0
+	for _, isSet := range []bool{c.passwordFile != "", c.dockerConfig != "", c.helper != "", c.exec != nil} {
+		if isSet {
+			sources++
+		}
+	}
+	switch {
+	case sources != 1:
+		return "", fmt.Errorf("want one of password_file, docker_config, helper and exec; there are %d", sources)
+	case c.passwordFile != "" && c.username == "":
+		return "", errors.New("a username is missing")
+	case c.username != "" && c.passwordFile == "" && c.exec == nil:
+		return ".username", errors.New("is not allowed here, because this source provides its own username")
+	}
+	return "", nil
+}

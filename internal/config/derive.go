@@ -1,0 +1,154 @@
+package config
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/support/kube"
+	"github.com/pullonce/pullonce/node"
+)
+
+const (
+	rootDataDir  = "/var/lib/p2pd"
+	userDataDir  = "./.p2pd"
+	runSocketDir = "/run/p2pd"
+	socketName   = "p2pd.sock"
+
+	dockerHub        = "docker.io"
+	dockerHubURL     = "https://registry-1.docker.io"
+	dockerHubRealm   = "https://auth.docker.io/token"
+	dockerHubService = "registry.docker.io"
+)
+
+// derive sets everything that depends on the host or on several keys: paths, sizes on
+// the disk, and the upstreams. It keeps all values that the user has set.
+func (l *loader) derive(s Sources) {
+	n := &l.settings.Node
+	n.InPod = slices.ContainsFunc(s.Environ, func(v string) bool { return strings.HasPrefix(v, kube.HostEnv+"=") })
+	n.OnAnyNode = slices.Contains(s.Environ, "PULLONCE_ON_ANY_NODE=true") // the chart sets it
+	l.derivePaths(s)
+	l.deriveSizes(s.DiskBytes)
+	if t := &n.RegistryTLS; t.Mode == "" && (t.CertFile != "" || t.KeyFile != "") {
+		t.Mode = node.TLSFiles
+	}
+	if !l.isSet("hosted.min_copies") {
+		n.Replicas.MinCopies = min(n.Replicas.MinCopies, n.Replicas.Copies)
+	}
+	l.deriveUpstreams()
+	l.settings.SecretFiles = l.secretFiles()
+}
+
+// isSet reports whether the file, a variable or a flag has set the key.
+func (l *loader) isSet(path string) bool {
+	_, ok := l.origins[path]
+	return ok
+}
+
+// derivePaths sets data_dir and admin.socket, unless the user has set them. The data directory is
+// rootDataDir for root and the service, else userDataDir. The socket is in the data directory; for an installed node it
+// is in runSocketDir, if that exists.
+func (l *loader) derivePaths(s Sources) {
+	n := &l.settings.Node
+	if !l.isSet("data_dir") {
+		n.DataDir = userDataDir
+		if s.Root || s.Service {
+			n.DataDir = rootDataDir
+		}
+	}
+	if !l.isSet("admin.socket") {
+		dir := n.DataDir
+		installed := s.Service || n.DataDir == rootDataDir
+		if info, err := os.Stat(runSocketDir); err == nil && info.IsDir() && installed {
+			dir = runSocketDir
+		}
+		n.AdminSocket = filepath.Join(dir, socketName)
+	}
+}
+
+// deriveSizes converts the size limits of the cache and of hosted blobs into bytes. Percentages
+// refer to the disk with the data directory.
+func (l *loader) deriveSizes(disk int64) {
+	s := l.settings
+	if disk == 0 {
+		var err error
+		if disk, err = diskSize(s.Node.DataDir); err != nil {
+			l.wrong("data_dir", "%v", err)
+			return
+		}
+	}
+	s.Node.DiskBytes = disk
+	store := &s.Node.Store
+	store.MaxBytes, store.MinFreeBytes = s.cacheMax.of(disk), s.cacheFree.of(disk)
+	store.Floor, store.MinFreeFloor = s.cacheFloor.of(disk), min(disk/10, store.MinFreeBytes)
+	store.MaxHosted, store.MinFreeHosted = s.hostedMax.of(disk), s.hostedFree.of(disk)
+}
+
+// diskSize returns the size in bytes of the file system that contains dir. If dir does not exist
+// yet, it uses the nearest existing parent.
+func diskSize(dir string) (int64, error) {
+	at, err := filepath.Abs(dir)
+	if err != nil {
+		return 0, err
+	}
+	for {
+		var s syscall.Statfs_t
+		err := syscall.Statfs(at, &s)
+		if err == nil {
+			return int64(s.Blocks * uint64(s.Bsize)), nil
+		}
+		parent := filepath.Dir(at)
+		if parent == at || !errors.Is(err, syscall.ENOENT) {
+			return 0, fmt.Errorf("size of the disk of %s: %w", dir, err)
+		}
+		at = parent
+	}
+}
+
+// deriveUpstreams gives each upstream its credential rules and the environment's proxies, and stores all in
+// Node.Mirror.Upstreams. It adds docker.io if that is the default upstream, and the built-in upstreams.
+// docker.io gets Docker Hub's token service, unless auth_realm or another URL is set.
+func (l *loader) deriveUpstreams() {
+	n := &l.settings.Node
+	if n.Registry.Names.Default == dockerHub {
+		l.addUpstream(origin{kind: fromDefault}, dockerHub)
+	}
+	for _, name := range l.settings.builtinUpstreams {
+		if l.settings.upstreams[name] == nil && l.addUpstream(origin{kind: fromDefault}, name) {
+			l.settings.upstreams[name].Builtin = name != n.Registry.Names.Default
+		}
+	}
+	if hub := l.settings.upstreams[dockerHub]; hub != nil &&
+		(hub.Client.URL == "" || hub.Client.URL == dockerHubURL) && !l.isSet("upstreams.docker.io.auth_realm") {
+		hub.Client.AuthRealm = dockerHubRealm
+		if !l.isSet("upstreams.docker.io.auth_service") {
+			hub.Client.AuthService = dockerHubService
+		}
+	}
+	n.Mirror.Upstreams = make(map[string]mirror.Upstream)
+	for name, u := range l.settings.upstreams {
+		u.Client.Credentials, u.Client.EnvironmentProxy = u.rules(), l.proxies
+		n.Mirror.Upstreams[name] = u.Upstream
+	}
+}
+
+// secretFiles returns the paths of the registry's TLS certificate and key, and of the upstreams' password and Docker
+// config files. They are sorted and without duplicates.
+func (l *loader) secretFiles() []string {
+	n := l.settings.Node
+	files := []string{n.RegistryTLS.CertFile, n.RegistryTLS.KeyFile}
+	for _, u := range l.settings.upstreams {
+		files = append(files, u.passwordFile)
+		for _, c := range u.credentials {
+			files = append(files, c.passwordFile, c.dockerConfig)
+		}
+	}
+	files = slices.DeleteFunc(files, func(file string) bool { return file == "" })
+	slices.Sort(files)
+	return slices.Compact(files)
+}

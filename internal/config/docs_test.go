@@ -1,0 +1,85 @@
+package config_test
+
+import (
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/config"
+)
+
+// TestTheDocumentedKeysAreUpToDate compares the example and the tables of keys in docs/configuration.md with
+// testdata/farm.yaml and config.Keys. The other text of the document is written by hand.
+func TestTheDocumentedKeysAreUpToDate(t *testing.T) {
+	const path = "../../docs/configuration.md"
+	present, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	example, err := os.ReadFile("testdata/farm.yaml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	text := replaceBetween(t, string(present), "<!-- example -->\n", "<!-- end of example -->",
+		"\n```yaml\n"+string(example)+"```\n\n")
+	compare(t, path, replaceBetween(t, text, "<!-- keys -->\n", "<!-- end of keys -->", tables()))
+}
+
+// replaceBetween returns text with another content between two markers.
+func replaceBetween(t *testing.T, text, start, end, content string) string {
+	t.Helper()
+	before, rest, hasStart := strings.Cut(text, start)
+	_, after, hasEnd := strings.Cut(rest, end)
+	if !hasStart || !hasEnd {
+		t.Fatalf("the document lacks the marker %q or %q", start, end)
+	}
+	return before + start + content + end + after
+}
+
+// tables returns a heading and a table for each section of keys.
+func tables() string {
+	var titles []string
+	rows := map[string]string{}
+	for _, k := range config.Keys() {
+		title := sectionTitle(k.Path)
+		if rows[title] == "" {
+			titles = append(titles, title)
+		}
+		flag := ""
+		if k.Flag != "" {
+			flag = "`--" + k.Flag + "`"
+		}
+		escape := strings.NewReplacer("|", `\|`, "<", "&lt;", ">", "&gt;").Replace
+		rows[title] += fmt.Sprintf("| `%s` | %s | %s | %s | %s | `%s` |\n",
+			k.Path, escape(k.Help), escape(k.Unit), escape(k.Default), flag, k.Env)
+	}
+	out := new(strings.Builder)
+	for _, title := range titles {
+		fmt.Fprintf(out, "\n## %s\n\n| key | meaning | unit | default | flag | environment |\n"+
+			"| --- | --- | --- | --- | --- | --- |\n%s", title, rows[title])
+	}
+	if len(config.IgnoredKeys()) == 0 {
+		return out.String() + "\n"
+	}
+	out.WriteString("\n## Retired keys\n\nThey have no effect, and cause a warning.\n\n" +
+		"| key | environment |\n| --- | --- |\n")
+	for _, k := range config.IgnoredKeys() {
+		fmt.Fprintf(out, "| `%s` | `%s` |\n", k.Path, k.Env)
+	}
+	return out.String() + "\n"
+}
+
+func sectionTitle(path string) string {
+	switch path {
+	case "data_dir", "name", "zone", "cluster_dns", "cluster_domain":
+		return "Node"
+	case "join":
+		return "Gossip"
+	}
+	section, _, isSection := strings.Cut(path, ".")
+	if !isSection {
+		return "Pulls"
+	}
+	return strings.ToUpper(section[:1]) + strings.ReplaceAll(section[1:], "_", " ")
+}

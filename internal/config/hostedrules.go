@@ -1,0 +1,95 @@
+package config
+
+import (
+	"errors"
+	"net/url"
+	"path"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/hosted"
+	"github.com/pullonce/pullonce/internal/rollout"
+)
+
+// parsedKey returns a rule's key that takes one value. It stores the parsed value in the field that
+// target selects.
+func parsedKey[R, T any](name string, parse parser[T], target func(*R) *T) ruleKey[R] {
+	return ruleKey[R]{name: name, set: func(rule *R, texts []string) (err error) {
+		*target(rule), err = parse(texts[0])
+		return err
+	}}
+}
+
+var errNoMatch = errors.New(`match is missing: want repositories without the prefix, such as team/*, or "*" for all`)
+
+// retentionSyntax describes the rules in hosted.retention.
+func retentionSyntax() ruleSyntax[hosted.Rule] {
+	const example = "{match: team/*, keep_tags: 20, keep_digests: 3}"
+	return ruleSyntax[hosted.Rule]{
+		listExample: example, ruleExample: example, jsonExample: `[{"match":"team/*","keep_digests":3}]`,
+		defaults: hosted.DefaultRule(),
+		keys: []ruleKey[hosted.Rule]{
+			parsedKey("match", auth.ParsePattern, func(r *hosted.Rule) *auth.Pattern { return &r.Match }),
+			parsedKey("tags", tagPattern, func(r *hosted.Rule) *string { return &r.Tags }),
+			parsedKey("keep_tags", intFrom(0, 1<<20), func(r *hosted.Rule) *int { return &r.KeepTags }),
+			parsedKey("keep_digests", intFrom(1, 1<<20), func(r *hosted.Rule) *int { return &r.KeepDigests }),
+			parsedKey("keep_pushed", zeroOrDurationFrom(time.Second), func(r *hosted.Rule) *time.Duration {
+				return &r.KeepPushed
+			}),
+			parsedKey("keep_pulled", zeroOrDurationFrom(time.Second), func(r *hosted.Rule) *time.Duration {
+				return &r.KeepPulled
+			}),
+		},
+		check: func(r hosted.Rule) (string, error) {
+			switch {
+			case r.Match == auth.Pattern{}:
+				return "", errNoMatch
+			case r.KeepTags == 0 && r.KeepPushed == 0:
+				return ".keep_tags", errors.New("0 would remove tags that were just pushed: add keep_pushed")
+			case r.KeepPushed > 0 && r.KeepTags == hosted.KeepAll && r.KeepDigests == hosted.KeepAll:
+				return ".keep_pushed", errors.New("removes nothing on its own: add keep_tags or keep_digests")
+			}
+			return "", nil
+		},
+	}
+}
+
+// tagPattern checks that text is a pattern for path.Match, and returns it unchanged.
+func tagPattern(text string) (string, error) {
+	if _, err := path.Match(text, ""); err != nil || text == "" {
+		return "", errors.New("is not a valid pattern: want one such as pr-* or v[0-9]*")
+	}
+	return text, nil
+}
+
+// onPushSyntax describes the rules in hosted.on_push.
+func onPushSyntax() ruleSyntax[rollout.PushRule] {
+	const example = "{match: team/*, warm: all, webhook: https://ci.example/pushed}"
+	hosts := func(text string) (string, error) { return text, rollout.CheckHosts(text) }
+	return ruleSyntax[rollout.PushRule]{
+		listExample: example, ruleExample: example, jsonExample: `[{"match":"team/*","warm":"all"}]`,
+		keys: []ruleKey[rollout.PushRule]{
+			parsedKey("match", auth.ParsePattern, func(r *rollout.PushRule) *auth.Pattern { return &r.Match }),
+			parsedKey("warm", hosts, func(r *rollout.PushRule) *string { return &r.Warm }),
+			parsedKey("webhook", webhookURL, func(r *rollout.PushRule) *string { return &r.Webhook }),
+		},
+		check: func(r rollout.PushRule) (string, error) {
+			switch {
+			case r.Match == auth.Pattern{}:
+				return "", errNoMatch
+			case r.Warm == "" && r.Webhook == "":
+				return "", errors.New("want warm, webhook or both")
+			}
+			return "", nil
+		},
+	}
+}
+
+// webhookURL checks that text is an HTTP or HTTPS URL, and returns it unchanged. The error does not
+// repeat text, which may contain a secret.
+func webhookURL(text string) (string, error) {
+	if u, err := url.Parse(text); err != nil || !isHTTP(u) {
+		return "", errors.New("want a URL that begins with http:// or https://")
+	}
+	return text, nil
+}

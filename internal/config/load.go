@@ -1,0 +1,258 @@
+package config
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"os"
+	"slices"
+	"strings"
+	"syscall"
+
+	"golang.org/x/net/http/httpproxy"
+
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/support/hostnet"
+)
+
+const defaultFile = "/etc/p2pd/p2pd.yaml"
+
+// Sources are the inputs of a configuration.
+type Sources struct {
+	// File is the path of the configuration file. Default "": P2PD_CONFIG in Environ, else /etc/p2pd/p2pd.yaml if it
+	// exists.
+	File string
+	// Environ is the environment in the form of os.Environ.
+	Environ []string
+	// Flags are the values of the flags that were given, by name without dashes.
+	Flags map[string]string
+	// Root reports whether the program runs as root. The default data directory depends on it.
+	Root bool
+	// Service reports whether the program runs as the package's user, who owns /var/lib/p2pd. The defaults of the data
+	// directory and of the socket depend on it.
+	Service bool
+	// DiskBytes is the size of the disk with the data directory, to which percentages refer. Default 0: query the file
+	// system.
+	DiskBytes int64
+}
+
+// FromProcess returns the Sources of this process, without flags.
+func FromProcess() Sources {
+	s := Sources{Environ: os.Environ(), Root: os.Geteuid() == 0}
+	var dir syscall.Stat_t
+	if !s.Root && syscall.Stat(rootDataDir, &dir) == nil {
+		s.Service = int(dir.Uid) == os.Geteuid()
+	}
+	return s
+}
+
+// Load reads and checks a configuration. It reads the files that the configuration names, but changes nothing. If
+// anything is wrong, it returns an *Error with all problems, and the Config must not be used.
+func Load(s Sources) (Config, error) {
+	l := read(s, retiredKeys())
+	l.settings.values = l.values()
+	l.derive(s)
+	l.check()
+	return l.settings.Config, l.problems.err()
+}
+
+// RegistryAddresses returns the addresses that the registry listens on. It reads only the configuration file and does
+// not use the network. Even with an *Error, it returns the addresses that could be parsed, or else the defaults.
+func RegistryAddresses(s Sources) ([]string, error) {
+	l := read(s, retiredKeys())
+	registry := l.settings.Node.Registry
+	addresses := hostnet.WithLocalhost(registry.Listen...)
+	if port := registry.ContainerPort; port != 0 {
+		addresses = append(addresses, fmt.Sprint("[::]:", port), fmt.Sprint("0.0.0.0:", port)) // the host may lack IPv6
+	}
+	return addresses, l.problems.err()
+}
+
+// read applies the sources to the defaults.
+func read(s Sources, retired []retiredKey) *loader {
+	host := make(map[string]string)
+	for _, v := range s.Environ {
+		name, value, _ := strings.Cut(v, "=")
+		host[name] = value
+	}
+	l := &loader{
+		settings: defaults(), origins: make(map[string]origin), invalid: make(map[string]bool),
+		proxies: environmentProxies(host), retired: retired,
+	}
+	l.settings.Node.Mirror.HostCAFile = host["SSL_CERT_FILE"]
+	l.keys = l.settings.keys()
+	environment := ownVariables(s.Environ)
+	l.readFile(s.File, environment["P2PD_CONFIG"])
+	l.readEnvironment(environment)
+	l.readFlags(s.Flags)
+	return l
+}
+
+// A loader applies the sources to the settings in order. Later sources override earlier ones.
+type loader struct {
+	settings *settings
+	keys     []Key             // bound to fields of settings; addUpstream adds the keys of its upstream
+	origins  map[string]origin // source of each key that was set, by path
+	invalid  map[string]bool   // paths of the keys with a value that could not be parsed
+	retired  []retiredKey
+	problems problems
+	proxies  httpproxy.Config // of the environment
+}
+
+// find returns the first key for which match returns true, or nil.
+func (l *loader) find(match func(k Key) bool) *Key {
+	if i := slices.IndexFunc(l.keys, match); i >= 0 {
+		return &l.keys[i]
+	}
+	return nil
+}
+
+// set parses texts into the key's field and remembers their origin. It records a parse error as a problem.
+func (l *loader) set(at origin, k *Key, texts []string) {
+	l.origins[k.Path] = at
+	if err := k.field.set(texts); err != nil {
+		l.report(k.Path, err.Error())
+		l.invalid[k.Path] = true
+	}
+}
+
+// setText assigns the text of a variable or flag. Commas separate the values of a list.
+func (l *loader) setText(at origin, k *Key, text string) {
+	if k.field.isList {
+		l.set(at, k, splitList(text))
+	} else {
+		l.set(at, k, []string{text})
+	}
+}
+
+// report adds a problem with the value of a key. Problems with variables and flags do not name the key: their origin
+// does.
+func (l *loader) report(path, text string) {
+	at, ok := l.origins[path]
+	if !ok {
+		at.kind = fromDefault
+	}
+	if at.kind == fromEnvironment || at.kind == fromFlag {
+		path = ""
+	}
+	l.problems.add(at, path, text)
+}
+
+// ownVariables returns the variables that start with P2PD_, except those that Kubernetes sets for a service named p2pd.
+func ownVariables(environ []string) map[string]string {
+	vars := make(map[string]string)
+	for _, v := range environ {
+		name, value, ok := strings.Cut(v, "=")
+		fromKubernetes := name == "P2PD_PORT" ||
+			strings.HasPrefix(name, "P2PD_PORT_") || strings.HasPrefix(name, "P2PD_SERVICE_")
+		if ok && strings.HasPrefix(name, "P2PD_") && !fromKubernetes {
+			vars[name] = value
+		}
+	}
+	return vars
+}
+
+// environmentProxies returns the proxies in the variables HTTP_PROXY, HTTPS_PROXY and NO_PROXY, or in those with the
+// same names in lower case.
+func environmentProxies(vars map[string]string) httpproxy.Config {
+	return httpproxy.Config{
+		HTTPProxy:  cmp.Or(vars["HTTP_PROXY"], vars["http_proxy"]),
+		HTTPSProxy: cmp.Or(vars["HTTPS_PROXY"], vars["https_proxy"]),
+		NoProxy:    cmp.Or(vars["NO_PROXY"], vars["no_proxy"]),
+	}
+}
+
+// readEnvironment applies the variables to the settings, and reports each one that is unknown or invalid. It adds the
+// upstreams that P2PD_UPSTREAMS lists or that a variable's name contains. It skips P2PD_CONFIG.
+func (l *loader) readEnvironment(vars map[string]string) {
+	for _, name := range slices.Sorted(maps.Keys(vars)) {
+		at := origin{kind: fromEnvironment, name: name}
+		switch name {
+		case "P2PD_CONFIG":
+			continue
+		case "P2PD_UPSTREAMS":
+			for _, upstream := range splitList(vars[name]) {
+				l.addUpstream(at, upstream)
+			}
+			continue
+		}
+		isNamed := func(k Key) bool { return k.Env == name }
+		k := l.find(isNamed)
+		if upstream := upstreamOf(name); k == nil && upstream != "" {
+			if !l.addUpstream(at, upstream) {
+				continue
+			}
+			k = l.find(isNamed)
+		}
+		switch {
+		case k != nil:
+			l.setText(at, k, vars[name])
+		default:
+			l.reportUnknown(at, "", "no such key", func(retired string) bool { return envName(retired) == name })
+		}
+	}
+}
+
+// upstreamOf returns the name of the upstream that a variable configures, such as "ghcr.io" for
+// P2PD_UPSTREAMS_GHCR_IO_URL. It reads each _ as a dot. It returns "" for all other variables.
+func upstreamOf(variable string) string {
+	rest, ok := strings.CutPrefix(variable, "P2PD_UPSTREAMS_")
+	if !ok {
+		return ""
+	}
+	shortest := ""
+	for _, k := range newUpstream("x").keys("x") {
+		suffix := strings.TrimPrefix(k.Env, "P2PD_UPSTREAMS_X")
+		// NO_PROXY ends in PROXY: the longer suffix, and so the shorter name, is right.
+		if name, ok := strings.CutSuffix(rest, suffix); ok &&
+			name != "" && (shortest == "" || len(name) < len(shortest)) {
+			shortest = name
+		}
+	}
+	return strings.ReplaceAll(strings.ToLower(shortest), "_", ".")
+}
+
+// readFlags applies the flags to the settings, and reports each one that is unknown or invalid.
+func (l *loader) readFlags(flags map[string]string) {
+	for _, name := range slices.Sorted(maps.Keys(flags)) {
+		at := origin{kind: fromFlag, name: name}
+		k := l.find(func(k Key) bool { return k.Flag == name })
+		if k != nil && name != "" {
+			l.setText(at, k, flags[name])
+		} else {
+			l.problems.add(at, "", "no such flag")
+		}
+	}
+}
+
+// splitList returns the values of a comma-separated list, skipping empty ones.
+func splitList(text string) []string {
+	var out []string
+	for item := range strings.SplitSeq(text, ",") {
+		if item = strings.TrimSpace(item); item != "" {
+			out = append(out, item)
+		}
+	}
+	return out
+}
+
+// newUpstream returns the defaults of an upstream.
+func newUpstream(name string) *upstreamSettings {
+	return &upstreamSettings{Upstream: mirror.DefaultUpstream(name)}
+}
+
+// addUpstream adds an upstream with defaults, and its keys, unless it exists; in both cases it returns true. For an
+// invalid name it records a problem and returns false.
+func (l *loader) addUpstream(at origin, name string) bool {
+	if l.settings.upstreams[name] != nil {
+		return true
+	}
+	if _, err := upstreamName(name); err != nil {
+		l.problems.add(at, "upstreams", err.Error())
+		return false
+	}
+	u := newUpstream(name)
+	l.settings.upstreams[name] = u
+	l.keys = append(l.keys, u.keys(name)...)
+	return true
+}

@@ -1,0 +1,400 @@
+package config
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"net"
+	"net/netip"
+	"net/url"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/node"
+)
+
+// A parser converts the text of one value. Its errors say which values are accepted.
+type parser[T any] func(text string) (T, error)
+
+var (
+	sizePattern = regexp.MustCompile(`^([0-9]{1,18})(\.[0-9]{1,6})? ?([a-zA-Z]*)$`)
+	// prefixPattern matches one element of a repository name, as in the OCI distribution specification.
+	prefixPattern = regexp.MustCompile(`^[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*$`)
+	hostPattern   = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,250}[a-z0-9])?(:[0-9]{1,5})?$`)
+)
+
+// units accepts G as Docker and systemd interpret it, and Gi as Kubernetes does.
+var units = map[string]int64{
+	"b": 1,
+	"k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40,
+	"ki": 1 << 10, "mi": 1 << 20, "gi": 1 << 30, "ti": 1 << 40,
+	"kb": 1e3, "mb": 1e6, "gb": 1e9, "tb": 1e12,
+	"kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30, "tib": 1 << 40,
+}
+
+// parseBytes parses a number of bytes with a unit, such as "1.5GiB". Units are case-insensitive. Only 0 needs no unit,
+// because a bare 50 rarely means 50 bytes.
+func parseBytes(text string) (int64, error) {
+	if text == "0" {
+		return 0, nil
+	}
+	match := sizePattern.FindStringSubmatch(text)
+	if match != nil {
+		if unit, ok := units[strings.ToLower(match[3])]; ok {
+			number, err := strconv.ParseFloat(match[1]+match[2], 64)
+			if total := number * float64(unit); err == nil && total <= math.MaxInt64/2 {
+				if match[2] == "" { // exact, beyond what a float64 holds
+					whole, _ := strconv.ParseInt(match[1], 10, 64)
+					return whole * unit, nil
+				}
+				return int64(total), nil
+			}
+		}
+	}
+	return 0, fmt.Errorf("%q is not a size: want a number with a unit, such as 64MiB or 100GB", text)
+}
+
+// A diskShare is a number of bytes or a percentage of the disk. One of its fields is 0.
+type diskShare struct {
+	bytes   int64
+	percent float64
+}
+
+// of returns the share in bytes, for a disk of diskBytes.
+func (s diskShare) of(diskBytes int64) int64 {
+	if s.percent == 0 {
+		return s.bytes
+	}
+	return int64(math.Floor(float64(diskBytes) / 100 * s.percent))
+}
+
+// String returns the share as parseShare accepts it.
+func (s diskShare) String() string {
+	if s.percent != 0 {
+		return strconv.FormatFloat(s.percent, 'g', -1, 64) + "%"
+	}
+	return formatBytes(s.bytes)
+}
+
+// parseShare parses a size as a percentage of the disk, above 0% and at most 100%, or as a number of bytes.
+func parseShare(text string) (diskShare, error) {
+	if number, ok := strings.CutSuffix(text, "%"); ok {
+		percent, err := strconv.ParseFloat(strings.TrimSpace(number), 64)
+		if err != nil || !(percent > 0 && percent <= 100) {
+			return diskShare{}, fmt.Errorf("%q is not a valid percentage: want more than 0%% and at most 100%%", text)
+		}
+		return diskShare{percent: percent}, nil
+	}
+	n, err := parseBytes(text)
+	if err != nil {
+		return diskShare{}, fmt.Errorf(
+			"%q is not a size: want a percentage of the disk such as 20%%, or a number with a unit, such as 100GiB",
+			text)
+	}
+	return diskShare{bytes: n}, nil
+}
+
+// formatBytes returns the shortest exact text that parseBytes accepts, such as "64MiB".
+func formatBytes(n int64) string {
+	for _, unit := range []string{"TiB", "GiB", "MiB", "KiB"} {
+		if size := units[strings.ToLower(unit)]; n >= size && n%size == 0 {
+			return fmt.Sprintf("%d%s", n/size, unit)
+		}
+	}
+	if n == 0 {
+		return "0"
+	}
+	return fmt.Sprintf("%dB", n)
+}
+
+// bytesAtLeast returns a parser for sizes of at least least bytes.
+func bytesAtLeast(least int64) parser[int64] {
+	return func(text string) (int64, error) {
+		n, err := parseBytes(text)
+		if err == nil && n < least {
+			err = fmt.Errorf("%s is too small: want at least %s", text, formatBytes(least))
+		}
+		return n, err
+	}
+}
+
+// durationFrom returns a parser for durations with a minimum.
+func durationFrom(least time.Duration) parser[time.Duration] {
+	return func(text string) (time.Duration, error) {
+		d, err := time.ParseDuration(text)
+		if err != nil {
+			return 0, fmt.Errorf("%q is not a duration: want one such as 500ms, 10s, 5m or 1h30m", text)
+		}
+		if d < least {
+			return 0, fmt.Errorf("%s is too short: want at least %v", text, least)
+		}
+		return d, nil
+	}
+}
+
+// zeroOrDurationFrom returns a parser for durations that are 0 or at least a minimum.
+func zeroOrDurationFrom(least time.Duration) parser[time.Duration] {
+	return func(text string) (time.Duration, error) {
+		if d, err := time.ParseDuration(text); err == nil && d == 0 {
+			return 0, nil
+		}
+		d, err := durationFrom(least)(text)
+		if err != nil {
+			err = fmt.Errorf("%w, or 0 for never", err)
+		}
+		return d, err
+	}
+}
+
+// intFrom returns a parser for whole numbers in a range, both ends included.
+func intFrom(least, most int) parser[int] {
+	return func(text string) (int, error) {
+		n, err := strconv.Atoi(text)
+		if err != nil || n < least || n > most {
+			return 0, fmt.Errorf("%q: want a whole number from %d to %d", text, least, most)
+		}
+		return n, nil
+	}
+}
+
+// oneOf returns a parser that accepts only the given words. If the words include yes, it also reads true and on as yes.
+// Likewise it reads false as no or off, and off as no.
+func oneOf[T ~string](words ...T) parser[T] {
+	return func(text string) (T, error) {
+		if slices.Contains(words, T(text)) {
+			return T(text), nil
+		}
+		for _, synonym := range map[string][]T{
+			"true": {"yes"}, "on": {"yes"}, "false": {"no", "off"}, "off": {"no"},
+		}[text] {
+			if slices.Contains(words, synonym) {
+				return synonym, nil
+			}
+		}
+		return "", fmt.Errorf("%q: want %s", text, alternatives(words))
+	}
+}
+
+// alternatives returns the words as in "a, b or c".
+func alternatives[T ~string](words []T) string {
+	var text strings.Builder
+	text.WriteString(string(words[0]))
+	for i, word := range words[1:] {
+		if i == len(words)-2 {
+			text.WriteString(" or " + string(word))
+		} else {
+			text.WriteString(", " + string(word))
+		}
+	}
+	return text.String()
+}
+
+// parseBool accepts true, yes, on, false, no and off, in upper or lower case.
+func parseBool(text string) (bool, error) {
+	switch strings.ToLower(text) {
+	case "true", "yes", "on":
+		return true, nil
+	case "false", "no", "off":
+		return false, nil
+	}
+	return false, fmt.Errorf("%q: want true or false", text)
+}
+
+// parseLevel accepts debug, info, warn and error.
+func parseLevel(text string) (slog.Level, error) {
+	var level slog.Level
+	if _, err := oneOf("debug", "info", "warn", "error")(text); err != nil {
+		return level, err
+	}
+	return level, level.UnmarshalText([]byte(text))
+}
+
+// label returns a parser for printable text of at most 64 bytes, the limit of gossip. With required, the parser rejects
+// empty text.
+func label(required bool) parser[string] {
+	return func(text string) (string, error) {
+		switch {
+		case required && text == "":
+			return "", errors.New("is empty")
+		case len(text) > 64:
+			return "", fmt.Errorf("%.20q… is %d bytes long: want at most 64", text, len(text))
+		case strings.ContainsFunc(text, func(r rune) bool { return r < ' ' || r == 0x7f || r == '\uFFFD' }):
+			return "", fmt.Errorf("%q: want printable text", text)
+		}
+		return text, nil
+	}
+}
+
+// anyText accepts all text without a zero byte, which no file name can have.
+func anyText(text string) (string, error) {
+	if strings.ContainsRune(text, 0) {
+		return "", errors.New("contains a zero byte")
+	}
+	return text, nil
+}
+
+// listenAddress parses "ip:port". The only host name that it accepts is localhost, for 127.0.0.1.
+func listenAddress(text string) (string, error) {
+	if port, ok := strings.CutPrefix(text, "localhost:"); ok {
+		text = "127.0.0.1:" + port
+	}
+	a, err := netip.ParseAddrPort(text)
+	if err != nil {
+		return "", fmt.Errorf(
+			"%q is not a listen address: want ip:port, such as 127.0.0.1:5000, 0.0.0.0:5946 or [::1]:5000", text)
+	}
+	return a.String(), nil
+}
+
+// farmListenAddress is like listenAddress, but also accepts ":port" for all addresses. It is only for the ports that
+// authenticate every caller, so that a short form cannot expose the others by accident.
+func farmListenAddress(text string) (string, error) {
+	if a, err := netip.ParseAddrPort("[::]" + text); err == nil {
+		return a.String(), nil
+	}
+	return listenAddress(text)
+}
+
+// hostName parses the name of a host without a port, and returns it in lower case.
+func hostName(text string) (string, error) {
+	strange := func(r rune) bool { return r <= ' ' || r == ':' || r == '/' || r == 0x7f }
+	if text == "" || strings.ContainsFunc(text, strange) {
+		return "", fmt.Errorf("%q is not a host name: it must not contain a port, path or space", text)
+	}
+	return strings.ToLower(text), nil
+}
+
+// optional returns a parser that also accepts the empty text.
+func optional[T any](parse parser[T]) parser[T] {
+	return func(text string) (value T, err error) {
+		if text == "" {
+			return value, nil
+		}
+		return parse(text)
+	}
+}
+
+// advertiseAddress parses an "ip:port" that other hosts can connect to.
+func advertiseAddress(text string) (string, error) {
+	a, err := netip.ParseAddrPort(text)
+	if err != nil || a.Addr().IsUnspecified() || a.Addr().IsMulticast() {
+		return "", fmt.Errorf("%q is not an address that other hosts can reach: want ip:port, such as 10.0.0.5:5947",
+			text)
+	}
+	return a.String(), nil
+}
+
+// seedAddress parses "host:port", or a host without a port, which gets the default port of gossip.
+// IPv6 addresses with a port need brackets. It does not resolve names.
+func seedAddress(text string) (string, error) {
+	if ip, err := netip.ParseAddr(text); err == nil {
+		return net.JoinHostPort(ip.String(), strconv.Itoa(gossip.DefaultPort)), nil
+	}
+	host, port, err := net.SplitHostPort(text)
+	if err != nil {
+		host, port, err = net.SplitHostPort(text + ":" + strconv.Itoa(gossip.DefaultPort))
+	}
+	number, badPort := strconv.ParseUint(port, 10, 16)
+	if err != nil || badPort != nil || number == 0 || host == "" || strings.ContainsAny(host, "/\\@%") ||
+		strings.ContainsFunc(host, unicode.IsControl) || strings.ContainsFunc(host, unicode.IsSpace) {
+		return "", fmt.Errorf("%q is not a seed address: want host:port, such as 10.0.0.11:5946", text)
+	}
+	return net.JoinHostPort(host, port), nil
+}
+
+// isHTTP reports whether u is an http or https URL with a host.
+func isHTTP(u *url.URL) bool {
+	return u.Host != "" && (u.Scheme == "http" || u.Scheme == "https")
+}
+
+// upstreamURL checks the HTTP or HTTPS URL of a registry, and returns it without a trailing slash.
+// Errors do not show a password.
+func upstreamURL(text string) (string, error) {
+	u, err := url.Parse(text)
+	if err != nil || !isHTTP(u) || u.User != nil || u.RawQuery != "" || u.Fragment != "" {
+		if strings.Contains(text, "@") {
+			text = "this" // it may hold a password
+		}
+		return "", fmt.Errorf(
+			"%q is not an upstream URL: want one such as https://registry.example.com, without user or query", text)
+	}
+	return strings.TrimSuffix(u.String(), "/"), nil
+}
+
+// proxyURL parses the URL of an HTTP or SOCKS5 proxy. Errors do not show the URL, which may hold a password.
+func proxyURL(text string) (string, error) {
+	u, err := url.Parse(text)
+	if err != nil || !slices.Contains([]string{"http", "https", "socks5", "socks5h"}, u.Scheme) || u.Host == "" {
+		return "", errors.New("is not a proxy URL: want one such as http://proxy.example.com:3128")
+	}
+	return u.String(), nil
+}
+
+// realmURL parses the URL of a token service. Errors do not show the URL, which may hold a password.
+func realmURL(text string) (string, error) {
+	u, err := url.Parse(text)
+	if err != nil || !isHTTP(u) || u.User != nil || u.Fragment != "" {
+		return "",
+			errors.New("is not a token service URL: want one such as https://auth.example.com/token, without user")
+	}
+	return u.String(), nil
+}
+
+// upstreamName parses the name of an upstream: a host with an optional port. It rejects aliases of Docker Hub.
+func upstreamName(text string) (string, error) {
+	if strings.Contains(text, "*") {
+		return "", fmt.Errorf("%q is a pattern, and any host that matches it could read cached private images: "+
+			"list each registry that you trust by its full name", text)
+	}
+	if !hostPattern.MatchString(text) {
+		return "", fmt.Errorf("%q is not an upstream name: want a host such as ghcr.io or registry.example.com:5000",
+			text)
+	}
+	if text == "registry-1.docker.io" || text == "index.docker.io" {
+		return "", fmt.Errorf("%s is an alias of docker.io: use docker.io", text)
+	}
+	return text, nil
+}
+
+func mirrorAuth(text string) (node.MirrorAuth, error) {
+	if text == "auto" {
+		return "", errors.New(`"auto" is not supported: remove it and run p2pctl setup docker --proxy, or set bearer`)
+	}
+	return oneOf(node.MirrorAuthBearer, node.MirrorAuthOff)(text)
+}
+
+// maxPrefix limits hosted.prefix in bytes. Names of repositories have at most 255.
+const maxPrefix = 64
+
+// hostedPrefix checks a value of hosted.prefix, and returns it unchanged. The prefix must have a
+// dot, or clients would look for it on Docker Hub.
+func hostedPrefix(text string) (string, error) {
+	const want = "want lower case letters and digits with a dot among them, such as farm.internal"
+	switch {
+	case len(text) > maxPrefix:
+		return "", fmt.Errorf("%.20q… is %d bytes long: want at most %d", text, len(text), maxPrefix)
+	case !prefixPattern.MatchString(text) || !strings.Contains(text, "."):
+		return "", fmt.Errorf("%q is not a valid prefix: %s", text, want)
+	}
+	if _, err := netip.ParseAddr(text); err == nil {
+		return "", fmt.Errorf("%q is an address: %s", text, want)
+	}
+	return text, nil
+}
+
+// imageName checks the form of a name as for docker pull, and returns it unchanged. It accepts every registry, because
+// other keys decide which upstreams exist.
+func imageName(text string) (string, error) {
+	anyRegistry := oci.Names{Default: dockerHub, IsSelf: func(string) bool { return true }}
+	if _, err := anyRegistry.Image(text); err != nil {
+		return "", errors.New("is not an image name: want one such as nginx:1 or ghcr.io/org/app:stable")
+	}
+	return text, nil
+}

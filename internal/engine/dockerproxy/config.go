@@ -1,0 +1,142 @@
+// Package dockerproxy is the HTTPS proxy of dockerd. It hands pulls from mirrored registries to the node, together with
+// the user's own token, which Docker never sends to a mirror (ADR 41).
+//
+// The proxy opens TLS only for the names in its Config, and tunnels every other connection. It passes on only the
+// node's successes and asks the registry for all else, so a pull does not depend on the node. It knows nothing of the
+// farm, and keeps no credential. Package engineconfig writes its files.
+//
+// A Proxy is safe for concurrent use.
+package dockerproxy
+
+import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/json"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// Dir is the directory with the proxy's files. The other constants are names in it.
+const (
+	Dir        = "/etc/p2pd-proxy"
+	ConfigFile = "proxy.json"
+	KeyFile    = "key.pem"
+	// CertificateFile has a directory of its own, because dockerd trusts every file in that directory.
+	CertificateFile = "trusted/proxy.crt"
+)
+
+// Config is the content of ConfigFile.
+type Config struct {
+	// Node is the host:port of the node's registry.
+	Node string `json:"node"`
+	// HostedPrefix is the name of the farm's own registry, which exists only at the node.
+	HostedPrefix string `json:"hosted_prefix"`
+	// CertsDir has a directory with dockerd's certificates for each registry that needs some.
+	CertsDir string `json:"certs_dir"`
+	// Registries are the upstreams whose pulls go to the node, by their name in image references.
+	Registries map[string]Registry `json:"registries"`
+}
+
+// A Registry has the settings for the proxy's own connections to an upstream.
+type Registry struct {
+	// CA has PEM certificates that are trusted in addition to the system's.
+	CA string `json:"ca,omitempty"`
+}
+
+// ReadConfig reads ConfigFile in dir. After an error, the result has no registries and the default hosted prefix.
+func ReadConfig(dir string) (Config, error) {
+	var c Config
+	path := filepath.Join(dir, ConfigFile)
+	raw, err := os.ReadFile(path)
+	if err == nil {
+		err = json.Unmarshal(raw, &c)
+	}
+	if err != nil {
+		return Config{HostedPrefix: oci.DefaultHostedPrefix}, fmt.Errorf("read %s: %w", path, err)
+	}
+	return c, nil
+}
+
+// Address returns the host:port that dockerd connects to for a registry such as docker.io.
+func Address(registry string) string {
+	if registry == oci.DockerHub {
+		registry = "registry-1.docker.io"
+	}
+	if _, _, err := net.SplitHostPort(registry); err == nil {
+		return registry
+	}
+	return registry + ":443"
+}
+
+func hostOf(address string) string { return (&url.URL{Host: address}).Hostname() }
+
+// Hosts returns the sorted host names for which the proxy opens TLS.
+func (c Config) Hosts() []string {
+	hosts := []string{c.HostedPrefix}
+	for name := range c.Registries {
+		hosts = append(hosts, hostOf(Address(name)))
+	}
+	slices.Sort(hosts)
+	return slices.Compact(hosts)
+}
+
+// NewCertificate returns a self-signed certificate for c.Hosts and its key, both as PEM. The certificate is no CA, so
+// trusting it trusts no other name. It never expires, because nothing would renew it.
+func (c Config) NewCertificate() (certificate, key []byte, err error) {
+	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return nil, nil, err
+	}
+	template := &x509.Certificate{
+		Subject:               pkix.Name{CommonName: "Pullonce registry proxy"},
+		NotBefore:             time.Unix(0, 0),
+		NotAfter:              time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC), // RFC 5280, section 4.1.2.5
+		KeyUsage:              x509.KeyUsageDigitalSignature,
+		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
+		BasicConstraintsValid: true,
+	}
+	for _, host := range c.Hosts() {
+		if ip := net.ParseIP(host); ip != nil {
+			template.IPAddresses = append(template.IPAddresses, ip)
+		} else {
+			template.DNSNames = append(template.DNSNames, host)
+		}
+	}
+	signed, err := x509.CreateCertificate(rand.Reader, template, template, private.Public(), private)
+	if err != nil {
+		return nil, nil, err
+	}
+	encoded, err := x509.MarshalPKCS8PrivateKey(private)
+	certificate = pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: signed})
+	return certificate, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: encoded}), err
+}
+
+// ReadCertificate reads the certificate and its key in dir. It fails unless the certificate is for exactly c.Hosts.
+func (c Config) ReadCertificate(dir string) (*tls.Certificate, error) {
+	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, CertificateFile), filepath.Join(dir, KeyFile))
+	if err != nil {
+		return nil, fmt.Errorf("read the proxy's certificate: %w", err)
+	}
+	names := slices.Clone(pair.Leaf.DNSNames)
+	for _, ip := range pair.Leaf.IPAddresses {
+		names = append(names, ip.String())
+	}
+	slices.Sort(names)
+	if !slices.Equal(names, c.Hosts()) {
+		return nil, errors.New("the proxy's certificate is for other registries than its configuration")
+	}
+	return &pair, nil
+}

@@ -1,0 +1,93 @@
+package dockerproxy
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"log/slog"
+	"net/http"
+	"net/http/httputil"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/timing"
+)
+
+// ProbeHeader marks a test pull of p2pctl. dockerd passes on the headers of its clients that begin with X-Meta-.
+const ProbeHeader = "X-Meta-Pullonce-Probe"
+
+// newTransport returns a transport that does not change requests or responses.
+func newTransport() *http.Transport {
+	return &http.Transport{
+		DialContext:         newDirectDialer().DialContext,
+		DisableCompression:  true,
+		TLSHandshakeTimeout: 10 * time.Second,
+		IdleConnTimeout:     30 * time.Second,
+	}
+}
+
+// forward returns a handler that sends each request to address, or else to the host in the request's URL.
+func (p *Proxy) forward(scheme, address string, transport http.RoundTripper) http.Handler {
+	reverse := &httputil.ReverseProxy{
+		Rewrite: func(r *httputil.ProxyRequest) {
+			r.Out.URL.Scheme, r.Out.URL.Host = scheme, cmp.Or(address, r.In.URL.Host)
+			r.Out.URL.RawQuery = r.In.URL.RawQuery // the URL of an upload may be signed
+		},
+		Transport:     transport,
+		FlushInterval: -1,
+		BufferPool:    &p.buffers,
+		ErrorLog:      slog.NewLogLogger(p.log.Handler(), slog.LevelWarn),
+		ErrorHandler:  p.writeError,
+	}
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/v2/" {
+			ctx, cancel := context.WithTimeout(r.Context(), timing.ProxyPingWait)
+			defer cancel()
+			r = r.WithContext(ctx)
+		}
+		reverse.ServeHTTP(w, r)
+	})
+}
+
+// writeError reports that a request got no response, in the format of a registry, so that Docker shows the cause.
+func (p *Proxy) writeError(w http.ResponseWriter, r *http.Request, err error) {
+	if !errors.Is(err, context.Canceled) {
+		p.log.Warn("request failed", slog.String("host", r.Host), slog.Any("error", err))
+	}
+	entry := map[string]string{"code": "UNAVAILABLE", "message": "registry proxy: " + err.Error()}
+	w.Header().Set("Content-Type", "application/json")
+	w.Header().Set("Connection", "close") // the next connection may be a tunnel
+	w.WriteHeader(http.StatusBadGateway)
+	_ = json.NewEncoder(w).Encode(map[string]any{"errors": []any{entry}})
+}
+
+// newHosted returns the handler for the farm's own registry. The node recognizes its requests by their Host header.
+func (p *Proxy) newHosted(node string) http.Handler {
+	transport := newTransport()
+	transport.DisableKeepAlives = true // an upload cannot be repeated when an idle connection was closed
+	forward := p.forward("http", node, transport)
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if !strings.HasPrefix(r.URL.Path, "/v2/") {
+			http.NotFound(w, r)
+			return
+		}
+		r.Host = p.hostedPrefix
+		forward.ServeHTTP(w, r)
+	})
+}
+
+// bufferPool has larger buffers than ReverseProxy's own, which saves system calls.
+type bufferPool struct{ pool sync.Pool }
+
+const bufferBytes = 256 << 10
+
+func (b *bufferPool) Get() []byte {
+	if buffer, ok := b.pool.Get().(*[bufferBytes]byte); ok {
+		return buffer[:]
+	}
+	return make([]byte, bufferBytes)
+}
+
+func (b *bufferPool) Put(buffer []byte) { b.pool.Put((*[bufferBytes]byte)(buffer)) }

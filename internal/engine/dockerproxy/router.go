@@ -1,0 +1,157 @@
+package dockerproxy
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/timing"
+
+	"golang.org/x/time/rate"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A router sends each request for one mirrored registry to the node or to the registry.
+type router struct {
+	name       string // of the registry, such as docker.io
+	certsDir   string // with dockerd's CAs for it
+	node       *nodeWatch
+	toNode     http.RoundTripper
+	toRegistry http.RoundTripper
+	log        *slog.Logger
+
+	lackedCA    atomic.Bool // the proxy could not verify the registry's last certificate
+	fallbacks   atomic.Int64
+	logFallback rate.Sometimes
+}
+
+func (p *Proxy) newRouter(cfg Config, name string) *router {
+	toNode, toRegistry := newTransport(), newTransport()
+	toNode.ResponseHeaderTimeout = timing.ProxyNodeWait
+	toRegistry.DialContext = p.dialer.dial
+	if ca := cfg.Registries[name].CA; ca != "" {
+		roots, err := x509.SystemCertPool()
+		if err != nil {
+			roots = x509.NewCertPool()
+		}
+		roots.AppendCertsFromPEM([]byte(ca))
+		toRegistry.TLSClientConfig = &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}
+	}
+	return &router{
+		name: name, certsDir: filepath.Join(cfg.CertsDir, name), node: p.node, toNode: toNode, toRegistry: toRegistry,
+		log: p.log.With(slog.String("registry", name)), logFallback: rate.Sometimes{Interval: time.Minute},
+	}
+}
+
+// RoundTrip returns the node's response to a pull if that is a success, or the refusal of a blocked image. Otherwise it
+// asks the registry, so every challenge that dockerd sees is the registry's own.
+func (t *router) RoundTrip(r *http.Request) (*http.Response, error) {
+	if r.Header.Get(ProbeHeader) != "" { // it must not wait for the registry
+		return t.toNode.RoundTrip(t.forNode(r))
+	}
+	if !isPull(r) {
+		return t.askRegistry(r)
+	}
+	if t.node.isFrozen.Load() {
+		t.noteFallback("the node does not respond")
+		return t.askRegistry(r)
+	}
+
+	done := t.node.expect()
+	response, err := t.toNode.RoundTrip(t.forNode(r))
+	done()
+	switch {
+	case r.Context().Err() != nil && err != nil:
+		return nil, err
+	case err != nil:
+		t.noteFallback(err.Error())
+	case response.StatusCode < http.StatusMultipleChoices, response.Header.Get(oci.BlockedHeader) != "":
+		return response, nil
+	default:
+		_ = response.Body.Close()
+		if response.StatusCode >= http.StatusInternalServerError { // a 401 or 404 is part of a normal pull
+			t.noteFallback(response.Status)
+		}
+	}
+	return t.askRegistry(r)
+}
+
+// noteFallback counts a request or connection that bypasses the farm because of a fault.
+func (t *router) noteFallback(reason string) {
+	total := t.fallbacks.Add(1)
+	t.logFallback.Do(func() {
+		t.log.Warn("falling back to the registry", slog.String("reason", reason), slog.Int64("total", total))
+	})
+}
+
+func (t *router) askRegistry(r *http.Request) (*http.Response, error) {
+	response, err := t.toRegistry.RoundTrip(r)
+	if _, isUnknownCA := errors.AsType[x509.UnknownAuthorityError](err); isUnknownCA || err == nil {
+		t.lackedCA.Store(isUnknownCA)
+	}
+	return response, err
+}
+
+// mustTunnel reports whether dockerd has to verify the registry itself, because the operator may have given it a new CA
+// since the setup. The proxy cannot read these files, as they may belong to root alone.
+func (t *router) mustTunnel(ctx context.Context) bool {
+	if !t.lackedCA.Load() {
+		return false
+	}
+	if _, err := os.Stat(t.certsDir); errors.Is(err, fs.ErrNotExist) {
+		return false // dockerd would fail too, and the node may have the image
+	}
+	ctx, cancel := context.WithTimeout(ctx, frozenAfter)
+	defer cancel()
+	ping, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+Address(t.name)+"/v2/", http.NoBody)
+	if err != nil {
+		return false
+	}
+	response, err := t.askRegistry(ping)
+	if err == nil {
+		_ = response.Body.Close()
+	}
+	_, isUnknownCA := errors.AsType[x509.UnknownAuthorityError](err)
+	if isUnknownCA {
+		t.noteFallback("its CA is new: run p2pctl setup docker --proxy")
+	}
+	return isUnknownCA
+}
+
+// forNode returns r as containerd would send it to a mirror.
+func (t *router) forNode(r *http.Request) *http.Request {
+	r = r.Clone(r.Context())
+	r.URL.Scheme, r.URL.Host, r.Host = "http", t.node.address, t.node.address
+	r.URL.RawQuery = strings.TrimPrefix(r.URL.RawQuery+"&ns="+t.name, "&")
+	return r
+}
+
+var contentPath = regexp.MustCompile(`^/v2/.+/(manifests|blobs|referrers)/[^/]+$`)
+
+// isPull reports whether r is clearly part of a pull.
+//
+// A push sends a HEAD to learn whether the registry has a blob or manifest already. If the node responded from its
+// cache or a pin, the push would skip the upload and report success. Such a HEAD accepts at most one media type, while
+// a pull accepts all types of manifests.
+func isPull(r *http.Request) bool {
+	found := contentPath.FindStringSubmatch(r.URL.Path)
+	if found == nil || r.ContentLength != 0 {
+		return false
+	}
+	if r.Method == http.MethodHead {
+		accepted := strings.Join(r.Header.Values("Accept"), ",")
+		return found[1] == "manifests" && strings.Count(accepted, "application/") > 1
+	}
+	return r.Method == http.MethodGet
+}

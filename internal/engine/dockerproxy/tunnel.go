@@ -1,0 +1,122 @@
+package dockerproxy
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"strings"
+	"sync"
+	"syscall"
+
+	"github.com/pullonce/pullonce/internal/farm/timing"
+
+	"golang.org/x/net/proxy"
+)
+
+func newDirectDialer() *net.Dialer { return &net.Dialer{Timeout: timing.DockerDial} }
+
+// tunnel connects client to target, and copies bytes until one of them closes its connection.
+func (p *Proxy) tunnel(ctx context.Context, client net.Conn, target string) {
+	server, err := p.dialer.dial(ctx, "tcp", target)
+	if errors.Is(err, syscall.ECONNREFUSED) || os.IsTimeout(err) {
+		// Without a proxy, these errors make the containerd store try an insecure registry on port 80. Behind a proxy,
+		// it does that only for an error with the words "TLS handshake timeout".
+		err = fmt.Errorf("TLS handshake timeout or refusal: %w", err)
+	}
+	if err != nil {
+		refuse(client, http.StatusBadGateway, err.Error())
+		return
+	}
+	_, _ = client.Write([]byte(established)) // after an error, the copies fail too
+	var upload sync.WaitGroup
+	upload.Go(func() {
+		_, _ = io.Copy(server, client)
+		_ = server.Close()
+	})
+	_, _ = io.Copy(client, server)
+	_ = client.Close()
+	upload.Wait()
+}
+
+// A dialer makes connections as dockerd did before it had this proxy.
+type dialer struct {
+	// parentFor returns the proxy for a URL, or nil if it is reached directly.
+	parentFor func(*url.URL) (*url.URL, error)
+}
+
+// dial returns a connection on which the caller can begin TLS with address.
+func (d dialer) dial(ctx context.Context, network, address string) (net.Conn, error) {
+	parent, err := d.parentFor(&url.URL{Scheme: "https", Host: address})
+	if err != nil {
+		return nil, err
+	}
+	if parent == nil {
+		return newDirectDialer().DialContext(ctx, network, address)
+	}
+	ctx, cancel := context.WithTimeout(ctx, 2*timing.DockerDial) // the parent has to connect too
+	defer cancel()
+	conn, err := dialThrough(ctx, parent, address)
+	if err != nil {
+		return nil, fmt.Errorf("connect to %s through %s: %w", address, parent.Host, err)
+	}
+	return conn, nil
+}
+
+// dialThrough connects to address through an HTTP, HTTPS or SOCKS5 proxy.
+func dialThrough(ctx context.Context, parent *url.URL, address string) (net.Conn, error) {
+	if strings.HasPrefix(parent.Scheme, "socks5") {
+		socks, err := proxy.FromURL(parent, newDirectDialer())
+		if err != nil {
+			return nil, err
+		}
+		return socks.(proxy.ContextDialer).DialContext(ctx, "tcp", address)
+	}
+
+	dial, port := newDirectDialer().DialContext, "80"
+	if parent.Scheme == "https" {
+		dial, port = (&tls.Dialer{NetDialer: newDirectDialer()}).DialContext, "443"
+	}
+	conn, err := dial(ctx, "tcp", net.JoinHostPort(parent.Hostname(), cmp.Or(parent.Port(), port)))
+	if err != nil {
+		return nil, err
+	}
+	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+	if err := connect(conn, parent.User, address); err != nil {
+		_ = conn.Close()
+		return nil, cmp.Or(ctx.Err(), err)
+	}
+	return conn, nil
+}
+
+// connect asks the proxy at the other end of conn for a tunnel to address (RFC 9110, section 9.3.6). user may be nil.
+func connect(conn net.Conn, user *url.Userinfo, address string) error {
+	request := &http.Request{
+		Method: http.MethodConnect, URL: &url.URL{Opaque: address}, Host: address, Header: http.Header{},
+	}
+	if user != nil {
+		password, _ := user.Password()
+		login := base64.StdEncoding.EncodeToString([]byte(user.Username() + ":" + password))
+		request.Header.Set("Proxy-Authorization", "Basic "+login)
+	}
+	if err := request.Write(conn); err != nil {
+		return err
+	}
+	// The buffer takes no bytes of the tunnel, because a TLS server waits for its client.
+	response, err := http.ReadResponse(bufio.NewReader(conn), request) //nolint:bodyclose // the body is the tunnel
+	if err != nil {
+		return err
+	}
+	if response.StatusCode != http.StatusOK {
+		return errors.New(response.Status)
+	}
+	return nil
+}

@@ -1,0 +1,313 @@
+package engineconfig
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/netip"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"golang.org/x/net/http/httpproxy"
+
+	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+const (
+	daemonFile     = "daemon.json"
+	dockerCertsDir = "/etc/docker/certs.d" // Podman reads it too
+	proxyAdvice    = "the experimental proxy changes that: p2pctl setup docker --proxy"
+)
+
+// planDocker returns the changes that make m the first of registry-mirrors in daemon.json, and the first host in the
+// hosts.toml of other upstreams if this dockerd reads those files.
+func planDocker(ctx context.Context, e Engine, m Mirror) ([]Change, error) {
+	info, err := e.queryDocker(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if info.isSnap() {
+		return nil, info.checkSnap(m)
+	}
+	if err := info.checkMirrorFlag(e); err != nil {
+		return nil, err
+	}
+	c, err := edit(filepath.Join(e.Dir, daemonFile), func(text string) (string, error) {
+		mirrors, err := dockerMirrors(text)
+		if err != nil || startsWith(mirrors, m) {
+			return text, err
+		}
+		others := slices.DeleteFunc(mirrors, m.hasURL)
+		return withDockerMirrors(text, append([]string{m.url()}, others...))
+	})
+	if err != nil {
+		return nil, err
+	}
+	files, err := info.hosts(e).plan(e, m, info.withHostsFile(e, m, m.all()))
+	if m.skipsDockerHub {
+		return files, err
+	}
+	return append([]Change{c}, files...), err
+}
+
+// undoDocker returns the changes that remove the node from daemon.json and from all hosts.toml files.
+func undoDocker(e Engine, r record) ([]Change, error) {
+	changes, err := r.removeMirrors(func(text string) (string, error) {
+		mirrors, err := dockerMirrors(text)
+		if err != nil || !slices.ContainsFunc(mirrors, r.isNode) {
+			return text, err
+		}
+		if others := slices.DeleteFunc(mirrors, r.isNode); len(others) > 0 {
+			return withDockerMirrors(text, others)
+		}
+		return withoutJSONKey(text, "registry-mirrors")
+	}, filepath.Join(e.Dir, daemonFile))
+	if err != nil {
+		return nil, err
+	}
+	files, err := r.undoHosts(hostsTree{configPath: dockerHostsDir(e)}.files())
+	return append(files, changes...), err
+}
+
+func dockerHostsDir(e Engine) string { return filepath.Join(e.Dir, "certs.d") }
+
+// hosts returns dockerd's hosts.toml files. Docker 29.1 is the first release that knows the capability "referrers".
+func (i dockerInfo) hosts(e Engine) hostsTree {
+	return hostsTree{configPath: dockerHostsDir(e), referrers: i.isAtLeast(29, 1)}
+}
+
+// withHostsFile returns the upstreams that get a hosts.toml.
+func (i dockerInfo) withHostsFile(e Engine, m Mirror, upstreams []string) []string {
+	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool {
+		return i.whyNoHostsFile(e, m, name) != ""
+	})
+}
+
+// whyNoHostsFile returns the reason why a registry gets no hosts.toml, or "". With a mirror in that file, Docker
+// ignores registry-mirrors and insecure-registries.
+func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
+	var config struct {
+		Insecure []string `json:"insecure-registries"`
+	}
+	file, _ := read(filepath.Join(e.Dir, daemonFile))
+	_ = decodeDaemonJSON(file.Text, &config) // planDocker reports a file that is not valid
+
+	own, _ := read(i.hosts(e).path(registry))
+	hasDefault := exists(filepath.Join(dockerHostsDir(e), defaultDir, hostsFile))
+	hasContainerdStore := slices.Contains(i.DriverStatus, [2]string{"driver-type", "io.containerd.snapshotter.v1"})
+	switch {
+	case i.isSnap():
+		return errSnap.Error()
+	case !hasContainerdStore || !i.isAtLeast(28, 0):
+		return "this Docker has mirrors only for Docker Hub; " + proxyAdvice
+	case !isFromSetup(own.Text, m):
+		return ""
+	case e.isProxied(i, registry) && !hasDefault: // with a mirror, Docker tries each request without its login first
+		return "the registry proxy applies"
+	case registry == oci.DockerHub && !own.Exists && !hasDefault:
+		return "registry-mirrors applies"
+	case mayBeInsecure(registry, config.Insecure):
+		return "with a mirror, Docker would ignore insecure-registries for it"
+	}
+	return ""
+}
+
+// dockerRoute returns the route that dockerd should have for a registry. Unless that is NotAtAll, a probe tests it.
+func dockerRoute(e Engine, info dockerInfo, m Mirror, registry string) Route {
+	public := Route{Registry: registry, Reach: PublicOnly, Reason: "Docker gives a mirror no login"}
+	if !info.isSnap() {
+		public.Reason += "; " + proxyAdvice
+	}
+	reason := info.whyNoHostsFile(e, m, registry)
+	switch {
+	case reason == "":
+		return info.hosts(e).route(public, m)
+	case registry == oci.DockerHub:
+		return public
+	}
+	return Route{Registry: registry, Reach: NotAtAll, Reason: reason}
+}
+
+func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
+	info, err := e.queryDocker(ctx)
+	if err != nil {
+		return prober{}, err
+	}
+	expect := func(registry string) Route {
+		route := dockerRoute(e, info, m, registry)
+		if route.Reach == NotAtAll && !route.NeedsSetup && info.isInsecure(ctx, m, registry) {
+			route.Reason = "it is in insecure-registries, so neither a mirror nor the proxy applies; " +
+				`see "An insecure registry" in engines.md`
+		}
+		return route
+	}
+	if info.HTTPSProxy == proxyURL {
+		expect = e.proxyRoutes(ctx, info, m)
+	}
+	proxy := e.companyProxy(ctx, info)
+	settings := func(registry string) registrySettings {
+		s := info.hosts(e).settings(m, registry, proxy)
+		if registry == oci.DockerHub {
+			s.mirrors = append(s.mirrors, slices.DeleteFunc(slices.Clone(info.RegistryConfig.Mirrors), m.isInURL)...)
+		}
+		return s
+	}
+	p := prober{expect: expect, probe: probeDocker, settings: settings}
+	if info.isSnap() { // its client has a private /tmp, and so cannot read the login of a test pull
+		p.probe = func(context.Context, Mirror, string) error { return nil }
+		return p, info.checkSnap(m)
+	}
+	return p, nil
+}
+
+// companyProxy returns the proxy that the operator has given dockerd.
+func (e Engine) companyProxy(ctx context.Context, info dockerInfo) httpproxy.Config {
+	if info.HTTPSProxy == "" {
+		return httpproxy.Config{}
+	}
+	settings, _, _ := e.takeProxySettings(ctx)
+	if settings.HTTPS == "" && info.HTTPSProxy != proxyURL { // dockerd has it from a flag, or runs without systemd
+		settings.HTTPS, settings.NoProxy = info.HTTPSProxy, info.NoProxy
+	}
+	return settings.config()
+}
+
+// probeDocker returns nil if dockerd's pull from a registry has reached the node, and ErrInactive if it has not.
+func probeDocker(ctx context.Context, m Mirror, registry string) error {
+	server := registry
+	if registry == oci.DockerHub {
+		server = "https://index.docker.io/v1/"
+	}
+	// Without a token of its own, the classic store gives up when a token service refuses the name.
+	logins := fmt.Sprintf(`{"auths": {%q: {"registrytoken": "pullonce-probe"}}, "HttpHeaders": {%q: "1"}}`,
+		server, dockerproxy.ProbeHeader)
+	return probe(ctx, m, registry, func(ctx context.Context, image string, begin func()) error {
+		return pullByClient(ctx, logins, begin, func(file string) []string {
+			return []string{"docker", "--config", filepath.Dir(file), "pull", image}
+		})
+	})
+}
+
+// mayBeInsecure reports whether an entry of insecure-registries can apply to the upstream. An entry is a name or a
+// network.
+func mayBeInsecure(upstream string, entries []string) bool {
+	return slices.ContainsFunc(entries, func(entry string) bool {
+		return entry == upstream || strings.Contains(entry, "/")
+	})
+}
+
+func sameURL(a, b string) bool { return strings.TrimSuffix(a, "/") == strings.TrimSuffix(b, "/") }
+
+// startsWith reports whether m is the first of urls. Engines try later mirrors only when the first one fails.
+func startsWith(urls []string, m Mirror) bool { return len(urls) > 0 && m.hasURL(urls[0]) }
+
+// dockerMirrors returns the registry-mirrors in the text of a daemon.json. The text may be empty.
+func dockerMirrors(text string) ([]string, error) {
+	var config struct {
+		Mirrors []string `json:"registry-mirrors"`
+	}
+	err := decodeDaemonJSON(text, &config)
+	return config.Mirrors, err
+}
+
+// withDockerMirrors returns the text of a daemon.json with registry-mirrors set to mirrors.
+func withDockerMirrors(text string, mirrors []string) (string, error) {
+	return withJSONValue(text, "registry-mirrors", append([]string{}, mirrors...))
+}
+
+// dockerInfo is what the running dockerd reports about itself.
+type dockerInfo struct {
+	ServerErrors       []string // old clients exit with 0 in spite of them
+	ServerVersion      string
+	OperatingSystem    string
+	DockerRootDir      string
+	Containers         int
+	ContainersRunning  int
+	Driver             string
+	DriverStatus       [][2]string
+	HTTPSProxy         string // without its password
+	NoProxy            string
+	LiveRestoreEnabled bool
+	Swarm              struct{ LocalNodeState string }
+	RegistryConfig     struct {
+		Mirrors               []string
+		InsecureRegistryCIDRs []netip.Prefix
+		IndexConfigs          map[string]struct{ Secure bool }
+	}
+}
+
+// queryDocker runs docker info and returns the result.
+func queryDocker(ctx context.Context) (info dockerInfo, err error) {
+	if dockerIsPodman() {
+		return info, errPodmanWrapper
+	}
+	out, err := output(ctx, "docker", "info", "--format", "{{json .}}")
+	if err != nil {
+		return info, err
+	}
+	err = json.Unmarshal(out, &info)
+	if len(info.ServerErrors) > 0 {
+		err = errors.New(info.ServerErrors[0])
+	}
+	return info, err
+}
+
+func (i dockerInfo) isAtLeast(major, minor int) bool {
+	return checkVersion("Docker", i.ServerVersion, major, minor) == nil
+}
+
+// checkDocker returns nil if dockerd reports m as its first mirror, and has the hosts.toml files that it would read.
+func checkDocker(ctx context.Context, e Engine, m Mirror) error {
+	info, err := e.queryDocker(ctx)
+	if err != nil {
+		return err
+	}
+	return info.check(e, m)
+}
+
+// CheckDockerInfo is Check for a caller that has dockerd's response to GET /info.
+func (e Engine) CheckDockerInfo(response []byte, m Mirror) error {
+	var info dockerInfo
+	if err := json.Unmarshal(response, &info); err != nil {
+		return err
+	}
+	return info.check(e, m)
+}
+
+// check returns ErrInactive unless i lists m as the first mirror, and the hosts.toml files that dockerd reads do too.
+func (i dockerInfo) check(e Engine, m Mirror) error {
+	if mirrors := i.RegistryConfig.Mirrors; !startsWith(mirrors, m) {
+		return fmt.Errorf("%w: docker info lists the mirrors %q", ErrInactive, mirrors)
+	}
+	return i.hosts(e).check(m, i.withHostsFile(e, m, m.Upstreams)...)
+}
+
+// resetDocker reloads dockerd with the mirrors of c.After, and waits until dockerd reports them. It writes the key even
+// for an empty list, because dockerd keeps its old mirrors when the key is missing.
+func resetDocker(ctx context.Context, e Engine, c Change) error {
+	if info, err := e.queryDocker(ctx); err == nil && info.hasMirrorFlag() {
+		return nil // this dockerd has never loaded the key, and would reject it
+	}
+	want, err := dockerMirrors(c.After.Text)
+	if err != nil {
+		return err
+	}
+	text, err := withDockerMirrors(c.After.Text, want)
+	if err != nil {
+		return err
+	}
+	if err := (Change{Path: c.Path, After: Content{text, true}}).write(); err != nil {
+		return err
+	}
+	return e.reloadUntil(ctx, func(ctx context.Context) error {
+		info, err := queryDocker(ctx)
+		got := info.RegistryConfig.Mirrors
+		if err == nil && !slices.EqualFunc(got, want, sameURL) {
+			return fmt.Errorf("docker info still lists the mirrors %q", got)
+		}
+		return err
+	})
+}

@@ -1,0 +1,125 @@
+package engineconfig
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// An ExistingMirror is a mirror in an engine's configuration that the farm would bypass, because the node has no
+// explicit url for the registry.
+type ExistingMirror struct {
+	Registry string
+	URL      string // without credentials
+	CAFile   string // the CA certificate that the engine uses for the mirror, or ""
+	// BlocksSetup indicates that setup must skip the registry until the operator has chosen a url. Otherwise the
+	// mirror only warrants a warning.
+	BlocksSetup bool
+}
+
+// KeepSetting returns the YAML entry for upstreams that makes the farm download from the mirror.
+func (x ExistingMirror) KeepSetting() string {
+	if x.CAFile != "" {
+		return fmt.Sprintf("%q: {url: %q, ca_file: %q}", x.Registry, x.URL, x.CAFile)
+	}
+	return fmt.Sprintf("%q: {url: %q}", x.Registry, x.URL)
+}
+
+// BypassSetting returns the YAML entry for upstreams that makes the farm download from the registry itself.
+func (x ExistingMirror) BypassSetting() string {
+	// Docker Hub keeps its default auth_realm only if the URL has no port.
+	host := strings.TrimSuffix(dockerproxy.Address(x.Registry), ":443")
+	return fmt.Sprintf("%q: {url: %q}", x.Registry, "https://"+host)
+}
+
+// ExistingMirrors returns the responding mirrors that the engine bypasses when it uses m, at most one per registry.
+// It omits registries for which unreached already has a fix. withProxy is the same as for CheckUpstreams.
+func (e Engine) ExistingMirrors(ctx context.Context, m Mirror, unreached []Unreached, withProxy bool) []ExistingMirror {
+	p, err := e.inspect(ctx, e, m)
+	if err != nil {
+		return nil // a dry run needs no engine, and Routes reports an engine that does not respond
+	}
+	found := make([]ExistingMirror, len(m.all()))
+	var checks sync.WaitGroup
+	for i, registry := range m.all() {
+		hasFix := slices.ContainsFunc(unreached, func(u Unreached) bool {
+			return u.Registry == registry && u.Fix != ""
+		})
+		if hasFix || slices.Contains(m.ExplicitURL, registry) {
+			continue
+		}
+		if route := p.expect(registry); route.Reach == NotAtAll && !route.NeedsSetup && !withProxy {
+			continue // setup does not change how the engine pulls from this registry
+		}
+		checks.Go(func() {
+			x, works := p.settings(registry).existingMirror(ctx, registry)
+			if works && !m.NeedsPeers && !m.NotRunning {
+				usesNode := e.repeatProbe(func() error { return p.probe(ctx, m, registry) }) == nil
+				x.BlocksSetup = !usesNode
+			}
+			found[i] = x
+		})
+	}
+	checks.Wait()
+	return slices.DeleteFunc(found, func(x ExistingMirror) bool { return x.URL == "" })
+}
+
+// existingMirror returns the first working mirror. If none works, it returns the first mirror that responds with 403,
+// which may allow only certain repositories, or else the zero value.
+func (s registrySettings) existingMirror(ctx context.Context, registry string) (_ ExistingMirror, works bool) {
+	var forbidden ExistingMirror
+	for _, address := range s.mirrors {
+		if !strings.Contains(address, "://") {
+			address = "https://" + address // the default in hosts.toml
+		}
+		target, err := url.Parse(strings.TrimSuffix(address, "/"))
+		if err != nil || isRegistryHost(target.Host, registry) {
+			continue
+		}
+		target.User = nil
+		x := ExistingMirror{Registry: registry, URL: target.String(), CAFile: s.caFile(target.Host)}
+		works, isForbidden := s.ping(ctx, target)
+		if works {
+			return x, true
+		}
+		if isForbidden && forbidden.URL == "" {
+			forbidden = x
+		}
+	}
+	return forbidden, false
+}
+
+// isRegistryHost reports whether host is the registry itself, which is often listed among its own mirrors.
+func isRegistryHost(host, registry string) bool {
+	if host == "index.docker.io" || host == "registry.hub.docker.com" {
+		host = oci.DockerHub
+	}
+	return dockerproxy.Address(host) == dockerproxy.Address(registry)
+}
+
+// ping requests a nonexistent manifest from base, and reports whether the server responds like a registry or with 403.
+func (s registrySettings) ping(ctx context.Context, base *url.URL) (works, isForbidden bool) {
+	path := checkPath()
+	if strings.Contains(base.Path+"/", "/v2/") {
+		path = strings.TrimPrefix(path, "/v2")
+	}
+	response, err := getUnverified(ctx, s.proxy, base.String()+path, probeTimeout)
+	if err != nil {
+		return false, false
+	}
+	_ = response.Body.Close()
+	if response.StatusCode == http.StatusForbidden {
+		return false, true
+	}
+	// A reverse proxy in front of a registry may send its authentication challenge with an HTML body.
+	isWebPage := strings.HasPrefix(response.Header.Get("Content-Type"), "text/html") &&
+		response.Header.Get("WWW-Authenticate") == ""
+	return response.StatusCode < http.StatusInternalServerError && !isWebPage, false
+}

@@ -1,0 +1,235 @@
+package engineconfig
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Reach says which of an engine's pulls from a registry use the farm.
+type Reach string
+
+// The values of Reach.
+const (
+	ThroughFarm Reach = "through the farm"
+	PublicOnly  Reach = "public images only"
+	NotAtAll    Reach = "not at all"
+)
+
+// A Route describes how an engine pulls from one mirrored registry.
+type Route struct {
+	Registry string `json:"registry"`
+	Reach    Reach  `json:"reach"`
+	Reason   string `json:"reason,omitempty"`
+	// NeedsSetup says that the engine's configuration is missing or out of date. Otherwise Reach is the best that setup
+	// can do.
+	NeedsSetup bool `json:"needs_setup,omitempty"`
+	// Unchecked says why the way from the farm to the registry is not proven, if it was tried.
+	Unchecked string `json:"unchecked,omitempty"`
+}
+
+// Summary returns the reach and its reason as one line.
+func (r Route) Summary() string {
+	text := string(r.Reach)
+	if r.Reason != "" {
+		text += ": " + r.Reason
+	}
+	if r.Unchecked != "" {
+		text += "; not checked beyond the node: " + r.Unchecked
+	}
+	return text
+}
+
+// GroupBypassed returns routes for display. Those that bypass the farm for the same reason become one, with a name such
+// as "ghcr.io and 10 more".
+func GroupBypassed(routes []Route) (grouped []Route) {
+	count := map[string]int{} // by summary
+	for _, r := range routes {
+		count[r.Summary()]++
+	}
+	for _, r := range routes {
+		same := count[r.Summary()]
+		if r.Reach == NotAtAll && same > 1 {
+			r.Registry += fmt.Sprintf(" and %d more", same-1)
+			count[r.Summary()] = 0
+		}
+		if same > 0 {
+			grouped = append(grouped, r)
+		}
+	}
+	return grouped
+}
+
+// A prober tests the routes of a running engine.
+type prober struct {
+	// expect returns the route that follows from the kind of engine and from its settings.
+	expect func(registry string) Route
+	// probe returns nil if the engine's pulls from registry reach the node, and ErrInactive if they do not.
+	probe func(ctx context.Context, m Mirror, registry string) error
+	// settings returns how the engine connects to a registry without the node.
+	settings func(registry string) registrySettings
+	// advice is added to the reason when they do not.
+	advice string
+}
+
+// Routes returns how the running engine pulls from each upstream of m. It probes all of them at once, except those
+// that the engine is known not to mirror. A probe that times out is repeated for e.Wait. An error means that the
+// engine or the node did not respond.
+func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
+	p, err := e.inspect(ctx, e, m)
+	if err != nil {
+		return nil, err
+	}
+	routes := make([]Route, len(m.all()))
+	var probes errgroup.Group
+	for i, registry := range m.all() {
+		routes[i] = p.expect(registry)
+		if routes[i].Reach == NotAtAll || m.NotRunning {
+			continue
+		}
+		probes.Go(func() error {
+			err := e.repeatProbe(func() error { return p.probe(ctx, m, registry) })
+			if !errors.Is(err, ErrInactive) {
+				return err
+			}
+			routes[i] = Route{
+				Registry: registry, Reach: NotAtAll, Reason: "its pulls do not reach the node" + p.advice,
+				NeedsSetup: true,
+			}
+			return nil
+		})
+	}
+	return routes, probes.Wait()
+}
+
+// repeatProbe calls probe again for as long as it times out, but at most for e.Wait.
+func (e Engine) repeatProbe(probe func() error) error {
+	for deadline := time.Now().Add(e.Wait); ; {
+		if err := probe(); !errors.Is(err, errProbeTimeout) || time.Now().After(deadline) {
+			return err
+		}
+	}
+}
+
+// Verify returns ErrInactive if the engine bypasses the node for one of m.Upstreams although it could use it.
+func (m Mirror) Verify(routes []Route) error {
+	for _, r := range routes {
+		if r.Reach == NotAtAll && r.NeedsSetup && m.requires(r.Registry) {
+			return fmt.Errorf("%w for %s: %s", ErrInactive, r.Registry, r.Reason)
+		}
+	}
+	return nil
+}
+
+const (
+	// probeTimeout starts when the engine begins to pull, because a busy host can take longer to start the client.
+	probeTimeout = 5 * time.Second
+	probePoll    = 50 * time.Millisecond
+)
+
+var errProbeTimeout = fmt.Errorf("no request within %s", probeTimeout)
+
+// A pullFunc makes an engine pull an image, and calls begin when the engine starts to do so.
+type pullFunc func(ctx context.Context, image string, begin func()) error
+
+// probe pulls an image of registry that cannot exist. It returns nil as soon as the request has reached the node, and
+// ErrInactive if the pull ends or times out before that.
+func probe(ctx context.Context, m Mirror, registry string, pull pullFunc) error {
+	path := oci.ProbePrefix + strings.ToLower(rand.Text())
+	pulling, stop := context.WithTimeout(ctx, callTimeout)
+	var running sync.WaitGroup
+	defer running.Wait()
+	defer stop()
+	ended := make(chan error, 1)
+	running.Go(func() {
+		err := pull(pulling, registry+"/"+path, func() { time.AfterFunc(probeTimeout, stop) })
+		if pulling.Err() != nil {
+			err = errProbeTimeout
+		}
+		ended <- err
+	})
+
+	for {
+		var pullErr error
+		hasEnded := false
+		select {
+		case pullErr = <-ended:
+			hasEnded = true
+		case <-time.After(probePoll):
+		}
+		if arrived, err := m.hasSeen(ctx, registry, path); arrived || err != nil {
+			return err
+		}
+		if hasEnded {
+			return errors.Join(fmt.Errorf("%w for %s", ErrInactive, registry), pullErr)
+		}
+	}
+}
+
+// hasSeen asks the node whether an engine has requested the repository of a probe.
+func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.url()+"/"+path+"?ns="+registry, http.NoBody)
+	if err != nil {
+		return false, err
+	}
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return false, err
+	}
+	_ = response.Body.Close()
+	if response.StatusCode > http.StatusNoContent {
+		return false, fmt.Errorf("the node responds to a probe with %s: upgrade or restart p2pd", response.Status)
+	}
+	return response.StatusCode == http.StatusOK, nil
+}
+
+// pullByClient runs an engine's command line client, with logins in place of the operator's own. command returns the
+// arguments, given the path of the file with these logins. Docker and Podman both print a line just before they pull an
+// image without a tag, so the first output calls begin.
+func pullByClient(ctx context.Context, logins string, begin func(), command func(file string) []string) error {
+	dir, err := os.MkdirTemp("", "pullonce-probe")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.RemoveAll(dir) }()
+	file := filepath.Join(dir, "config.json")
+	if err := os.WriteFile(file, []byte(logins), 0o600); err != nil {
+		return err
+	}
+	args := command(file)
+	out := &watchedOutput{onFirst: begin}
+	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
+	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = out, out, time.Second
+	if err := cmd.Run(); err != nil {
+		return fmt.Errorf("%w: %s", err, strings.Join(strings.Fields(out.text.String()), " "))
+	}
+	return nil
+}
+
+// A watchedOutput collects the output of a program, and reports its beginning.
+type watchedOutput struct {
+	text    bytes.Buffer
+	onFirst func()
+}
+
+func (w *watchedOutput) Write(p []byte) (int, error) {
+	if w.text.Len() == 0 {
+		w.onFirst()
+	}
+	return w.text.Write(p)
+}

@@ -1,0 +1,434 @@
+package engineconfig
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/netip"
+	"os"
+	"os/user"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/BurntSushi/toml"
+
+	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
+)
+
+const (
+	proxyAddress = "127.0.0.1:5043" // as in p2pd-proxy.socket
+	proxyURL     = "http://" + proxyAddress
+	proxyUser    = "p2pd-proxy"
+
+	// proxyDropInPath sorts last, because the last EnvironmentFile wins. The socket starts only while it exists.
+	proxyDropInPath     = "/etc/systemd/system/docker.service.d/zz-pullonce-proxy.conf"
+	writtenByProxySetup = "# Written by p2pctl setup docker --proxy.\n"
+	proxyDropInText     = writtenByProxySetup + `[Unit]
+Wants=p2pd-proxy.socket
+After=p2pd-proxy.socket
+
+[Service]
+EnvironmentFile=-` + dockerdEnvPath + `
+# The node may not read daemon.json, so this tells it whether settings there override the proxy.
+ExecStartPre=-/bin/sh -c 'grep -Ec "(https|no)-proxy. *:" /etc/docker/daemon.json >/` + overridesPath + "'\n"
+
+	// These files are relative to the host's root directory. p2pd-proxy.socket writes the second one.
+	overridesPath = "run/pullonce-proxy-overrides"
+	stoppedPath   = "run/pullonce-proxy-stopped"
+
+	dockerdEnvPath  = dockerproxy.Dir + "/dockerd.env"
+	proxyEnvPath    = dockerproxy.Dir + "/proxy.env"
+	proxyConfigPath = dockerproxy.Dir + "/" + dockerproxy.ConfigFile
+	certificatePath = dockerproxy.Dir + "/" + dockerproxy.CertificateFile
+	keyPath         = dockerproxy.Dir + "/" + dockerproxy.KeyFile
+	// movedProxiesPath keeps the key "proxies" of daemon.json, which would override dockerd's environment.
+	movedProxiesPath = dockerproxy.Dir + "/daemon-proxies.json"
+
+	// stopUnusedProxy ends each restart, because a failed setup restores the files and repeats the command.
+	stopUnusedProxy = " && { test -e " + proxyDropInPath + " || systemctl stop p2pd-proxy.socket p2pd-proxy.service; }"
+	restartDocker   = "systemctl daemon-reload && systemctl reset-failed docker && systemctl restart docker"
+	restartProxy    = "systemctl restart p2pd-proxy.service"
+)
+
+// UsesProxy reports whether setup has made the registry proxy the HTTPS proxy of this host's dockerd.
+func UsesProxy() bool {
+	_, err := os.Stat(proxyDropInPath)
+	return err == nil
+}
+
+// A ProxyPlan turns Docker's registry proxy on or off. The proxy comes on top of the mirror, and is undone before it.
+type ProxyPlan struct {
+	Changes []Change
+	// RestartsDocker is false if only the proxy has to restart, or nothing.
+	RestartsDocker bool
+	// Effects has what an operator must know beforehand, one sentence each.
+	Effects []string
+
+	settings   proxySettings
+	config     dockerproxy.Config
+	hostsFiles []Change // those of Changes that belong to the mirror
+}
+
+// After returns an Engine whose Plan assumes that plan has been applied.
+func (e Engine) After(plan ProxyPlan) Engine {
+	e.plannedProxy = &plan.config
+	return e
+}
+
+// PlanProxy returns the plan that makes the running dockerd pull from the upstreams of m through the registry proxy. e
+// must be Docker. PlanProxy writes nothing.
+func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err error) {
+	info, err := queryDocker(ctx)
+	if info.isSnap() {
+		return plan, errSnap
+	}
+	if err := cmp.Or(checkProxyUnits(ctx), err, m.Validate()); err != nil {
+		return plan, err
+	}
+	settings, changes, err := e.takeProxySettings(ctx)
+	if err != nil {
+		return plan, err
+	}
+	isUnknown := (settings.HTTPS == "" && info.HTTPSProxy != "") || (settings.NoProxy == "" && info.NoProxy != "")
+	if isUnknown && info.HTTPSProxy != proxyURL {
+		return plan, errors.New("dockerd has proxy settings that neither its unit's environment nor daemon.json has: " +
+			"move them there, and remove the flags --https-proxy and --no-proxy")
+	}
+
+	config := dockerproxy.Config{
+		Node: m.Address, HostedPrefix: m.HostedPrefix, CertsDir: dockerHostsDir(e),
+		Registries: map[string]dockerproxy.Registry{},
+	}
+	addresses := []string{dockerproxy.Address(m.HostedPrefix)}
+	for _, name := range m.all() {
+		if registry, err := e.proxiedRegistry(ctx, info, m, name); err == nil {
+			config.Registries[name], addresses = registry, append(addresses, dockerproxy.Address(name))
+		}
+	}
+	encoded, _ := json.MarshalIndent(config, "", "  ") // it has only strings
+	files := map[string]string{
+		proxyConfigPath: string(encoded) + "\n",
+		proxyEnvPath:    settings.forProxy().file(),
+		dockerdEnvPath:  settings.forDockerd(addresses, filepath.Dir(certificatePath)).file(),
+		proxyDropInPath: proxyDropInText,
+	}
+	if _, err := config.ReadCertificate(dockerproxy.Dir); err != nil {
+		certificate, key, err := config.NewCertificate()
+		if err != nil {
+			return plan, err
+		}
+		files[certificatePath], files[keyPath] = string(certificate), string(key)
+	}
+	// In this order the drop-in comes last, so dockerd can start whenever setup is interrupted.
+	for _, path := range slices.Sorted(maps.Keys(files)) {
+		c, err := edit(path, func(string) (string, error) { return files[path], nil })
+		if err != nil {
+			return plan, err
+		}
+		changes = append(changes, c)
+	}
+
+	plan.settings, plan.config = settings, config
+	plan.Changes = slices.DeleteFunc(changes, func(c Change) bool { return c.Before == c.After })
+	concernsDockerd := func(c Change) bool { return c.Path != proxyConfigPath && c.Path != proxyEnvPath }
+	plan.RestartsDocker = info.HTTPSProxy != proxyURL || slices.ContainsFunc(plan.Changes, concernsDockerd)
+	if plan.RestartsDocker {
+		plan.Effects = append(info.restartEffects(), "Docker then needs p2pd-proxy.service to reach any registry.")
+	}
+	return plan, nil
+}
+
+// checkProxyUnits returns an error unless Docker runs, and no other user can pose as the node or as the proxy.
+func checkProxyUnits(ctx context.Context) error {
+	if !isActive(ctx, "p2pd-ports.service") {
+		return errors.New("the proxy needs the package's p2pd-ports.service, which keeps other users " +
+			"from posing as the node: install the package, and start that service")
+	}
+	if !isActive(ctx, "docker.service") {
+		return errors.New("the proxy needs a Docker that runs as docker.service: start that service")
+	}
+	if isActive(ctx, "p2pd-proxy.socket") {
+		return nil
+	}
+	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", proxyAddress)
+	if err != nil {
+		return fmt.Errorf("the proxy needs its port: %w", err)
+	}
+	return listener.Close()
+}
+
+func isActive(ctx context.Context, unit string) bool {
+	_, err := output(ctx, "systemctl", "is-active", "--quiet", unit)
+	return err == nil
+}
+
+// takeProxySettings returns the operator's proxy settings for dockerd, and the changes that move them out of
+// daemon.json.
+func (e Engine) takeProxySettings(ctx context.Context) (proxySettings, []Change, error) {
+	moved, err := edit(movedProxiesPath, func(text string) (string, error) { return text, nil })
+	if err != nil {
+		return proxySettings{}, nil, err
+	}
+	var changes []Change
+	daemon, err := edit(filepath.Join(e.Dir, daemonFile), func(text string) (string, error) {
+		var config struct{ Proxies json.RawMessage }
+		if err := decodeDaemonJSON(text, &config); config.Proxies == nil {
+			return text, err
+		}
+		moved.After.Text = string(config.Proxies)
+		return withoutJSONKey(text, "proxies")
+	})
+	if err != nil {
+		return proxySettings{}, nil, err
+	}
+	if daemon.After.Text != daemon.Before.Text {
+		changes = []Change{moved, daemon}
+	}
+	env, err := unitEnvironment(ctx, "docker.service", dockerdEnvPath)
+	if err != nil {
+		return proxySettings{}, nil, err
+	}
+	settings, err := newProxySettings(env, moved.After.Text)
+	return settings, changes, err
+}
+
+// proxiedRegistry returns the settings with which the proxy can connect to a registry as dockerd does. If there are
+// none, the proxy must tunnel that registry, and the error says why.
+func (e Engine) proxiedRegistry(
+	ctx context.Context, info dockerInfo, m Mirror, name string,
+) (registry dockerproxy.Registry, err error) {
+	if info.isInsecure(ctx, m, name) {
+		return registry, errors.New("it is in insecure-registries")
+	}
+	hostsToml := info.hosts(e).path(name)
+	dir := filepath.Dir(hostsToml)
+	hosts, err := readTLSSettings(hostsToml)
+	if err != nil {
+		return registry, err
+	}
+	clientCertificates, _ := filepath.Glob(filepath.Join(dir, "*.cert"))
+	authorities, _ := filepath.Glob(filepath.Join(dir, "*.crt"))
+	for _, host := range hosts {
+		if host.SkipVerify {
+			return registry, fmt.Errorf("%s has skip_verify", hostsToml)
+		}
+		if host.Client != nil {
+			clientCertificates = append(clientCertificates, hostsToml)
+		}
+		authorities = append(authorities, host.authorities(dir)...)
+	}
+	if len(clientCertificates) > 0 {
+		return registry, fmt.Errorf("it has a client certificate in %s", clientCertificates[0])
+	}
+	slices.Sort(authorities)
+	for _, path := range slices.Compact(authorities) {
+		file, err := read(path)
+		if err != nil {
+			return registry, err
+		}
+		registry.CA += file.Text + "\n"
+	}
+	return registry, nil
+}
+
+// tlsSettings are the keys about TLS for one host in a hosts.toml.
+type tlsSettings struct {
+	CA         any // a path, or a list of paths
+	Client     any
+	SkipVerify bool `toml:"skip_verify"`
+	Host       map[string]tlsSettings
+}
+
+// readTLSSettings returns the settings of all hosts in a hosts.toml, which may be missing.
+func readTLSSettings(path string) ([]tlsSettings, error) {
+	var server tlsSettings
+	file, err := read(path)
+	err = cmp.Or(err, inFile(path, toml.Unmarshal([]byte(file.Text), &server)))
+	return append(slices.Collect(maps.Values(server.Host)), server), err
+}
+
+// authorities returns the paths in s.CA. Relative ones are below dir.
+func (s tlsSettings) authorities(dir string) (paths []string) {
+	values, isList := s.CA.([]any)
+	if !isList {
+		values = []any{s.CA}
+	}
+	for _, value := range values {
+		if path, ok := value.(string); ok && filepath.IsAbs(path) {
+			paths = append(paths, path)
+		} else if ok {
+			paths = append(paths, filepath.Join(dir, path))
+		}
+	}
+	return paths
+}
+
+// isInsecure reports whether insecure-registries covers a registry, by its name or by its address.
+func (i dockerInfo) isInsecure(ctx context.Context, m Mirror, registry string) bool {
+	// Built-in upstreams have public addresses, so they need no lookup.
+	return i.isListedInsecure(registry) || (m.requires(registry) && i.hasInsecureAddress(ctx, registry))
+}
+
+func (i dockerInfo) isListedInsecure(registry string) bool {
+	index, isListed := i.RegistryConfig.IndexConfigs[registry]
+	return isListed && !index.Secure
+}
+
+// hasInsecureAddress reports whether a registry resolves to an address in a network of insecure-registries.
+func (i dockerInfo) hasInsecureAddress(ctx context.Context, registry string) bool {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	host, _, _ := net.SplitHostPort(dockerproxy.Address(registry))
+	addresses, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", host) // dockerd ignores the error too
+	return slices.ContainsFunc(i.RegistryConfig.InsecureRegistryCIDRs, func(network netip.Prefix) bool {
+		return slices.ContainsFunc(addresses, func(a netip.Addr) bool { return network.Contains(a.Unmap()) })
+	})
+}
+
+// restartEffects says what a restart of dockerd does to its containers.
+func (i dockerInfo) restartEffects() []string {
+	const restarts = "Docker restarts."
+	switch {
+	case i.Swarm.LocalNodeState == "active":
+		return []string{restarts, "Its Swarm tasks stop. Drain this node first, with docker node update."}
+	case i.ContainersRunning == 0:
+		return []string{restarts, "It runs no container."}
+	case i.LiveRestoreEnabled:
+		return []string{restarts, "Its containers keep running, because live-restore is on."}
+	case i.hasReloadBug(): // Enabling live-restore would require a reload.
+		return []string{restarts, "Its containers stop, and start again only if their restart policy requires it."}
+	}
+	return []string{restarts, `Its containers stop. To keep them running, first set "live-restore": true in ` +
+		"daemon.json, and run systemctl reload docker."}
+}
+
+// forProxy returns e for changes of the proxy's files, which have an undo record of their own.
+func (e Engine) forProxy(reload string) Engine {
+	e.Dir, e.Reload, e.beforeUndo = dockerproxy.Dir, reload+stopUnusedProxy, nil
+	return e
+}
+
+// ApplyProxy writes the changes of PlanProxy, restarts what has to read them, and waits until a pull reaches the node
+// through the proxy. After a failure, or when ctx ends, it restores the files and restarts again.
+func (e Engine) ApplyProxy(ctx context.Context, m Mirror, plan ProxyPlan) error {
+	if err := makeProxyDir(); err != nil {
+		return err
+	}
+	defer removeEmptyProxyDir()
+	reload := restartProxy
+	if plan.RestartsDocker {
+		reload = restartDocker
+	}
+	return e.forProxy(reload).apply(ctx, plan.Changes, func(ctx context.Context) error {
+		if err := e.probeProxy(ctx, m); err != nil || len(plan.Changes) == 0 {
+			return err
+		}
+		return checkEgress(ctx, m, plan.settings)
+	})
+}
+
+// makeProxyDir creates the directory for the proxy's key and for the password of the company's proxy. Only root and
+// the proxy can read it.
+func makeProxyDir() error {
+	group, err := user.LookupGroup(proxyUser)
+	if err != nil {
+		return fmt.Errorf("%w; install the package again", err)
+	}
+	id, err := strconv.Atoi(group.Gid)
+	if err != nil {
+		return err
+	}
+	trusted := filepath.Dir(certificatePath)
+	if err := os.MkdirAll(trusted, 0o700); err != nil {
+		return err
+	}
+	return errors.Join(os.Chown(dockerproxy.Dir, 0, id), os.Chmod(dockerproxy.Dir, 0o750), os.Chmod(trusted, 0o755))
+}
+
+func removeEmptyProxyDir() {
+	_ = os.Remove(filepath.Dir(certificatePath))
+	_ = os.Remove(dockerproxy.Dir)
+}
+
+// PlanProxyUndo returns the plan that gives dockerd its earlier proxy settings back. It needs neither the node nor a
+// running dockerd.
+func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
+	moved, err := read(movedProxiesPath)
+	if err != nil {
+		return plan, err
+	}
+	if moved.Exists {
+		c, err := edit(filepath.Join(e.Dir, daemonFile), func(text string) (string, error) {
+			if strings.Contains(text, `"proxies"`) { // the operator has written newer ones
+				return text, nil
+			}
+			return withJSONValue(text, "proxies", json.RawMessage(moved.Text))
+		})
+		if err != nil {
+			return plan, err
+		}
+		plan.Changes = append(plan.Changes, c)
+	}
+	for _, path := range []string{
+		proxyDropInPath, dockerdEnvPath, proxyEnvPath, proxyConfigPath, certificatePath, keyPath, movedProxiesPath,
+	} {
+		file, err := read(path)
+		if err != nil {
+			return plan, err
+		}
+		plan.Changes = append(plan.Changes, Change{Path: path, Before: file})
+	}
+	plan.Changes = slices.DeleteFunc(plan.Changes, func(c Change) bool { return c.Before == c.After })
+	info, _ := queryDocker(ctx) // without it, the advice is poorer, and no hosts.toml returns
+	if plan.RestartsDocker = UsesProxy() || info.HTTPSProxy == proxyURL; plan.RestartsDocker {
+		plan.Effects = info.restartEffects()
+	}
+	plan.hostsFiles = e.After(plan).planHostsFiles(info)
+	plan.Changes = slices.Concat(plan.hostsFiles, plan.Changes)
+	return plan, nil
+}
+
+// planHostsFiles returns the changes that give the registries of the proxy a hosts.toml again.
+func (e Engine) planHostsFiles(info dockerInfo) (changes []Change) {
+	config, _ := dockerproxy.ReadConfig(dockerproxy.Dir) // a damaged one has no registries
+	m := Mirror{Address: config.Node, Builtin: slices.Sorted(maps.Keys(config.Registries))}
+	if m.Validate() != nil {
+		return nil
+	}
+	for _, name := range info.withHostsFile(e, m, m.Builtin) {
+		if c, err := info.hosts(e).planHost(name, m); err == nil && c.Before != c.After {
+			changes = append(changes, c)
+		}
+	}
+	return changes
+}
+
+// UndoProxy writes the changes of PlanProxyUndo, restarts dockerd if it runs, and stops the proxy.
+func (e Engine) UndoProxy(ctx context.Context, plan ProxyPlan) error {
+	defer removeEmptyProxyDir()
+	if len(plan.hostsFiles) > 0 {
+		mirrorRecord, err := e.planRecord(plan.hostsFiles)
+		if err != nil {
+			return err
+		}
+		if err := mirrorRecord.write(); err != nil {
+			return err
+		}
+	}
+	e = e.forProxy("systemctl daemon-reload && systemctl try-restart docker")
+	record := Change{Path: e.recordPath(), Before: Content{Exists: true}}
+	if _, err := writeAll(append(plan.Changes, record)); err != nil {
+		return err
+	}
+	if !plan.RestartsDocker {
+		return nil
+	}
+	return e.reload(ctx)
+}

@@ -1,0 +1,147 @@
+package engineconfig
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"strings"
+	"time"
+
+	"golang.org/x/net/http/httpproxy"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
+)
+
+// probeProxy returns nil if a pull of dockerd reaches the node through the proxy. It pulls a hosted name, which needs
+// no internet and has no mirror.
+func (e Engine) probeProxy(ctx context.Context, m Mirror) error {
+	info, err := queryDocker(ctx)
+	if err != nil {
+		return err
+	}
+	if info.HTTPSProxy != proxyURL {
+		return fmt.Errorf("docker info reports the HTTPS proxy %q instead of %s", info.HTTPSProxy, proxyURL)
+	}
+	if !isActive(ctx, "p2pd-proxy.socket") { // whoever responds to the probe then is not the proxy
+		return errors.New("p2pd-proxy.socket is not active")
+	}
+	if err := e.repeatProbe(func() error { return probeDocker(ctx, m, m.HostedPrefix) }); err != nil {
+		cause := strings.ReplaceAll(err.Error(), ErrInactive.Error()+" for "+m.HostedPrefix+"\n", "")
+		return fmt.Errorf("no pull gets through the proxy (%s); see journalctl -u p2pd-proxy", cause)
+	}
+	return nil
+}
+
+// CheckProxy returns nil if dockerd pulls through the proxy, and the proxy's files are up to date.
+func (e Engine) CheckProxy(ctx context.Context, m Mirror) error {
+	if err := e.probeProxy(ctx, m); err != nil {
+		return err
+	}
+	plan, err := e.PlanProxy(ctx, m)
+	if err == nil && len(plan.Changes) > 0 {
+		return errors.New("the upstreams, their certificates or Docker's proxy settings have changed since its setup")
+	}
+	return err
+}
+
+// isProxied reports whether the proxy hands dockerd's pulls from a registry to the node.
+func (e Engine) isProxied(info dockerInfo, registry string) bool {
+	if e.plannedProxy != nil {
+		_, isListed := e.plannedProxy.Registries[registry]
+		return isListed
+	}
+	if info.HTTPSProxy != proxyURL || isExempt(dockerproxy.Address(registry), info.NoProxy) {
+		return false
+	}
+	config, _ := dockerproxy.ReadConfig(dockerproxy.Dir) // without it, the proxy only tunnels
+	_, isListed := config.Registries[registry]
+	return isListed
+}
+
+// proxyRoutes returns dockerRoute for a dockerd that has the proxy. A registry that the proxy only tunnels keeps the
+// route of its mirror.
+func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func(registry string) Route {
+	works := e.probeProxy(ctx, m) == nil
+	return func(registry string) Route {
+		if works && e.isProxied(info, registry) {
+			return Route{Registry: registry, Reach: ThroughFarm}
+		}
+		route := dockerRoute(e, info, m, registry)
+		if _, err := e.proxiedRegistry(ctx, info, m, registry); err != nil {
+			route.Reason = "the proxy only tunnels it, because " + err.Error()
+		} else {
+			route.Reason = "it does not get through the proxy; run p2pctl setup docker --proxy again"
+		}
+		return route
+	}
+}
+
+// checkEgress returns an error if the proxy cannot reach a registry that dockerd's earlier settings reach. The proxy
+// has another user, whom a firewall or the mode of a CA file can stop.
+func checkEgress(ctx context.Context, m Mirror, earlier proxySettings) error {
+	config, err := dockerproxy.ReadConfig(dockerproxy.Dir)
+	if err != nil {
+		return err
+	}
+	var checks errgroup.Group
+	for _, registry := range m.Upstreams {
+		if _, isProxied := config.Registries[registry]; !isProxied {
+			continue
+		}
+		checks.Go(func() error {
+			base := "https://" + dockerproxy.Address(registry) + "/v2/"
+			if pingRegistry(ctx, earlier.config(), base, probeTimeout) != nil {
+				return nil
+			}
+			if err := pingRegistry(ctx, httpproxy.Config{HTTPSProxy: proxyURL}, base, callTimeout); err != nil {
+				return fmt.Errorf("root can reach %s, but the user %s cannot: %w", registry, proxyUser, err)
+			}
+			return nil
+		})
+	}
+	return checks.Wait()
+}
+
+// getUnverified sends a GET request to target. It sends nothing secret, and so accepts any certificate.
+func getUnverified(
+	ctx context.Context, proxy httpproxy.Config, target string, timeout time.Duration,
+) (*http.Response, error) {
+	client := &http.Client{Timeout: timeout, Transport: &http.Transport{
+		Proxy:             func(r *http.Request) (*url.URL, error) { return proxy.ProxyFunc()(r.URL) },
+		TLSClientConfig:   &tls.Config{InsecureSkipVerify: true},
+		DisableKeepAlives: true,
+	}}
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, target, http.NoBody)
+	if err != nil {
+		return nil, err
+	}
+	return client.Do(request)
+}
+
+// pingRegistry returns nil if a registry responds to a GET of target in time, except with 403 or 5xx.
+func pingRegistry(ctx context.Context, proxy httpproxy.Config, target string, timeout time.Duration) error {
+	response, err := getUnverified(ctx, proxy, target, timeout)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = response.Body.Close() }()
+	if response.StatusCode < http.StatusInternalServerError && response.StatusCode != http.StatusForbidden {
+		return nil
+	}
+	cause, _ := io.ReadAll(io.LimitReader(response.Body, 512))
+	return errors.New(strings.TrimSpace(string(cause)))
+}
+
+// DockerProxiesHostedNames reports whether dockerd has a company's proxy, and would send the hosted prefix there.
+func DockerProxiesHostedNames(ctx context.Context, m Mirror) bool {
+	info, err := queryDocker(ctx)
+	hasProxy := err == nil && info.HTTPSProxy != ""
+	_, port, _ := net.SplitHostPort(m.Address)
+	return hasProxy && m.HostedPrefix != "" && !isExempt(net.JoinHostPort(m.HostedPrefix, port), info.NoProxy)
+}

@@ -1,0 +1,289 @@
+// Package engineconfig makes a container engine pull through the node on its host or use fast start, and undoes that.
+// For engines inside containers, it opens a port in the configuration of the node.
+//
+// Because engines silently ignore a bad configuration, a change succeeds only when a pull reaches the node;
+// otherwise the files are restored. A change never breaks a pull that worked: it carries over the settings that the
+// engine has for a registry, or skips that registry. Undo removes only the entries that belong to Pullonce, and so
+// keeps later edits. Only one process may change an engine at a time.
+package engineconfig
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/hostnet"
+)
+
+// A Mirror is the node that an engine should use.
+type Mirror struct {
+	Address   string   // host:port of its registry, without TLS
+	Upstreams []string // such as docker.io or example.com:5000
+	// Builtin are the upstreams that the node mirrors only by default. Because the host may never use them, Plan skips
+	// those that conflict with the engine's settings, and Check does not require them.
+	Builtin []string
+	// Aliases maps the upstreams that are only a name for another registry to the host of that registry.
+	Aliases map[string]string
+	// ExplicitURL lists the upstreams for which the operator has set a url.
+	ExplicitURL []string
+	// HostedPrefix is the registry name of the farm's own images, such as farm.internal, or "".
+	HostedPrefix string
+	// NotRunning says that the node has not started yet, so that no pull can test the mirror.
+	NotRunning bool
+	// NeedsPeers says that the node depends on hosts that may start later: it has no egress, or has not joined yet.
+	NeedsPeers bool
+	// OwnProblem returns why this node itself does not reach an upstream, or "". It may be nil.
+	OwnProblem func(registry string) string
+
+	skipsDockerHub bool // see Skip
+}
+
+// all returns Upstreams, and then Builtin without duplicates.
+func (m Mirror) all() []string {
+	return slices.Concat(m.Upstreams, slices.DeleteFunc(slices.Clone(m.Builtin), m.requires))
+}
+
+func (m Mirror) requires(upstream string) bool { return slices.Contains(m.Upstreams, upstream) }
+
+func (m Mirror) url() string { return "http://" + m.Address }
+
+// isAt reports whether host:port is the node. A node on 127.0.0.1 or ::1 listens on both, and so is localhost too.
+func (m Mirror) isAt(address string) bool {
+	if host, port, _ := net.SplitHostPort(address); strings.EqualFold(host, "localhost") {
+		address = net.JoinHostPort("127.0.0.1", port)
+	}
+	a, err := netip.ParseAddrPort(address)
+	own, _ := netip.ParseAddrPort(m.Address) // Validate reports an error
+	if err != nil || !a.Addr().IsLoopback() || a.Port() != own.Port() {
+		return false
+	}
+	bothLocalhost := hostnet.IsLocalhost(a.Addr()) && hostnet.IsLocalhost(own.Addr())
+	return bothLocalhost || a == own
+}
+
+// hasURL reports whether an engine can use the node at url.
+func (m Mirror) hasURL(url string) bool {
+	address, isHTTP := strings.CutPrefix(strings.TrimSuffix(url, "/"), "http://")
+	return isHTTP && m.isAt(address)
+}
+
+var upstreamPattern = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]*[a-z0-9])?(:[0-9]+)?$`)
+
+// Validate returns an error unless m has a loopback address, and host names as upstreams. Both come from
+// the node, and root writes them into paths and configuration files.
+func (m Mirror) Validate() error {
+	a, err := netip.ParseAddrPort(m.Address)
+	if err != nil || !a.Addr().IsLoopback() || a.Addr().Zone() != "" {
+		return fmt.Errorf("the node reports the registry address %q: want a loopback address without a zone", m.Address)
+	}
+	for _, name := range m.all() {
+		if !upstreamPattern.MatchString(name) {
+			return fmt.Errorf("the node reports the upstream %q: want a host name", name)
+		}
+	}
+	return nil
+}
+
+// ErrInactive means that the engine responds but does not use the mirror.
+var ErrInactive = errors.New("the mirror is not in its active configuration")
+
+// An Engine is a container engine of this host.
+type Engine struct {
+	Name   string        // also the name of its program
+	Dir    string        // directory of its configuration
+	Reload string        // shell command that makes it read its configuration; "": none is needed
+	Socket string        // path of its CRI socket
+	Wait   time.Duration // how long it may take to report a change
+	// HasCustomReload indicates that the operator specified Reload, so it is never replaced by a restart.
+	HasCustomReload bool
+
+	plan     func(context.Context, Engine, Mirror) ([]Change, error)
+	planUndo func(Engine, record) ([]Change, error)
+	check    func(context.Context, Engine, Mirror) error
+	inspect  func(context.Context, Engine, Mirror) (prober, error)
+	images   func(context.Context, Engine) (names []string, err error) // may be nil
+	// queryDocker is only set for Docker.
+	queryDocker func(context.Context) (dockerInfo, error)
+	// plannedProxy is the configuration that Docker's registry proxy is about to get, or nil. See After.
+	plannedProxy *dockerproxy.Config
+	// beforeUndo runs before Undo writes a file that needs a reload. It may be nil.
+	beforeUndo func(context.Context, Engine, Change) error
+	// restart is the shell command that makes it read its snapshotters. "": it cannot do fast start.
+	restart string
+	record  string // name of the undo record; "": recordFile
+}
+
+// Engines returns all engines that can be set up, with their default paths.
+func Engines() []Engine {
+	return []Engine{
+		{
+			Name: "docker", Dir: "/etc/docker", Reload: "systemctl reload docker",
+			plan: planDocker, planUndo: undoDocker, check: checkDocker, beforeUndo: resetDocker,
+			inspect: inspectDocker, images: clientImages, queryDocker: queryDocker,
+			restart: "systemctl restart containerd docker",
+		},
+		{
+			Name: "containerd", Dir: "/etc/containerd", Reload: "systemctl restart containerd",
+			Socket: containerdSocket,
+			plan:   planContainerd, planUndo: undoContainerd, check: checkContainerd,
+			inspect: inspectContainerd, images: criImages,
+			restart: "systemctl restart containerd",
+		},
+		{
+			Name: "podman", Dir: "/etc/containers",
+			plan: planRegistries, planUndo: undoRegistries, check: checkPodman,
+			inspect: inspectRegistries, images: clientImages,
+		},
+		{
+			Name: "crio", Dir: "/etc/containers", Reload: "systemctl reload crio", Socket: "/run/crio/crio.sock",
+			plan: planRegistries, planUndo: undoRegistries, check: checkCRIO,
+			inspect: inspectRegistries, images: criImages,
+		},
+	}
+}
+
+// Plan returns the changes that make the engine use m; none if the files are already up to date. It
+// writes nothing.
+func (e Engine) Plan(ctx context.Context, m Mirror) ([]Change, error) {
+	if err := m.Validate(); err != nil {
+		return nil, err
+	}
+	changes, err := e.plan(ctx, e, m)
+	return slices.DeleteFunc(changes, func(c Change) bool { return c.Before == c.After }), err
+}
+
+// Check returns nil if the configuration of the running engine has m, and ErrInactive if it does not. Another error
+// means that the engine did not respond. Check proves less than Routes, but needs neither a pull nor the node.
+func (e Engine) Check(ctx context.Context, m Mirror) error { return e.check(ctx, e, m) }
+
+// Apply writes the changes of Plan, reloads the engine if necessary, waits until the engine uses m, and returns its
+// Routes. After a failure, or when ctx ends, it restores the files and reloads the engine again.
+func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) (routes []Route, err error) {
+	err = e.apply(ctx, changes, func(ctx context.Context) (err error) {
+		if routes, err = e.Routes(ctx, m); err != nil {
+			return err
+		}
+		if m.NotRunning {
+			return e.Check(ctx, m)
+		}
+		return m.Verify(routes)
+	}, m.Address)
+	return routes, err
+}
+
+// ImageRegistries returns the sorted names of the registries that the engine's images come from, except those on this
+// host.
+func (e Engine) ImageRegistries(ctx context.Context) (registries []string, err error) {
+	if e.images == nil {
+		return nil, nil
+	}
+	names, err := e.images(ctx, e)
+	for _, name := range names {
+		registry, _, hasPath := strings.Cut(name, "/")
+		if hasPath && oci.IsRegistryHost(registry) && !strings.HasPrefix(registry, "127.") {
+			registries = append(registries, registry)
+		}
+	}
+	slices.Sort(registries)
+	return slices.Compact(registries), err
+}
+
+// clientImages returns the names of Docker's or Podman's images.
+func clientImages(ctx context.Context, e Engine) ([]string, error) {
+	out, err := output(ctx, e.Name, "images", "--format", "{{.Repository}}")
+	return strings.Fields(string(out)), err
+}
+
+// apply is Apply for any changes. check returns nil when the engine uses them. mirrors are recorded for Undo.
+func (e Engine) apply(
+	ctx context.Context, changes []Change, check func(context.Context) error, mirrors ...string,
+) error {
+	record, err := e.planRecord(changes, mirrors...)
+	if err != nil {
+		return err
+	}
+	// The record goes first, so that Undo also works after a crash.
+	written, err := writeAll(append([]Change{record}, changes...))
+	reloaded := false
+	if err == nil {
+		if !needReload(changes) && check(ctx) == nil {
+			return nil
+		}
+		reloaded, err = true, e.reloadUntil(ctx, check)
+	}
+	if err == nil || len(written) == 0 {
+		return err
+	}
+	if _, failed := writeAll(reversed(written)); failed != nil {
+		return fmt.Errorf("%w; the files are not restored: %w", err, failed)
+	}
+	if reloaded {
+		if failed := e.reload(context.WithoutCancel(ctx)); failed != nil {
+			return fmt.Errorf("%w; the files are restored, but not reloaded: %w", err, failed)
+		}
+	}
+	return fmt.Errorf("%w; the files are restored", err)
+}
+
+// needReload reports whether a change takes effect only after a reload. containerd reads hosts.toml for each pull.
+func needReload(changes []Change) bool {
+	return slices.ContainsFunc(changes, func(c Change) bool { return filepath.Base(c.Path) != hostsFile })
+}
+
+func (e Engine) reload(ctx context.Context) error {
+	if e.Reload == "" {
+		return nil // a pod has no shell
+	}
+	_, err := output(ctx, "sh", "-c", e.Reload)
+	return err
+}
+
+// reloadUntil reloads the engine and repeats check until it succeeds. After e.Wait it fails with the last error of
+// check.
+func (e Engine) reloadUntil(ctx context.Context, check func(context.Context) error) error {
+	if err := e.reload(ctx); err != nil {
+		return err
+	}
+	for deadline := time.Now().Add(e.Wait); ; {
+		if err := check(ctx); err == nil || e.Reload == "" || time.Now().After(deadline) {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(250 * time.Millisecond):
+		}
+	}
+}
+
+// callTimeout limits each call to an engine, and each reload.
+const callTimeout = 2 * time.Minute
+
+// output runs a program and returns its stdout. When the program fails or exceeds callTimeout, the error has its
+// stderr.
+func output(ctx context.Context, args ...string) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	var stderr strings.Builder
+	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
+	cmd.Stderr, cmd.WaitDelay = &stderr, 10*time.Second
+	out, err := cmd.Output()
+	if err != nil && stderr.Len() == 0 {
+		return nil, fmt.Errorf("%s: %w", strings.Join(args, " "), err)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w: %s",
+			strings.Join(args, " "), err, strings.Join(strings.Fields(stderr.String()), " "))
+	}
+	return out, nil
+}

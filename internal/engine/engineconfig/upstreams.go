@@ -1,0 +1,259 @@
+package engineconfig
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/BurntSushi/toml"
+	"golang.org/x/net/http/httpproxy"
+
+	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// An Unreached is an upstream to which the farm has no proven connection.
+type Unreached struct {
+	Registry string
+	Cause    string
+	// Fix names the setting that the node needs, if the engine reaches the registry with a setting of its own.
+	// Otherwise it is "", and the mirror does no harm.
+	Fix string
+	// IsMirrored says that the engine's pulls reach the node already. It is only set together with Fix.
+	IsMirrored bool
+	// NeedsSetup says that the engine's settings for the registry are out of date, which can fail its pulls. It is
+	// only set together with Fix.
+	NeedsSetup bool
+}
+
+// CheckUpstreams makes the farm send a request to each registry for which the engine would use m, and returns those
+// that it does not reach. It tests a built-in upstream only if the engine has its own settings for it. withProxy says
+// that Docker is about to get the registry proxy.
+func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([]Unreached, error) {
+	if m.NotRunning {
+		return nil, nil
+	}
+	p, err := e.inspect(ctx, e, m)
+	if err != nil {
+		return nil, ctx.Err() // a dry run needs no engine, and Routes reports one that does not respond
+	}
+	found := make([]Unreached, len(m.all()))
+	var checks sync.WaitGroup
+	for i, registry := range m.all() {
+		if withProxy || p.expect(registry).Reach != NotAtAll {
+			checks.Go(func() { found[i] = p.checkUpstream(ctx, m, registry) })
+		}
+	}
+	checks.Wait()
+	return slices.DeleteFunc(found, func(u Unreached) bool { return u.Cause == "" }), ctx.Err()
+}
+
+// checkUpstream returns the zero value if there is nothing to report.
+func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Unreached {
+	fix := ""
+	if !m.NeedsPeers {
+		fix = p.settings(registry).fix(ctx, registry)
+	}
+	if fix == "" && !m.requires(registry) {
+		return Unreached{}
+	}
+	cause := ""
+	if fix != "" && m.OwnProblem != nil { // other hosts would fetch for it, but each pull would wait for this one
+		cause = m.OwnProblem(registry)
+	}
+	if cause == "" {
+		err := m.askFarm(ctx, registry)
+		if err == nil {
+			return Unreached{}
+		}
+		cause = err.Error()
+	}
+	return Unreached{
+		Registry: registry, Cause: cause, Fix: fix,
+		IsMirrored: fix != "" && p.probe(ctx, m, registry) == nil,
+		NeedsSetup: fix != "" && p.expect(registry).NeedsSetup,
+	}
+}
+
+// checkPath returns the path of a manifest with a random name, which no cache has.
+func checkPath() string {
+	return "/v2/" + oci.CheckPrefix + strings.ToLower(rand.Text()) + "/manifests/latest"
+}
+
+// askFarm returns nil if a registry responds to the farm.
+func (m Mirror) askFarm(ctx context.Context, registry string) error {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.url()+checkPath()+"?ns="+registry, http.NoBody)
+	if err != nil {
+		return err
+	}
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = response.Body.Close() }()
+	if response.StatusCode < http.StatusInternalServerError {
+		return nil
+	}
+	var body struct{ Errors []struct{ Message string } }
+	if json.NewDecoder(response.Body).Decode(&body) != nil || len(body.Errors) == 0 {
+		return errors.New(response.Status)
+	}
+	return errors.New(body.Errors[0].Message)
+}
+
+// Without returns m without the upstreams that setup must leave alone, because the node would make their pulls slower.
+func (m Mirror) Without(unreached []Unreached) Mirror {
+	for _, u := range unreached {
+		if u.Fix != "" && !u.IsMirrored {
+			m = m.Skip(u.Registry)
+		}
+	}
+	return m
+}
+
+// Skip returns m without one upstream, so that setup leaves the engine's settings for it unchanged.
+func (m Mirror) Skip(registry string) Mirror {
+	isSkipped := func(name string) bool { return name == registry }
+	m.Upstreams = slices.DeleteFunc(slices.Clone(m.Upstreams), isSkipped)
+	m.Builtin = slices.DeleteFunc(slices.Clone(m.Builtin), isSkipped)
+	m.skipsDockerHub = m.skipsDockerHub || registry == oci.DockerHub
+	return m
+}
+
+// registrySettings are the settings with which an engine connects to one registry.
+type registrySettings struct {
+	proxy   httpproxy.Config
+	mirrors []string // URLs, without that of the node
+	// caFile returns the path of the CA for a host:port, or "".
+	caFile func(host string) string
+}
+
+// fix returns the instruction that gives the node these settings. It returns "" if there are none, or if they do not
+// lead to the registry either.
+func (s registrySettings) fix(ctx context.Context, registry string) string {
+	own := "https://" + dockerproxy.Address(registry)
+	for _, address := range append(slices.Clone(s.mirrors), own) {
+		target, err := url.Parse(strings.TrimSuffix(address, "/"))
+		if err != nil {
+			continue
+		}
+		var keys, steps []string
+		host := registry
+		if address != own {
+			host, target.User = target.Host, nil
+			keys = append(keys, "url: "+target.String())
+		}
+		if path := s.caFile(host); path != "" {
+			keys = append(keys, "ca_file: "+path)
+		}
+		if len(keys) > 0 {
+			steps = append(steps,
+				fmt.Sprintf("add %q: {%s} to upstreams in p2pd.yaml", registry, strings.Join(keys, ", ")))
+		}
+		if proxy, _ := s.proxy.ProxyFunc()(target); proxy != nil {
+			steps = append(steps, "add "+proxyEnvironment(target.Scheme, *proxy, s.proxy.NoProxy)+
+				" to the section [Service] with systemctl edit p2pd")
+		}
+		if len(steps) == 0 {
+			continue
+		}
+		var works bool
+		if address == own { // unlike a mirror, the registry itself may respond with an HTML error page
+			works = pingRegistry(ctx, s.proxy, own+checkPath(), probeTimeout) == nil
+		} else {
+			works, _ = s.ping(ctx, target)
+		}
+		if works {
+			return strings.Join(steps, ", and ")
+		}
+	}
+	return ""
+}
+
+// proxyEnvironment returns the line of a systemd unit that sets a proxy for a URL scheme, without its login.
+func proxyEnvironment(scheme string, proxy url.URL, noProxy string) string {
+	if proxy.User != nil {
+		proxy.User = url.UserPassword("USER", "PASSWORD")
+	}
+	line := "Environment=" + strings.ToUpper(scheme) + "_PROXY=" + proxy.String()
+	if noProxy != "" {
+		line += " NO_PROXY=" + strings.ReplaceAll(noProxy, " ", "")
+	}
+	return strings.ReplaceAll(line, "%", "%%")
+}
+
+// settings returns the mirrors and CAs that the hosts.toml files and certificates in h give a registry.
+func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) registrySettings {
+	dirs := h.dirs(registry)
+	dir := dirs[max(slices.IndexFunc(dirs, exists), 0)]
+	file, _ := read(filepath.Join(dir, hostsFile)) // Plan reports a file that is not valid
+	mirrors, _ := hosts(file.Text)
+	var top struct{ Server string }
+	_ = toml.Unmarshal([]byte(file.Text), &top)
+	server, isTLS := strings.CutPrefix(strings.TrimSuffix(top.Server, "/"), "https://")
+	isRegistry := isTLS && dockerproxy.Address(server) == dockerproxy.Address(registry)
+	if server != "" && !isRegistry {
+		mirrors = append(mirrors, top.Server)
+	}
+
+	caFile := func(host string) string {
+		// The list of certificates that setup has written may be out of date.
+		if path := newestCA(dir); path != "" && strings.HasPrefix(file.Text, copyHeader) {
+			return path
+		}
+		all, _ := readTLSSettings(filepath.Join(dir, hostsFile))
+		for _, one := range all {
+			if paths := one.authorities(dir); len(paths) > 0 {
+				return paths[0]
+			}
+		}
+		return findCA(host, h.roots()...)
+	}
+	return registrySettings{proxy, slices.DeleteFunc(mirrors, m.isInURL), caFile}
+}
+
+// findCA returns a certificate file for a host in directories such as /etc/docker/certs.d, or "".
+func findCA(host string, roots ...string) string {
+	for _, root := range roots {
+		if path := newestCA(filepath.Join(root, host)); path != "" {
+			return path
+		}
+	}
+	return ""
+}
+
+// newestCA returns the certificate file in dir that was written last, or "". A renewal may leave the old one there.
+func newestCA(dir string) (newest string) {
+	var written time.Time
+	paths, _ := filepath.Glob(filepath.Join(dir, "*.crt"))
+	for _, path := range paths {
+		if info, err := os.Stat(path); err == nil && info.ModTime().After(written) {
+			newest, written = path, info.ModTime()
+		}
+	}
+	return newest
+}
+
+// isInURL reports whether a mirror's URL or location leads to the node.
+func (m Mirror) isInURL(location string) bool {
+	return record{Mirrors: []string{m.Address}}.isNode(location)
+}
+
+// unitProxy returns the proxy settings in the environment of an engine's service. Without systemd there are none.
+func unitProxy(ctx context.Context, unit string) httpproxy.Config {
+	env, _ := unitEnvironment(ctx, unit, "")
+	s, _ := newProxySettings(env, "")
+	return s.config()
+}

@@ -1,0 +1,99 @@
+package engineconfig
+
+import (
+	"net/http"
+	"net/http/httptest"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/net/http/httpproxy"
+
+	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
+)
+
+func TestOnlyAMirrorThatWorksIsAdvised(t *testing.T) {
+	for status, isAdvised := range map[int]bool{401: true, 404: true, 403: false, 500: false} {
+		mirror := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if r.URL.Path != "/v2/" {
+				w.WriteHeader(status)
+			}
+		}))
+		s := registrySettings{mirrors: []string{mirror.URL}, caFile: func(string) string { return "" }}
+		if fix := s.fix(t.Context(), "127.0.0.1:1"); strings.Contains(fix, mirror.URL) != isAdvised {
+			t.Errorf("fix with status %d = %q; want the mirror in it: %v", status, fix, isAdvised)
+		}
+		mirror.Close()
+	}
+}
+
+func TestAnotherServerInHostsTomlCountsAsAMirror(t *testing.T) {
+	for server, want := range map[string]int{
+		"https://quay.io": 0, "https://quay.io:443/": 0, "http://quay.io": 1, "https://mirror-quay.io": 1,
+	} {
+		e, _ := engineWith(t, "containerd", "certs.d/quay.io/hosts.toml", `server = "`+server+`"`)
+		tree := hostsTree{configPath: filepath.Join(e.Dir, "certs.d")}
+		if got := tree.settings(everyRegistry, "quay.io", httpproxy.Config{}).mirrors; len(got) != want {
+			t.Errorf("mirrors with the server %s = %q; want %d", server, got, want)
+		}
+	}
+}
+
+func TestACAWithANewFileNameIsAdvisedAndNeedsSetup(t *testing.T) {
+	server := httptest.NewTLSServer(http.NotFoundHandler())
+	defer server.Close()
+	registry := server.Listener.Addr().String()
+	m := Mirror{
+		Address: mirror.Address, Upstreams: []string{registry},
+		OwnProblem: func(string) string { return "unknown authority" },
+	}
+	for name, retire := range map[string]func(path string) error{
+		"is deleted": os.Remove,
+		"stays":      func(path string) error { return os.Chtimes(path, time.Time{}, time.Now().Add(-time.Hour)) },
+	} {
+		e, _ := twoHostsDirs(t, nil)
+		old, renewed := filepath.Join(e.Dir, registry, "ca1.crt"), filepath.Join(e.Dir, registry, "ca2.crt")
+		editFile(t, old, "", "a")
+		apply(t, e, m)
+		must(t, retire(old))
+		editFile(t, renewed, "", "b")
+
+		tree := hostsTree{configPath: e.Dir}
+		p := tree.fileProber(m)
+		p.expect = func(registry string) Route { return tree.route(Route{Registry: registry}, m) }
+		if got := p.checkUpstream(t.Context(), m, registry); !got.NeedsSetup || !strings.Contains(got.Fix, renewed) {
+			t.Errorf("if the old file %s, checkUpstream = %+v; want NeedsSetup, and %s", name, got, renewed)
+		}
+	}
+}
+
+func TestTheAdviceHasNoLoginOfAProxy(t *testing.T) {
+	for _, user := range []*url.Userinfo{url.User("secret"), url.UserPassword("bob", "secret")} {
+		line := proxyEnvironment("https", url.URL{Scheme: "http", User: user, Host: "proxy:3128"}, "")
+		if want := "Environment=HTTPS_PROXY=http://USER:PASSWORD@proxy:3128"; line != want {
+			t.Errorf("proxyEnvironment = %q; want %q", line, want)
+		}
+	}
+}
+
+func TestTheProxyReplacesOnlyTheHostsFilesThatHideNothing(t *testing.T) {
+	plan := ProxyPlan{config: dockerproxy.Config{
+		Registries: map[string]dockerproxy.Registry{"docker.io": {}, "ghcr.io": {}, "quay.io": {}},
+	}}
+	for _, c := range [][3]string{
+		{"daemon.json", "{}", ""},
+		{"certs.d/quay.io/hosts.toml", "[host.a]", "quay.io"},
+		{"certs.d/_default/hosts.toml", "[host.a]", "docker.io ghcr.io quay.io"},
+	} {
+		e, _ := engineWith(t, "docker", c[0], c[1])
+		for _, engine := range []Engine{e, e.After(plan)} {
+			apply(t, engine, everyRegistry)
+		}
+		if got := mirrored(e); got != c[2] {
+			t.Errorf("with %s, setup --proxy leaves files for %q; want %q", c[0], got, c[2])
+		}
+	}
+}

@@ -1,0 +1,69 @@
+package gossip
+
+import (
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/support/dirguard"
+)
+
+// maxKnownAddresses bounds the stored addresses: one live member is enough to find the others.
+const maxKnownAddresses = 16
+
+// An addressBook holds the gossip addresses of some current and former members.
+type addressBook struct {
+	guard dirguard.Guard
+	path  string // "" stores nothing
+
+	mu        sync.Mutex
+	addresses []string
+}
+
+func openAddressBook(path string, guard dirguard.Guard) *addressBook {
+	return &addressBook{guard: guard, path: path, addresses: ReadAddresses(path)}
+}
+
+// ReadAddresses returns the gossip addresses in a Config.AddressFile, or nil if the file is unreadable.
+func ReadAddresses(path string) []string {
+	raw, err := os.ReadFile(path)
+	if err != nil {
+		return nil // as at the first start
+	}
+	return slices.DeleteFunc(strings.Fields(string(raw)), func(address string) bool {
+		_, err := netip.ParseAddrPort(address)
+		return err != nil
+	})
+}
+
+// list returns the addresses. The caller must not change them.
+func (b *addressBook) list() []string {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.addresses
+}
+
+// update stores the addresses of the first live members. Older addresses fill the remaining space, so that a node that
+// is being cut off does not forget its farm. Only one goroutine may call update.
+func (b *addressBook) update(live []member.Member) error {
+	old := b.list()
+	var addresses []string
+	for _, address := range slices.Concat(gossipAddresses(live), old) {
+		if len(addresses) < maxKnownAddresses && !slices.Contains(addresses, address) {
+			addresses = append(addresses, address)
+		}
+	}
+	if slices.Equal(addresses, old) {
+		return nil
+	}
+	b.mu.Lock()
+	b.addresses = addresses
+	b.mu.Unlock()
+	if b.path == "" {
+		return nil
+	}
+	return b.guard.WriteFile(b.path, []byte(strings.Join(addresses, "\n")+"\n"), 0o644)
+}

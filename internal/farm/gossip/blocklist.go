@@ -1,0 +1,32 @@
+package gossip
+
+import (
+	"context"
+	"log/slog"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+// ApplyBlocklist removes the members for which Config.Blocked now returns true, from both the member list and the ring.
+// Such a node rejoins when it announces metadata that is not blocked, such as a new token.
+func (g *Gossip) ApplyBlocklist() {
+	for _, m := range g.Members() {
+		g.removeIfBlocked(m)
+	}
+}
+
+// removeIfBlocked removes m from the table if it is blocked. It must also follow each addition to the table, which may
+// have raced with ApplyBlocklist.
+func (g *Gossip) removeIfBlocked(m member.Member) {
+	if !g.IsBlocked(m) || !g.table.remove(m) {
+		return
+	}
+	g.log.LogAttrs(context.Background(), slog.LevelWarn, "blocked member removed", memberAttrs(m)...)
+	g.ringHashes.forget(g.table.has)
+	g.noteChange()
+}
+
+// IsBlocked reports whether Config.Blocked excludes a member. This node itself is never blocked.
+func (g *Gossip) IsBlocked(m member.Member) bool {
+	return m.ID != g.cfg.ID && g.cfg.Blocked != nil && g.cfg.Blocked(m)
+}

@@ -1,0 +1,32 @@
+package gossip_test
+
+import (
+	"slices"
+	"testing"
+	"testing/synctest"
+
+	"github.com/pullonce/pullonce/internal/farm/gossip"
+)
+
+// Packets are too slow for hundreds of nodes that start at once. A small farm without any packets stands for them.
+func TestFullExchangesCarryABurstOfChanges(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const n = 32
+		net := newNetwork(t)
+		net.dropsPackets = true
+		var nodes []*node
+		for i := range n {
+			nd := net.startJoining(t, i, net.config(i, net.address(0)))
+			<-nd.Joined()
+			nd.activate(t)
+			nodes = append(nodes, nd)
+		}
+		eventually(t, gossip.LAN().ExchangeInterval/2, "most nodes have most of the ring", func() bool {
+			behind := slices.DeleteFunc(slices.Clone(nodes), func(nd *node) bool {
+				return len(nd.RingMembers()) > n*3/4
+			})
+			return len(behind) < n/4
+		})
+	})
+}

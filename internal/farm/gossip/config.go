@@ -1,0 +1,202 @@
+package gossip
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"strconv"
+	"time"
+
+	"github.com/hashicorp/memberlist"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/support/dirguard"
+	"github.com/pullonce/pullonce/internal/support/hostnet"
+)
+
+// DefaultPort is the port for seeds without one.
+const DefaultPort = 5946
+
+// Config sets this node's identity and how it gossips. Start from Default.
+type Config struct {
+	// ID identifies the node for its whole life, in at most 64 bytes. It must be unique; Conflict reports a duplicate.
+	ID string
+	// Name is the node's display name, of at most 64 bytes. Server is its role.
+	Name   string
+	Server bool
+	// BootID is different for every start of the node. At most 64 bytes.
+	BootID string
+	// Zone, Version, PeerAddr, PeerAddr6, Egress, ProtoMin and ProtoMax are the initial metadata; see member.Member.
+	Zone, Version       string
+	PeerAddr, PeerAddr6 string
+	Egress              bool
+	ProtoMin, ProtoMax  uint32
+
+	// Listen is the UDP and TCP address for gossip, "ip:port". Default [::]:5946, which includes IPv4.
+	Listen string
+	// Advertise is the "ip:port" that other nodes connect to. Port 0 means the port of Listen. Default "": the address
+	// in Listen, which must then be a specific one.
+	Advertise string
+	// Seeds are the nodes to join, as "host:port" or "host". They may include this node. Without seeds the node is a
+	// farm of one until another node joins it.
+	Seeds []string
+	// AddressFile is where the node stores the addresses of some members, so that it finds its farm after a restart
+	// even if all seeds are gone. Default "": it stores none.
+	AddressFile string
+	// DirGuard prevents writes to AddressFile after the data directory has been replaced.
+	DirGuard dirguard.Guard
+	// HoldDown is the time for which an absent member stays in the ring. Default 10 minutes.
+	HoldDown time.Duration
+	// Key is the AES-256 key for gossip, of 32 bytes. Nil means that the node does not have the farm's key yet: it
+	// neither sends nor accepts gossip until SetKey.
+	Key []byte
+	// TLSHandler receives the TCP connections that start with a TLS handshake, with no byte consumed. It must not
+	// block, and must close the connection. Default nil: such connections are closed.
+	TLSHandler func(net.Conn)
+	// Blocked reports whether a node must not be a member. It is called often; it must not block or call the Gossip.
+	// Call ApplyBlocklist after its results have changed. Default nil: no node is blocked.
+	Blocked func(member.Member) bool
+	// Timings are intervals and timeouts. Default: LAN.
+	Timings Timings
+	// Network is the network of this host. Default: hostnet.OS.
+	Network hostnet.Network
+	// Transport replaces UDP and TCP on Listen. Default nil.
+	Transport memberlist.Transport
+}
+
+// Timings contains the intervals and timeouts of gossip.
+type Timings struct {
+	// ProbeInterval is the time between two probes of a member, and ProbeTimeout the timeout of each. An unresponsive
+	// member counts as gone after about SuspicionMult further probe intervals.
+	ProbeInterval, ProbeTimeout time.Duration
+	SuspicionMult               int
+	// GossipInterval is the time between two broadcasts of changes.
+	GossipInterval time.Duration
+	// ExchangeInterval is the time between two full exchanges with another member.
+	ExchangeInterval time.Duration
+	// StreamTimeout limits an exchange with a node that has accepted the connection. It is long, because a node that is
+	// short of CPU would only have to repeat a cancelled exchange.
+	StreamTimeout time.Duration
+	// RetryMin and RetryMax bound the backoff between two attempts to join while no seed responds.
+	RetryMin, RetryMax time.Duration
+	// RejoinInterval is the time between two attempts to reach absent seeds and members after the node has joined.
+	RejoinInterval time.Duration
+	// Settle is the time without further changes after which Changed receives a value, and SettleMax the longest delay.
+	Settle, SettleMax time.Duration
+	// DisagreeAfter is the time after which a different ring hash is reported. A duplicate ID takes longer.
+	DisagreeAfter time.Duration
+	// GoodbyeTimeout limits the time for announcing that this node stops.
+	GoodbyeTimeout time.Duration
+}
+
+// LAN returns the timings for a datacenter. They are patient, because hosts that are short of CPU respond late, and
+// each false verdict causes more gossip. A dead member counts as gone after about 40 s in a farm of up to ten, and
+// each further factor of ten adds 30 s. Pulls do not wait for that: they probe their peers themselves.
+func LAN() Timings {
+	return Timings{
+		ProbeInterval:    5 * time.Second,
+		ProbeTimeout:     3 * time.Second,
+		SuspicionMult:    6,
+		GossipInterval:   time.Second,
+		ExchangeInterval: 30 * time.Second,
+		StreamTimeout:    30 * time.Second,
+		RetryMin:         500 * time.Millisecond,
+		RetryMax:         30 * time.Second,
+		RejoinInterval:   30 * time.Second,
+		Settle:           200 * time.Millisecond,
+		SettleMax:        2 * time.Second,
+		DisagreeAfter:    time.Minute,
+		GoodbyeTimeout:   3 * time.Second,
+	}
+}
+
+// Default returns a configuration that needs only ID, BootID and PeerAddr.
+func Default() Config {
+	return Config{
+		Egress:   true,
+		ProtoMin: 1,
+		ProtoMax: 1,
+		Listen:   net.JoinHostPort("::", strconv.Itoa(DefaultPort)),
+		HoldDown: 10 * time.Minute,
+		Timings:  LAN(),
+		Network:  hostnet.OS{},
+	}
+}
+
+// Validate returns all problems of the configuration, joined.
+func (c Config) Validate() error {
+	_, err := encodeMeta(c.self(), maxPadding)
+	errs := []error{err, c.Timings.validate()}
+	if c.Transport == nil {
+		_, _, err := c.addresses()
+		errs = append(errs, err)
+	}
+	for _, seed := range c.Seeds {
+		_, _, err := parseSeed(seed)
+		errs = append(errs, err)
+	}
+	if c.HoldDown <= 0 {
+		errs = append(errs, fmt.Errorf("hold down %v: want more than 0", c.HoldDown))
+	}
+	if c.Key != nil {
+		errs = append(errs, checkKey(c.Key))
+	}
+	return errors.Join(errs...)
+}
+
+const keyBytes = 32
+
+func checkKey(key []byte) error {
+	if len(key) != keyBytes {
+		return fmt.Errorf("gossip key of %d bytes: want %d", len(key), keyBytes)
+	}
+	return nil
+}
+
+func (t Timings) validate() error {
+	var errs []error
+	for name, d := range map[string]time.Duration{
+		"probe interval": t.ProbeInterval, "probe timeout": t.ProbeTimeout, "gossip interval": t.GossipInterval,
+		"exchange interval": t.ExchangeInterval, "stream timeout": t.StreamTimeout, "shortest retry": t.RetryMin,
+		"longest retry": t.RetryMax, "rejoin interval": t.RejoinInterval, "settle time": t.Settle,
+		"longest settle time": t.SettleMax, "goodbye timeout": t.GoodbyeTimeout, "disagreement": t.DisagreeAfter,
+	} {
+		if d <= 0 {
+			errs = append(errs, fmt.Errorf("%s %v: want more than 0", name, d))
+		}
+	}
+	if t.SuspicionMult < 1 {
+		errs = append(errs, fmt.Errorf("suspicion multiplier %d: want 1 or more", t.SuspicionMult))
+	}
+	return errors.Join(errs...)
+}
+
+// self returns this node's initial member entry.
+func (c Config) self() member.Member {
+	return member.Member{
+		ID: c.ID, Name: c.Name, Server: c.Server, BootID: c.BootID, Zone: c.Zone, Version: c.Version,
+		PeerAddr: c.PeerAddr, PeerAddr6: c.PeerAddr6, State: member.Joining,
+		Egress: c.Egress, ProtoMin: c.ProtoMin, ProtoMax: c.ProtoMax,
+	}
+}
+
+// addresses parses Listen and Advertise. Without Advertise, both results are Listen.
+func (c Config) addresses() (listen, advertise netip.AddrPort, err error) {
+	listen, err = netip.ParseAddrPort(c.Listen)
+	if err != nil {
+		return listen, advertise, fmt.Errorf("gossip listen address %q: want ip:port", c.Listen)
+	}
+	advertise = listen
+	if c.Advertise != "" {
+		advertise, err = netip.ParseAddrPort(c.Advertise)
+		if err != nil {
+			return listen, advertise, fmt.Errorf("gossip advertise address %q: want ip:port", c.Advertise)
+		}
+	}
+	if advertise.Addr().IsUnspecified() {
+		return listen, advertise, fmt.Errorf("gossip advertise address %s: want one address that others can reach",
+			advertise)
+	}
+	return listen, advertise, nil
+}

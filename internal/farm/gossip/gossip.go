@@ -1,0 +1,436 @@
+package gossip
+
+import (
+	"bytes"
+	"context"
+	cryptorand "crypto/rand"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/memberlist"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/support/chans"
+	"github.com/pullonce/pullonce/internal/support/iolock"
+	"github.com/pullonce/pullonce/internal/support/sleep"
+)
+
+// Gossip takes part in the farm's gossip for this node. Create it with New and start it with Run.
+type Gossip struct {
+	cfg         Config
+	log         *slog.Logger
+	padding     int
+	keyring     *memberlist.Keyring
+	placeholder []byte // the random key of a node that has started without Config.Key
+	table       *table
+	known       *addressBook
+	departures  memberlist.TransmitLimitedQueue // broadcasts about members that have left
+	ringHashes  ringHashes
+	conflict    conflict
+	news        news
+	rejections  *rejections
+
+	updateMu iolock.Mutex // held while this node's own entry or its key changes
+	meta     atomic.Pointer[[]byte]
+	list     atomic.Pointer[memberlist.Memberlist] // nil unless Run is active
+
+	started    chan struct{}
+	joined     chan struct{}
+	joinedOnce sync.Once
+	searchEnd  atomic.Pointer[time.Time] // see HasSearched
+	exchanges  atomic.Int32              // open outgoing connections
+	// onlyTCPSince is the time of the first outgoing connection since the last UDP packet, or nil.
+	onlyTCPSince atomic.Pointer[time.Time]
+
+	version     atomic.Uint64
+	changes     chan struct{} // the table has changed; runTimers passes that on to changed
+	changed     chan struct{}
+	selfChanged chan struct{}
+	keyChanged  chan struct{}
+	shadowed    chan struct{} // other members have this node's ID at another address
+	discovered  chan string   // addresses of members that only a peer knows
+}
+
+// New returns the Gossip of this node, whose state is Joining. It opens no port and contacts nobody; Run does.
+func New(cfg Config, log *slog.Logger) (*Gossip, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, fmt.Errorf("gossip: %w", err)
+	}
+	var placeholder []byte
+	key := cfg.Key
+	if key == nil { // without any key, memberlist would accept plaintext gossip
+		placeholder = make([]byte, keyBytes)
+		_, _ = cryptorand.Read(placeholder) // never fails
+		key = placeholder
+	}
+	keyring, err := memberlist.NewKeyring(nil, key)
+	if err != nil {
+		return nil, fmt.Errorf("gossip: %w", err)
+	}
+	g := &Gossip{
+		cfg:         cfg,
+		log:         log,
+		padding:     rand.IntN(maxPadding),
+		keyring:     keyring,
+		placeholder: placeholder,
+		table:       newTable(cfg.HoldDown),
+		known:       openAddressBook(cfg.AddressFile, cfg.DirGuard),
+		ringHashes:  ringHashes{different: make(map[string]hashDifference)},
+		rejections:  newRejections(log),
+		started:     make(chan struct{}),
+		joined:      make(chan struct{}),
+		changes:     make(chan struct{}, 1),
+		changed:     make(chan struct{}, 1),
+		selfChanged: make(chan struct{}, 1),
+		keyChanged:  make(chan struct{}, 1),
+		shadowed:    make(chan struct{}, 1),
+		discovered:  make(chan string, maxSeeds),
+	}
+	g.departures.NumNodes, g.departures.RetransmitMult = g.table.size, memberlist.DefaultLANConfig().RetransmitMult
+	_, err = g.setSelf(cfg.self())
+	return g, err
+}
+
+// Run opens the gossip port, joins the farm and gossips until ctx ends. It then tells the other members that this node
+// is stopping, closes the port and returns nil. Call it once.
+//
+// The node stays in the ring for HoldDown, so that a restart moves no blobs. If the node will not come back, call Leave
+// before ctx ends.
+func (g *Gossip) Run(ctx context.Context) error {
+	conf, err := g.memberlistConfig(ctx)
+	if err != nil {
+		return err
+	}
+	list, err := memberlist.Create(conf)
+	if err != nil {
+		_ = conf.Transport.Shutdown()
+		return fmt.Errorf("start gossip on %s: %w", g.cfg.Listen, err)
+	}
+	g.list.Store(list)
+	if err := g.UpdateSelf(func(m *member.Member) { m.GossipAddr = list.LocalNode().Address() }); err != nil {
+		return err
+	}
+	close(g.started)
+
+	var work sync.WaitGroup
+	work.Go(func() { g.runTimers(ctx) })
+	work.Go(func() { g.join(ctx, list) })
+	work.Go(func() { g.catchUp(ctx, list) })
+	<-ctx.Done()
+	work.Wait()
+	g.list.Store(nil)
+	if err := list.Leave(g.cfg.Timings.GoodbyeTimeout); err != nil {
+		g.log.LogAttrs(ctx, slog.LevelDebug, "cannot announce the shutdown to other members", slog.Any("error", err))
+	}
+	if err := list.Shutdown(); err != nil {
+		return fmt.Errorf("stop gossip: %w", err)
+	}
+	return nil
+}
+
+// memberlistConfig returns the configuration for memberlist. It also opens the gossip port, unless Config has a
+// transport of its own. The end of ctx aborts outgoing connections.
+func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, error) {
+	t := g.cfg.Timings
+	d := delegate{g}
+	conf := memberlist.DefaultLANConfig()
+	conf.Name = g.cfg.ID
+	conf.ProbeInterval, conf.ProbeTimeout, conf.SuspicionMult = t.ProbeInterval, t.ProbeTimeout, t.SuspicionMult
+	conf.SuspicionMaxTimeoutMult = 2 // the wait when no other member confirms a suspicion, as after the loss of many
+	// A node whose probes fail stretches its interval. By the default factor of 8, the loss of most hosts would take
+	// five minutes to show.
+	conf.AwarenessMaxMultiplier = 2
+	conf.GossipInterval, conf.PushPullInterval = t.GossipInterval, t.ExchangeInterval
+	// Below ten members, memberlist sends a broadcast only RetransmitMult times. Sending all copies in one round makes
+	// them go to different members, so that a farm of five always gets the broadcast.
+	conf.GossipNodes = conf.RetransmitMult
+	conf.GossipToTheDeadTime, conf.TCPTimeout = t.ExchangeInterval, t.StreamTimeout
+	// A node that comes back may have another address.
+	conf.DeadNodeReclaimTime = time.Millisecond
+	conf.Keyring = g.keyring
+	conf.Delegate, conf.Events, conf.Conflict, conf.Alive = d, d, d, d
+	conf.EnableCompression = false // it allocates 80 KiB for each packet, and most packets are short
+	conf.Logger = newLibraryLogger(g.log, g.rejections)
+	conf.AdvertiseAddr, conf.AdvertisePort = "", 0
+	if g.cfg.Transport != nil {
+		conf.Transport = newPort(g, g.cfg.Transport)
+		return conf, nil
+	}
+	listen, advertise, err := g.cfg.addresses()
+	if err != nil {
+		return nil, err
+	}
+	transport, err := newNetTransport(ctx, g.cfg.Network, listen, g.log)
+	if err != nil {
+		return nil, err
+	}
+	conf.Transport = newPort(g, transport)
+	conf.AdvertiseAddr, conf.AdvertisePort = advertise.Addr().String(), int(advertise.Port())
+	return conf, nil
+}
+
+// Started returns a channel that is closed when the port is open and other nodes can connect.
+func (g *Gossip) Started() <-chan struct{} { return g.started }
+
+// Joined returns a channel that is closed when this node has found another member, or has no seed but itself.
+func (g *Gossip) Joined() <-chan struct{} { return g.joined }
+
+// HasSearched reports whether each seed has been tried once, and members that have lost their servers have had time to
+// find this node. Until then, a node that is alone may still have a farm.
+func (g *Gossip) HasSearched() bool {
+	end := g.searchEnd.Load()
+	return end != nil && !time.Now().Before(*end)
+}
+
+// ReceivesNoUDP reports whether no packet has arrived for several probes, although a member has accepted a connection.
+// Gossip then still works over TCP, but slowly.
+func (g *Gossip) ReceivesNoUDP() bool {
+	since := g.onlyTCPSince.Load()
+	return since != nil && time.Since(*since) > 3*g.cfg.Timings.ProbeInterval
+}
+
+// IsExchanging reports whether an exchange that this node started is in progress on an accepted connection.
+func (g *Gossip) IsExchanging() bool { return g.exchanges.Load() > 0 }
+
+// Changed returns a channel that receives a value after the members or the ring have changed. Changes in quick
+// succession are coalesced. Only one goroutine may receive from it.
+func (g *Gossip) Changed() <-chan struct{} { return g.changed }
+
+// Version returns a number that grows with each change of the members, without the delay of Changed.
+func (g *Gossip) Version() uint64 { return g.version.Load() }
+
+// Members returns all members, sorted by ID. It includes this node, and members that left or went away less than
+// HoldDown ago.
+func (g *Gossip) Members() []member.Member { return g.table.members() }
+
+// RingMembers returns the members in the ring, sorted by ID: those that are active, and those that were active and
+// have been absent for less than HoldDown. Zone and Egress have the values from when the member was last active.
+func (g *Gossip) RingMembers() []member.Member { return g.table.ring() }
+
+// Member returns the member with this ID. The result is false when there is none.
+func (g *Gossip) Member(id string) (member.Member, bool) { return g.table.member(id) }
+
+// Find returns the members for which keep returns true, sorted by ID. It copies only these, so frequent callers prefer
+// it to Members. keep runs under a lock: it must not block, call the Gossip, or change or retain the member.
+func (g *Gossip) Find(keep func(*member.Member) bool) []member.Member {
+	return g.table.find(math.MaxInt, keep)
+}
+
+// isOther reports whether m is a live member other than this node.
+func (g *Gossip) isOther(m *member.Member) bool { return m.Alive() && m.ID != g.cfg.ID }
+
+// rememberAddresses updates the address book, with the servers first.
+func (g *Gossip) rememberAddresses() error {
+	servers := g.table.find(maxKnownAddresses, func(m *member.Member) bool { return m.Server && g.isOther(m) })
+	return g.known.update(append(servers, g.table.find(maxKnownAddresses, g.isOther)...))
+}
+
+// Self returns this node.
+func (g *Gossip) Self() member.Member {
+	m, _ := g.table.member(g.cfg.ID)
+	return m
+}
+
+// SetKey replaces the key that encrypts gossip, and contacts the seeds immediately. It is for a node that receives the
+// farm's key after it has started.
+func (g *Gossip) SetKey(key []byte) error {
+	if err := checkKey(key); err != nil {
+		return err
+	}
+	g.updateMu.Lock()
+	defer g.updateMu.Unlock()
+	old := g.keyring.GetPrimaryKey()
+	if bytes.Equal(old, key) {
+		return nil
+	}
+	if err := errors.Join(g.keyring.AddKey(key), g.keyring.UseKey(key), g.keyring.RemoveKey(old)); err != nil {
+		return fmt.Errorf("set gossip key: %w", err)
+	}
+	chans.Notify(g.keyChanged)
+	return nil
+}
+
+// lacksKey reports whether this node still has its placeholder key, which no member accepts.
+func (g *Gossip) lacksKey() bool { return bytes.Equal(g.keyring.GetPrimaryKey(), g.placeholder) }
+
+// UpdateSelf lets change modify this node's own entry, and announces the result to the farm. It does not wait until
+// other members have received it. ID and BootID cannot be changed, and the state must be Joining, Active or Draining.
+func (g *Gossip) UpdateSelf(change func(*member.Member)) error {
+	g.updateMu.Lock()
+	defer g.updateMu.Unlock()
+	m := g.Self()
+	change(&m)
+	m.ID, m.BootID = g.cfg.ID, g.cfg.BootID
+	news, err := g.setSelf(m)
+	if err != nil || !news {
+		return err
+	}
+	if list := g.list.Load(); list != nil {
+		_ = list.UpdateNode(time.Nanosecond) // fails only because the timeout is too short for waiting
+		chans.Notify(g.selfChanged)
+	}
+	return nil
+}
+
+// broadcastSelf announces this node's own entry again.
+func (g *Gossip) broadcastSelf() {
+	g.updateMu.Lock()
+	defer g.updateMu.Unlock()
+	if list := g.list.Load(); list != nil {
+		_ = list.UpdateNode(time.Nanosecond)
+	}
+}
+
+// Leave sets this node's state to Draining, so that all members remove the node from the ring. It blocks for two gossip
+// intervals, because the leave message of a stopping node would replace an announcement that is still queued. The node
+// continues to gossip.
+func (g *Gossip) Leave(ctx context.Context) error {
+	if err := g.UpdateSelf(func(m *member.Member) { m.State = member.Draining }); err != nil {
+		return err
+	}
+	if g.isAlone() {
+		return nil
+	}
+	if err := sleep.For(ctx, 2*g.cfg.Timings.GossipInterval); err != nil {
+		return fmt.Errorf("leave the ring: %w", err)
+	}
+	return nil
+}
+
+// Remove marks a member that is Gone as Left, so that it leaves the ring immediately instead of after HoldDown. All
+// members learn of it by gossip. Remove does nothing for members in other states. A removed node rejoins when it
+// restarts.
+func (g *Gossip) Remove(id string) {
+	if g.table.markLeft(id) {
+		g.announceDeparture(id)
+		g.noteChange()
+	}
+}
+
+const (
+	udpPings  = 5
+	pingPause = 500 * time.Millisecond // far below the timeout of a ping
+)
+
+// RespondsOverUDP reports whether any of the members responds to a ping over UDP. It sends five, to one member after
+// the other. Gossip itself falls back to TCP, which hides a closed UDP port. It returns false unless Run is active.
+func (g *Gossip) RespondsOverUDP(ctx context.Context, members ...member.Member) bool {
+	list := g.list.Load()
+	if list == nil || len(members) == 0 {
+		return false
+	}
+	responded := make(chan struct{}, 1)
+	for try := 0; try < udpPings && ctx.Err() == nil; try++ {
+		go func() { // it ends after Timings.ProbeTimeout
+			if ping(list, members[try%len(members)]) == nil {
+				chans.Notify(responded)
+			}
+		}()
+		select {
+		case <-responded:
+			return true
+		case <-time.After(pingPause):
+		}
+	}
+	return false
+}
+
+func ping(list *memberlist.Memberlist, m member.Member) error {
+	address, err := netip.ParseAddrPort(m.GossipAddr)
+	if err != nil {
+		return err
+	}
+	_, err = list.Ping(m.ID, net.UDPAddrFromAddrPort(address))
+	return err
+}
+
+// setSelf stores this node's own entry. news is true when the encoded entry differs from the one before.
+func (g *Gossip) setSelf(m member.Member) (news bool, err error) {
+	meta, err := encodeMeta(m, g.padding)
+	if err != nil {
+		return false, fmt.Errorf("describe this node: %w", err)
+	}
+	before := g.meta.Swap(&meta)
+	g.table.update(m, time.Now())
+	g.noteChange()
+	return before == nil || !bytes.Equal(*before, meta), nil
+}
+
+// noteChange makes Changed receive a value soon. It does not block.
+func (g *Gossip) noteChange() {
+	g.version.Add(1)
+	chans.Notify(g.changes)
+}
+
+// memberlist v0.7.0 can lose a queued broadcast by replacing it with a later one of the same length. Each node
+// therefore pads its metadata to a different length, and repeats an announcement twice, when the queue is probably
+// empty. The constants are counts of gossip intervals.
+const firstRepeat, later = 5, 25
+
+// runTimers does the periodic work of Run until ctx ends. It debounces changes of members into signals on Changed,
+// removes members whose hold-down has expired from the ring, and repeats this node's announcement.
+func (g *Gossip) runTimers(ctx context.Context) {
+	t := g.cfg.Timings
+	settle, expiry, repeat := time.NewTimer(0), time.NewTimer(0), time.NewTimer(jitter(later*t.GossipInterval))
+	defer settle.Stop()
+	defer expiry.Stop()
+	defer repeat.Stop()
+	settle.Stop()
+	repeatedOnce := true
+	var latest time.Time // latest time for the next value on Changed; zero: no change
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-g.changes:
+			if latest.IsZero() {
+				latest = time.Now().Add(t.SettleMax)
+			}
+			settle.Reset(min(t.Settle, time.Until(latest)))
+			continue // a join brings thousands of changes, and expireMembers looks at all members
+		case <-settle.C:
+			latest = time.Time{}
+			chans.Notify(g.changed)
+			if err := g.rememberAddresses(); err != nil {
+				g.log.LogAttrs(ctx, slog.LevelWarn, "cannot store the addresses of members", slog.Any("error", err))
+			}
+		case <-g.selfChanged:
+			repeatedOnce = false
+			repeat.Reset(jitter(firstRepeat * t.GossipInterval))
+		case <-repeat.C:
+			g.broadcastSelf()
+			if !repeatedOnce {
+				repeatedOnce = true
+				repeat.Reset(jitter((later - firstRepeat) * t.GossipInterval))
+			}
+		case <-expiry.C:
+		}
+		g.expireMembers(expiry)
+	}
+}
+
+// jitter returns a random duration between d/2 and 3d/2.
+func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d) }
+
+// expireMembers removes members whose hold-down has expired from the ring, and absent ones also from the table. It sets
+// timer to the end of the next hold-down, or stops it if there is none.
+func (g *Gossip) expireMembers(timer *time.Timer) {
+	changed, next := g.table.expire(time.Now())
+	if changed {
+		g.ringHashes.forget(g.table.has)
+		g.noteChange()
+	}
+	if next.IsZero() {
+		timer.Stop()
+		return
+	}
+	timer.Reset(time.Until(next))
+}

@@ -1,0 +1,290 @@
+package gossip
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/cenkalti/backoff/v5"
+	"github.com/hashicorp/memberlist"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/support/chans"
+	"github.com/pullonce/pullonce/internal/support/hostnet"
+	gossippb "github.com/pullonce/pullonce/proto/gossip"
+)
+
+// Limits for the addresses that one round of join contacts. They keep the cost of a round the same in a farm of any
+// size.
+const (
+	maxSeeds   = 8 // a DNS name can stand for all hosts
+	maxRejoins = 3 // of members that are gone, and of those with another ring
+)
+
+// serverSeekers is about how many members of a farm without servers contact the seeds in each gossip interval.
+const serverSeekers = 5
+
+// parseSeed parses "host:port", "host", "ip", "[ip6]" or "[ip6]:port". Without a port it returns DefaultPort.
+func parseSeed(seed string) (host string, port uint16, err error) {
+	if ip, err := netip.ParseAddr(seed); err == nil {
+		return ip.String(), DefaultPort, nil
+	}
+	host, text, err := net.SplitHostPort(seed)
+	if err != nil {
+		host, text, err = net.SplitHostPort(seed + ":" + strconv.Itoa(DefaultPort))
+	}
+	number, badPort := strconv.ParseUint(text, 10, 16)
+	if err != nil || badPort != nil || host == "" || number == 0 {
+		return "", 0, fmt.Errorf("seed %q: want host:port", seed)
+	}
+	return host, uint16(number), nil
+}
+
+// join looks for other members until ctx ends: with exponential backoff while this node is alone, and afterwards every
+// RejoinInterval, to heal network partitions.
+func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
+	t := g.cfg.Timings
+	retry := backoff.NewExponentialBackOff()
+	retry.InitialInterval, retry.MaxInterval = t.RetryMin, t.RetryMax
+	warn := sync.OnceFunc(func() {
+		g.log.LogAttrs(ctx, slog.LevelWarn, "no seed responds: serving as a farm of one, still trying to join")
+	})
+	round := time.NewTimer(0)
+	defer round.Stop()
+	seek := time.NewTicker(t.GossipInterval)
+	defer seek.Stop()
+	probe := time.NewTicker(t.ProbeInterval)
+	defer probe.Stop()
+	foundBy := time.Now().Add(2 * t.GossipInterval) // see isSeeker
+	var reintroduce <-chan time.Time
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case address := <-g.discovered:
+			g.contact(ctx, list, []string{address})
+		case <-g.keyChanged:
+			retry.Reset()
+			round.Reset(0)
+		case <-g.shadowed:
+			// This node is back at a new address after a crash. Members accept it once they have declared the old one
+			// dead.
+			if reintroduce == nil {
+				reintroduce = time.After(t.ProbeInterval)
+			}
+		case <-reintroduce:
+			reintroduce = nil
+			g.contactAny(ctx, list)
+			chans.Notify(g.selfChanged) // some members declare the old address dead later than this one
+		case <-seek.C:
+			if g.isSeeker() && len(g.liveServers()) == 0 {
+				g.contact(ctx, list, sample(g.otherSeeds(ctx), maxSeeds))
+			}
+		case <-probe.C: // gossip itself needs about a minute to give up all servers
+			if g.isSeeker() && !g.Self().Server && !g.RespondsOverUDP(ctx, g.liveServers()...) {
+				g.contact(ctx, list, sample(g.otherSeeds(ctx), maxSeeds))
+			}
+		case <-round.C:
+			seeds := g.otherSeeds(ctx)
+			if len(seeds) > 0 && g.lacksKey() {
+				continue // SetKey starts the next round
+			}
+			g.contact(ctx, list, g.joinTargets(seeds))
+			g.searchEnd.Store(&foundBy)
+			if !g.isAlone() {
+				retry.Reset()
+				round.Reset(t.RejoinInterval)
+				continue
+			}
+			if len(seeds) == 0 {
+				g.setJoined()
+			} else {
+				warn()
+			}
+			round.Reset(retry.NextBackOff())
+		}
+	}
+}
+
+// isSeeker reports whether it is this node's turn to contact the seeds if the farm has lost all servers. Servers that
+// start without their data know no agent, and must learn of the farm's catalog before they found an empty one.
+func (g *Gossip) isSeeker() bool {
+	return g.Self().WrittenCatalog != "" && !g.lacksKey() && rand.N(max(g.table.size(), 1)) < serverSeekers
+}
+
+// liveServers returns some of the servers that count as alive.
+func (g *Gossip) liveServers() []member.Member {
+	return g.table.find(udpPings, func(m *member.Member) bool { return m.Server && m.Alive() })
+}
+
+func (g *Gossip) setJoined() { g.joinedOnce.Do(func() { close(g.joined) }) }
+
+func (g *Gossip) isAlone() bool { return len(g.table.find(1, g.isOther)) == 0 }
+
+// contactAny exchanges member lists with a random live member.
+func (g *Gossip) contactAny(ctx context.Context, list *memberlist.Memberlist) {
+	others := slices.DeleteFunc(list.Members(), func(n *memberlist.Node) bool { return n.Name == g.cfg.ID })
+	for _, n := range sample(others, 1) {
+		if m, ok := g.Member(n.Name); ok {
+			g.contact(ctx, list, []string{m.GossipAddr})
+		}
+	}
+}
+
+// contact exchanges member lists with the nodes at these addresses. It blocks until each has responded or timed out.
+func (g *Gossip) contact(ctx context.Context, list *memberlist.Memberlist, addresses []string) {
+	var exchanges sync.WaitGroup
+	for _, address := range addresses {
+		if _, err := netip.ParseAddrPort(address); err != nil {
+			continue // a host name without an address yet
+		}
+		exchanges.Go(func() {
+			if _, err := list.Join([]string{address}); err != nil {
+				g.log.LogAttrs(ctx, slog.LevelDebug, "node is not responding", slog.String("address", address),
+					slog.Any("error", err))
+			}
+		})
+	}
+	exchanges.Wait()
+}
+
+// otherSeeds resolves the seeds and returns their addresses, except this node's own.
+func (g *Gossip) otherSeeds(ctx context.Context) []string {
+	var addresses []string
+	for _, seed := range g.cfg.Seeds {
+		addresses = append(addresses, g.resolve(ctx, seed)...)
+	}
+	return slices.DeleteFunc(addresses, g.isOwnAddress)
+}
+
+// joinTargets returns the addresses for one round of join: those where another part of the farm may be, and those of
+// members whose ring differed when this node last heard from them.
+func (g *Gossip) joinTargets(seeds []string) []string {
+	gone := gossipAddresses(g.Find(func(m *member.Member) bool { return m.State == member.Gone }))
+	unused := make(map[string]bool)
+	for _, address := range slices.Concat(seeds, gone, g.known.list()) {
+		unused[address] = true
+	}
+	for _, m := range g.Find(func(m *member.Member) bool { return unused[m.GossipAddr] && m.Alive() }) {
+		delete(unused, m.GossipAddr)
+	}
+	missing := func(addresses []string, limit int) []string {
+		return sample(slices.DeleteFunc(slices.Clone(addresses), func(a string) bool { return !unused[a] }), limit)
+	}
+	known := 1 // most of them belong to hosts that were replaced
+	if g.isAlone() {
+		known = maxKnownAddresses
+	}
+	targets := slices.Concat(missing(seeds, maxSeeds), missing(gone, maxRejoins), missing(g.known.list(), known))
+	isStale := func(d hashDifference) bool { return time.Since(d.lastSeen) >= g.cfg.Timings.DisagreeAfter }
+	for _, id := range sample(g.ringHashes.matching(isStale), maxRejoins) {
+		if m, ok := g.Member(id); ok && m.Alive() {
+			targets = append(targets, m.GossipAddr)
+		}
+	}
+	slices.Sort(targets)
+	return slices.Compact(targets)
+}
+
+func gossipAddresses(members []member.Member) []string {
+	addresses := make([]string, len(members))
+	for i, m := range members {
+		addresses[i] = m.GossipAddr
+	}
+	return addresses
+}
+
+// sample returns up to n random elements of all. It changes the order of all.
+func sample[T any](all []T, n int) []T {
+	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
+	return all[:min(n, len(all))]
+}
+
+// resolve looks up a seed and returns its addresses as ip:port, or nil for an invalid seed. If the lookup fails, it
+// returns host:port, so that the caller still counts the seed as unreachable.
+func (g *Gossip) resolve(ctx context.Context, seed string) []string {
+	host, port, err := parseSeed(seed)
+	if err != nil {
+		return nil // Validate has reported it
+	}
+	if ip, err := netip.ParseAddr(host); err == nil {
+		return []string{netip.AddrPortFrom(ip.Unmap(), port).String()}
+	}
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+	ips, err := g.cfg.Network.Resolve(ctx, host)
+	if err != nil {
+		g.log.LogAttrs(ctx, slog.LevelDebug, "cannot resolve a seed", slog.String("seed", seed), slog.Any("error", err))
+		return []string{net.JoinHostPort(host, strconv.Itoa(int(port)))}
+	}
+	var out []string
+	for _, ip := range ips {
+		out = append(out, netip.AddrPortFrom(ip, port).String())
+	}
+	return out
+}
+
+// isOwnAddress reports whether a connection to address reaches this node.
+func (g *Gossip) isOwnAddress(address string) bool {
+	if address == g.Self().GossipAddr {
+		return true
+	}
+	a, err := netip.ParseAddrPort(address)
+	if err != nil || g.cfg.Transport != nil {
+		return false
+	}
+	listen, _, err := g.cfg.addresses()
+	if err != nil || a.Port() != listen.Port() {
+		return false
+	}
+	if listen.Addr().IsUnspecified() {
+		return a.Addr().IsLoopback() || hostnet.HasAddress(g.cfg.Network, a.Addr())
+	}
+	return a.Addr() == listen.Addr()
+}
+
+// snapshotSize is the approximate maximum number of members in a Snapshot. One unknown member is enough to find all
+// others.
+const snapshotSize = 256
+
+// Snapshot returns the IDs and gossip addresses of the live members, encoded. In a large farm it has a random sample. A
+// peer passes the result to Merge.
+func (g *Gossip) Snapshot() []byte {
+	s := &gossippb.Snapshot{GossipAddresses: make(map[string]string)}
+	size := g.table.size()
+	inSample := func(m *member.Member) bool { return m.Alive() && rand.IntN(size) < snapshotSize }
+	for _, m := range g.Find(inSample) {
+		s.GossipAddresses[m.ID] = m.GossipAddr
+	}
+	return marshal(s)
+}
+
+// Merge makes this node contact some members of a peer's Snapshot that it does not know or believes absent. It does not
+// wait for that.
+func (g *Gossip) Merge(snapshot []byte) error {
+	var s gossippb.Snapshot
+	if err := proto.Unmarshal(snapshot, &s); err != nil {
+		return fmt.Errorf("merge a peer's members: %w", err)
+	}
+	var unknown []string
+	for id, address := range s.GossipAddresses {
+		if m, _ := g.Member(id); !m.Alive() {
+			unknown = append(unknown, address)
+		}
+	}
+	for _, address := range sample(unknown, maxRejoins) {
+		select {
+		case g.discovered <- address:
+		default: // the queue is full
+		}
+	}
+	return nil
+}

@@ -1,0 +1,54 @@
+package gossip
+
+import (
+	"context"
+	"log"
+	"log/slog"
+	"strings"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+// libraryLog writes memberlist's log lines to a slog.Logger. It rate-limits warnings and logs the rest at debug level,
+// because memberlist reports each lost packet as an error, and other hosts can cause any number of them.
+type libraryLog struct {
+	log        *slog.Logger
+	limit      *rate.Limiter
+	rejections *rejections
+}
+
+// newLibraryLogger returns the logger for memberlist, which writes to l.
+func newLibraryLogger(l *slog.Logger, r *rejections) *log.Logger {
+	return log.New(&libraryLog{log: l, rejections: r, limit: rate.NewLimiter(rate.Every(time.Minute), 3)}, "", 0)
+}
+
+// Write logs a line of the memberlist library: at level Warn for an error, unless there were too many lately, and at
+// level Debug otherwise.
+func (l *libraryLog) Write(line []byte) (int, error) {
+	text := strings.TrimSpace(string(line))
+	if strings.Contains(text, "no installed keys could decrypt") { // memberlist reports this in no other way
+		_, from, _ := strings.Cut(text, "from=")
+		l.rejections.count(wrongKey, from)
+		return len(line), nil
+	}
+	level := slog.LevelDebug
+	if strings.HasPrefix(text, "[ERR]") && l.limit.Allow() {
+		level = slog.LevelWarn
+	}
+	if _, rest, ok := strings.Cut(text, "memberlist: "); ok {
+		text = rest
+	}
+	l.log.LogAttrs(context.Background(), level, "gossip library message", slog.String("detail", text))
+	return len(line), nil
+}
+
+// memberAttrs returns the attributes that describe a member in the log.
+func memberAttrs(m member.Member) []slog.Attr {
+	return []slog.Attr{
+		slog.String("name", m.Name), slog.String("role", m.Role()), slog.String("id", m.ID),
+		slog.String("state", string(m.State)), slog.String("address", m.GossipAddr),
+	}
+}

@@ -1,0 +1,105 @@
+package gossip
+
+import (
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/hashicorp/memberlist"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	gossippb "github.com/pullonce/pullonce/proto/gossip"
+)
+
+func TestMetadataAlwaysFits(t *testing.T) {
+	long := strings.Repeat("x", maxTextBytes)
+	m := member.Member{
+		ID: long, Name: long, Server: true, Token: long[:32], BootID: long, Zone: long, Version: long,
+		State: member.Draining, Egress: true,
+		PeerAddr: "255.255.255.255:65535", PeerAddr6: "[ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff]:65535",
+		ProtoMin: 1<<32 - 1, ProtoMax: 1<<32 - 1, Revocations: 1<<64 - 1,
+	}
+	raw, err := encodeMeta(m, maxPadding)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Logf("the longest metadata has %d bytes", len(raw))
+	m.GossipAddr = "10.0.0.1:5946"
+	got, err := decodeMeta(long, m.GossipAddr, raw)
+	if err != nil || got != m {
+		t.Errorf("decodeMeta = %+v, %v; want %+v", got, err, m)
+	}
+}
+
+// P8.
+func TestInvalidMetadataIsRefused(t *testing.T) {
+	fits := member.Member{ID: "a", State: member.Active}
+	for what, change := range map[string]func(*member.Member){
+		"no id":             func(m *member.Member) { m.ID = "" },
+		"long id":           func(m *member.Member) { m.ID = strings.Repeat("x", maxTextBytes+1) },
+		"long zone":         func(m *member.Member) { m.Zone = strings.Repeat("x", maxTextBytes+1) },
+		"no text":           func(m *member.Member) { m.Version = "\xff" },
+		"no state":          func(m *member.Member) { m.State = "" },
+		"gone":              func(m *member.Member) { m.State = member.Gone },
+		"a name as address": func(m *member.Member) { m.PeerAddr = "localhost:5947" },
+		"a zoned address":   func(m *member.Member) { m.PeerAddr = "[fe80::1%eth0]:1" },
+	} {
+		m := fits
+		change(&m)
+		if _, err := encodeMeta(m, 0); err == nil {
+			t.Errorf("encodeMeta with %s = nil; want an error", what)
+		}
+	}
+}
+
+func FuzzMeta(f *testing.F) {
+	raw, err := encodeMeta(member.Member{
+		ID: "a", State: member.Active, Zone: "z", PeerAddr: "10.0.0.1:1", PeerAddr6: "[::1]:2", Revocations: 7,
+	}, 3)
+	if err != nil {
+		f.Fatal(err)
+	}
+	f.Add("node", raw)
+	f.Add("node", []byte{})
+	f.Fuzz(func(t *testing.T, id string, raw []byte) {
+		m, err := decodeMeta(id, "10.0.0.1:5946", raw)
+		if err != nil || len(raw) > memberlist.MetaMaxSize-2 { // the state may be missing in raw
+			return
+		}
+		again, err := encodeMeta(m, 0)
+		if err != nil {
+			t.Fatalf("encodeMeta(%+v) = %v after it was decoded", m, err)
+		}
+		if got, err := decodeMeta(id, "10.0.0.1:5946", again); err != nil || got != m {
+			t.Fatalf("a round trip made %+v of %+v (%v)", got, m, err)
+		}
+	})
+}
+
+func FuzzExchange(f *testing.F) {
+	cfg := testConfig()
+	cfg.Blocked = func(m member.Member) bool { return strings.HasPrefix(m.ID, "refused") }
+	meta := toWire(member.Member{State: member.Active})
+	absent := []*gossippb.AbsentMember{
+		{Id: "b", Meta: meta, AbsentMs: 1, GossipAddress: "10.0.0.3:5946"},
+		{Id: "refused", Meta: meta, AbsentMs: 1, GossipAddress: "10.0.0.4:5946"},
+	}
+	f.Add(marshal(&gossippb.LocalState{Id: "a", RingHash: 7, Absent: absent}))
+	f.Add(marshal(absent[1]))
+	f.Add(marshal(&gossippb.Snapshot{GossipAddresses: map[string]string{"c": "10.0.0.5:5946"}}))
+	f.Fuzz(func(t *testing.T, raw []byte) {
+		g, err := New(cfg, discard())
+		if err != nil {
+			t.Fatal(err)
+		}
+		g.table.update(member.Member{ID: "a", State: member.Active}, time.Now())
+		_ = g.Merge(raw)
+		delegate{g}.MergeRemoteState(raw, false)
+		delegate{g}.NotifyMsg(raw)
+		for _, m := range g.Members() {
+			if wasAlive := m.ID == "a" || m.ID == cfg.ID; cfg.Blocked(m) || m.Alive() != wasAlive {
+				t.Fatalf("a report about absent members has made the member %+v", m)
+			}
+		}
+	})
+}

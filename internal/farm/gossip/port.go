@@ -1,0 +1,196 @@
+package gossip
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"net"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/memberlist"
+
+	"github.com/pullonce/pullonce/internal/farm/portcheck"
+)
+
+const tlsHandshake = 0x16 // the first byte of a TLS connection
+
+// connectTimeout limits a dial or a DNS lookup. It can be short: the kernel accepts connections even for a process that
+// gets no CPU.
+const connectTimeout = 5 * time.Second
+
+// A port is the memberlist.Transport that protects memberlist from outsiders. It limits incoming connections, and
+// passes those with TLS to Config.TLSHandler.
+type port struct {
+	memberlist.Transport
+	gossip   *Gossip
+	incoming *incomingConns
+	packets  chan *memberlist.Packet
+	streams  chan net.Conn
+
+	closing chan struct{} // closed when memberlist gets no more input
+	closed  chan struct{} // closed when the inner transport has stopped
+	once    sync.Once
+	workers sync.WaitGroup
+}
+
+// newPort wraps inner. It starts goroutines, which Shutdown ends.
+func newPort(g *Gossip, inner memberlist.Transport) *port {
+	p := &port{
+		Transport: inner, gossip: g, incoming: newIncomingConns(g.rejections),
+		packets: make(chan *memberlist.Packet), streams: make(chan net.Conn),
+		closing: make(chan struct{}), closed: make(chan struct{}),
+	}
+	p.workers.Go(func() {
+		// memberlist listens before it has an entry for this node, and gossip about the node's previous run would fill
+		// the gap.
+		select {
+		case <-g.started:
+		case <-p.closing:
+		}
+		p.workers.Go(p.receivePackets)
+		p.acceptStreams()
+	})
+	return p
+}
+
+// PacketCh implements memberlist.Transport.
+func (p *port) PacketCh() <-chan *memberlist.Packet { return p.packets }
+
+// StreamCh implements memberlist.Transport.
+func (p *port) StreamCh() <-chan net.Conn { return p.streams }
+
+// DialTimeout implements memberlist.Transport.
+func (p *port) DialTimeout(address string, timeout time.Duration) (net.Conn, error) {
+	conn, err := p.Transport.DialTimeout(address, min(timeout, connectTimeout))
+	if err != nil {
+		return nil, err
+	}
+	p.gossip.exchanges.Add(1)
+	p.gossip.onlyTCPSince.CompareAndSwap(nil, new(time.Now()))
+	conn = outgoingConn{conn, sync.OnceFunc(func() { p.gossip.exchanges.Add(-1) })}
+	return &checkedConn{Conn: conn, rejections: p.gossip.rejections}, nil
+}
+
+// Shutdown implements memberlist.Transport. The port keeps draining packets until the inner transport has stopped,
+// because that transport blocks until its packets are received.
+func (p *port) Shutdown() error {
+	var err error
+	p.once.Do(func() {
+		close(p.closing)
+		p.incoming.close()
+		err = p.Transport.Shutdown()
+		close(p.closed)
+		p.workers.Wait()
+	})
+	return err
+}
+
+// receivePackets forwards UDP packets to memberlist until the port is closed. It drops those that are not encrypted
+// gossip.
+func (p *port) receivePackets() {
+	for {
+		select {
+		case <-p.closed:
+			return
+		case packet := <-p.Transport.PacketCh():
+			if !bytes.HasPrefix(packet.Buf, []byte{encryptionVersion}) {
+				p.gossip.rejections.count(foreignPacket, packet.From.String())
+				continue
+			}
+			p.gossip.onlyTCPSince.Store(nil)
+			select {
+			case p.packets <- packet:
+			case <-p.closing:
+			}
+		}
+	}
+}
+
+// acceptStreams applies the limits to incoming connections and dispatches them, until the port is closed.
+func (p *port) acceptStreams() {
+	for {
+		select {
+		case <-p.closed:
+			return
+		case conn := <-p.Transport.StreamCh():
+			if c := p.incoming.admit(conn); c != nil {
+				p.workers.Go(func() { p.dispatch(c) })
+			}
+		}
+	}
+}
+
+// dispatch passes a connection to Config.TLSHandler or to memberlist, depending on its first byte.
+func (p *port) dispatch(c *limitedConn) {
+	g, from := p.gossip, c.RemoteAddr().String()
+	first := make([]byte, 1)
+	_ = c.SetReadDeadline(time.Now().Add(g.cfg.Timings.StreamTimeout)) // on a closed connection the read fails too
+	if _, err := io.ReadFull(c, first); err != nil {
+		if c.release() && !portcheck.IsLocal(c, err) {
+			g.rejections.count(timedOut, from)
+		}
+		abort(c.Conn)
+		return
+	}
+	_ = c.SetReadDeadline(time.Time{})
+	if first[0] == tlsHandshake && g.cfg.TLSHandler != nil {
+		c.release() // the handler has limits of its own
+		g.cfg.TLSHandler(&peekedConn{c.Conn, first})
+		return
+	}
+	stream := &checkedConn{Conn: &peekedConn{c, first}, rejections: g.rejections}
+	select {
+	case p.streams <- stream:
+	case <-p.closing:
+		_ = stream.Close()
+	}
+}
+
+// A peekedConn is a connection whose first bytes have already been read. Read returns them again.
+type peekedConn struct {
+	net.Conn
+	peeked []byte
+}
+
+func (c *peekedConn) Read(b []byte) (int, error) {
+	if len(c.peeked) == 0 {
+		return c.Conn.Read(b)
+	}
+	n := copy(b, c.peeked)
+	c.peeked = c.peeked[n:]
+	return n, nil
+}
+
+// An encrypted packet of memberlist starts with the version of its format. On a connection, a type and a length come
+// before it.
+//
+// The key does not authenticate the version. An outsider who replays a recorded message with version 0 makes memberlist
+// v0.7.0 panic.
+const (
+	encryptionVersion = 1
+	encryptedMessage  = 10
+	versionOffset     = 5
+)
+
+// A checkedConn is a connection that closes unless it starts with an encrypted message of encryptionVersion.
+type checkedConn struct {
+	net.Conn
+	rejections *rejections
+	offset     int // bytes read so far
+}
+
+func (c *checkedConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	differs := func(offset int, want byte) bool {
+		i := offset - c.offset
+		return 0 <= i && i < n && b[i] != want
+	}
+	if differs(0, encryptedMessage) || differs(versionOffset, encryptionVersion) {
+		c.rejections.count(foreignStream, c.RemoteAddr().String())
+		_ = c.Close()
+		return 0, errors.New("not encrypted gossip")
+	}
+	c.offset += n
+	return n, err
+}

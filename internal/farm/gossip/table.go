@@ -1,0 +1,287 @@
+package gossip
+
+import (
+	"math"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+)
+
+// table contains all members, including this node, and whether they are in the ring. It uses neither network nor
+// clock: callers pass the time.
+type table struct {
+	holdDown time.Duration
+
+	mu      sync.Mutex
+	entries map[string]*tableEntry
+	sorted  []*tableEntry // the same entries, by ID
+}
+
+type tableEntry struct {
+	member        member.Member // last announcement; State is Gone or Left for an absent member
+	inactiveSince time.Time     // start of the hold-down; zero for an active member
+
+	inRing bool
+	// zone and egress are from when the member was last active.
+	zone   string
+	egress bool
+}
+
+func (e *tableEntry) enterRing(as member.Member) {
+	e.inRing, e.zone, e.egress = true, as.Zone, as.Egress
+}
+
+// ringMember returns the member as the ring sees it.
+func (e *tableEntry) ringMember() member.Member {
+	m := e.member
+	m.Zone, m.Egress = e.zone, e.egress
+	return m
+}
+
+func newTable(holdDown time.Duration) *table {
+	return &table{holdDown: holdDown, entries: make(map[string]*tableEntry)}
+}
+
+// insert adds an entry. The caller holds mu, and gives the entry its member before it releases mu.
+func (t *table) insert(id string, e *tableEntry) {
+	t.entries[id] = e
+	t.sorted = slices.Insert(t.sorted, t.position(id), e)
+}
+
+// delete removes an entry that exists. The caller holds mu.
+func (t *table) delete(id string) {
+	delete(t.entries, id)
+	i := t.position(id)
+	t.sorted = slices.Delete(t.sorted, i, i+1)
+}
+
+func (t *table) position(id string) int {
+	i, _ := slices.BinarySearchFunc(t.sorted, id, func(e *tableEntry, id string) int {
+		return strings.Compare(e.member.ID, id)
+	})
+	return i
+}
+
+// update writes the announcement of a live member to the table, and returns its previous entry. An active member enters
+// the ring, and a draining one leaves it. A joining member keeps its place until the hold-down is over.
+func (t *table) update(m member.Member, now time.Time) (before member.Member) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	e, known := t.entries[m.ID]
+	if !known {
+		e = &tableEntry{}
+		t.insert(m.ID, e)
+	}
+	before = e.member
+	m.Since, m.GoneSince = before.Since, time.Time{}
+	if !known || m.BootID != before.BootID {
+		m.Since = now
+	}
+	e.member = m
+	if m.State == member.Active {
+		e.enterRing(m)
+		e.inactiveSince = time.Time{}
+		return before
+	}
+	if m.State == member.Draining {
+		e.inRing = false
+	}
+	if e.inactiveSince.IsZero() {
+		e.inactiveSince = now
+	}
+	return before
+}
+
+// markGone marks a live member as Left if it was draining, and otherwise as Gone. It returns false for any other ID.
+func (t *table) markGone(id string, now time.Time) (member.Member, bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	e, ok := t.entries[id]
+	if !ok || !e.member.Alive() {
+		return member.Member{}, false
+	}
+	// A node that keeps crashing before it becomes active must not stay in the ring forever.
+	holdDownRuns := e.inRing && e.member.State == member.Joining
+	if !holdDownRuns {
+		e.inactiveSince = now
+	}
+	if e.member.State == member.Draining {
+		e.member.State = member.Left
+	} else {
+		e.member.State = member.Gone
+	}
+	e.member.GoneSince = now
+	return e.member, true
+}
+
+// markLeft marks a member that is Gone as Left, and removes it from the ring. It returns false for any other ID.
+func (t *table) markLeft(id string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	e, ok := t.entries[id]
+	if !ok || e.member.State != member.Gone {
+		return false
+	}
+	e.member.State, e.inRing = member.Left, false
+	return true
+}
+
+// absentMember is a member that is in the ring but not active, or that has left, as nodes exchange it.
+type absentMember struct {
+	member    member.Member
+	absentFor time.Duration
+	left      bool
+}
+
+// absent returns the members that this node reports to others.
+func (t *table) absent(now time.Time) []absentMember {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	var out []absentMember
+	for _, e := range t.entries {
+		switch {
+		case e.member.State == member.Left:
+			out = append(out, absentMember{e.member, now.Sub(e.inactiveSince), true})
+		case e.inRing && e.member.State != member.Active:
+			out = append(out, absentMember{e.ringMember(), now.Sub(e.inactiveSince), false})
+		}
+	}
+	return out
+}
+
+// mergeAbsent merges another node's report into the table, so that both nodes have the same ring. A report never makes
+// a live member absent: memberlist decides that. It returns true when the members or the ring have changed.
+func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
+	if report.absentFor < 0 || report.absentFor >= t.holdDown {
+		return false
+	}
+	m, since := report.member, now.Add(-report.absentFor)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	e, known := t.entries[m.ID]
+	sameAbsence := known && e.member.State == member.Gone && e.member.BootID == m.BootID
+	switch {
+	case report.left && sameAbsence:
+		e.member.State, e.inRing = member.Left, false
+		return true
+	case report.left:
+		return false
+	case !known:
+		m.State, m.Since, m.GoneSince = member.Gone, since, since
+		e = &tableEntry{member: m, inactiveSince: since}
+		e.enterRing(m)
+		t.insert(m.ID, e)
+		return true
+	case sameAbsence && since.Before(e.inactiveSince):
+		e.inactiveSince = since // the hold-down ends on all nodes at the same time
+		return false
+	case e.member.State == member.Joining && !e.inRing: // it has restarted, and may be this node
+		e.enterRing(m)
+		e.inactiveSince = since
+		return true
+	}
+	return false
+}
+
+// expire deletes the members that have been down for t.holdDown, the grace period in which a member keeps its place in
+// the ring. Members that have restarted but are still joining after that period are only removed from the ring. It
+// reports whether the table changed, and when the next grace period ends, or the zero time if none is running.
+func (t *table) expire(now time.Time) (changed bool, next time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for id, e := range t.entries {
+		restarting := e.inRing && e.member.State == member.Joining
+		if e.member.Alive() && !restarting {
+			continue
+		}
+		end := e.inactiveSince.Add(t.holdDown)
+		if end.After(now) {
+			if next.IsZero() || end.Before(next) {
+				next = end
+			}
+			continue
+		}
+		if restarting {
+			e.inRing = false
+		} else {
+			t.delete(id)
+		}
+		changed = true
+	}
+	return changed, next
+}
+
+// members returns all members, including absent ones, sorted by ID.
+func (t *table) members() []member.Member {
+	return t.find(math.MaxInt, func(*member.Member) bool { return true })
+}
+
+// find returns the first members for which keep returns true, at most limit, sorted by ID.
+func (t *table) find(limit int, keep func(*member.Member) bool) []member.Member {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	var found []*tableEntry // a member is large, so the result is allocated only once
+	for _, e := range t.sorted {
+		if len(found) == limit {
+			break
+		}
+		if keep(&e.member) {
+			found = append(found, e)
+		}
+	}
+	out := make([]member.Member, len(found))
+	for i, e := range found {
+		out[i] = e.member
+	}
+	return out
+}
+
+// ring returns the members that are in the ring, sorted by ID.
+func (t *table) ring() []member.Member {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	out := make([]member.Member, 0, len(t.sorted))
+	for _, e := range t.sorted {
+		if e.inRing {
+			out = append(out, e.ringMember())
+		}
+	}
+	return out
+}
+
+func (t *table) member(id string) (member.Member, bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	e, ok := t.entries[id]
+	if !ok {
+		return member.Member{}, false
+	}
+	return e.member, true
+}
+
+func (t *table) has(id string) bool {
+	_, ok := t.member(id)
+	return ok
+}
+
+func (t *table) size() int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.entries)
+}
+
+// remove deletes a member from the table and the ring. It returns false if the member is unknown, or its token has
+// changed.
+func (t *table) remove(m member.Member) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	e, ok := t.entries[m.ID]
+	if !ok || e.member.Token != m.Token {
+		return false
+	}
+	t.delete(m.ID)
+	return true
+}

@@ -1,0 +1,100 @@
+package lane
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"strconv"
+	"time"
+
+	"golang.org/x/net/http2"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+)
+
+// cancelGrace is how long a cancelled call may still take. Only the end of the lane can interrupt a call, and a new
+// lane costs more than the rest of a message.
+const cancelGrace = 100 * time.Millisecond
+
+// A Client is the calling end of a lane.
+type Client struct {
+	conn    *conn
+	buffers *bulk.Pool
+	calls   uint32
+	broken  error
+}
+
+// NewClient starts HTTP/2 on socket, and waits for the server's settings. The caller closes socket. Large replies get
+// their memory from buffers.
+func NewClient(socket net.Conn, buffers *bulk.Pool) (*Client, error) {
+	c := newConn(socket)
+	c.out.WriteString(http2.ClientPreface)
+	err := errors.Join(socket.SetDeadline(time.Now().Add(CallTimeout)), c.sendSettings())
+	if err == nil {
+		err = c.readFrame()
+	}
+	if err != nil {
+		return nil, fmt.Errorf("open a lane: %w", err)
+	}
+	return &Client{conn: c, buffers: buffers}, nil
+}
+
+// Err returns why the lane can carry no further call, or nil. An error status of the server does not break a lane.
+func (c *Client) Err() error { return c.broken }
+
+// Invoke is like grpc.ClientConn.Invoke with the codec of package bulk. It ignores the options.
+func (c *Client) Invoke(ctx context.Context, method string, request, reply any, _ ...grpc.CallOption) error {
+	socket := c.conn.socket
+	_ = socket.SetDeadline(time.Now().Add(CallTimeout)) // a closed socket fails below
+	cancelled := make(chan struct{})
+	stop := context.AfterFunc(ctx, func() {
+		_ = socket.SetDeadline(time.Now().Add(cancelGrace))
+		close(cancelled)
+	})
+	result, err := c.call(method, request, reply)
+	if !stop() {
+		<-cancelled // the next call sets its own deadline
+	}
+	if err != nil {
+		c.broken = err
+		return status.Errorf(codes.Unavailable, "lane: %v", err)
+	}
+	return result.Err()
+}
+
+// call returns the status of the call, or an error if the lane has failed.
+func (c *Client) call(method string, request, reply any) (*status.Status, error) {
+	conn := c.conn
+	conn.call = stream{id: 2*c.calls + 1, room: conn.peerWindow}
+	c.calls++
+	err := errors.Join(
+		conn.writeHeaders(false, ":method", "POST", ":scheme", "https", ":path", method, ":authority", "lane",
+			"content-type", contentType, "te", "trailers"),
+		conn.writeMessage(request, true),
+	)
+	if err != nil {
+		return nil, err
+	}
+	message, err := conn.readMessage(c.buffers)
+	if err != nil {
+		return nil, err
+	}
+	defer message.Free()
+
+	code, err := strconv.ParseUint(conn.call.code, 10, 32)
+	switch {
+	case err != nil:
+		return nil, errors.New("response without a status")
+	case codes.Code(code) != codes.OK:
+		text, _ := url.PathUnescape(conn.call.message)
+		return status.New(codes.Code(code), text), nil
+	case message == nil:
+		return nil, errors.New("response without a message")
+	}
+	return nil, bulk.NewCodec().Unmarshal(message, reply)
+}

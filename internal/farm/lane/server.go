@@ -1,0 +1,75 @@
+package lane
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"net/url"
+	"strconv"
+	"time"
+
+	"golang.org/x/net/http2"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+)
+
+const contentType = "application/grpc"
+
+// A Server serves lanes. Serve may be called concurrently.
+type Server struct {
+	Methods     map[string]grpc.MethodHandler // by full name, such as "/package.Service/Method"
+	Buffers     *bulk.Pool                    // for large requests
+	IdleTimeout time.Duration                 // ends a lane without calls
+}
+
+// Serve serves the calls on socket until it fails or is idle, and returns the cause. The caller closes socket. The
+// handlers get ctx, and do not learn that a caller has cancelled.
+func (s *Server) Serve(ctx context.Context, socket net.Conn) error {
+	c, preface := newConn(socket), make([]byte, len(http2.ClientPreface))
+	_ = socket.SetDeadline(time.Now().Add(CallTimeout)) // a closed socket fails below
+	if _, err := io.ReadFull(c.in, preface); err != nil || string(preface) != http2.ClientPreface {
+		return errors.Join(errors.New("no HTTP/2 preface"), err)
+	}
+	err := c.sendSettings()
+	for err == nil {
+		err = s.serveCall(ctx, c)
+	}
+	return err
+}
+
+func (s *Server) serveCall(ctx context.Context, c *conn) error {
+	_ = c.socket.SetDeadline(time.Now().Add(s.IdleTimeout))
+	for c.call = (stream{}); c.call.id == 0; {
+		if err := c.readFrame(); err != nil {
+			return err
+		}
+	}
+	_ = c.socket.SetDeadline(time.Now().Add(CallTimeout))
+	request, err := c.readMessage(s.Buffers)
+	if err != nil {
+		return err
+	}
+
+	var reply any
+	if handle := s.Methods[c.call.path]; handle == nil {
+		err = status.Error(codes.Unimplemented, "a lane does not carry this call")
+	} else {
+		reply, err = handle(nil, ctx, func(into any) error { return bulk.NewCodec().Unmarshal(request, into) }, nil)
+	}
+	request.Free()
+	if err != nil {
+		failure := status.Convert(err)
+		err = c.writeHeaders(true, ":status", "200", "content-type", contentType,
+			"grpc-status", strconv.Itoa(int(failure.Code())), "grpc-message", url.PathEscape(failure.Message()))
+		return errors.Join(err, c.flush())
+	}
+	err = c.writeHeaders(false, ":status", "200", "content-type", contentType)
+	if err := errors.Join(err, c.writeMessage(reply, false)); err != nil {
+		return err
+	}
+	return errors.Join(c.writeHeaders(true, "grpc-status", "0"), c.flush())
+}

@@ -1,0 +1,95 @@
+package peers
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	peerspb "github.com/pullonce/pullonce/proto/peers"
+)
+
+// An errorCode is the code on the wire of an error of package oci.
+type errorCode struct {
+	err  error
+	code peerspb.Error_Code
+}
+
+var errorCodes = []errorCode{
+	{oci.ErrNotFound, peerspb.Error_CODE_NOT_FOUND},
+	{oci.ErrNameUnknown, peerspb.Error_CODE_NAME_UNKNOWN},
+	{oci.ErrUnauthorized, peerspb.Error_CODE_UNAUTHORIZED},
+	{oci.ErrDenied, peerspb.Error_CODE_DENIED},
+	{oci.ErrUnsupported, peerspb.Error_CODE_UNSUPPORTED},
+	{oci.ErrTooLarge, peerspb.Error_CODE_TOO_LARGE},
+	{oci.ErrManifestInvalid, peerspb.Error_CODE_MANIFEST_INVALID},
+	{oci.ErrInternalAddress, peerspb.Error_CODE_INTERNAL_ADDRESS},
+	{oci.ErrPlainStorage, peerspb.Error_CODE_PLAIN_STORAGE},
+	{oci.ErrUntrustedStorage, peerspb.Error_CODE_UNTRUSTED_STORAGE},
+	{oci.ErrUnreachable, peerspb.Error_CODE_UNREACHABLE},
+	{oci.ErrServerStatus, peerspb.Error_CODE_SERVER_STATUS},
+	{oci.ErrUpstreamFailed, peerspb.Error_CODE_UPSTREAM_FAILED},
+	{oci.ErrUnavailable, peerspb.Error_CODE_UNAVAILABLE},
+}
+
+// EncodeError converts an error into a message for a peer, which reads it with DecodeError. An error that has no code
+// of its own becomes "unavailable", so that the peer can fail over to another node.
+func EncodeError(err error) *peerspb.Error {
+	e := &peerspb.Error{Code: peerspb.Error_CODE_UNAVAILABLE, Text: err.Error()}
+	e.Inconclusive = errors.Is(err, oci.ErrInconclusive)
+	if status, ok := errors.AsType[*oci.StatusError](err); ok {
+		e.Code, e.Status, e.Text = peerspb.Error_CODE_STATUS, int32(status.Status), status.Message
+		return e
+	}
+	if many, ok := errors.AsType[*oci.TooManyRequestsError](err); ok {
+		e.Code, e.RetryAfterMs = peerspb.Error_CODE_TOO_MANY_REQUESTS, many.RetryAfter.Milliseconds()
+		return e
+	}
+	if _, ok := errors.AsType[*oci.MismatchError](err); ok {
+		e.Code = peerspb.Error_CODE_MISMATCH
+		return e
+	}
+	if fault, ok := errors.AsType[oci.FarmError](err); ok && !oci.IsRefusedRedirect(err) {
+		e.InFarm, e.Text = true, fault.Error()
+		return e
+	}
+	for _, c := range errorCodes {
+		if errors.Is(err, c.err) {
+			e.Code = c.code
+			return e
+		}
+	}
+	return e
+}
+
+// DecodeError converts the error message of a peer back into an error of package oci, such as oci.ErrNotFound. peer is
+// the host's name, and d is the digest for an *oci.MismatchError. An unknown code becomes oci.ErrUnavailable.
+func DecodeError(e *peerspb.Error, peer string, d oci.Digest) error {
+	err := decodeError(e, peer, d)
+	if e.GetInconclusive() {
+		return fmt.Errorf("%w (%w)", err, oci.ErrInconclusive)
+	}
+	return err
+}
+
+func decodeError(e *peerspb.Error, peer string, d oci.Digest) error {
+	switch e.GetCode() {
+	case peerspb.Error_CODE_STATUS:
+		if status := int(e.GetStatus()); status >= 400 && status < 500 { // a peer must not make this node say 200
+			return &oci.StatusError{Status: status, Message: fmt.Sprintf("%.500s", e.GetText())}
+		}
+	case peerspb.Error_CODE_TOO_MANY_REQUESTS:
+		return &oci.TooManyRequestsError{RetryAfter: time.Duration(e.GetRetryAfterMs()) * time.Millisecond}
+	case peerspb.Error_CODE_MISMATCH:
+		return &oci.MismatchError{Digest: d, Piece: -1}
+	}
+	if e.GetInFarm() {
+		return oci.FarmError(fmt.Sprintf("node %s says %.200q", peer, e.GetText()))
+	}
+	for _, c := range errorCodes {
+		if c.code == e.GetCode() {
+			return fmt.Errorf("%s says: %w", peer, c.err)
+		}
+	}
+	return fmt.Errorf("%s says %.200q: %w", peer, e.GetText(), oci.ErrUnavailable)
+}

@@ -1,0 +1,161 @@
+package peers
+
+import (
+	"cmp"
+	"context"
+	"hash/maphash"
+	"math"
+	"slices"
+	"sync"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	peerspb "github.com/pullonce/pullonce/proto/peers"
+)
+
+// maxForwarded limits the members in one call of Forward. It is enough for a farm of 65,000.
+const maxForwarded = 256
+
+// Gather sends the same request to many members through a tree of two levels, and returns their replies by ID (ADR 30).
+// Of N agents, the square root of N forward the call to the others. Gather returns when they are done, or when ctx
+// ends.
+//
+// The caller must query the members that are missing from the result directly, and reserve time for that. These are the
+// servers, the forwarders, and any member that a forwarder did not reach. A failed forwarder therefore hides nobody,
+// and every error comes from a direct call. The result is empty in a small farm, and for a call whose Rule is not
+// Forwardable.
+func Gather[R any, P interface {
+	*R
+	proto.Message
+}](ctx context.Context, n *Network, members []member.Member, call string, request proto.Message) map[string]P {
+	raw, err := proto.Marshal(request)
+	if err != nil || !rules[call].Forwardable {
+		return nil
+	}
+	var mu sync.Mutex
+	replies := map[string]P{}
+	var calls sync.WaitGroup
+	for _, b := range n.branches(members) {
+		calls.Go(func() {
+			n.callBranch(ctx, b, call, raw, func(r *peerspb.ForwardReply) {
+				reply := P(new(R))
+				if proto.Unmarshal(r.GetReply(), reply) != nil {
+					return
+				}
+				mu.Lock()
+				defer mu.Unlock()
+				replies[r.GetNode()] = reply
+			})
+		})
+	}
+	calls.Wait()
+	return replies
+}
+
+// A branch is a forwarder with the IDs of the members that it calls.
+type branch struct {
+	forwarder member.Member
+	leaves    []string
+}
+
+// branches divides the live agents among forwarders. The order depends on a secret of this process, so that repeated
+// queries use the same connections, and an agent cannot choose an ID that makes it a forwarder.
+func (n *Network) branches(members []member.Member) []branch {
+	type ranked struct {
+		hash  uint64
+		index int
+	}
+	var agents []ranked
+	for i, m := range members {
+		if m.Alive() && !m.Server && m.ID != n.cfg.Self.ID {
+			agents = append(agents, ranked{maphash.String(n.forwarderSeed, m.ID), i})
+		}
+	}
+	if len(agents) <= n.cfg.MaxDirect {
+		return nil
+	}
+	slices.SortFunc(agents, func(a, b ranked) int { return cmp.Compare(a.hash, b.hash) })
+	var branches []branch
+	for group := range slices.Chunk(agents, int(math.Ceil(math.Sqrt(float64(len(agents)))))) {
+		b := branch{forwarder: members[group[0].index]}
+		for _, leaf := range group[1:] {
+			b.leaves = append(b.leaves, members[leaf.index].ID)
+		}
+		branches = append(branches, b)
+	}
+	return branches
+}
+
+// callBranch calls deliver for the reply of each leaf, until the forwarder is done or fails.
+func (n *Network) callBranch(
+	ctx context.Context, b branch, call string, request []byte, deliver func(*peerspb.ForwardReply),
+) {
+	conn, err := n.Conn(b.forwarder.PeerAddr)
+	if err != nil {
+		return
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	client := peerspb.NewPeersClient(peerid.Bind(conn, b.forwarder.ID))
+	stream, err := client.Forward(ctx, &peerspb.ForwardRequest{Call: call, Request: request, Nodes: b.leaves})
+	if err != nil {
+		return
+	}
+	for range b.leaves {
+		reply, err := stream.Recv()
+		if err != nil || !slices.Contains(b.leaves, reply.GetNode()) {
+			return
+		}
+		deliver(reply)
+	}
+}
+
+// Forward implements peerspb.PeersServer. The calls carry this node's certificate, so it forwards only those that any
+// member may make.
+func (s service) Forward(r *peerspb.ForwardRequest, stream grpc.ServerStreamingServer[peerspb.ForwardReply]) error {
+	if !rules[r.GetCall()].Forwardable {
+		return status.Errorf(codes.PermissionDenied, "%.80q may not be forwarded", r.GetCall())
+	}
+	request := &emptypb.Empty{} // it keeps all fields as unknown ones
+	err := proto.Unmarshal(r.GetRequest(), request)
+	if err != nil || len(r.GetNodes()) > maxForwarded || s.n.opts.Member == nil {
+		return status.Error(codes.InvalidArgument, "this request cannot be forwarded")
+	}
+	var sending sync.Mutex
+	var calls sync.WaitGroup
+	for _, id := range r.GetNodes() {
+		calls.Go(func() {
+			reply, ok := s.n.callLeaf(stream.Context(), id, r.GetCall(), request)
+			if !ok {
+				return
+			}
+			sending.Lock()
+			defer sending.Unlock()
+			// After an error, the caller queries the member directly.
+			_ = stream.Send(&peerspb.ForwardReply{Node: id, Reply: reply})
+		})
+	}
+	calls.Wait()
+	return nil
+}
+
+// callLeaf makes a call to a member and returns the encoded reply, if there is one.
+func (n *Network) callLeaf(ctx context.Context, id, call string, request proto.Message) ([]byte, bool) {
+	m, known := n.opts.Member(id)
+	if !known {
+		return nil, false
+	}
+	conn, err := n.Conn(m.PeerAddr)
+	if err != nil {
+		return nil, false
+	}
+	reply := &emptypb.Empty{}
+	err = peerid.Bind(conn, id).Invoke(ctx, call, request, reply)
+	return reply.ProtoReflect().GetUnknown(), err == nil
+}

@@ -1,0 +1,157 @@
+package peers
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	grpcpeer "google.golang.org/grpc/peer"
+
+	"github.com/pullonce/pullonce/internal/farm/lane"
+)
+
+// maxIncomingLanes bounds the lanes of all peers. Further ones are closed, and their pieces use ordinary connections.
+const maxIncomingLanes = 512
+
+// A laneConn is the connection of a lane after its TLS handshake. A revocation closes it also when it is clear.
+type laneConn struct {
+	net.Conn // secured, or the socket below it
+	secured  *tlsConn
+	isClear  bool
+}
+
+// agreeOnClear leaves TLS if the server allows it. The server says so in one byte, which is the last inside TLS. The
+// client speaks first afterwards, so that neither end has read ahead.
+func (c *laneConn) agreeOnClear(transfer func([]byte) (int, error), allows bool) error {
+	verdict := []byte{0}
+	if allows {
+		verdict[0] = 1
+	}
+	_ = c.SetDeadline(time.Now().Add(lane.CallTimeout)) // a closed connection fails below
+	if _, err := transfer(verdict); err != nil {
+		return err
+	}
+	if verdict[0] == 1 {
+		c.Conn, c.isClear = c.secured.records.Conn, true
+	}
+	return nil
+}
+
+// Read implements net.Conn.
+func (c *laneConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	if c.isClear {
+		c.secured.records.arrivals.note(n)
+	}
+	return n, err
+}
+
+// ReadFrom implements io.ReaderFrom, so that a clear lane can use sendfile.
+func (c *laneConn) ReadFrom(r io.Reader) (int64, error) { return io.Copy(c.Conn, r) }
+
+// Close implements net.Conn. It closes the socket first, so that TLS sends no alert and cannot block.
+func (c *laneConn) Close() error {
+	defer func() { _ = c.secured.Close() }()
+	return c.secured.records.Close()
+}
+
+var errClearLane = errors.New("the clear part of the handshake has failed")
+
+func (n *Network) dialLane(ctx context.Context, address string, inClear bool, a *arrivals) (*outgoingLane, error) {
+	protocol := ProtocolLane
+	if inClear {
+		protocol = ProtocolClearLane
+	}
+	raw, err := n.cfg.Dial(ctx, address)
+	if err != nil {
+		return nil, err
+	}
+	secured, err := n.dialer.client(ctx, raw, address, protocol, a)
+	if err != nil {
+		return nil, err
+	}
+	defer context.AfterFunc(ctx, func() { _ = raw.Close() })()
+
+	l := &outgoingLane{network: n, socket: &laneConn{Conn: secured, secured: secured}}
+	if inClear {
+		err = l.socket.agreeOnClear(secured.Read, false)
+	}
+	if err == nil {
+		l.client, err = lane.NewClient(l.socket, n.lanes.Buffers)
+	}
+	if err == nil {
+		return l, nil
+	}
+	_ = l.socket.Close()
+	if l.socket.isClear {
+		return nil, errClearLane
+	}
+	return nil, err
+}
+
+// A laneServer serves the lanes that other nodes have opened.
+type laneServer struct {
+	lane.Server
+	serving sync.WaitGroup
+
+	mu       sync.Mutex
+	open     map[*laneConn]bool
+	isClosed bool
+}
+
+// HandleOnLanes makes lanes carry a unary call that any member may make. Call it before the node accepts connections.
+func (n *Network) HandleOnLanes(method string, handler grpc.MethodHandler) {
+	n.lanes.Methods[method] = handler
+}
+
+// OnClearLane reports whether the incoming call of ctx has no TLS. Its request may then be forged, and its reply can be
+// a bulk.Message with a File.
+func OnClearLane(ctx context.Context) bool {
+	p, ok := grpcpeer.FromContext(ctx)
+	if !ok {
+		return false
+	}
+	info, _ := p.AuthInfo.(connInfo)
+	return info.isClear
+}
+
+// serveLane serves an incoming lane in the background.
+func (n *Network) serveLane(secured *tlsConn, protocol string) {
+	s, c := &n.lanes, &laneConn{Conn: secured, secured: secured}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.isClosed || len(s.open) >= maxIncomingLanes {
+		_ = c.Close()
+		return
+	}
+	s.open[c] = true
+	s.serving.Go(func() {
+		defer s.remove(c)
+		if protocol == ProtocolClearLane && c.agreeOnClear(secured.Write, !n.cfg.EncryptLayers) != nil {
+			return
+		}
+		info := connInfo{open: secured.open, peer: secured.peer, isClear: c.isClear}
+		_ = s.Serve(grpcpeer.NewContext(secured.open, &grpcpeer.Peer{AuthInfo: info}), c) // every lane ends by an error
+	})
+}
+
+func (s *laneServer) remove(c *laneConn) {
+	_ = c.Close()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.open, c)
+}
+
+func (s *laneServer) close() {
+	defer s.serving.Wait()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.isClosed = true
+	for c := range s.open {
+		_ = c.Close()
+	}
+}

@@ -1,0 +1,222 @@
+package peers
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/pullonce/pullonce/internal/farm/lane"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	"github.com/pullonce/pullonce/internal/farm/timing"
+)
+
+const (
+	maxLanes = 8 // to one peer
+	// laneIdleTimeout is how long an unused lane stays open.
+	laneIdleTimeout = 10 * time.Second
+	// lanePause is how long a peer gets no lane after one could not be opened, and no clear lane after one has failed.
+	lanePause = time.Minute
+)
+
+// An Invoker makes unary gRPC calls.
+type Invoker interface {
+	Invoke(ctx context.Context, method string, request, reply any, opts ...grpc.CallOption) error
+}
+
+// ErrDeclined marks the regular reply of a peer that does not send or take a piece now.
+var ErrDeclined = errors.New("piece declined")
+
+// MovePiece calls move to transfer a piece of size bytes to or from the node id. move makes one call, and returns nil
+// only if the piece has arrived and is right. With isClear, the call has no TLS and can send a bulk.Message.File.
+//
+// move gets a lane if one is free. If that fails, move runs again on the ordinary connection. So it does after any
+// error on a clear lane, where somebody on the path may be the cause. The result is therefore always the peer's own.
+func (c *Conn) MovePiece(ctx context.Context, id string, size int64, move func(_ Invoker, isClear bool) error) error {
+	l := c.lanes.take(id)
+	if l != nil {
+		call, isClear := &laneCall{pool: &c.lanes, lane: l}, l.socket.isClear
+		err := move(call, isClear)
+		call.release()
+		isCancelled := ctx.Err() != nil
+		isSuspect := isClear && err != nil && !errors.Is(err, ErrDeclined)
+		hasFailed := !isCancelled && (call.isBroken || isSuspect)
+		if isClear && call.isBroken {
+			hasFailed = true // it may have stalled until another neighbour delivered the piece
+		}
+		if hasFailed {
+			c.lanes.noteFailure(isClear)
+		}
+		isAuthentic := !hasFailed && !isClear
+		if err == nil || isCancelled || isAuthentic {
+			return err
+		}
+	}
+	began := time.Now()
+	err := move(peerid.Bind(c, id), false)
+	if isFast := time.Since(began) < timing.MinPatience; l == nil && err == nil && isFast {
+		c.lanes.noteShortage(size)
+	}
+	return err
+}
+
+type outgoingLane struct {
+	network *Network
+	socket  *laneConn
+	client  *lane.Client
+	idle    *time.Timer
+}
+
+// A laneCall is the use of a lane for one call. It frees the lane before its caller hashes and writes the piece.
+type laneCall struct {
+	pool     *lanePool
+	lane     *outgoingLane // nil after release
+	isBroken bool
+}
+
+// Invoke implements Invoker. A clear lane gets little time, so that a stall there does not make the peer look slow.
+func (c *laneCall) Invoke(ctx context.Context, method string, request, reply any, _ ...grpc.CallOption) error {
+	defer c.release()
+	if n := c.lane.network; c.lane.socket.isClear {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, n.Patience()+n.CPUDelay())
+		defer cancel()
+	}
+	return c.lane.client.Invoke(ctx, method, request, reply)
+}
+
+func (c *laneCall) release() {
+	if c.lane != nil {
+		c.isBroken = c.lane.client.Err() != nil
+		c.pool.release(c.lane)
+		c.lane = nil
+	}
+}
+
+// A lanePool holds the lanes to one peer.
+type lanePool struct {
+	dial    func(ctx context.Context, inClear bool) (*outgoingLane, error)
+	cost    int64 // Config.LaneCost
+	dialing sync.WaitGroup
+
+	mu           sync.Mutex
+	open, free   []*outgoingLane    // free is a stack, so that surplus lanes become idle
+	stopDialing  context.CancelFunc // nil unless a dial is in flight
+	shortage     int64              // bytes
+	lastShortage time.Time
+	noneUntil    time.Time // see lanePause
+	noClearUntil time.Time
+	isClosed     bool
+}
+
+// take returns a free lane to the node id, or nil. The caller must release it.
+func (p *lanePool) take(id string) *outgoingLane {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	last := len(p.free) - 1
+	if last < 0 || p.free[last].socket.secured.peer.ID != id {
+		return nil
+	}
+	l := p.free[last]
+	p.free = p.free[:last]
+	l.idle.Stop()
+	return l
+}
+
+// release frees a lane, or closes it if it must not be used again.
+func (p *lanePool) release(l *outgoingLane) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch {
+	case !slices.Contains(p.open, l):
+	case l.client.Err() != nil, l.socket.isClear && time.Now().Before(p.noClearUntil):
+		p.remove(l)
+	default:
+		p.free = append(p.free, l)
+		l.idle.Reset(laneIdleTimeout)
+	}
+}
+
+// noteFailure closes the free lanes, because the failure would probably repeat on each. Calls in flight continue.
+func (p *lanePool) noteFailure(isClear bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if isClear {
+		p.noClearUntil = time.Now().Add(lanePause)
+	}
+	for len(p.free) > 0 {
+		p.remove(p.free[0])
+	}
+}
+
+// noteShortage counts a piece that found no free lane, and opens one in the background when that pays.
+func (p *lanePool) noteShortage(size int64) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	now := time.Now()
+	if now.Sub(p.lastShortage) > laneIdleTimeout {
+		p.shortage = 0
+	}
+	p.shortage, p.lastShortage = p.shortage+size, now
+	mayDial := p.stopDialing == nil && !p.isClosed && len(p.open) < maxLanes && now.After(p.noneUntil)
+	if !mayDial || p.shortage < p.cost {
+		return
+	}
+	ctx, cancel := context.WithTimeout(noContext{}, timing.Silence)
+	p.stopDialing, p.shortage = cancel, 0
+	inClear := now.After(p.noClearUntil)
+	p.dialing.Go(func() {
+		defer cancel()
+		p.add(p.dial(ctx, inClear))
+	})
+}
+
+// add records the result of a dial.
+func (p *lanePool) add(l *outgoingLane, err error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.stopDialing = nil
+	switch {
+	case errors.Is(err, errClearLane):
+		p.noClearUntil = time.Now().Add(lanePause)
+	case err != nil:
+		p.noneUntil = time.Now().Add(lanePause)
+	case p.isClosed, l.socket.isClear && time.Now().Before(p.noClearUntil):
+		_ = l.socket.Close()
+	default:
+		l.idle = time.AfterFunc(laneIdleTimeout, func() { p.expire(l) })
+		p.open, p.free = append(p.open, l), append(p.free, l)
+	}
+}
+
+func (p *lanePool) expire(l *outgoingLane) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if slices.Contains(p.free, l) {
+		p.remove(l)
+	}
+}
+
+// remove closes a lane. The caller holds mu.
+func (p *lanePool) remove(l *outgoingLane) {
+	isIt := func(other *outgoingLane) bool { return other == l }
+	p.open, p.free = slices.DeleteFunc(p.open, isIt), slices.DeleteFunc(p.free, isIt)
+	l.idle.Stop()
+	go func() { _ = l.socket.Close() }() // it waits for a sendfile, which can hang on the disk
+}
+
+func (p *lanePool) close() {
+	defer p.dialing.Wait()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.isClosed = true
+	for len(p.open) > 0 {
+		p.remove(p.open[0])
+	}
+	if p.stopDialing != nil {
+		p.stopDialing()
+	}
+}

@@ -1,0 +1,281 @@
+package peers
+
+import (
+	"context"
+	"fmt"
+	"hash/maphash"
+	"log/slog"
+	"net"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/experimental"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/status"
+
+	"github.com/pullonce/pullonce/internal/farm/bulk"
+	"github.com/pullonce/pullonce/internal/farm/lane"
+	"github.com/pullonce/pullonce/internal/farm/latency"
+	"github.com/pullonce/pullonce/internal/farm/timing"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/hostnet"
+	"github.com/pullonce/pullonce/internal/support/lru"
+)
+
+// ErrClosed is returned by Network.Conn after Close.
+var ErrClosed = fmt.Errorf("connections to peers are closed: %w", oci.ErrUnavailable)
+
+// A Network holds this node's connections to its peers.
+type Network struct {
+	cfg    Config
+	opts   Options
+	log    *slog.Logger
+	dialer *tlsDialer
+	frames bulk.FramePool
+	lanes  laneServer
+
+	// Upload and Download limit the bytes of pieces and documents. The code that sends or receives them must call the
+	// Limiter.
+	Upload, Download Limiter
+	// Latency extends the timeouts of other packages' short calls on busy hosts.
+	Latency latency.Meter
+
+	forwarderSeed maphash.Seed // see branches
+
+	records     *lru.Cache[string, Status] // by node id; a responsive peer has none
+	responses   latency.Meter              // of pings
+	pauses      latency.Meter              // of this process
+	idle        idleConns
+	lostCount   atomic.Int64
+	received    atomic.Int64 // bytes
+	refusals    refusalLog   // incoming connections that were refused
+	tlsFailures refusalLog   // outgoing connections whose handshake failed
+
+	mu     sync.Mutex
+	conns  map[string]*Conn  // by address
+	probes map[string]*probe // by node id
+	closed bool
+}
+
+// New returns a Network without connections. secure does the handshakes of all that it opens or accepts.
+func New(cfg Config, secure Secure, opts Options, log *slog.Logger) (*Network, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
+	if cfg.Dial == nil {
+		cfg.Dial = Dialer(hostnet.OS{})
+	}
+	n := &Network{
+		idle: idleConns{limit: maxIdleConns},
+		cfg:  cfg, opts: opts, log: log, Upload: NewLimiter(cfg.Upload), Download: NewLimiter(cfg.Download),
+		forwarderSeed: maphash.MakeSeed(), conns: make(map[string]*Conn), probes: make(map[string]*probe),
+		records:   lru.New[string, Status](maxRecords, timing.Remember),
+		responses: latency.Meter{Max: timing.MaxPatience / 4}, pauses: latency.Meter{Max: timing.MaxPatience / 4},
+	}
+	n.lanes.open = map[*laneConn]bool{}
+	n.lanes.Server = lane.Server{
+		Methods: map[string]grpc.MethodHandler{}, Buffers: new(bulk.Pool), IdleTimeout: 3 * laneIdleTimeout,
+	}
+	n.dialer = &tlsDialer{secure: secure, buffers: newIOBuffers(), onRefused: n.logHandshakeFailure}
+	return n, nil
+}
+
+// Dialer returns a Config.Dial that connects over TCP, with SocketOptions.
+func Dialer(host hostnet.Network) func(ctx context.Context, address string) (net.Conn, error) {
+	return func(ctx context.Context, address string) (net.Conn, error) {
+		ctx, cancel := context.WithTimeout(ctx, timing.Connect)
+		defer cancel()
+		return host.Dial(ctx, "tcp", address, SocketOptions)
+	}
+}
+
+// A Conn is the gRPC connection to one peer. The first call dials it, and the Network closes it.
+type Conn struct {
+	lanes        lanePool
+	arrivals     arrivals
+	swarmStreams chan struct{} // one element for each open bidirectional stream
+	open         func() (*grpc.ClientConn, error)
+
+	mu       sync.Mutex
+	main     *grpc.ClientConn
+	isClosed bool
+}
+
+// client returns the connection for the next call. It replaces one that has failed: gRPC would refuse the call until
+// its next redial, although the peer may have restarted.
+func (c *Conn) client() *grpc.ClientConn {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.isClosed || c.main.GetState() != connectivity.TransientFailure {
+		return c.main
+	}
+	if fresh, err := c.open(); err == nil {
+		_ = c.main.Close()
+		c.main = fresh
+	}
+	return c.main
+}
+
+// Close closes all connections to the peer.
+func (c *Conn) Close() error {
+	c.mu.Lock()
+	main := c.main
+	c.isClosed = true
+	c.mu.Unlock()
+	c.lanes.close()
+	return main.Close()
+}
+
+// Invoke implements grpc.ClientConnInterface.
+func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
+	return c.client().Invoke(ctx, method, args, reply, opts...)
+}
+
+// NewStream opens a stream. A bidirectional stream first waits while maxSwarmStreams others are open. Each swarm keeps
+// such streams open for as long as it lives. If they took all that a connection allows, no request for a piece could
+// pass, and no swarm would end.
+func (c *Conn) NewStream(
+	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	if !desc.ClientStreams || !desc.ServerStreams {
+		return c.client().NewStream(ctx, desc, method, opts...)
+	}
+	select {
+	case c.swarmStreams <- struct{}{}:
+	case <-ctx.Done():
+		return nil, status.FromContextError(ctx.Err()).Err()
+	}
+	leave := sync.OnceFunc(func() { <-c.swarmStreams })
+	stream, err := c.client().NewStream(ctx, desc, method,
+		append(slices.Clip(opts), grpc.OnFinish(func(error) { leave() }))...)
+	if err != nil {
+		leave()
+	}
+	return stream, err
+}
+
+// Silent returns the time since the last byte arrived on the connection. It is very long before the
+// first byte.
+func (c *Conn) Silent() time.Duration { return time.Since(time.Unix(0, c.arrivals.lastByte.Load())) }
+
+// LastData returns when more than a small message, such as a heartbeat, last arrived on the connection. It shows that a
+// piece is arriving, before gRPC has all of it.
+func (c *Conn) LastData() time.Time { return time.Unix(0, c.arrivals.lastData.Load()) }
+
+// minData is the least number of bytes in one read that count for Conn.LastData. It is less than one full TCP segment.
+const minData = 1 << 10
+
+// arrivals records when a connection last received bytes, in nanoseconds of Unix time. A nil arrivals records nothing.
+type arrivals struct {
+	lastByte, lastData atomic.Int64
+	total              *atomic.Int64 // bytes of all connections
+}
+
+// note records a read of n bytes.
+func (a *arrivals) note(n int) {
+	if a == nil || n <= 0 {
+		return
+	}
+	a.total.Add(int64(n))
+	now := time.Now().UnixNano()
+	a.lastByte.Store(now)
+	if n >= minData {
+		a.lastData.Store(now)
+	}
+}
+
+// Conn returns the connection to the peer listener at address. It does not block: the first call to the peer dials. It
+// fails with ErrClosed after Close.
+func (n *Network) Conn(address string) (*Conn, error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if c := n.conns[address]; c != nil {
+		return c, nil
+	}
+	if n.closed {
+		return nil, ErrClosed
+	}
+	c := &Conn{arrivals: arrivals{total: &n.received}, swarmStreams: make(chan struct{}, maxSwarmStreams)}
+	c.open = func() (*grpc.ClientConn, error) { return n.newClient(address, c) }
+	var err error
+	if c.main, err = c.open(); err != nil {
+		return nil, err
+	}
+	c.lanes.cost = n.cfg.LaneCost
+	c.lanes.dial = func(ctx context.Context, inClear bool) (*outgoingLane, error) {
+		return n.dialLane(ctx, address, inClear && !n.cfg.EncryptLayers, &c.arrivals)
+	}
+	n.conns[address] = c
+	return c, nil
+}
+
+// newClient returns the gRPC connection of c.
+func (n *Network) newClient(address string, c *Conn) (*grpc.ClientConn, error) {
+	return grpc.NewClient("passthrough:///"+address,
+		grpc.WithTransportCredentials(clientCredentials{n.dialer, address, &c.arrivals}),
+		grpc.WithPerRPCCredentials(checkCallee{}),
+		grpc.WithContextDialer(n.cfg.Dial),
+		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(bulk.NewCodec()), grpc.MaxCallRecvMsgSize(MaxMessage)),
+		grpc.WithInitialWindowSize(window), grpc.WithInitialConnWindowSize(window),
+		grpc.WithReadBufferSize(readBuffer), grpc.WithWriteBufferSize(writeBuffer),
+		experimental.WithBufferPool(&n.frames),
+		grpc.WithIdleTimeout(idleTimeout),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: timing.Silence}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: timing.Silence - pingAfter}),
+		grpc.WithDisableServiceConfig(),
+	)
+}
+
+// Connected reports whether the Network has a Conn for address. The peer may still be unreachable.
+func (n *Network) Connected(address string) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.conns[address] != nil
+}
+
+// CloseUnused closes every connection for whose address keep returns false. keep is called with a lock held: it must
+// not call the Network.
+func (n *Network) CloseUnused(keep func(address string) bool) {
+	var unused []*Conn
+	n.mu.Lock()
+	for address, c := range n.conns {
+		if !keep(address) {
+			unused = append(unused, c)
+			delete(n.conns, address)
+		}
+	}
+	n.mu.Unlock()
+	var closing sync.WaitGroup
+	for _, c := range unused {
+		closing.Go(func() { _ = c.Close() }) // it takes seconds when the peer reads nothing
+	}
+	closing.Wait()
+}
+
+// Close closes all outgoing connections and all lanes; calls over them fail. Conn fails from then on. It may be called
+// twice.
+func (n *Network) Close() {
+	n.mu.Lock()
+	n.closed = true
+	n.mu.Unlock()
+	n.CloseUnused(func(string) bool { return false })
+	n.lanes.close()
+}
+
+// Received returns the bytes that have arrived on all connections since the start, also those of unfinished messages.
+func (n *Network) Received() int64 { return n.received.Load() }
+
+// Stats are totals since the start of the node.
+type Stats struct {
+	Lost    int64 // times that a node was found unreachable
+	Refused int64 // incoming connections that were refused
+}
+
+// Stats returns the totals.
+func (n *Network) Stats() Stats {
+	return Stats{Lost: n.lostCount.Load(), Refused: n.refusals.count.Load()}
+}

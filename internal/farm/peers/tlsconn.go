@@ -1,0 +1,78 @@
+package peers
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"sync"
+	"sync/atomic"
+	"syscall"
+
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+)
+
+// A tlsConn is a TLS connection to or from a peer whose certificate is verified. Only one goroutine
+// may read at a time.
+type tlsConn struct {
+	net.Conn        // the decrypted side
+	records         *recordConn
+	peer            peerid.Peer
+	open            context.Context //nolint:containedctx // ends when the connection closes
+	closed          context.CancelFunc
+	firstReadFailed func(error) // called when the first Read fails without a byte; may be nil
+	firstRead       sync.Once
+	hasReceived     atomic.Bool
+}
+
+func newTLSConn(c net.Conn, records *recordConn, peer peerid.Peer) *tlsConn {
+	t := &tlsConn{Conn: c, records: records, peer: peer}
+	t.open, t.closed = context.WithCancel(noContext{})
+	return t
+}
+
+// PeerID implements peerid.Holder.
+func (c *tlsConn) PeerID() string { return c.peer.ID }
+
+// Close implements net.Conn. It also runs the functions of AfterDisconnect.
+func (c *tlsConn) Close() error {
+	c.closed()
+	return c.Conn.Close()
+}
+
+// Read returns decrypted bytes, and blocks while there are none. If the first Read fails without a byte, it calls
+// firstReadFailed: the peer may have refused this node's certificate.
+func (c *tlsConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	c.firstRead.Do(func() {
+		c.hasReceived.Store(n > 0)
+		if n == 0 && err != nil && c.firstReadFailed != nil {
+			c.firstReadFailed(err)
+		}
+	})
+	return n, err
+}
+
+// Write encrypts and sends b. The TLS records of a large b are sent to the socket in few writes.
+func (c *tlsConn) Write(b []byte) (int, error) {
+	n, err := c.write(b)
+	peerClosed := errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET) ||
+		errors.Is(err, io.ErrClosedPipe)
+	if peerClosed && !c.hasReceived.Load() {
+		// The peer may have sent its reason, and the caller will close the connection without reading it.
+		_, _ = c.Read(make([]byte, 1))
+	}
+	return n, err
+}
+
+func (c *tlsConn) write(b []byte) (int, error) {
+	if len(b) <= recordText {
+		return c.Conn.Write(b)
+	}
+	c.records.expect(len(b))
+	n, err := c.Conn.Write(b)
+	if flushed := c.records.flush(); err == nil {
+		err = flushed
+	}
+	return n, err
+}

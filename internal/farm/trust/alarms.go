@@ -1,0 +1,170 @@
+package trust
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/support/sleep"
+)
+
+// An alarm is a kind of problem that lasts until a retry succeeds.
+type alarm string
+
+const (
+	tokenFileAlarm   alarm = "trust.token_file is not used"
+	enrollmentAlarm  alarm = "no certificate for this node's token"
+	diskAlarm        alarm = "a restart would lose a certificate or revocations"
+	registryAlarm    alarm = "the registry has no certificate"
+	revokedAlarm     alarm = "this node is locked out"
+	foreignSeedAlarm alarm = "this node is alone"
+)
+
+// alarms holds the last error of each kind.
+type alarms struct {
+	mu     sync.Mutex
+	errors map[alarm]error
+}
+
+// set records the latest error of a kind, or nil, and reports whether that raises or clears the alarm.
+func (a *alarms) set(kind alarm, err error) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.errors == nil {
+		a.errors = map[alarm]error{}
+	}
+	wasOn := a.errors[kind] != nil
+	a.errors[kind] = err
+	return wasOn != (err != nil)
+}
+
+func (a *alarms) get(kind alarm) error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.errors[kind]
+}
+
+// report raises an alarm, or clears it if err is nil.
+func (t *Trust) report(kind alarm, err error) {
+	if t.alarms.set(kind, err) && err != nil {
+		t.log.Warn("trust needs attention", slog.String("problem", string(kind)), slog.Any("error", err))
+	}
+}
+
+// Joined returns nil if the node has a certificate of its farm. Otherwise the error says what the node is waiting for.
+func (t *Trust) Joined() error {
+	if err := t.alarms.get(revokedAlarm); err != nil {
+		return fmt.Errorf("%s: %w", revokedAlarm, err)
+	}
+	// A node may have run once without join, as in the quick start. The farm that it created then counts as joined only
+	// if it has other members.
+	aloneInOwnFarm := t.identity.SelfMade && t.cfg.HasJoin && t.isAlone()
+	if t.credentials.Load() != nil && !aloneInOwnFarm {
+		return nil
+	}
+	reason := cmp.Or(t.alarms.get(enrollmentAlarm), errors.New("it is requesting a certificate from the hosts in join"))
+	if t.token.IsZero() {
+		reason = t.tokenAdvice()
+	}
+	if err := t.alarms.get(tokenFileAlarm); err != nil {
+		reason = fmt.Errorf("its token file is unusable: %w; %w", err, reason)
+	}
+	return fmt.Errorf("this node has not joined its farm: %w", reason)
+}
+
+// tokenAdvice returns an error that tells the operator how to give this node its missing token.
+func (t *Trust) tokenAdvice() error {
+	if t.lacksServerToken() { // new tokens would make another farm
+		place := cmp.Or(t.cfg.TokenFile, "trust.token_file")
+		return fmt.Errorf("it was a server, and waits for its server token in %s: "+
+			"put it back from another server", place)
+	}
+	const howToMake = "make one with p2pctl token create on a server, or with p2pctl init for a new farm"
+	if t.cfg.TokenFile == "" {
+		return errors.New("it has no token: set --token-file (trust.token_file); " + howToMake)
+	}
+	return fmt.Errorf("it waits for a token in %s; %s", t.cfg.TokenFile, howToMake)
+}
+
+// Alarms returns the problems that an operator has to solve.
+func (t *Trust) Alarms() []string {
+	var texts []string
+	kinds := []alarm{diskAlarm, registryAlarm}
+	if err := t.Joined(); err != nil {
+		texts = append(texts, err.Error())
+	} else {
+		kinds = append(kinds, enrollmentAlarm, tokenFileAlarm)
+	}
+	if t.alarms.get(foreignSeedAlarm) != nil && t.isAlone() {
+		kinds = append(kinds, foreignSeedAlarm)
+	}
+	for _, kind := range kinds {
+		if err := t.alarms.get(kind); err != nil {
+			texts = append(texts, fmt.Sprintf("%s: %v", kind, err))
+		}
+	}
+	return texts
+}
+
+func (t *Trust) isAlone() bool {
+	return len(t.parts.Others(func(*member.Member) bool { return true })) == 0
+}
+
+// The first check for another farm waits until gossip has had time to join.
+const firstFarmCheck, farmCheckEvery = 2 * time.Second, 30 * time.Second
+
+// watchForOtherFarm raises an alarm while this node is alone because a host in join belongs to another farm. Nothing
+// else would tell the operator, because two farms cannot decrypt each other's gossip. It also notices a revocation, and
+// runs until ctx ends.
+func (t *Trust) watchForOtherFarm(ctx context.Context) {
+	if !t.cfg.HasJoin {
+		return
+	}
+	for pause := firstFarmCheck; sleep.For(ctx, pause) == nil; pause = farmCheckEvery {
+		var problem error
+		if t.Joined() == nil && t.isAlone() {
+			problem = t.findOtherFarm(ctx)
+		}
+		t.report(foreignSeedAlarm, problem)
+		if pause == farmCheckEvery { // at the start, the request would make pulls wait for it
+			t.report(revokedAlarm, t.findRevocation(ctx))
+		}
+	}
+}
+
+// findRevocation returns an error if the servers have revoked this agent or its token. They then send it no
+// revocations either, so it asks only while no live server has the same ones.
+func (t *Trust) findRevocation(ctx context.Context) error {
+	own := t.RevocationsHash()
+	isInStep := len(t.parts.Others(func(m *member.Member) bool { return m.Server && m.Revocations == own })) > 0
+	if isInStep || t.token.ID() == "" || t.needsCertificate() {
+		return nil
+	}
+	if _, err := t.requestFromAny(ctx); errors.Is(err, errRevoked) {
+		return err
+	}
+	return nil
+}
+
+// findOtherFarm connects to the hosts in join, and returns an error for the first one that belongs to another farm.
+func (t *Trust) findOtherFarm(ctx context.Context) error {
+	for _, address := range t.parts.JoinAddresses() {
+		raw, err := t.dial(ctx, address)
+		if err != nil {
+			continue
+		}
+		conn, _, err := t.secureJoin(ctx, raw)
+		if err == nil {
+			_ = conn.Close()
+		}
+		if errors.Is(err, errOtherFarm) {
+			return fmt.Errorf("%s in join belongs to another farm: give both hosts tokens of the same farm", address)
+		}
+	}
+	return nil
+}

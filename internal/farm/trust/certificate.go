@@ -1,0 +1,144 @@
+package trust
+
+import (
+	"crypto/ecdsa"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"math/big"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	"github.com/pullonce/pullonce/internal/farm/trust/handshake"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
+)
+
+// The subject of a node's certificate has the id as common name, the role as organizational unit, and an agent's token
+// id as serial number.
+const (
+	roleServer = "server"
+	roleAgent  = "agent"
+)
+
+const gossipKeyBytes = 32
+
+// A holder is the node that a verified certificate belongs to.
+type holder struct {
+	peerid.Peer
+	token string // id of the agent token; "" for a server
+}
+
+// credentials are what a member needs to talk to others. They are immutable, and are replaced as a whole.
+type credentials struct {
+	own       tls.Certificate
+	token     string // id of the agent token that own came from
+	gossipKey []byte
+	caPEM     []byte
+	ca        *x509.Certificate
+}
+
+// newCredentials builds a node's credentials from DER certificates. It verifies that the CA has the fingerprint farm,
+// and that it issued the certificate for key.
+func newCredentials(farm string, key *ecdsa.PrivateKey, caDER, certificate, gossipKey []byte) (*credentials, error) {
+	chain, err := x509.ParseCertificates(slices.Concat(certificate, caDER))
+	if err != nil {
+		return nil, err
+	}
+	own, err := verifyByFingerprint(farm, chain)
+	if err != nil {
+		return nil, err
+	}
+	if own.ID != token.NodeID(&key.PublicKey) {
+		return nil, errors.New("the certificate is for another key")
+	}
+	if len(gossipKey) != gossipKeyBytes {
+		return nil, fmt.Errorf("the gossip key has %d bytes", len(gossipKey))
+	}
+	return &credentials{
+		own:       tls.Certificate{Certificate: [][]byte{certificate}, PrivateKey: key, Leaf: chain[0]},
+		token:     own.token,
+		gossipKey: gossipKey,
+		caPEM:     pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: caDER}),
+		ca:        chain[1],
+	}, nil
+}
+
+// verifyByFingerprint is verifyNode for a node that knows only the CA's fingerprint. The chain must be the node's
+// certificate followed by the CA's.
+func verifyByFingerprint(farm string, chain []*x509.Certificate) (holder, error) {
+	if len(chain) != 2 || token.Fingerprint(chain[1].PublicKey) != farm {
+		return holder{}, handshake.Refuse(handshake.WrongCA, errOtherFarm)
+	}
+	return verifyNode(chain[1], chain)
+}
+
+var (
+	errOtherFarm     = errors.New("belongs to another farm")
+	errNoCertificate = handshake.Refuse(handshake.NoCertificate, errors.New("has no certificate"))
+)
+
+// verifyNode checks that the first certificate is a node's, signed directly by the CA, and returns its holder. It
+// ignores validity dates.
+func verifyNode(ca *x509.Certificate, chain []*x509.Certificate) (holder, error) {
+	if len(chain) == 0 {
+		return holder{}, errNoCertificate
+	}
+	leaf := chain[0]
+	if err := leaf.CheckSignatureFrom(ca); err != nil {
+		return holder{}, handshake.Refuse(handshake.WrongCA, errOtherFarm)
+	}
+	id, roles := token.NodeID(leaf.PublicKey), leaf.Subject.OrganizationalUnit
+	if len(roles) != 1 || id != leaf.Subject.CommonName { // the CA's own certificate, or a registry's
+		return holder{}, handshake.Refuse(handshake.BadCertificate, errors.New("has no node certificate"))
+	}
+	return holder{Peer: peerid.Peer{ID: id, Server: roles[0] == roleServer}, token: leaf.Subject.SerialNumber}, nil
+}
+
+// An issuer is the farm's CA, with its private key. Every server has one.
+type issuer struct {
+	secret token.Secret
+	key    *ecdsa.PrivateKey
+	ca     *x509.Certificate
+}
+
+// newIssuer derives the CA from the secret. All servers get the same certificate, byte for byte.
+func newIssuer(secret token.Secret) (*issuer, error) {
+	key := secret.CAKey()
+	template := timeless(pkix.Name{CommonName: "Pullonce farm " + token.Fingerprint(&key.PublicKey)})
+	template.SerialNumber = big.NewInt(1)
+	template.IsCA, template.MaxPathLenZero, template.KeyUsage = true, true, x509.KeyUsageCertSign
+	// Without randomness ECDSA follows RFC 6979.
+	der, err := x509.CreateCertificate(nil, template, template, &key.PublicKey, key)
+	if err != nil {
+		return nil, fmt.Errorf("make the farm's CA: %w", err)
+	}
+	ca, err := x509.ParseCertificate(der)
+	return &issuer{secret: secret, key: key, ca: ca}, err
+}
+
+// timeless returns the template of a certificate that does not expire (RFC 5280, 4.1.2.5).
+func timeless(subject pkix.Name) *x509.Certificate {
+	return &x509.Certificate{
+		Subject:               subject,
+		NotBefore:             time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC),
+		NotAfter:              time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC),
+		KeyUsage:              x509.KeyUsageDigitalSignature,
+		BasicConstraintsValid: true,
+	}
+}
+
+// issueNode signs a node's certificate for a public key, and returns it as DER. The node chooses only the key.
+func (i *issuer) issueNode(key any, role, tokenID string) ([]byte, error) {
+	template := timeless(pkix.Name{
+		CommonName: token.NodeID(key), OrganizationalUnit: []string{role}, SerialNumber: tokenID,
+	})
+	// Nodes ignore the usage. It stops clients that trust the farm's CA from accepting a node's certificate as a
+	// registry's.
+	template.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+	return x509.CreateCertificate(rand.Reader, template, i.ca, key, i.key)
+}

@@ -1,0 +1,265 @@
+package trust
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cenkalti/backoff/v5"
+	"google.golang.org/protobuf/encoding/protodelim"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/farm/trust/handshake"
+	"github.com/pullonce/pullonce/internal/support/sleep"
+	trustpb "github.com/pullonce/pullonce/proto/trust"
+)
+
+// ProtocolJoin is the ALPN name of a newcomer's connection to the gossip port.
+const ProtocolJoin = "pullonce-join/1"
+
+const (
+	// A newcomer contacts one host at a time, because each request costs a server a handshake. It adds the next host
+	// when a connection is not accepted within connectWait, or gets no reply within replyWait. Earlier requests stay in
+	// flight.
+	connectWait, replyWait = 250 * time.Millisecond, 5 * time.Second
+	// connectTimeout can be short: the kernel accepts connections even for a process that gets no CPU.
+	connectTimeout = 5 * time.Second
+	// maxReferrals is how many servers an agent refers a newcomer to.
+	maxReferrals = 8
+	// The backoff between two attempts grows from firstJoinPause to lastJoinPause.
+	firstJoinPause, lastJoinPause = 200 * time.Millisecond, 5 * time.Second
+)
+
+var (
+	// errRefused marks a rejection by a server, which tells an operator more than any network error.
+	errRefused = errors.New("refuses this node")
+	// errRevoked is an errRefused with the same text, for a node or token that the servers have revoked.
+	errRevoked  = fmt.Errorf("%w", errRefused)
+	errNoServer = errors.New("is an agent, and knows no live server")
+)
+
+// Enroll tries once to get a certificate for this node's agent token. It does nothing if the node has one, or has no
+// such token. Run calls it until it succeeds.
+func (t *Trust) Enroll(ctx context.Context) {
+	if !t.needsCertificate() {
+		return
+	}
+	reply, err := t.requestFromAny(ctx)
+	if err == nil {
+		err = t.accept(reply)
+	}
+	t.report(enrollmentAlarm, err)
+}
+
+func (t *Trust) needsCertificate() bool { return t.token.ID() != "" && t.token.ID() != t.TokenID() }
+
+// IsEnrolling reports whether a certificate request is in flight: a host has accepted the connection but not yet
+// replied.
+func (t *Trust) IsEnrolling() bool { return t.enrolling.Load() > 0 }
+
+func (t *Trust) enrollUntilDone(ctx context.Context) {
+	retry := backoff.NewExponentialBackOff()
+	retry.InitialInterval, retry.MaxInterval = firstJoinPause, lastJoinPause
+	for {
+		t.Enroll(ctx)
+		if !t.needsCertificate() || sleep.For(ctx, retry.NextBackOff()) != nil {
+			return
+		}
+	}
+}
+
+// A joinResult is the result of requesting a certificate from one host.
+type joinResult struct {
+	address    string
+	reply      *trustpb.JoinReply
+	fromServer bool // an agent only names servers
+	err        error
+}
+
+// requestFromAny requests a certificate from the hosts in join and from the servers that they refer to, and returns the
+// first one issued. If all fail, it returns the most informative error.
+func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) {
+	hosts := t.resolve(ctx, t.parts.JoinAddresses())
+	if len(hosts) == 0 {
+		return nil, errors.New("join is empty: set it to some hosts of the farm, and restart p2pd")
+	}
+	var requests sync.WaitGroup
+	defer requests.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	results := make(chan joinResult)
+	addNext := time.NewTimer(0)
+	defer addNext.Stop()
+	queue, tried, pending := slices.Clone(hosts), map[string]bool{}, 0
+	var failure error
+	for len(queue) > 0 || pending > 0 {
+		select {
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		case <-addNext.C:
+			if len(queue) == 0 {
+				continue
+			}
+			address := queue[0]
+			tried[address] = true
+			pending++
+			addNext.Reset(connectWait)
+			requests.Go(func() {
+				r := joinResult{address: address}
+				r.reply, r.fromServer, r.err = t.requestFrom(ctx, address, func() { addNext.Reset(replyWait) })
+				select {
+				case results <- r:
+				case <-ctx.Done():
+				}
+			})
+		case r := <-results:
+			pending--
+			if r.err == nil && r.fromServer {
+				return r.reply, nil
+			}
+			if r.err == nil && slices.Contains(hosts, r.address) { // referrals of referrals could go on forever
+				queue = slices.Concat(r.reply.Servers[:min(len(r.reply.Servers), maxReferrals)], queue)
+			}
+			if err := cmp.Or(r.err, errNoServer); weight(err) > weight(failure) {
+				failure = fmt.Errorf("%s: %w", r.address, err)
+			}
+			addNext.Reset(0)
+		}
+		queue = slices.DeleteFunc(queue, func(address string) bool { return tried[address] })
+	}
+	return nil, fmt.Errorf("no server in join gives it a certificate: %w", failure)
+}
+
+// weight ranks an error by how much it tells an operator; higher is more informative.
+func weight(err error) int {
+	switch {
+	case err == nil:
+		return 0
+	case errors.Is(err, errRefused):
+		return 3
+	case errors.Is(err, errOtherFarm):
+		return 2
+	}
+	return 1
+}
+
+// resolve expands each host:port to all of the host's addresses, because one name may stand for the whole farm, and
+// returns them in random order. A name that does not resolve is kept, so that the dial reports the error.
+func (t *Trust) resolve(ctx context.Context, hosts []string) []string {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+	var addresses []string
+	for _, address := range hosts {
+		host, port, _ := net.SplitHostPort(address)
+		ips, err := t.parts.Network.Resolve(ctx, host)
+		if err != nil {
+			addresses = append(addresses, address)
+		}
+		for _, ip := range ips {
+			addresses = append(addresses, net.JoinHostPort(ip.String(), port))
+		}
+	}
+	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
+	return addresses
+}
+
+// requestFrom requests a certificate from the member at address, and calls connected once the connection is accepted. A
+// server replies with a certificate, and an agent with referrals. The token's proof is sent only to a server of the
+// token's farm.
+func (t *Trust) requestFrom(
+	ctx context.Context, address string, connected func(),
+) (reply *trustpb.JoinReply, fromServer bool, err error) {
+	raw, err := t.dial(ctx, address)
+	if err != nil {
+		return nil, false, err
+	}
+	connected()
+	t.enrolling.Add(1)
+	defer t.enrolling.Add(-1)
+
+	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
+	defer cancel()
+	conn, other, err := t.secureJoin(ctx, raw)
+	if err != nil {
+		return nil, false, err
+	}
+	defer func() { _ = conn.NetConn().Close() }()
+	defer context.AfterFunc(ctx, func() { _ = conn.NetConn().Close() })()
+
+	if other.Server {
+		key, err := x509.MarshalPKIXPublicKey(&t.key.PublicKey)
+		if err != nil {
+			return nil, false, err
+		}
+		if _, err := protodelim.MarshalTo(conn,
+			&trustpb.JoinRequest{TokenId: t.token.ID(), Proof: t.token.Proof(), PublicKey: key}); err != nil {
+			return nil, false, err
+		}
+	}
+	reply = &trustpb.JoinReply{}
+	if err := readMessage(conn, reply, peers.MaxMessage); err != nil {
+		return nil, false, err
+	}
+	if other.Server && reply.Revoked {
+		return nil, true, fmt.Errorf("%w: %s", errRevoked, reply.Refusal)
+	}
+	if other.Server && reply.Refusal != "" {
+		return nil, true, fmt.Errorf("%w: %s", errRefused, reply.Refusal)
+	}
+	return reply, other.Server, nil
+}
+
+func (t *Trust) dial(ctx context.Context, address string) (net.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+	return t.parts.Network.Dial(ctx, "tcp", address, nil)
+}
+
+// secureJoin performs the TLS handshake on a connection to a gossip port, and verifies that the other side is a member
+// of this node's farm.
+func (t *Trust) secureJoin(ctx context.Context, raw net.Conn) (*tls.Conn, holder, error) {
+	var other holder
+	verify := func(s tls.ConnectionState) (err error) {
+		other, err = verifyByFingerprint(t.identity.Farm, s.PeerCertificates)
+		return err
+	}
+	conn, err := t.handshaker.Client(ctx, raw, handshake.Side{Protocols: []string{ProtocolJoin}, Verify: verify})
+	return conn, other, err
+}
+
+func readMessage(conn net.Conn, m proto.Message, maxBytes int64) error {
+	return protodelim.UnmarshalOptions{MaxSize: maxBytes}.UnmarshalFrom(bufio.NewReader(conn), m)
+}
+
+// accept verifies, installs and stores the credentials that a server has sent. The revocations take effect first, so
+// that no revoked node can connect meanwhile.
+func (t *Trust) accept(reply *trustpb.JoinReply) error {
+	c, err := newCredentials(t.identity.Farm, t.key, reply.Ca, reply.Certificate, reply.GossipKey)
+	if err != nil {
+		return fmt.Errorf("a server's reply: %w", err)
+	}
+	if _, err := t.revocations.add(c.ca, reply.Revocations); err != nil {
+		return fmt.Errorf("a server's reply: %w", err)
+	}
+	t.credentials.Store(c)
+
+	stored := t.identity
+	stored.CA, stored.Certificate, stored.GossipKey = reply.Ca, reply.Certificate, reply.GossipKey
+	t.report(diskAlarm, errors.Join(t.revocations.write(t.cfg), stored.write(t.cfg)))
+	t.closeRefused()
+	t.parts.Changed()
+	t.log.Info("node has its certificate", slog.String("token", t.token.String()))
+	return nil
+}

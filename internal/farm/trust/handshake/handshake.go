@@ -1,0 +1,171 @@
+package handshake
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"slices"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/portcheck"
+)
+
+// ErrTimeout is the cause of a handshake that took longer than Handshaker.Timeout.
+var ErrTimeout = errors.New("the handshake took too long")
+
+// A Handshaker performs handshakes and counts those that it refuses.
+type Handshaker struct {
+	Timeout  time.Duration // of one handshake
+	Refusals *Refusals
+
+	// Incoming and Outgoing count the handshakes that have begun.
+	Incoming, Outgoing atomic.Int64
+}
+
+// A Side is what this node presents and requires in a handshake.
+type Side struct {
+	Certificate *tls.Certificate // nil: none, for clients only
+	Protocols   []string         // ALPN; a client names exactly one
+	// Verify checks the certificates of the other side, which may have sent none. It is the only check, and no data is
+	// sent before it has returned nil.
+	Verify func(tls.ConnectionState) error
+}
+
+// Server performs the server side of a TLS handshake on raw. It blocks until the handshake completes, ctx ends, a
+// deadline of raw passes, or Handshaker.Timeout expires. slot is the connection's slot in the Limiter.
+//
+// It returns and counts a RefusedError if the client does not support TLS 1.3, offers none of the protocols in s, fails
+// s.Verify, or abandons the handshake. A port check from this host returns io.EOF and is not counted. Server closes raw
+// on any error.
+func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Side) (*tls.Conn, error) {
+	h.Incoming.Add(1)
+	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
+	defer stop()
+	var refusal error // HandshakeContext may return another error: it depends on what the client does next
+	config := s.config(func(state tls.ConnectionState) error {
+		refusal = s.Verify(state)
+		return refusal
+	})
+	gotHello := false
+	config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+		gotHello = true
+		if err := slot.awaitTurn(ctx); err != nil {
+			return nil, err
+		}
+		if !slices.Contains(hello.SupportedVersions, tls.VersionTLS13) {
+			refusal = Refuse(OldVersion, errors.New("does not speak TLS 1.3"))
+			return nil, nil //nolint:nilnil // keeps the configuration: TLS refuses by itself, with the right alert
+		}
+		if !slices.ContainsFunc(hello.SupportedProtos, func(p string) bool { return slices.Contains(s.Protocols, p) }) {
+			refusal = Refuse(WrongProtocol, errors.New("offers no supported protocol"))
+			return nil, refusal
+		}
+		return nil, nil //nolint:nilnil // keeps the configuration
+	}
+	conn := tls.Server(raw, config)
+	if err := conn.HandshakeContext(ctx); err != nil {
+		_ = raw.Close()
+		if !gotHello && portcheck.IsLocal(raw, err) {
+			return nil, io.EOF
+		}
+		err = explain(ctx, err, refusal)
+		h.Refusals.Add(raw.RemoteAddr(), err)
+		return nil, err
+	}
+	return conn, nil
+}
+
+// Client performs the client side of a TLS handshake on raw. It blocks until the handshake completes, ctx ends, a
+// deadline of raw passes, or Handshaker.Timeout expires. It returns and counts a RefusedError if the server supports
+// none of the protocols in s or fails s.Verify. Client closes raw on any error.
+//
+// The server may still refuse this node after Client has returned, in which case the next Read fails.
+func (h *Handshaker) Client(ctx context.Context, raw net.Conn, s Side) (*tls.Conn, error) {
+	h.Outgoing.Add(1)
+	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
+	defer stop()
+	var refusal error
+	config := s.config(func(state tls.ConnectionState) error {
+		if !slices.Contains(s.Protocols, state.NegotiatedProtocol) {
+			refusal = Refuse(WrongProtocol, fmt.Errorf("does not speak %s", s.Protocols))
+		} else {
+			refusal = s.Verify(state)
+		}
+		return refusal
+	})
+	conn := tls.Client(raw, config)
+	err := conn.HandshakeContext(ctx)
+	if err == nil {
+		return conn, nil
+	}
+	_ = raw.Close()
+	if refusal != nil {
+		h.Refusals.Add(raw.RemoteAddr(), refusal)
+		return nil, refusal
+	}
+	if ctx.Err() != nil {
+		err = context.Cause(ctx)
+	}
+	return nil, fmt.Errorf("handshake with %s: %w", raw.RemoteAddr(), err)
+}
+
+// config returns the TLS configuration for a client or server with the certificate and protocols of s. verify checks
+// the other side's certificate. Session resumption is off, because it would skip that check and accept revoked nodes.
+func (s Side) config(verify func(tls.ConnectionState) error) *tls.Config {
+	own := s.Certificate
+	if own == nil {
+		own = new(tls.Certificate)
+	}
+	return &tls.Config{
+		MinVersion:             tls.VersionTLS13,
+		NextProtos:             s.Protocols,
+		GetCertificate:         func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return own, nil },
+		GetClientCertificate:   func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return own, nil },
+		ClientAuth:             tls.RequestClientCert, // verify refuses clients without a certificate, and says why
+		InsecureSkipVerify:     true,                  //nolint:gosec // nodes have no host names; verify checks the id
+		VerifyConnection:       verify,
+		SessionTicketsDisabled: true,
+		// Full records from the start: most connections carry megabytes.
+		DynamicRecordSizingDisabled: true,
+	}
+}
+
+// explain returns the reason for a failed handshake on the server's side. err is the error of the TLS library, and
+// refusal is the error with which this node itself has refused the client, or nil. The result is a RefusedError, unless
+// the context ended for a reason that has nothing to do with the client.
+func explain(ctx context.Context, err, refusal error) error {
+	if refusal != nil {
+		return refusal
+	}
+	if ctx.Err() != nil {
+		return explainCancel(context.Cause(ctx))
+	}
+	switch {
+	case errors.Is(err, os.ErrDeadlineExceeded):
+		return Refuse(TimedOut, err)
+	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, io.ErrClosedPipe),
+		errors.Is(err, syscall.ECONNRESET), errors.Is(err, syscall.EPIPE):
+		return Refuse(Disconnected, errors.New("closed the connection during the handshake"))
+	}
+	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok {
+		return Refuse(NotTLS, errors.New("does not speak TLS"))
+	}
+	return Refuse(Failed, fmt.Errorf("handshake: %w", err))
+}
+
+// explainCancel returns the error of a handshake whose context has ended with that cause.
+func explainCancel(cause error) error {
+	switch {
+	case errors.Is(cause, errNoRoom):
+		return Refuse(NoRoom, cause)
+	case errors.Is(cause, ErrTimeout):
+		return Refuse(TimedOut, cause)
+	}
+	return fmt.Errorf("handshake: %w", cause) // this node is stopping, or the caller gave up
+}

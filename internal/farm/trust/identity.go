@@ -1,0 +1,129 @@
+package trust
+
+import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/support/atomicfile"
+)
+
+// The files in the data directory.
+const (
+	directory       = "trust"
+	identityFile    = "identity.json"
+	revocationsFile = "revocations"
+	issuedFile      = "tokens-issued" // exists once a node that made its own farm has printed a token
+)
+
+// An identity is what a node stores about itself and its farm. It is a single file, so that every change is atomic. It
+// never includes a configured token, because a data directory often outlives the node's right to that token.
+type identity struct {
+	Name   string `json:"name"`
+	ID     string `json:"id"`
+	Key    []byte `json:"key"`  // P-256
+	Farm   string `json:"farm"` // the fingerprint of the CA; "" before the first token
+	Server bool   `json:"server"`
+
+	// ServerToken is the only copy of the farm's secret, until the node is given a token.
+	ServerToken string `json:"server_token,omitempty"`
+	// SelfMade is true if the node generated ServerToken itself, and has never been given a token.
+	SelfMade bool `json:"self_made,omitempty"`
+
+	// An agent stores what a server has sent, so that it needs neither its token nor a server to start.
+	CA          []byte `json:"ca,omitempty"`
+	Certificate []byte `json:"certificate,omitempty"`
+	GossipKey   []byte `json:"gossip_key,omitempty"`
+}
+
+// A storedIdentity adds an optional checksum for the gossip key, which no signature or fingerprint covers.
+type storedIdentity struct {
+	identity
+
+	GossipKeyCRC uint32 `json:"gossip_key_crc,omitempty"`
+}
+
+// readIdentity reads the identity from the data directory. Before the first start it returns the zero identity.
+func readIdentity(dataDir string) (identity, error) {
+	raw, err := readState(dataDir, identityFile)
+	if err != nil || raw == nil {
+		return identity{}, err
+	}
+	var stored storedIdentity
+	if err := json.Unmarshal(raw, &stored); err != nil {
+		return identity{}, damaged(dataDir, identityFile, err)
+	}
+	if stored.GossipKeyCRC != 0 && stored.GossipKeyCRC != crc32.ChecksumIEEE(stored.GossipKey) {
+		return identity{}, damaged(dataDir, identityFile, errors.New("wrong checksum of the gossip key"))
+	}
+	return stored.identity, nil
+}
+
+func (i identity) write(cfg Config) error {
+	raw, err := json.Marshal(storedIdentity{identity: i, GossipKeyCRC: crc32.ChecksumIEEE(i.GossipKey)})
+	if err != nil {
+		return err
+	}
+	return writeState(cfg, identityFile, raw)
+}
+
+// withName returns the identity for a node of that name. A changed name means a cloned data directory, which gets a new
+// key. ServerToken is kept, because it may be the only copy.
+func (i identity) withName(name string, newKey func() (*ecdsa.PrivateKey, error)) (identity, error) {
+	if i.Key != nil && i.Name == name {
+		return i, nil
+	}
+	key, err := newKey()
+	if err != nil {
+		return i, err
+	}
+	i.Name, i.Certificate = name, nil
+	i.Key, err = key.Bytes()
+	return i, err
+}
+
+// withToken returns the identity for a node that has the token t. It stores neither t nor an earlier token.
+func (i identity) withToken(t token.Token) identity {
+	next := identity{Name: i.Name, Key: i.Key, Farm: t.Farm(), Server: t.IsServer()}
+	staysAgent := !i.Server && !next.Server
+	if staysAgent && next.Farm == i.Farm { // the old certificate stays in use until there is a new one
+		next.CA, next.Certificate, next.GossipKey = i.CA, i.Certificate, i.GossipKey
+	}
+	return next
+}
+
+func newKey() (*ecdsa.PrivateKey, error) { return ecdsa.GenerateKey(elliptic.P256(), rand.Reader) }
+
+// readState reads one of this package's files in the data directory. It returns nil if the file does not exist.
+func readState(dataDir, name string) ([]byte, error) {
+	raw, err := os.ReadFile(filepath.Join(dataDir, directory, name))
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	return raw, err
+}
+
+// writeState atomically and durably replaces one of this package's files in the data directory.
+func writeState(cfg Config, name string, content []byte) error {
+	if err := cfg.DirGuard.Check(); err != nil {
+		return err
+	}
+	dir := filepath.Join(cfg.Dir, directory)
+	if err := atomicfile.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	return atomicfile.WriteDurable(filepath.Join(dir, name), content, 0o600)
+}
+
+func damaged(dataDir, name string, err error) error {
+	return fmt.Errorf("%w: %s is damaged; delete it, and the node joins again with its token: %w",
+		ErrSetup, filepath.Join(dataDir, directory, name), err)
+}

@@ -1,0 +1,147 @@
+package trust
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"net"
+	"path/filepath"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protodelim"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/trust/handshake"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	trustpb "github.com/pullonce/pullonce/proto/trust"
+)
+
+// maxJoinRequest is the most that an unauthenticated host may send, in bytes.
+const maxJoinRequest = 1024
+
+// ServeJoin takes over a TLS connection to the gossip port. It does not block: Run serves and closes the connection.
+func (t *Trust) ServeJoin(raw net.Conn) {
+	if t.current().ca == nil {
+		_ = raw.Close()
+		return
+	}
+	select {
+	case t.newcomers <- raw:
+	default:
+		_ = raw.Close()
+	}
+}
+
+// serveNewcomers serves each connection from ServeJoin in its own goroutine, within the limits of joinSlots, until ctx
+// ends.
+func (t *Trust) serveNewcomers(ctx context.Context) {
+	var handlers sync.WaitGroup
+	defer handlers.Wait()
+	for {
+		select {
+		case <-ctx.Done():
+			for len(t.newcomers) > 0 {
+				_ = (<-t.newcomers).Close()
+			}
+			return
+		case raw := <-t.newcomers:
+			ctx, slot, err := t.joinSlots.Acquire(ctx, raw)
+			if err != nil {
+				t.handshaker.Refusals.Add(raw.RemoteAddr(), err)
+				_ = raw.Close()
+				continue
+			}
+			handlers.Go(func() { t.serveNewcomer(ctx, raw, slot) })
+		}
+	}
+}
+
+// serveNewcomer replies to a join request with a certificate if this node is a server, and otherwise with the addresses
+// of servers. It ignores connection errors, because the newcomer retries.
+func (t *Trust) serveNewcomer(ctx context.Context, raw net.Conn, slot *handshake.Slot) {
+	defer slot.Release()
+	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
+	defer cancel()
+	defer func() { _ = raw.Close() }()
+	defer context.AfterFunc(ctx, func() { _ = raw.Close() })()
+
+	own := t.credentials.Load()
+	withCA := own.own
+	withCA.Certificate = [][]byte{own.own.Leaf.Raw, own.ca.Raw}
+	anybody := func(tls.ConnectionState) error { return nil }
+	conn, err := t.handshaker.Server(ctx, raw, slot,
+		handshake.Side{Certificate: &withCA, Protocols: []string{ProtocolJoin}, Verify: anybody})
+	if err != nil {
+		return
+	}
+	if t.issuer == nil {
+		_, _ = protodelim.MarshalTo(conn, &trustpb.JoinReply{
+			Servers: t.serverAddresses(), PeerAddress: t.parts.PeerAddress(),
+		})
+		return
+	}
+	var request trustpb.JoinRequest
+	if readMessage(conn, &request, maxJoinRequest) != nil {
+		return
+	}
+	reply, err := t.certify(&request)
+	if err != nil {
+		t.handshaker.Refusals.Add(raw.RemoteAddr(), err)
+		reply = &trustpb.JoinReply{Refusal: err.Error()}
+		refused, ok := errors.AsType[*handshake.RefusedError](err)
+		reply.Revoked = ok && refused.Reason == handshake.Revoked
+	}
+	reply.PeerAddress = t.parts.PeerAddress()
+	_, _ = protodelim.MarshalTo(conn, reply)
+}
+
+// certify checks an agent token, and issues an agent's certificate. It needs no other node and stores nothing.
+func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error) {
+	tokenID := request.TokenId
+	if !t.issuer.secret.Accepts(tokenID, request.Proof) {
+		return nil, handshake.Refuse(handshake.BadToken, errors.New("the token does not belong to this farm"))
+	}
+	const advice = "make a new one with p2pctl token create"
+	if token.Expired(tokenID) {
+		expiry := token.Expiry(tokenID).Format(time.RFC3339)
+		return nil, handshake.Refuse(handshake.BadToken,
+			fmt.Errorf("token %s expired at %s: %s", tokenID, expiry, advice))
+	}
+	if t.revocations.has(entry{token: tokenID}) {
+		return nil, handshake.Refuse(handshake.Revoked, fmt.Errorf("token %s was removed: %s", tokenID, advice))
+	}
+	key, err := x509.ParsePKIXPublicKey(request.PublicKey)
+	id := token.NodeID(key)
+	if err != nil || id == "" {
+		return nil, handshake.Refuse(handshake.BadRequest, errors.New("the public key is not a P-256 key"))
+	}
+	if t.revocations.has(entry{node: id}) {
+		file := filepath.Join("data_dir", directory, identityFile)
+		return nil, handshake.Refuse(handshake.Revoked,
+			fmt.Errorf("node %s is revoked: for a new id, delete %s and restart p2pd", id, file))
+	}
+	certificate, err := t.issuer.issueNode(key, roleAgent, tokenID)
+	if err != nil {
+		return nil, err
+	}
+	t.log.Info("certificate issued", slog.String("member", id), slog.String("token", tokenID))
+	return &trustpb.JoinReply{
+		Certificate: certificate, Ca: t.issuer.ca.Raw, GossipKey: t.issuer.secret.GossipKey(),
+		Revocations: t.revocations.list(),
+	}, nil
+}
+
+// serverAddresses returns the gossip addresses of some live servers.
+func (t *Trust) serverAddresses() []string {
+	var addresses []string
+	for _, m := range t.parts.Others(func(m *member.Member) bool { return m.Server }) {
+		addresses = append(addresses, m.GossipAddr)
+	}
+	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
+	return addresses[:min(len(addresses), maxReferrals)]
+}

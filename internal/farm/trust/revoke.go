@@ -1,0 +1,215 @@
+package trust
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	"github.com/pullonce/pullonce/internal/support/chans"
+	"github.com/pullonce/pullonce/internal/support/sleep"
+	trustpb "github.com/pullonce/pullonce/proto/trust"
+)
+
+const (
+	syncTimeout = 5 * time.Second // of one exchange of revocations
+	syncPause   = time.Second     // between two exchanges, while members differ
+	// parallelSyncs is how many members a server notifies concurrently of a new revocation.
+	parallelSyncs = 32
+)
+
+// RevokeNode permanently revokes an agent. It notifies all live members and returns how many it could not reach; those
+// catch up later. It needs no quorum. The error may be ErrNotServer.
+func (t *Trust) RevokeNode(ctx context.Context, id string) (missed int, err error) {
+	return t.revoke(ctx, entry{node: id})
+}
+
+// RevokeToken is RevokeNode for an agent token, and for all agents whose certificate came from it.
+func (t *Trust) RevokeToken(ctx context.Context, id string) (missed int, err error) {
+	return t.revoke(ctx, entry{token: id})
+}
+
+// revoke signs e, applies it locally and sends it to all live members. It returns how many of them it could not reach.
+func (t *Trust) revoke(ctx context.Context, e entry) (int, error) {
+	if t.issuer == nil {
+		return 0, ErrNotServer
+	}
+	if e == (entry{}) {
+		return 0, errors.New("revoke: no id")
+	}
+	signed, err := t.issuer.sign(e)
+	if err != nil {
+		return 0, err
+	}
+	if err := t.merge(signed); err != nil {
+		return 0, err
+	}
+	var missed atomic.Int64
+	var syncs errgroup.Group
+	syncs.SetLimit(parallelSyncs)
+	for _, m := range t.membersThatDiffer() {
+		syncs.Go(func() error {
+			if t.syncWith(ctx, m) != nil {
+				missed.Add(1)
+			}
+			return nil
+		})
+	}
+	_ = syncs.Wait()
+	return int(missed.Load()), nil
+}
+
+// Revoked returns the ids of the revoked nodes and tokens, sorted.
+func (t *Trust) Revoked() (nodes, tokens []string) {
+	for _, e := range t.revocations.list().Entries {
+		if e.Node != "" {
+			nodes = append(nodes, e.Node)
+		} else {
+			tokens = append(tokens, e.Token)
+		}
+	}
+	return nodes, tokens
+}
+
+// Blocks reports whether gossip must drop a member because it is revoked. An attacker can lie about its role and token
+// in gossip, but not at the peer port.
+func (t *Trust) Blocks(m member.Member) bool {
+	return t.revocations.excludes(holder{Peer: peerid.Peer{ID: m.ID, Server: m.Server}, token: m.Token})
+}
+
+// RevocationsHash identifies the set of revocations. Nodes announce it in gossip.
+func (t *Trust) RevocationsHash() uint64 { return t.revocations.sum() }
+
+// Revocations returns all revocations, for a backup.
+func (t *Trust) Revocations() []byte {
+	raw, _ := proto.Marshal(t.revocations.list()) // its texts were valid when they were added
+	return raw
+}
+
+// MergeRevocations adds the result of Revocations. It ignores the revocations of another farm, because a farm with new
+// tokens restores the backup of the old one.
+func (t *Trust) MergeRevocations(raw []byte) error {
+	var list trustpb.Revocations
+	if err := proto.Unmarshal(raw, &list); err != nil {
+		return fmt.Errorf("read revocations: %w", err)
+	}
+	if err := t.merge(&list); !errors.Is(err, errForeignRevocations) {
+		return err
+	}
+	return nil
+}
+
+// merge adds revocations and closes the connections that they affect. They take effect even if they cannot be written
+// to disk.
+func (t *Trust) merge(list *trustpb.Revocations) error {
+	ca := t.current().ca
+	if ca == nil {
+		return errForeignRevocations
+	}
+	grown, err := t.revocations.add(ca, list)
+	if err != nil || !grown {
+		return err
+	}
+	t.closeRefused()
+	t.report(diskAlarm, t.revocations.write(t.cfg))
+	t.parts.Changed()
+	t.MembersChanged()
+	t.log.Info("revocations changed", slog.Int("revocations", len(t.revocations.list().Entries)))
+	return nil
+}
+
+// loadRevocations reads the stored revocations. A node without a certificate ignores them, because it receives all
+// revocations when it joins.
+func (t *Trust) loadRevocations() error {
+	ca := t.current().ca
+	raw, err := readState(t.cfg.Dir, revocationsFile)
+	if err != nil || ca == nil {
+		return err
+	}
+	var list trustpb.Revocations
+	if err := proto.Unmarshal(raw, &list); err != nil {
+		return damaged(t.cfg.Dir, revocationsFile, err)
+	}
+	// They are another farm's if the operator has deleted the identity and changed the token.
+	if _, err := t.revocations.add(ca, &list); !errors.Is(err, errForeignRevocations) {
+		return err
+	}
+	return nil
+}
+
+// MembersChanged makes Run compare this node's revocations with those that the members announce. It does not block.
+func (t *Trust) MembersChanged() {
+	chans.Notify(t.membersChanged)
+}
+
+// syncRevocations exchanges revocations with one member at a time whenever members announce a different hash, until ctx
+// ends. It sends nothing while all agree.
+func (t *Trust) syncRevocations(ctx context.Context) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-t.membersChanged:
+		}
+		others := t.membersThatDiffer()
+		if len(others) == 0 {
+			continue
+		}
+		m := others[rand.IntN(len(others))]
+		if err := t.syncWith(ctx, m); err != nil {
+			t.log.LogAttrs(ctx, slog.LevelDebug, "cannot exchange revocations", slog.String("member", m.ID),
+				slog.Any("error", err))
+		}
+		_ = sleep.For(ctx, syncPause)
+		t.MembersChanged()
+	}
+}
+
+func (t *Trust) membersThatDiffer() []member.Member {
+	own := t.revocations.sum()
+	return slices.DeleteFunc(t.parts.Others(func(m *member.Member) bool { return m.Revocations != own }), t.Blocks)
+}
+
+// syncWith sends this node's revocations to a member, and merges that member's in return.
+func (t *Trust) syncWith(ctx context.Context, m member.Member) error {
+	ctx, cancel := context.WithTimeout(ctx, syncTimeout)
+	defer cancel()
+	conn, err := t.parts.Conn(m.PeerAddr)
+	if err != nil {
+		return err
+	}
+	// Wait for the connection, because the member may have just restarted.
+	theirs, err := trustpb.NewTrustClient(conn).Sync(ctx, t.revocations.list(), grpc.WaitForReady(true))
+	if err != nil {
+		return err
+	}
+	return t.merge(theirs)
+}
+
+// Register adds the service by which members exchange revocations.
+func (t *Trust) Register(s grpc.ServiceRegistrar) { trustpb.RegisterTrustServer(s, service{trust: t}) }
+
+type service struct {
+	trustpb.UnimplementedTrustServer
+	trust *Trust
+}
+
+// Sync implements trustpb.TrustServer.
+func (s service) Sync(_ context.Context, theirs *trustpb.Revocations) (*trustpb.Revocations, error) {
+	if err := s.trust.merge(theirs); err != nil {
+		return nil, status.Error(codes.InvalidArgument, err.Error())
+	}
+	return s.trust.revocations.list(), nil
+}

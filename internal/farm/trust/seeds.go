@@ -1,0 +1,125 @@
+package trust
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/trust/handshake"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/support/hostnet"
+)
+
+// A SeedCheck is the result of CheckSeeds.
+type SeedCheck struct {
+	Accepted bool   // a seed belongs to the token's farm, and no server of that farm has refused the token
+	HasSelf  bool   // a seed is this host
+	Other    string // a seed that is not this host, or ""
+	Refusal  error  // why a seed does not take the token, or is no gossip port; nil if there is no such seed
+	Closed   error  // names a seed that accepts the token, but whose peer port cannot be reached; or nil
+}
+
+// CheckSeeds tries a token at the gossip addresses in seeds, before a node uses it. It skips the addresses of this
+// host, ignores seeds that do not respond, and stores nothing.
+func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, seeds []string) (SeedCheck, error) {
+	key, err := newKey()
+	if err != nil {
+		return SeedCheck{}, err
+	}
+	own, err := network.Addresses()
+	if err != nil {
+		return SeedCheck{}, err
+	}
+	if tok.IsServer() { // only agents enroll, and the server token is never sent
+		tok = tok.Secret().NewAgentToken(time.Now().Add(time.Hour))
+	}
+	t := &Trust{
+		parts: Parts{Network: network}, token: tok, key: key, identity: identity{Farm: tok.Farm()},
+		handshaker: &handshake.Handshaker{
+			Timeout: handshakeTimeout, Refusals: handshake.NewRefusals(slog.New(slog.DiscardHandler)),
+		},
+	}
+	var check SeedCheck
+	var closedAtAgent error // an agent can lie, so it counts only if no seed is open
+	isAnyOpen := false
+	var mu sync.Mutex
+	var probes sync.WaitGroup
+	for _, address := range t.resolve(ctx, seeds) {
+		// Debian resolves the host's own name to 127.0.1.1, which no interface lists.
+		if a, _ := netip.ParseAddrPort(address); slices.Contains(own, a.Addr()) || a.Addr().IsLoopback() {
+			check.HasSelf = true
+			continue
+		}
+		check.Other = address
+		probes.Go(func() {
+			one, isServer := t.checkSeed(ctx, address)
+			mu.Lock()
+			defer mu.Unlock()
+			check.Accepted = check.Accepted || one.Accepted
+			isAnyOpen = isAnyOpen || (one.Accepted && one.Closed == nil)
+			if isServer {
+				check.Closed = cmp.Or(check.Closed, one.Closed)
+			} else {
+				closedAtAgent = cmp.Or(closedAtAgent, one.Closed)
+			}
+			if weight(one.Refusal) > weight(check.Refusal) {
+				check.Refusal = one.Refusal
+			}
+		})
+	}
+	probes.Wait()
+	if !isAnyOpen {
+		check.Closed = cmp.Or(check.Closed, closedAtAgent)
+	}
+	if errors.Is(check.Refusal, errRefused) { // agents never see the token
+		check.Accepted = false
+	}
+	return check, ctx.Err()
+}
+
+func (t *Trust) checkSeed(ctx context.Context, address string) (_ SeedCheck, isServer bool) {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout+replyWait)
+	defer cancel()
+	reply, isServer, err := t.requestFrom(ctx, address, func() {})
+	switch {
+	case errors.Is(err, errRefused), errors.Is(err, errOtherFarm):
+		return SeedCheck{Refusal: fmt.Errorf("%s: %w", address, err)}, isServer
+	case speaksAnotherProtocol(err):
+		return SeedCheck{Refusal: fmt.Errorf("%s is not a node's gossip port: %w", address, err)}, isServer
+	case err != nil:
+		return SeedCheck{}, isServer
+	}
+	conn, err := t.dial(ctx, reply.PeerAddress)
+	if err != nil {
+		closed := fmt.Errorf("the peer port of %s is closed: %w", address, err)
+		return SeedCheck{Accepted: true, Closed: closed}, isServer
+	}
+	_ = conn.Close()
+	return SeedCheck{Accepted: true}, isServer
+}
+
+// speaksAnotherProtocol reports whether a handshake has failed on the other side's reply. A node that is starting only
+// closes the connection.
+func speaksAnotherProtocol(err error) bool {
+	_, isNotTLS := errors.AsType[tls.RecordHeaderError](err)
+	failure, ok := errors.AsType[*net.OpError](err)
+	return isNotTLS || (ok && failure.Op == "remote error") // a TLS alert
+}
+
+// StoredRole returns the farm of the node whose data is in dataDir, and whether it is a server there. The farm is ""
+// until the node has had a certificate.
+func StoredRole(dataDir string) (farm string, isServer bool, _ error) {
+	i, err := readIdentity(dataDir)
+	if err != nil || (!i.Server && i.Certificate == nil) {
+		return "", false, err
+	}
+	return i.Farm, i.Server, nil
+}

@@ -1,0 +1,73 @@
+package trust
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
+	"github.com/pullonce/pullonce/internal/support/sleep"
+)
+
+// tokenPoll is the time between two reads of the token file.
+const tokenPoll = time.Second
+
+// WatchToken blocks until the token file holds a valid token that differs from the one in use, and then returns true.
+// It returns false when ctx ends.
+func (t *Trust) WatchToken(ctx context.Context) bool {
+	if t.cfg.TokenFile == "" || t.cfg.Token != "" {
+		<-ctx.Done()
+		return false
+	}
+	for sleep.For(ctx, tokenPoll) == nil {
+		found := t.readTokenFile()
+		if !found.IsZero() && !t.runsWith(found) {
+			t.log.LogAttrs(ctx, slog.LevelInfo, "restarting with a new token",
+				slog.String("token", found.String()))
+			return true
+		}
+	}
+	return false
+}
+
+// runsWith reports whether found is the token in use. It also recognizes the token of an agent that started while its
+// token file was missing.
+func (t *Trust) runsWith(found token.Token) bool {
+	if !t.token.IsZero() {
+		return found == t.token
+	}
+	if t.identity.Server || found.IsServer() {
+		return false // even for a server's own token, which it is waiting for or must delete its stored copy of
+	}
+	return found.Farm() == t.identity.Farm && found.ID() == t.TokenID()
+}
+
+// readTokenFile returns the token in the token file, or the zero token if there is no valid one. A missing or empty
+// file raises an alarm only on a server that needs it at the next start.
+func (t *Trust) readTokenFile() token.Token {
+	if t.cfg.TokenFile == "" {
+		return token.Token{}
+	}
+	raw, err := os.ReadFile(t.cfg.TokenFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		err = nil
+	}
+	if errors.Is(err, fs.ErrPermission) {
+		err = fmt.Errorf("%w: let the node's user read it; with the package, run sudo systemctl reload p2pd", err)
+	}
+	var found token.Token
+	if len(bytes.TrimSpace(raw)) > 0 {
+		if found, err = token.Parse(string(raw)); err != nil {
+			err = fmt.Errorf("copy the token into %s again: %w", t.cfg.TokenFile, err)
+		}
+	} else if err == nil && t.token.IsServer() {
+		err = fmt.Errorf("%s has no token, and this server needs it at its next start", t.cfg.TokenFile)
+	}
+	t.report(tokenFileAlarm, err)
+	return found
+}

@@ -1,0 +1,171 @@
+package trust
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/member"
+	"github.com/pullonce/pullonce/internal/farm/peerid"
+	"github.com/pullonce/pullonce/internal/farm/peers"
+	"github.com/pullonce/pullonce/internal/farm/trust/handshake"
+)
+
+// Limits against outsiders, for each of the two ports.
+const (
+	maxHandshakes      = 256
+	maxWaiting         = 1024 // a whole farm may call one owner at the same moment
+	maxHandshakesPerIP = 64
+	// handshakeTimeout is long, because a host that is short of CPU would only have to repeat a cancelled handshake.
+	handshakeTimeout = 30 * time.Second
+)
+
+var errNotJoined = errors.New("this node has no certificate yet")
+
+// Server implements peers.Secure. It accepts every member that is not revoked.
+func (t *Trust) Server(ctx context.Context, raw net.Conn) (net.Conn, peerid.Peer, string, error) {
+	own := t.credentials.Load()
+	if own == nil {
+		return nil, peerid.Peer{}, "", errNotJoined
+	}
+	ctx, slot, err := t.memberSlots.Acquire(ctx, raw)
+	if err != nil {
+		t.handshaker.Refusals.Add(raw.RemoteAddr(), err)
+		return nil, peerid.Peer{}, "", err
+	}
+	defer slot.Release()
+
+	c := &connection{raw: raw, table: &t.connections}
+	c.Conn, err = t.handshaker.Server(ctx, raw, slot, handshake.Side{
+		Certificate: &own.own,
+		Protocols: []string{
+			peers.ProtocolCalls, peers.ProtocolStream, peers.ProtocolLane, peers.ProtocolClearLane,
+		},
+		Verify: func(s tls.ConnectionState) error { return t.admit(c, s.PeerCertificates) },
+	})
+	if err != nil {
+		t.connections.remove(c)
+		return nil, peerid.Peer{}, "", err
+	}
+	return c, c.peer, c.ConnectionState().NegotiatedProtocol, nil
+}
+
+// Client implements peers.Secure. It also rejects a member if gossip expects a different one at the address.
+func (t *Trust) Client(ctx context.Context, raw net.Conn, address, protocol string) (net.Conn, peerid.Peer, error) {
+	own := t.credentials.Load()
+	if own == nil {
+		return nil, peerid.Peer{}, errNotJoined
+	}
+	c := &connection{raw: raw, table: &t.connections}
+	verify := func(s tls.ConnectionState) error {
+		if err := t.admit(c, s.PeerCertificates); err != nil {
+			return err
+		}
+		return t.checkExpected(address, c.peer.ID)
+	}
+	var err error
+	c.Conn, err = t.handshaker.Client(ctx, raw,
+		handshake.Side{Certificate: &own.own, Protocols: []string{protocol}, Verify: verify})
+	if err != nil {
+		t.connections.remove(c)
+		return nil, peerid.Peer{}, err
+	}
+	return c, c.peer, nil
+}
+
+// admit verifies the certificate of the other side of c. It registers c first, so that a revocation during the
+// handshake either fails the check or closes c.
+func (t *Trust) admit(c *connection, chain []*x509.Certificate) error {
+	c.chain = chain
+	t.connections.add(c)
+	other, err := t.verify(chain)
+	c.peer = other.Peer
+	return err
+}
+
+// verify returns the holder of a certificate chain, or an error if the chain is invalid or its holder is revoked.
+func (t *Trust) verify(chain []*x509.Certificate) (holder, error) {
+	other, err := verifyNode(t.credentials.Load().ca, chain)
+	if err != nil {
+		return holder{}, err
+	}
+	if t.revocations.excludes(other) {
+		return holder{}, handshake.Refuse(handshake.Revoked, fmt.Errorf("node %s or its token is revoked", other.ID))
+	}
+	return other, nil
+}
+
+// checkExpected returns an error if gossip knows members at the address and id is none of them. There can be several,
+// because a new host may reuse the address of one that gossip still considers alive.
+func (t *Trust) checkExpected(address, id string) error {
+	var expected []string
+	for _, m := range t.parts.Others(func(m *member.Member) bool { return m.PeerAddr == address }) {
+		expected = append(expected, m.ID)
+	}
+	if len(expected) == 0 || slices.Contains(expected, id) {
+		return nil
+	}
+	return handshake.Refuse(handshake.WrongNode,
+		fmt.Errorf("found node %s at %s, but expected %s", id, address, expected[0]))
+}
+
+// closeRefused closes the open connections whose certificates would no longer pass a handshake.
+func (t *Trust) closeRefused() {
+	for _, c := range t.connections.all() {
+		if _, err := t.verify(c.chain); err != nil {
+			t.connections.remove(c)
+			// Closing TLS would wait for the other side, and closing the socket waits for a sendfile on a hung disk.
+			_ = c.raw.SetDeadline(time.Unix(1, 0))
+			go func() { _ = c.raw.Close() }()
+		}
+	}
+}
+
+// A connection is a TLS connection to a member.
+type connection struct {
+	*tls.Conn
+	raw   net.Conn
+	chain []*x509.Certificate
+	peer  peerid.Peer
+	table *connections
+}
+
+// Close implements net.Conn.
+func (c *connection) Close() error {
+	c.table.remove(c)
+	return c.Conn.Close()
+}
+
+// connections lists the open connections, for closeRefused.
+type connections struct {
+	mu   sync.Mutex
+	open map[*connection]bool
+}
+
+func (cs *connections) add(c *connection) {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	if cs.open == nil {
+		cs.open = map[*connection]bool{}
+	}
+	cs.open[c] = true
+}
+
+func (cs *connections) remove(c *connection) {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	delete(cs.open, c)
+}
+
+func (cs *connections) all() []*connection {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	return slices.Collect(maps.Keys(cs.open))
+}

@@ -1,0 +1,256 @@
+package trust
+
+import (
+	"cmp"
+	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"reflect"
+	"sync"
+	"sync/atomic"
+
+	"github.com/pullonce/pullonce/internal/farm/trust/handshake"
+	"github.com/pullonce/pullonce/internal/farm/trust/token"
+)
+
+// Errors that callers act on.
+var (
+	// ErrSetup means that a setting or a file is wrong, so restarting the node does not help.
+	ErrSetup = errors.New("trust is not set up")
+	// ErrNotServer means that the request needs the farm's secret.
+	ErrNotServer = errors.New("this node is an agent: run the command on a server")
+)
+
+// A Trust holds this node's identity and certificate, and verifies the certificates of other nodes.
+type Trust struct {
+	cfg   Config
+	parts Parts
+	log   *slog.Logger
+
+	before, identity identity // as Open found it on disk, and as Open left it
+	key              *ecdsa.PrivateKey
+	token            token.Token // from the configuration; zero if there was none at Open
+	issuer           *issuer     // nil except on a server
+
+	credentials atomic.Pointer[credentials] // nil before an agent has joined
+	enrolling   atomic.Int32                // certificate requests in flight
+	revocations revocations
+	connections connections
+	registry    registryCertificate
+	alarms      alarms
+
+	handshaker *handshake.Handshaker
+	// Members and newcomers have separate slots, so that a flood at the gossip port cannot lock members out.
+	memberSlots, joinSlots *handshake.Limiter
+	newcomers              chan net.Conn // from ServeJoin to Run
+	membersChanged         chan struct{}
+}
+
+// Open determines the node's id, role and farm from its configuration and its data directory. It writes nothing,
+// because another process may be using the directory. The caller locks the directory, acts on ChangedFarm and
+// LostCatalog, and then calls Save.
+func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
+	if cfg.Dir == "" {
+		return nil, errors.New("trust: no data directory")
+	}
+	limits := handshake.Limits{Running: maxHandshakes, Waiting: maxWaiting, PerIP: maxHandshakesPerIP}
+	t := &Trust{
+		cfg: cfg, parts: parts, log: log,
+		handshaker:     &handshake.Handshaker{Timeout: handshakeTimeout, Refusals: handshake.NewRefusals(log)},
+		memberSlots:    handshake.NewLimiter(limits),
+		joinSlots:      handshake.NewLimiter(limits),
+		newcomers:      make(chan net.Conn, maxWaiting),
+		membersChanged: make(chan struct{}, 1),
+	}
+	var err error
+	if t.before, err = readIdentity(cfg.Dir); err != nil {
+		return nil, err
+	}
+	if cfg.NewKey == nil {
+		cfg.NewKey = newKey
+	}
+	if t.identity, err = t.before.withName(cfg.Name, cfg.NewKey); err != nil {
+		return nil, err
+	}
+	if t.key, err = ecdsa.ParseRawPrivateKey(elliptic.P256(), t.identity.Key); err != nil {
+		return nil, damaged(cfg.Dir, identityFile, err)
+	}
+	if err := t.applyToken(); err != nil {
+		return nil, err
+	}
+	return t, nil
+}
+
+// applyToken applies the configured token. Without a valid one the node stays in its farm: an agent uses its stored
+// certificate, and a server waits for its token.
+func (t *Trust) applyToken() (err error) {
+	if t.cfg.Token != "" {
+		if t.token, err = token.Parse(t.cfg.Token); err != nil {
+			return fmt.Errorf("%w: trust.token: %w", ErrSetup, err)
+		}
+	} else {
+		t.token = t.readTokenFile()
+	}
+	switch {
+	case !t.token.IsZero():
+		t.identity = t.identity.withToken(t.token)
+	case t.identity.Farm == "" && !t.cfg.HasJoin:
+		own := token.NewSecret().ServerToken()
+		t.identity = t.identity.withToken(own)
+		t.identity.ServerToken, t.identity.SelfMade = own.Text(), true
+	}
+	t.identity.ID = token.NodeID(&t.key.PublicKey)
+
+	if err := t.loadCredentials(); err != nil {
+		return damaged(t.cfg.Dir, identityFile, err)
+	}
+	if t.ChangedFarm() {
+		return nil
+	}
+	return t.loadRevocations()
+}
+
+// loadCredentials signs a server's certificate, or uses the one that an agent has stored.
+func (t *Trust) loadCredentials() error {
+	if t.lacksServerToken() {
+		return nil
+	}
+	i := t.identity // a copy, so that a server's certificate is never stored
+	if i.Server {
+		serverToken, err := token.Parse(cmp.Or(i.ServerToken, t.token.Text()))
+		if err != nil {
+			return err
+		}
+		if t.issuer, err = newIssuer(serverToken.Secret()); err != nil {
+			return err
+		}
+		if i.Certificate, err = t.issuer.issueNode(&t.key.PublicKey, roleServer, ""); err != nil {
+			return err
+		}
+		i.CA, i.GossipKey = t.issuer.ca.Raw, serverToken.Secret().GossipKey()
+	}
+	if i.Certificate == nil {
+		return nil
+	}
+	c, err := newCredentials(i.Farm, t.key, i.CA, i.Certificate, i.GossipKey)
+	t.credentials.Store(c)
+	return err
+}
+
+// lacksServerToken reports whether a server has started without its token, in which case it runs as a node that has not
+// joined. It keeps its identity and its catalog, so that it is the same server when the token is back.
+func (t *Trust) lacksServerToken() bool {
+	return t.identity.Server && t.token.IsZero() && t.identity.ServerToken == ""
+}
+
+// needsTokenToJoin reports whether the node has seeds, but nothing that they would accept. That includes a node that
+// once ran alone, unless it has issued tokens for the farm that it created then.
+func (t *Trust) needsTokenToJoin() bool {
+	if !t.cfg.HasJoin || !t.token.IsZero() {
+		return false
+	}
+	return t.credentials.Load() == nil || !t.HasTokens()
+}
+
+// ChangedFarm reports whether the data directory belonged to another farm until this start.
+func (t *Trust) ChangedFarm() bool { return t.before.Farm != "" && t.before.Farm != t.identity.Farm }
+
+// LostCatalog reports whether a catalog in the data directory is no longer this node's, because the node's farm or id
+// has changed, or it is no longer a server.
+func (t *Trust) LostCatalog() bool {
+	demoted := t.before.Server && !t.identity.Server
+	return t.ChangedFarm() || t.before.ID != t.identity.ID || demoted
+}
+
+// Save writes the result of Open to the data directory. After a crash before that, the next start reports the same
+// changes again.
+func (t *Trust) Save() error {
+	if reflect.DeepEqual(t.before, t.identity) {
+		return nil // a node must also start on a full disk
+	}
+	if t.ChangedFarm() {
+		t.log.Warn("node has left its old farm, because it has the token of another one")
+		if err := writeState(t.cfg, revocationsFile, nil); err != nil {
+			return fmt.Errorf("forget the old farm's revocations: %w", err)
+		}
+	}
+	if t.before.Key != nil && t.before.ID != t.identity.ID {
+		t.log.Warn("node has a new identity, because its data directory was another node's",
+			slog.String("old_name", t.before.Name), slog.String("name", t.identity.Name))
+	}
+	if err := t.identity.write(t.cfg); err != nil {
+		return fmt.Errorf("store the node's identity: %w", err)
+	}
+	return nil
+}
+
+// Run enrolls an agent, serves join requests and propagates revocations, until ctx ends.
+func (t *Trust) Run(ctx context.Context) error {
+	if t.lacksServerToken() {
+		t.log.Warn("server has no token, and serves pulls alone until it is back", slog.String("file", t.cfg.TokenFile))
+	} else if t.needsTokenToJoin() {
+		t.log.Warn("node needs a token to join, and serves pulls alone until then", slog.Any("error", t.tokenAdvice()))
+	}
+	var work sync.WaitGroup
+	work.Go(func() { t.enrollUntilDone(ctx) })
+	work.Go(func() { t.serveNewcomers(ctx) })
+	work.Go(func() { t.syncRevocations(ctx) })
+	work.Go(func() { t.watchForOtherFarm(ctx) })
+	work.Wait()
+	return nil
+}
+
+// ID returns the node's id.
+func (t *Trust) ID() string { return t.identity.ID }
+
+// IsServer reports whether this node is a server. It returns false while a server is waiting for its token.
+func (t *Trust) IsServer() bool { return t.identity.Server && !t.lacksServerToken() }
+
+// Farm returns the fingerprint of the farm's CA, or "" before the first token.
+func (t *Trust) Farm() string { return t.identity.Farm }
+
+// TokenID returns the id of the agent token that this node's certificate came from, or "".
+func (t *Trust) TokenID() string { return t.current().token }
+
+// GossipKey returns the key that encrypts gossip. There is none before an agent has joined.
+func (t *Trust) GossipKey() []byte { return t.current().gossipKey }
+
+// CAPEM returns the certificate of the farm's CA, or nil.
+func (t *Trust) CAPEM() []byte { return t.current().caPEM }
+
+// current returns the node's credentials, which are empty while it has none.
+func (t *Trust) current() *credentials {
+	if c := t.credentials.Load(); c != nil {
+		return c
+	}
+	return &credentials{}
+}
+
+// Secret returns the farm's secret, from which tokens are made. The error is ErrNotServer.
+func (t *Trust) Secret() (token.Secret, error) {
+	if t.issuer == nil {
+		return token.Secret{}, ErrNotServer
+	}
+	if !t.HasTokens() {
+		if err := writeState(t.cfg, issuedFile, nil); err != nil {
+			return token.Secret{}, err
+		}
+	}
+	return t.issuer.secret, nil
+}
+
+// HasTokens reports whether this node was given a token, or has handed out its secret for one.
+func (t *Trust) HasTokens() bool {
+	if !t.identity.SelfMade {
+		return true
+	}
+	_, err := os.Stat(filepath.Join(t.cfg.Dir, directory, issuedFile))
+	return !errors.Is(err, fs.ErrNotExist)
+}

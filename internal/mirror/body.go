@@ -1,0 +1,181 @@
+package mirror
+
+import (
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer"
+)
+
+// A Blob is a blob that was opened for one response. One goroutine uses it.
+type Blob interface {
+	// Size returns the size of the whole blob in bytes.
+	Size() int64
+	// Ready blocks until the first byte of the first part can be sent. Call it once, before
+	// the HTTP status is sent. parts lists all ranges that the client wants: at least one, and none of them empty.
+	Ready(ctx context.Context, parts []Span) error
+	// WriteRange writes the n bytes from off to w, or returns an error. It holds back the last piece until the blob's
+	// digest is verified. A range that ends before the last piece does not wait for that: clients that read ranges
+	// check the bytes themselves. If w is an io.ReaderFrom, WriteRange passes files to it, so that the kernel can send
+	// them.
+	WriteRange(ctx context.Context, w io.Writer, off, n int64) error
+	// Close releases the blob.
+	Close() error
+}
+
+// countSent counts the bytes of a blob that a client received, by source, and logs them. It is called once for
+// each response.
+func (m *Mirror) countSent(repo oci.Repository, d oci.Digest, sent bytesBySource) {
+	if sent == (bytesBySource{}) {
+		return
+	}
+	m.metrics.count(sent)
+	m.log.Debug("blob sent", slog.String("repository", repo.String()), slog.String("digest", d.String()),
+		slog.Int64("disk", sent[transfer.FromDisk]), slog.Int64("peer", sent[transfer.FromPeer]),
+		slog.Int64("upstream", sent[transfer.FromUpstream]))
+}
+
+// A storedBlob is served from this node's disk.
+type storedBlob struct {
+	m      *Mirror
+	blob   *blobstore.Blob
+	reader *blobstore.Reader
+	repo   oci.Repository
+	repair *transfer.Handle // fetches pieces that are damaged on disk; nil while there are none
+	sent   bytesBySource
+}
+
+// Size implements Blob.
+func (b *storedBlob) Size() int64 { return b.blob.Size() }
+
+// Ready implements Blob.
+func (b *storedBlob) Ready(context.Context, []Span) error { return nil }
+
+// WriteRange writes n bytes from offset off of the file on disk to w. If a piece on disk is damaged, it is fetched
+// again while the client waits. Only one repair is attempted, so damage in a later call returns an *oci.MismatchError.
+// The same applies to a blob whose piece list was lost, once the client has received a byte.
+func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
+	sent, err := countWritten(w, func(w io.Writer) error { return b.reader.WriteRange(ctx, w, off, n) })
+	b.sent[transfer.FromDisk] += sent
+	damage, damaged := errors.AsType[*oci.MismatchError](err)
+	if !damaged || b.repair != nil {
+		return err
+	}
+	if damage.Piece < 0 && b.sent[transfer.FromDisk] > 0 {
+		return err // the client may have the wrong bytes already, so the response must not become complete
+	}
+	err = b.writeRepaired(ctx, w, off+sent, n-sent)
+	b.m.reportFailure(ctx, b.repo, b.blob.Digest(), err)
+	return err
+}
+
+// writeRepaired writes n bytes from offset off of a blob that is damaged on disk. It joins the blob's swarm, which
+// fetches only the damaged pieces again.
+func (b *storedBlob) writeRepaired(ctx context.Context, w io.Writer, off, n int64) error {
+	b.m.metrics.repaired.Inc()
+	h, err := b.m.joinSwarm(ctx, transfer.Want{Repository: b.repo, Digest: b.blob.Digest(), Size: b.blob.Size()})
+	if err != nil {
+		return err
+	}
+	b.repair = h
+	if size, err := h.Size(ctx); err != nil || size != b.blob.Size() {
+		return errors.Join(oci.ErrUnavailable, err)
+	}
+	// A repair may use another node's piece list. The client may get the last piece from the old file, so that cannot
+	// prove it.
+	if off+n < b.blob.Size() {
+		if err := h.Done(ctx); err != nil {
+			return err
+		}
+	}
+	return b.sent.write(ctx, h, w, off, n)
+}
+
+// Close implements Blob.
+func (b *storedBlob) Close() error {
+	b.m.countSent(b.repo, b.blob.Digest(), b.sent)
+	if b.repair != nil {
+		_ = b.repair.Close()
+	}
+	return errors.Join(b.reader.Close(), b.blob.Close())
+}
+
+// An arrivingBlob is served while its pieces arrive.
+type arrivingBlob struct {
+	m      *Mirror
+	handle *transfer.Handle
+	repo   oci.Repository
+	digest oci.Digest
+	size   int64
+	sent   bytesBySource
+}
+
+// Size implements Blob.
+func (b *arrivingBlob) Size() int64 { return b.size }
+
+// Ready implements Blob.
+func (b *arrivingBlob) Ready(ctx context.Context, parts []Span) error {
+	err := b.handle.Ready(ctx, parts[0].Off)
+	b.m.reportFailure(ctx, b.repo, b.digest, err)
+	return err
+}
+
+// WriteRange implements Blob.
+func (b *arrivingBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
+	err := b.sent.write(ctx, b.handle, w, off, n)
+	b.m.reportFailure(ctx, b.repo, b.digest, err)
+	return err
+}
+
+// Close implements Blob.
+func (b *arrivingBlob) Close() error {
+	b.m.countSent(b.repo, b.digest, b.sent)
+	return b.handle.Close()
+}
+
+// write writes the n bytes from off of the blob of h to w, and adds the written bytes to sent under the current source
+// of h.
+func (sent *bytesBySource) write(ctx context.Context, h *transfer.Handle, w io.Writer, off, n int64) error {
+	source := h.Source()
+	written, err := countWritten(w, func(w io.Writer) error { return h.WriteRange(ctx, w, off, n) })
+	sent[source] += written
+	return err
+}
+
+// countWritten calls write with a writer that passes everything on to w, and returns how many bytes were written to w.
+// The writer is an io.ReaderFrom if w is one, so that files still reach the kernel as files.
+func countWritten(w io.Writer, write func(io.Writer) error) (int64, error) {
+	counted := &countingWriter{Writer: w}
+	if r, ok := w.(io.ReaderFrom); ok {
+		err := write(&countingReaderFrom{countingWriter: counted, from: r})
+		return counted.n, err
+	}
+	err := write(counted)
+	return counted.n, err
+}
+
+type countingWriter struct {
+	io.Writer
+	n int64
+}
+
+func (c *countingWriter) Write(b []byte) (int, error) {
+	n, err := c.Writer.Write(b)
+	c.n += int64(n)
+	return n, err
+}
+
+type countingReaderFrom struct {
+	*countingWriter
+	from io.ReaderFrom
+}
+
+func (c *countingReaderFrom) ReadFrom(r io.Reader) (int64, error) {
+	n, err := c.from.ReadFrom(r)
+	c.n += n
+	return n, err
+}

@@ -1,0 +1,52 @@
+package mirror
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+func TestDamageWithoutAPieceListAbortsTheResponse(t *testing.T) {
+	t.Parallel()
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	dir, log, data := t.TempDir(), slog.New(slog.DiscardHandler), bytes.Repeat([]byte("a"), 3<<20)
+	d := oci.FromBytes(oci.SHA256, data)
+	store, err := blobstore.Open(blobstore.Default(dir), log)
+	must(err)
+	must(store.Put(t.Context(), d, data, blobstore.Origin{}))
+	must(store.Close())
+	must(os.Remove(filepath.Join(dir, "index.db")))
+	file := filepath.Join(dir, "blobs", d.Algorithm(), d.Hex()[:2], d.Hex())
+	data[0]++
+	must(os.Remove(file))
+	must(os.WriteFile(file, data, 0o600))
+
+	store, err = blobstore.Open(blobstore.Default(dir), log)
+	must(err)
+	blob, err := store.Open(d)
+	must(err)
+	reader, err := blob.NewReader()
+	must(err)
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // a repair would wait for the ring for ever
+	defer cancel()
+	b := &storedBlob{m: &Mirror{}, blob: blob, reader: reader}
+	err = b.WriteRange(ctx, io.Discard, 0, b.Size())
+	if _, ok := errors.AsType[*oci.MismatchError](err); !ok {
+		t.Errorf("WriteRange = %v; want a mismatch and no repair", err)
+	}
+	must(errors.Join(reader.Close(), blob.Close(), store.Close()))
+}

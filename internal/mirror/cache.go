@@ -1,0 +1,441 @@
+package mirror
+
+import (
+	"encoding/json"
+	"errors"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/lru"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+const (
+	// maxEntries limits the entries in memory.
+	maxEntries = 50_000
+	// maxTombstones limits the refusals that replace no entry.
+	maxTombstones = 4096
+	// rewriteRepoLinkEvery is how often an unchanged repository link is written again. Without it, every range of a
+	// blob and every lookup of a tag would cause a write.
+	rewriteRepoLinkEvery = publicTTL / 10
+	// assumedClockError is how long before the node's start an undated entry is assumed to have been written.
+	assumedClockError = time.Hour
+)
+
+// An entry is an upstream's response for a cacheKey. The store keeps it as JSON.
+type entry struct {
+	Digest    oci.Digest `json:"digest,omitzero"`
+	MediaType string     `json:"media_type,omitempty"` // of a manifest, as this repository serves it
+	Size      int64      `json:"size,omitempty"`       // in bytes; -1 if the upstream sent none
+	Body      []byte     `json:"body,omitempty"`       // a list or a manifest; the cache keeps only lists
+	NextPage  string     `json:"next,omitempty"`       // the Link header of a page of tags
+	Filtered  bool       `json:"filtered,omitempty"`   // only referrers of the wanted artifact type are listed
+
+	Private bool `json:"private,omitempty"` // the request needed a credential
+	// That credential was the farm's own, in a repository that the operator shares.
+	Shared bool `json:"shared,omitempty"`
+	// Gone means that the upstream refused the content or does not have it. It keeps older entries from being served in
+	// an outage. See goneEntry.
+	Gone bool `json:"gone,omitempty"`
+
+	At      time.Time `json:"at"`                // when the upstream was queried
+	Expired bool      `json:"expired,omitempty"` // served only in an outage, whatever its age
+
+	retryAt    time.Time // set after a failed refresh, which is not retried before this time
+	staleCause error     // why it has failed
+
+	// undated means that the stored timestamp is in the future, because this host's clock is behind. At is then the
+	// time at which the node started. The record is left unchanged, so it is valid again once the clock is corrected.
+	undated bool
+	// provisional marks a copy that hides an undated record, and may turn out to be older than that record.
+	provisional bool
+}
+
+// A goneReason says why older entries must not be served any more.
+type goneReason int
+
+const (
+	refusedWithoutLogin goneReason = iota // a client with a login may still get the content
+	missingForLogin                       // a request with a login got "not found"
+	forbidden                             // the upstream's policy forbids it, with 412 or 451
+	tagMoved                              // and its new digest is not certain for this class of clients
+)
+
+// goneEntry returns the entry that ends older ones. On disk and on the wire, Private says that it holds for logins too.
+func goneEntry(why goneReason, at time.Time) entry {
+	return entry{Gone: true, Private: why != refusedWithoutLogin, At: at}
+}
+
+func (e entry) isRefusedWithoutLogin() bool { return e.Gone && !e.Private }
+func (e entry) isGoneForLogins() bool       { return e.Gone && e.Private }
+
+// isFromWarm reports whether ExpireTag has set the entry e for k, without querying the upstream.
+func isFromWarm(k cacheKey, e entry) bool {
+	return k.kind == tracker.ResolveTag && e.MediaType == "" && !e.Gone
+}
+
+// isStale reports whether e is only the last known entry, because it could not be refreshed.
+func (e entry) isStale() bool { return !e.retryAt.IsZero() }
+
+// effectiveTime returns the time that another server's entry must exceed to take precedence over e. An undated denial
+// is assumed to be as recent as possible, because a failed pull is better than serving withdrawn content.
+func (e entry) effectiveTime() time.Time {
+	if e.undated && !e.Gone {
+		return e.At.Add(-assumedClockError)
+	}
+	return e.At
+}
+
+// forPeer converts e into a response for another node. Nodes exchange ages, not times, because their clocks may differ.
+func (e entry) forPeer() tracker.Response {
+	return tracker.Response{
+		Digest: e.Digest, MediaType: e.MediaType, Size: e.Size, Body: e.Body, LinkHeader: e.NextPage,
+		Filtered: e.Filtered, Private: e.Private, Shared: e.Shared, Gone: e.Gone,
+		Age: max(0, time.Since(e.At)),
+	}
+}
+
+// entryFromPeer converts a server's response into an entry, and counts its age back from now.
+func entryFromPeer(e tracker.Response, now time.Time) entry {
+	return entry{
+		Digest: e.Digest, MediaType: e.MediaType, Size: e.Size, Body: e.Body, NextPage: e.LinkHeader,
+		Filtered: e.Filtered, Private: e.Private, Shared: e.Shared, Gone: e.Gone, At: now.Add(-e.Age),
+	}
+}
+
+// An entryCache keeps the latest entry for each key, in memory and in the store's index. Losing it exposes nothing,
+// because the Private flag is lost together with the repository link.
+type entryCache struct {
+	store   *blobstore.Store
+	log     *slog.Logger
+	started time.Time
+
+	mu     sync.Mutex // serializes changes
+	recent *lru.Cache[cacheKey, entry]
+	// Any client can cause tombstones, so they must not evict the entries that an outage needs.
+	tombstones *lru.Cache[cacheKey, entry]
+	copies     copyTable // each is newer than this node's own entry, because a write drops the copy
+	journal    journal
+}
+
+func newEntryCache(store *blobstore.Store, log *slog.Logger) *entryCache {
+	return &entryCache{
+		store: store, log: log, started: time.Now(),
+		recent: lru.New[cacheKey, entry](maxEntries, 0), tombstones: lru.New[cacheKey, entry](maxTombstones, 0),
+	}
+}
+
+// latest returns the newest entry for k among this node's own and ofServers, and false if there is none.
+func (c *entryCache) latest(k cacheKey, r rights, ofServers []entry) (entry, bool) {
+	entries := ofServers
+	own, ok := c.getForOutage(k)
+	_, isCopy := c.copied(k)
+	hasOriginal := isCopy && slices.ContainsFunc(ofServers, func(e entry) bool { return isEcho(e, own) })
+	if ok && !hasOriginal {
+		entries = append(entries, own)
+	}
+	if r.credentials { // the refusal of an anonymous request says nothing about private content
+		entries = slices.DeleteFunc(entries, entry.isRefusedWithoutLogin)
+	}
+	if len(entries) == 0 {
+		return entry{}, false
+	}
+	return slices.MaxFunc(entries, func(a, b entry) int { return a.effectiveTime().Compare(b.effectiveTime()) }), true
+}
+
+// getForOutage is get. For a tag without an entry, it returns the newest one that suits k among those of clients that
+// accept more types.
+func (c *entryCache) getForOutage(k cacheKey) (entry, bool) {
+	e, ok := c.get(k)
+	if ok || k.kind != tracker.ResolveTag {
+		return e, ok
+	}
+	for wider, other := range c.classes(k.repo, k.ref.Tag) {
+		if wider.acceptsAll(k.class) && other.At.After(e.At) {
+			e = other
+		}
+	}
+	if e.Gone { // it holds for clients that accept fewer types too
+		return e, true
+	}
+	return e, e.MediaType != "" && k.accepts(e.MediaType)
+}
+
+// get returns the entry for k from memory or from the store, however old it is, and false if there is none.
+func (c *entryCache) get(k cacheKey) (entry, bool) {
+	if e, ok := c.copied(k); ok {
+		return e, true
+	}
+	if e, ok := c.recent.Get(k); ok && (!e.undated || time.Now().Before(e.retryAt)) {
+		return e, true
+	}
+	e, ok := c.stored(k)
+	if !ok {
+		return c.tombstones.Get(k)
+	}
+	if !k.isList() && !e.undated {
+		c.recent.SetIfAbsent(k, e)
+	}
+	return e, true
+}
+
+// stored returns this node's own entry for k from the store, without loading it into memory.
+func (c *entryCache) stored(k cacheKey) (e entry, ok bool) {
+	raw, _, err := c.store.Record(k.record())
+	if err != nil || json.Unmarshal(raw, &e) != nil {
+		return entry{}, false
+	}
+	if e.At.After(time.Now()) {
+		e.At, e.Expired, e.undated = c.started, true, true
+	}
+	return e, true
+}
+
+// copied returns the copy for k, unless a clock correction has revealed that this node's own record is newer.
+func (c *entryCache) copied(k cacheKey) (entry, bool) {
+	e, ok := c.copies.get(k)
+	if !e.provisional {
+		return e, ok
+	}
+	// Compare ages, because the monotonic clock keeps those of the copy and the node correct across the correction.
+	own, _ := c.stored(k)
+	ownAge := time.Since(own.At)
+	isCorrected := !own.undated && ownAge > time.Since(c.started)
+	return e, !isCorrected || ownAge > time.Since(e.At)
+}
+
+// copiedOrStored is like stored, but prefers a copy.
+func (c *entryCache) copiedOrStored(k cacheKey) (entry, bool) {
+	if e, ok := c.copied(k); ok {
+		return e, true
+	}
+	return c.stored(k)
+}
+
+// storedKeys returns the keys of this node's own records of some kinds, which must not include lists.
+func (c *entryCache) storedKeys(kinds ...string) []cacheKey {
+	var keys []cacheKey
+	for _, kind := range kinds {
+		for _, key := range c.store.RecordKeys(kind) {
+			if k, ok := keyOfRecord(kind, key); ok {
+				keys = append(keys, k)
+			}
+		}
+	}
+	return keys
+}
+
+// setCopy keeps another server's entry for k if it supersedes the known one.
+func (c *entryCache) setCopy(k cacheKey, e entry) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	known, _ := c.get(k)
+	if !supersedes(k, e, known) {
+		return
+	}
+	e.provisional = known.undated || known.provisional
+	e.Expired, e.Body = true, nil
+	c.copies.set(k, e)
+	c.tombstones.Remove(k)
+}
+
+// set caches e unless the cache has a newer entry for k. For a tag, it also ends the entries of other classes of
+// clients that e shows to be outdated.
+func (c *entryCache) set(k cacheKey, e entry) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if now := time.Now(); e.At.After(now) { // the time comes from another host's clock, and would block later entries
+		e.At = now
+	}
+	before, known := c.get(k)
+	if e.undated { // writing it back would replace its timestamp, so only remember the backoff
+		if before.undated && !k.isList() {
+			c.recent.Set(k, e)
+		}
+		return
+	}
+	copied, hasCopy := c.copied(k)
+	replacesCopy := hasCopy && isEcho(copied, e)
+	if before.At.After(e.At) && !replacesCopy {
+		return
+	}
+	if k.isRepoLink() && repeatsRepoLink(e, before) {
+		return
+	}
+	if _, isTombstone := c.tombstones.Get(k); e.Gone && (!known || isTombstone) {
+		c.tombstones.Set(k, e)
+	} else {
+		c.put(k, e)
+	}
+	switch {
+	case k.kind == tracker.StatBlob && e.Private && !e.Gone:
+		c.put(privateBlobKey(k.ref.Digest), e)
+	case k.kind == tracker.ResolveTag && e.Gone:
+		c.endOtherClasses(k, e)
+	case k.kind == tracker.ResolveTag && e.Digest != before.Digest:
+		c.moveOtherClasses(k, before, e)
+	}
+}
+
+// repeatsRepoLink reports whether the repository link e adds nothing to the earlier one.
+func repeatsRepoLink(e, before entry) bool {
+	return e.agreesWith(before) && !e.Expired && !before.Expired && e.At.Sub(before.At) < rewriteRepoLinkEvery
+}
+
+// agreesWith reports whether two entries for one digest describe it alike, and give the same access to it.
+func (e entry) agreesWith(other entry) bool {
+	sameContent := e.MediaType == other.MediaType && e.Size == other.Size
+	sameAccess := e.Private == other.Private && e.Shared == other.Shared && e.Gone == other.Gone
+	return sameContent && sameAccess
+}
+
+// endOtherClasses applies the refusal of the tag k to the classes for which it holds too. Many registries respond with
+// "not found" to a client that does not accept the manifest's type, or that may not see it.
+func (c *entryCache) endOtherClasses(k cacheKey, gone entry) {
+	for other, old := range c.classes(k.repo, k.ref.Tag) {
+		hadRights := gone.isGoneForLogins() || !old.Private || old.Shared
+		if hadRights && k.acceptsAll(other.class) && !old.Gone && old.At.Before(gone.At) {
+			c.put(other, gone)
+		}
+	}
+}
+
+// moveOtherClasses keeps the other classes of the tag k from serving a digest that the tag has left.
+func (c *entryCache) moveOtherClasses(k cacheKey, before, now entry) {
+	for other, old := range c.classes(k.repo, k.ref.Tag) {
+		if old.Gone || old.Digest == now.Digest || !old.At.Before(now.At) {
+			continue
+		}
+		// An upstream may have one manifest for each media type, so another digest alone is no move.
+		sameType := old.MediaType == now.MediaType
+		suitsOther := sameType || other.accepts(now.MediaType)
+		hasLeft := old.Digest == before.Digest || sameType || (suitsOther && k.accepts(old.MediaType))
+		switch {
+		case hasLeft && suitsOther:
+			old = now
+		case hasLeft:
+			old = goneEntry(tagMoved, now.At)
+		case before.Digest.IsZero(), old.undated:
+			continue
+		}
+		old.Expired = true
+		c.put(other, old)
+	}
+}
+
+// makePrivate ends public access to the repository link k, and reports whether there was any.
+func (c *entryCache) makePrivate(k cacheKey) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	e, ok := c.get(k)
+	if !ok || e.Private {
+		return false
+	}
+	e.Private = true
+	c.put(k, e)
+	return true
+}
+
+// persistBlobLink writes the blob link k to the store if it exists only in memory, either as a copy or because its
+// record was evicted. The link of a stored blob is never revalidated, so nothing else would write it.
+//
+// The link keeps its timestamp and stays out of the journal. Otherwise, it could be copied back to a server that has
+// just removed the image.
+func (c *entryCache) persistBlobLink(k cacheKey) {
+	if _, isCopy := c.copies.get(k); !isCopy && c.store.HasRecord(k.record()) {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	e, ok := c.get(k)
+	if !ok || e.Gone {
+		return
+	}
+	if e.Private { // isWeakClaim needs this record after a restart (P6)
+		c.write(privateBlobKey(k.ref.Digest), e)
+	}
+	c.write(k, e)
+}
+
+// put writes the entry for k and adds it to the journal, from which other servers copy it. The caller holds mu.
+func (c *entryCache) put(k cacheKey, e entry) {
+	c.write(k, e)
+	if !k.isList() {
+		c.journal.add(k)
+	}
+}
+
+// write replaces the entry for k in memory and in the store. Lists stay out of memory because they can be large. The
+// caller holds mu.
+func (c *entryCache) write(k cacheKey, e entry) {
+	e.undated, e.provisional = false, false
+	c.tombstones.Remove(k)
+	if !k.isList() {
+		e.Body = nil
+		c.recent.Set(k, e)
+		c.copies.remove(k)
+	}
+	kind, key := k.record()
+	raw, err := json.Marshal(e)
+	if err == nil {
+		err = c.store.PutRecord(kind, key, raw, time.Time{})
+	}
+	if err != nil && !errors.Is(err, oci.ErrTooLarge) { // some lists do not fit
+		c.log.Warn("cannot store an upstream response", slog.String("kind", kind), slog.String("key", key),
+			slog.Any("error", err))
+	}
+}
+
+func (c *entryCache) remove(k cacheKey) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.copies.remove(k)
+	c.recent.Remove(k)
+	c.tombstones.Remove(k)
+	c.store.DropRecord(k.record())
+}
+
+// classes returns the cached entries of a tag for all classes of clients.
+func (c *entryCache) classes(repo oci.Repository, tag string) map[cacheKey]entry {
+	found := map[cacheKey]entry{}
+	for k := manifestKey(repo, oci.Reference{Tag: tag}, nil); k.class > 0; k.class-- {
+		if e, ok := c.get(k); ok {
+			found[k] = e
+		}
+	}
+	return found
+}
+
+// allTags yields every known tag with its entries for all classes of clients. It reads each record once and does not
+// retain it. The map is valid only until the next iteration.
+func (c *entryCache) allTags(yield func(oci.Image, map[cacheKey]entry) bool) {
+	classesByTag := map[oci.Image][]int{}
+	for _, keys := range [][]cacheKey{c.storedKeys(tagRecord), c.copies.keys(), c.tombstones.Keys()} {
+		for _, k := range keys {
+			if k.kind == tracker.ResolveTag {
+				name := oci.Image{Repository: k.repo, Tag: k.ref.Tag}
+				classesByTag[name] = append(classesByTag[name], k.class)
+			}
+		}
+	}
+	entries := map[cacheKey]entry{}
+	for name, classes := range classesByTag {
+		clear(entries)
+		k := manifestKey(name.Repository, oci.Reference{Tag: name.Tag}, nil)
+		for _, class := range classes {
+			k.class = class
+			if e, ok := c.copiedOrStored(k); ok {
+				entries[k] = e
+			} else if e, ok := c.tombstones.Get(k); ok {
+				entries[k] = e
+			}
+		}
+		if !yield(name, entries) {
+			return
+		}
+	}
+}

@@ -1,0 +1,30 @@
+package mirror
+
+import (
+	"context"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// TokenServiceResponds reports whether the token service of the configured upstream with that name responds within
+// wait. Concurrent callers share one request.
+func (m *Mirror) TokenServiceResponds(ctx context.Context, name string, wait time.Duration) bool {
+	up, err := share(ctx, m.requests, "token service "+name, func(ctx context.Context) (bool, error) {
+		ctx, cancel := context.WithTimeout(ctx, wait)
+		defer cancel()
+		return m.upstreams.clients[name].TokenServiceResponds(ctx), nil
+	})
+	return err == nil && up
+}
+
+// NeedsLogin reports whether a client needs an upstream login to read the manifest of image, because it is neither
+// public, shared nor imported. It does not contact the upstream.
+func (c Images) NeedsLogin(ctx context.Context, image oci.Image) bool {
+	m, repo := c.m, image.Repository
+	k := digestKey(repo, image.Digest)
+	if m.cfg.IsHosted(repo) || m.upstreams.wasOpen(k) {
+		return false
+	}
+	return m.backendFor(ctx, k).repository() == repo
+}

@@ -1,0 +1,56 @@
+package mirror
+
+import (
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/lru"
+)
+
+const (
+	// coverageSamples is how many evenly spaced bytes of a blob stand for all of it.
+	coverageSamples = 1024
+	// maxCovered bounds the blobs whose requested ranges are remembered, and coverageTTL is for how long after the last
+	// new range.
+	maxCovered, coverageTTL = 1024, 10 * time.Minute
+)
+
+// coverage remembers which parts of blobs this host's clients have requested as ranges. It recognises clients that
+// download a whole layer in several ranges at once, such as ollama.
+type coverage struct {
+	mu        sync.Mutex // guards the bitmaps
+	requested *lru.Cache[oci.Digest, *piece.Bitmap]
+}
+
+func newCoverage() *coverage {
+	return &coverage{requested: lru.New[oci.Digest, *piece.Bitmap](maxCovered, coverageTTL)}
+}
+
+// add records a request for parts of a blob of size bytes.
+func (c *coverage) add(d oci.Digest, size int64, parts []Span) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	samples, ok := c.requested.Get(d)
+	if !ok {
+		samples = piece.NewBitmap(coverageSamples)
+	}
+	before := samples.Count()
+	for _, p := range parts {
+		for i := p.Off * coverageSamples / size; i < (p.Off+p.N)*coverageSamples/size; i++ {
+			samples.Set(int(i))
+		}
+	}
+	if samples.Count() > before {
+		c.requested.Set(d, samples)
+	}
+}
+
+// isCovered reports whether clients have requested at least 7/8 of a blob.
+func (c *coverage) isCovered(d oci.Digest) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	samples, ok := c.requested.Get(d)
+	return ok && samples.Count() >= coverageSamples/8*7
+}

@@ -1,0 +1,151 @@
+package mirror
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/lru"
+	"github.com/pullonce/pullonce/internal/upstream"
+)
+
+const (
+	// maxCredentialRepositories bounds the repositories for which clients' credentials are kept. For each of them,
+	// credentialsEach logins and as many tokens are kept.
+	maxCredentialRepositories, credentialsEach = 4096, 4
+	// credentialTTL is how long a client's credential is used to fetch content for it. Tokens rarely last longer.
+	credentialTTL = 5 * time.Minute
+	// pullTokenTimeout is how long a query to another node waits for its token. After that, this node must still have
+	// time to query the upstream itself.
+	pullTokenTimeout = 2 * time.Second
+)
+
+// ClientCredentials keeps the client credentials that an upstream has recently accepted for a repository. This node
+// uses them to fetch content that the farm's own credential cannot read. They are kept in memory only. It implements
+// tracker.Credentials.
+//
+// A client's login never leaves this node. Other nodes get a token for pulls from one repository. They use it for that
+// one request and do not keep it (ADR 11).
+type ClientCredentials struct {
+	client func(oci.Repository) (*upstream.Client, error)
+	warmed *lru.Cache[oci.Repository, struct{}] // private repositories that this node fetches for an operator now
+
+	mu       sync.Mutex
+	accepted map[oci.Repository][]acceptedCredential // of this node's clients, the latest first
+}
+
+type acceptedCredential struct {
+	authorization upstream.Secret
+	until         time.Time
+}
+
+// isToken reports whether the credential is a token, and not a user with a password. A client can have any number of
+// tokens.
+func (c acceptedCredential) isToken() bool {
+	scheme, _, _ := strings.Cut(string(c.authorization), " ")
+	return !strings.EqualFold(scheme, "Basic")
+}
+
+func newClientCredentials(client func(oci.Repository) (*upstream.Client, error)) *ClientCredentials {
+	return &ClientCredentials{
+		client: client, accepted: make(map[oci.Repository][]acceptedCredential),
+		warmed: lru.New[oci.Repository, struct{}](maxCredentialRepositories, credentialTTL),
+	}
+}
+
+// PullToken implements tracker.Credentials: it gets a token for pulls from repo, for use by another node. It tries the
+// accepted credentials of clients, the newest first. While an operator warms repo, it then tries the farm's own
+// credential. With no credential to try, PullToken returns "" and no error. When none gets a token within
+// pullTokenTimeout, it returns the last error.
+func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) (string, error) {
+	client, err := c.client(repo)
+	if err != nil {
+		return "", nil // the request itself reports the error
+	}
+	ctx, cancel := context.WithTimeout(ctx, pullTokenTimeout)
+	defer cancel()
+	var identities []upstream.Identity
+	for _, authorization := range c.list(repo) {
+		identities = append(identities, upstream.ClientIdentity(authorization))
+	}
+	if _, ok := c.warmed.Get(repo); ok {
+		identities = append(identities, upstream.Farm())
+	}
+	for _, who := range identities {
+		var token upstream.Secret
+		if token, _, err = client.As(who).PullToken(ctx, repo.Path); err == nil {
+			return string(token), nil
+		}
+	}
+	return "", err
+}
+
+// list returns the credentials of this node's clients that the upstream has accepted for repo and that have not expired
+// here, the latest first.
+func (c *ClientCredentials) list(repo oci.Repository) []upstream.Secret {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	var out []upstream.Secret
+	now := time.Now()
+	for _, one := range c.accepted[repo] {
+		if now.Before(one.until) {
+			out = append(out, one.authorization)
+		}
+	}
+	return out
+}
+
+// add stores a credential of one of this node's clients for repo, in memory and for credentialTTL. When there are too
+// many, add drops the oldest one of the same kind, or all credentials of another repository. Logins and tokens are
+// counted separately: otherwise a client could replace the logins of all others by tokens.
+func (c *ClientCredentials) add(repo oci.Repository, authorization upstream.Secret) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	added, same := acceptedCredential{authorization, time.Now().Add(credentialTTL)}, 0
+	list := slices.DeleteFunc(c.accepted[repo], func(one acceptedCredential) bool {
+		if one.authorization == authorization {
+			return true
+		}
+		if one.isToken() == added.isToken() {
+			same++
+		}
+		return one.isToken() == added.isToken() && same >= credentialsEach
+	})
+	if _, ok := c.accepted[repo]; !ok && len(c.accepted) >= maxCredentialRepositories {
+		c.evict()
+	}
+	c.accepted[repo] = slices.Insert(list, 0, added)
+}
+
+// remove drops a credential that the upstream has refused for repo.
+func (c *ClientCredentials) remove(repo oci.Repository, authorization upstream.Secret) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	list := slices.DeleteFunc(c.accepted[repo], func(one acceptedCredential) bool {
+		return one.authorization == authorization
+	})
+	c.accepted[repo] = list
+	if len(list) == 0 {
+		delete(c.accepted, repo)
+	}
+}
+
+// evict drops all expired credentials. If there are still too many repositories, it drops the credentials of arbitrary
+// ones until there is room for one more. The caller holds mu.
+func (c *ClientCredentials) evict() {
+	now := time.Now()
+	for repo, list := range c.accepted {
+		if !now.Before(list[0].until) {
+			delete(c.accepted, repo)
+		}
+	}
+	for repo := range c.accepted {
+		if len(c.accepted) < maxCredentialRepositories {
+			return
+		}
+		delete(c.accepted, repo)
+	}
+}

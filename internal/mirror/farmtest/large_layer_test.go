@@ -1,0 +1,162 @@
+package farmtest
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/mirror"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
+)
+
+// These tests show when a large layer is read from the upstream in ranges, and when with one request.
+
+// A largeLayer is the only layer of the tag "1" in a repository.
+type largeLayer struct {
+	repo   string
+	digest oci.Digest
+}
+
+func putLargeLayer(t *testing.T, f *testfarm.Farm, repo string, size int64) largeLayer {
+	t.Helper()
+	image := testfarm.PutImage(t, f, 6900, repo, "1", size)
+	return largeLayer{repo: repo, digest: oci.MustDigest(image.Layers[0].Digest.String())}
+}
+
+// pull returns a function that requests the manifest and then the layer, without retries.
+func (l largeLayer) pull(t *testing.T, header ...string) func(*testfarm.Node) error {
+	return func(n *testfarm.Node) error {
+		for _, object := range []string{"/manifests/1", "/blobs/" + l.digest.String()} {
+			r := n.Ask(t.Context(), http.MethodGet, l.repo+object, header...)
+			if r.Err != nil || r.Status != http.StatusOK {
+				return errors.Join(fmt.Errorf("GET %s at %s: status %d, %d bytes in %v",
+					object, n.Name(), r.Status, r.Size, r.Took), r.Err)
+			}
+		}
+		return nil
+	}
+}
+
+// wantSent checks that the upstream has sent at most so many bytes of the layer.
+func (l largeLayer) wantSent(t *testing.T, f *testfarm.Farm, most int64) {
+	t.Helper()
+	if got := testfarm.UpstreamBytes(f, l.digest); got > most {
+		t.Errorf("the upstream sent %d bytes of the layer; want at most %d", got, most)
+	}
+}
+
+// startWithPrivateRepo starts three hosts whose upstream has a private repository. change may be nil.
+func startWithPrivateRepo(t *testing.T, at hub.Config, change func(int, *node.Config)) *testfarm.Farm {
+	t.Helper()
+	at.Users = map[string]string{"alice": "a-pass"}
+	at.Private = map[string][]string{testfarm.SecretRepo: {"alice"}}
+	return testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Hub: at, Change: change})
+}
+
+// P1, P3.
+func TestAPrivateLayerOutlivesItsToken(t *testing.T) {
+	testsize.Heavy(t)
+	t.Parallel()
+	const size = 40 * mib
+	for name, c := range map[string]struct {
+		hub       hub.Config
+		seconds   int64
+		onlyPeers bool
+	}{
+		"all hosts pull":                {seconds: 440},
+		"only peers of the owner pull":  {seconds: 440, onlyPeers: true, hub: hub.Config{NoRedirect: true}},
+		"the registry has no tokens":    {seconds: 440, hub: hub.Config{Basic: true}},
+		"even one range takes too long": {seconds: 1200, hub: hub.Config{NoRedirect: true}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := startWithPrivateRepo(t, c.hub, nil)
+				layer := putLargeLayer(t, f, testfarm.SecretRepo, size)
+				login := []string{"Authorization", testfarm.BasicLogin("alice:a-pass")}
+				if !c.hub.Basic {
+					login = testfarm.BearerOf(t, f, "alice", layer.repo)
+				}
+				hosts := f.Nodes
+				if c.onlyPeers {
+					hosts = f.Others(f.Owner(layer.digest))
+				}
+				rate := size / c.seconds
+				f.Hub.SetRate(rate)
+				took := testfarm.StartPulls(t, layer.pull(t, login...), hosts...)()
+				testfarm.WantWithin(t, "the pull", took, testfarm.TimeFor(size, rate)*103/100)
+				layer.wantSent(t, f, size*101/100) // on so slow a link, the successor runs a trial
+			})
+		})
+	}
+}
+
+// P1.
+func TestASuccessorReadsOnlyTheRestOfAPrivateLayer(t *testing.T) {
+	testsize.Heavy(t)
+	testfarm.Test(t, func(t *testing.T) {
+		const size = 40 * mib
+		f := startWithPrivateRepo(t, hub.Config{NoRedirect: true}, nil)
+		layer := putLargeLayer(t, f, testfarm.SecretRepo, size)
+		owner, login := f.Owner(layer.digest), testfarm.BearerOf(t, f, "alice", layer.repo)
+		f.Hub.SetRate(size / 440)
+		wait := testfarm.StartPulls(t, layer.pull(t, login...), f.Others(owner)...)
+		time.Sleep(time.Minute)
+		f.Kill(owner)
+		wait()
+		layer.wantSent(t, f, size+mib) // the owner's incomplete piece is lost
+	})
+}
+
+func TestALayerThatNeedsNoClientsLoginIsReadInParallel(t *testing.T) {
+	testsize.Heavy(t)
+	t.Parallel()
+	const size, ratePerConnection = 48 * mib, mib
+	share := func(_ int, c *node.Config) {
+		pattern, err := auth.ParsePattern(testfarm.SecretRepo)
+		testfarm.NoError(t, err)
+		testfarm.ChangeUpstream(func(u *mirror.Upstream) {
+			u.Client.Username, u.Client.Password, u.Shared = "alice", "a-pass", []auth.Pattern{pattern}
+		})(c)
+	}
+	for name, c := range map[string]struct {
+		repo, user string
+		change     func(int, *node.Config)
+	}{
+		"public":               {repo: testfarm.OpenRepo},
+		"public, with a login": {repo: testfarm.OpenRepo, user: "alice"},
+		"shared":               {repo: testfarm.SecretRepo, user: "alice", change: share},
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := startWithPrivateRepo(t, hub.Config{}, c.change)
+				layer := putLargeLayer(t, f, c.repo, size)
+				testfarm.SlowDown(f, layer.digest, ratePerConnection)
+				peer := f.Others(f.Owner(layer.digest))[0]
+				took := testfarm.StartPulls(t, layer.pull(t, testfarm.BearerOf(t, f, c.user, c.repo)...), peer)()
+				testfarm.WantWithin(t, "the pull", took, testfarm.TimeFor(size, ratePerConnection)/2)
+				layer.wantSent(t, f, size+2*mib) // with the successor's trial
+			})
+		})
+	}
+}
+
+func TestARegistryThatSkipsToARangeGetsFewRanges(t *testing.T) {
+	testsize.Heavy(t)
+	testfarm.Test(t, func(t *testing.T) {
+		const size, rate = 160 * mib, 8_000_000
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		layer := putLargeLayer(t, f, testfarm.OpenRepo, size)
+		testfarm.SlowDown(f, layer.digest, rate)
+		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.SlowSeek, Rate: rate})
+		took := testfarm.StartPulls(t, layer.pull(t), f.Nodes...)()
+		testfarm.WantWithin(t, "the pull", took, 2*testfarm.TimeFor(size, rate))
+		layer.wantSent(t, f, size)
+	})
+}

@@ -1,0 +1,430 @@
+package farmtest
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"path"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
+)
+
+// An outage is one way in which Docker Hub fails.
+type outage struct {
+	begin  func(*testfarm.Farm)
+	status string // a part of the first line of p2pctl status
+
+	checksTokens bool // it still checks a token that a client has
+}
+
+func hubFault(fault hub.Fault) func(*testfarm.Farm) {
+	return func(f *testfarm.Farm) { f.Hub.MustFault(fault) }
+}
+
+func failDNS(f *testfarm.Farm) {
+	for _, name := range []string{"registry-1.docker.io", "auth.docker.io", "cdn.docker.test"} {
+		f.Network.SetName(name)
+	}
+	_ = f.Hub.ClearFault(f.Hub.MustFault(hub.Fault{Do: hub.Down})) // an open connection needs no lookup
+}
+
+var outages = map[string]outage{
+	"refused":     {begin: hubFault(hub.Fault{Do: hub.Refuse}), status: "connection refused"},
+	"silent":      {begin: hubFault(hub.Fault{Do: hub.Hang}), status: "no response"},
+	"unreachable": {begin: func(f *testfarm.Farm) { f.HubHost.Disconnect() }, status: "no "},
+	"500":         {begin: hubFault(hub.Fault{Do: hub.Status, Status: 500}), status: "server error"},
+	"503":         {begin: hubFault(hub.Fault{Do: hub.Status, Status: 503}), status: "server error"},
+	"401 to all":  {begin: hubFault(hub.Fault{Do: hub.Status, Status: 401}), status: "refuses all requests"},
+	"403 to all":  {begin: hubFault(hub.Fault{Do: hub.Status, Status: 403}), status: "refuses all requests"},
+	"a web page":  {begin: hubFault(hub.Fault{Do: hub.LoginPage}), status: "fail"},
+	"DNS failure": {begin: failDNS, status: "no such host"},
+	"429 for GET": {
+		begin: hubFault(hub.Fault{
+			Kind: hub.Manifest, Method: http.MethodGet, Do: hub.Status, Status: 429, Wait: time.Hour,
+		}),
+		status: "rate limit", checksTokens: true,
+	},
+	"token service down": {
+		begin:  hubFault(hub.Fault{Kind: hub.Token, Do: hub.Status, Status: 503}),
+		status: "server error", checksTokens: true,
+	},
+}
+
+// enginePull pulls the tag "1" as containerd does, and returns the image's digest.
+func enginePull(ctx context.Context, n *testfarm.Node, repo string, login ...string) (string, error) {
+	ask := func(method, path string) (testfarm.Reply, error) {
+		r := n.Ask(ctx, method, repo+path, append(login, testfarm.AcceptAll...)...)
+		if r.Err != nil || r.Status != http.StatusOK {
+			return r, errors.Join(r.Err, fmt.Errorf("%s %s = %d %s after %v", method, path, r.Status, r.Body, r.Took))
+		}
+		return r, nil
+	}
+	r, err := ask(http.MethodHead, "/manifests/1")
+	if err != nil {
+		return "", err
+	}
+	digest := r.Header.Get("Docker-Content-Digest")
+	if r, err = ask(http.MethodGet, "/manifests/"+digest); err != nil {
+		return "", err
+	}
+	manifest, err := oci.ParseManifest(r.Header.Get("Content-Type"), r.Body)
+	if err != nil {
+		return "", err
+	}
+	var blobs errgroup.Group
+	for _, b := range manifest.Blobs() {
+		blobs.Go(func() error {
+			_, err := ask(http.MethodGet, "/blobs/"+b.Digest.String())
+			return err
+		})
+	}
+	return digest, blobs.Wait()
+}
+
+// wantImage fails the test unless a pull of the tag "1" gets an image before an engine gives up.
+func wantImage(t *testing.T, n *testfarm.Node, repo string, want *images.Image, login ...string) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), enginePatience)
+	defer cancel()
+	if got, err := enginePull(ctx, n, repo, login...); err != nil || got != want.Digest.String() {
+		t.Errorf("pull of %s at %s = %s, %v; want %s", repo, n.Name(), got, err, want.Digest)
+	}
+}
+
+func wantNoImage(t *testing.T, n *testfarm.Node, repo string, login ...string) {
+	t.Helper()
+	if _, err := enginePull(t.Context(), n, repo, login...); err == nil {
+		t.Errorf("pull of %s at %s has succeeded; want an error", repo, n.Name())
+	}
+}
+
+// wantAlarm fails the test unless the farm is degraded, and the first line of its status has all these parts.
+func wantAlarm(t *testing.T, f *testfarm.Farm, parts ...string) {
+	t.Helper()
+	s, _ := testfarm.StatusAt(t, f.Nodes[0], "")
+	for _, part := range parts {
+		if !s.Degraded || !strings.Contains(s.Summary, part) {
+			t.Errorf("status = %q, degraded %v; want it degraded, with %q", s.Summary, s.Degraded, part)
+		}
+	}
+}
+
+// fillFarm brings an image into each state in which it outlasts an outage, and returns them by repository. Only the
+// node at pulls.
+func fillFarm(t *testing.T, f *testfarm.Farm, at *testfarm.Node) map[string]*images.Image {
+	t.Helper()
+	all := map[string]*images.Image{}
+	for i, state := range []string{"cached", "shared", "kept", "pinned"} {
+		repo := "team/" + state
+		all[repo] = testfarm.PutImage(t, f, 4600+uint64(i), repo, "1", 3000, mib)
+		if i < 2 {
+			wantImage(t, at, repo, all[repo])
+		}
+	}
+	testfarm.Operate(t, f, imageapi.SetKeep, "team/kept:1", imageapi.Request{})
+	testfarm.Operate(t, f, imageapi.SetPin, "team/pinned:1", imageapi.Request{})
+	all["team/imported"] = testfarm.RandomImage(t, 4610, "amd64")
+	testfarm.ImportInto(t, f, testfarm.LayoutOf(t, all["team/imported"], "team/imported:1").Tar(t), imageapi.Import{})
+	return all
+}
+
+// P6, P15.
+func TestEveryImageThatTheFarmHasOutlastsEveryOutage(t *testing.T) {
+	testsize.Heavy(t)
+	t.Parallel()
+	for name, o := range outages {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := startMirrorFarm(t, testfarm.Options{Servers: 2, Agents: 2}, testfarm.MirrorLogin,
+					func(c *node.Config) {
+						share(t, c, "team/shared")
+					}).Farm
+				f.Hub.SetReaders("team/shared", testfarm.FarmUser)
+				first := f.Agents()[0]
+				want := fillFarm(t, f, first)
+				private := testfarm.PutImage(t, f, 4611, testfarm.SecretRepo, "1", 3000)
+				wantImage(t, first, testfarm.SecretRepo, private,
+					testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
+				testfarm.PutImage(t, f, 4612, "team/unknown", "1", 3000)
+
+				time.Sleep(6 * time.Minute) // the nodes' tokens expire
+				newToken := testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)
+				o.begin(f)
+
+				for _, n := range f.Nodes {
+					for repo, i := range want {
+						wantImage(t, n, repo, i)
+					}
+				}
+				wantNoImage(t, first, "team/unknown")
+				wantAlarm(t, f, "docker.io", o.status)
+				wantNoImage(t, first, testfarm.SecretRepo)
+				if o.checksTokens {
+					wantImage(t, first, testfarm.SecretRepo, private, newToken...)
+				} else {
+					wantNoImage(t, first, testfarm.SecretRepo, newToken...)
+				}
+			})
+		})
+	}
+}
+
+// P15.
+func TestTheRefusalOfEverythingIsAnOutageOnlyAtDockerHub(t *testing.T) {
+	testsize.Heavy(t)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.New(t, hub.Config{})
+		other := f.AddUpstream("registry.example", nil)
+		f.Start(testfarm.Options{Servers: 1, Change: func(_ int, c *node.Config) { other.Mirror(c) }})
+		n, i := f.Nodes[0], testfarm.PutImage(t, f, 4620, testfarm.Web, "1", 3000)
+		testfarm.NoError(t, i.AddTo(other, testfarm.Web, "1"))
+		wantImage(t, n, testfarm.Web, i)
+		wantImage(t, n, other.Name+"/"+testfarm.Web, i)
+
+		refusal := hub.Fault{Do: hub.Status, Status: http.StatusUnauthorized}
+		other.MustFault(refusal)
+		fault := f.Hub.MustFault(refusal)
+		time.Sleep(61 * time.Minute)
+		testfarm.AskForStale(t, n, testfarm.Web+"/manifests/1", i)
+		wantImage(t, n, testfarm.Web, i)
+		wantNoImage(t, n, other.Name+"/"+testfarm.Web)
+		testfarm.NoError(t, testfarm.PullImageOnce(t.Context(), n, other.Name+"/"+testfarm.Web, i.Digest.String()))
+
+		testfarm.NoError(t, f.Hub.ClearFault(fault))
+		next := testfarm.PutImage(t, f, 4621, testfarm.Web, "1", 3000)
+		time.Sleep(3 * time.Second)
+		wantImage(t, n, testfarm.Web, next)
+		if s, _ := testfarm.StatusAt(t, n, ""); s.Degraded {
+			t.Errorf("status after the outage = %q; want no alarm", s.Summary)
+		}
+	})
+}
+
+// P6, P15.
+func TestImagesOfADeletedRepositoryStayByDigestAndPinUntilTheyAreRemoved(t *testing.T) {
+	testsize.Heavy(t)
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 2, Change: onAMD64})
+		first, last := f.Nodes[1], f.Nodes[2]
+		pinned, other := pushAttested(t, f), testfarm.PutImage(t, f, 4630, testfarm.Web, "1", 3000, mib)
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
+		pinned.wantPull(t, first, 1)
+		wantImage(t, first, testfarm.Web, other)
+
+		f.Hub.SetReaders(testfarm.Web)
+		f.Hub.RevokeTokens()
+		time.Sleep(61 * time.Minute)
+		pinned.wantPull(t, last, 1)
+		testfarm.NoError(t, testfarm.PullImageOnce(t.Context(), last, testfarm.Web, other.Digest.String()))
+		if got := testfarm.StatusOf(t, last, http.MethodHead, testfarm.Web+"/manifests/1",
+			testfarm.AcceptAll...); got != http.StatusUnauthorized {
+			t.Errorf("HEAD of a tag without a pin = %d; want 401", got)
+		}
+		if s, _ := testfarm.StatusAt(t, f.Nodes[0], ""); s.Degraded {
+			t.Errorf("status = %q; want no alarm", s.Summary)
+		}
+
+		name := testfarm.Web + "@" + other.Digest.String()
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.Web+":1@"+other.Digest.String(), imageapi.Request{})
+		wantImage(t, last, testfarm.Web, other)
+		archive, _ := testfarm.ExportFrom(t, f, imageapi.Export{Images: []string{name}})
+		if testfarm.Untar(t, archive)[testfarm.PathInLayout(other.Layers[1].Digest)] == nil {
+			t.Error("the export lacks a layer")
+		}
+
+		testfarm.Operate(t, f, imageapi.Unpin, testfarm.Web+":1", imageapi.Request{})
+		testfarm.Operate(t, f, imageapi.Remove, name, imageapi.Request{})
+		removed := []string{"/manifests/" + other.Digest.String(), "/blobs/" + other.Layers[1].Digest.String()}
+		for _, n := range f.Nodes {
+			for _, path := range removed {
+				if got := testfarm.StatusOf(t, n, http.MethodGet, testfarm.Web+path,
+					testfarm.AcceptAll...); got != http.StatusUnauthorized {
+					t.Errorf("GET %s at %s after image rm = %d; want 401", path, n.Name(), got)
+				}
+			}
+		}
+	})
+}
+
+// The manifest was public, but the farm never had the layer (P6).
+func TestWhatWasPublicAllowsNoDownloadWithTheFarmsCredential(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.Hub.SetPublic(testfarm.SecretRepo)
+		i := testfarm.PutImage(m.T, m.Farm, 4635, testfarm.SecretRepo, "1", mib)
+		layer := "blobs/" + i.Layers[0].Digest.String()
+		m.Want(http.StatusOK, "", "manifests/1", m.Nodes...)
+		testfarm.StatusOf(m.T, m.Agent, http.MethodHead, testfarm.SecretRepo+"/"+layer)
+
+		m.restrict("alice", testfarm.FarmUser)
+		m.wantClosed(layer, m.Nodes...)
+		if got := testfarm.UpstreamBytes(m.Farm, i.Layers[0].Digest); got != 0 {
+			m.T.Errorf("the upstream sent %d bytes of the layer; want none", got)
+		}
+		m.Want(http.StatusOK, "alice", layer, m.Agent)
+	}, testfarm.MirrorLogin)
+}
+
+// P15, P16.
+func TestAnExpiredPasswordOfTheFarmStopsNoPublicImage(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.Hub.SetReaders("team/shared", testfarm.FarmUser)
+		shared := testfarm.PutImage(m.T, m.Farm, 4640, "team/shared", "1", 3000)
+		wantImage(m.T, m.Server, "team/shared", shared)
+		m.Hub.SetPassword(testfarm.FarmUser, "another")
+		m.Hub.RevokeTokens()
+
+		pullNew := func(count uint64) (logins int64) {
+			before := m.Hub.Stats().FailedLogins
+			for i := range count {
+				time.Sleep(10 * time.Second)
+				wantImage(m.T, m.Agent, testfarm.Web,
+					testfarm.PutImage(m.T, m.Farm, 4641+count+i, testfarm.Web, "1", 3000))
+				testfarm.NoError(m.T, testfarm.PullImage(m.T.Context(), m.Agent, "team/shared", shared.Digest.String()))
+				if r := m.Agent.Ask(m.T.Context(), http.MethodHead, "team/shared/manifests/1"); r.Status != 401 {
+					m.T.Errorf("HEAD of the shared tag = %d; want 401", r.Status)
+				}
+			}
+			return m.Hub.Stats().FailedLogins - before
+		}
+		pullNew(1)
+		wantAlarm(m.T, m.Farm, "docker.io", "credential of the user "+testfarm.FarmUser)
+		if logins := pullNew(20); logins > 0 {
+			m.T.Errorf("the wrong password was sent %d more times in 200 s; want 0", logins)
+		}
+
+		m.Hub.SetPassword(testfarm.FarmUser, "f-pass")
+		time.Sleep(5 * time.Minute)
+		wantImage(m.T, m.Agent, "team/shared", testfarm.PutImage(m.T, m.Farm, 4699, "team/shared", "1", 3000))
+		if s, _ := testfarm.StatusAt(m.T, m.Server, ""); s.Degraded {
+			m.T.Errorf("status with a valid password = %q; want no alarm", s.Summary)
+		}
+	}, testfarm.MirrorLogin, func(c *node.Config) { share(t, c, "team/shared") })
+}
+
+// The engine's pull needs no login, because it has p2pengine's grant (P15).
+func TestAPrivateImageThatIsWarmedIntoEnginesOutlastsAnOutage(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		i := testfarm.PutImage(m.T, m.Farm, 4650, testfarm.SecretRepo, "1", mib)
+		engine := testfarm.AttachP2pengine(m.T, m.Farm, m.Agent)
+		warm := imageapi.Request{Seconds: testfarm.Hour, Percent: 100, Engine: true}
+		testfarm.Operate(m.T, m.Farm, imageapi.Warm, testfarm.SecretRepo+":1", warm)
+		var grant string
+		m.Eventually("the order to pull", func() bool {
+			grant = engine.Grant()
+			return grant != ""
+		})
+
+		m.fail(http.StatusServiceUnavailable)
+		time.Sleep(10 * time.Minute)
+		for _, path := range []string{"/manifests/" + i.Digest.String(), "/blobs/" + i.Layers[0].Digest.String()} {
+			header := append([]string{"User-Agent", p2pengineapi.UserAgent(grant)}, testfarm.AcceptAll...)
+			if got := testfarm.StatusOf(m.T, m.Agent, http.MethodGet, testfarm.SecretRepo+path,
+				header...); got != http.StatusOK {
+				m.T.Errorf("GET %s with the grant = %d; want 200", path, got)
+			}
+		}
+	}, testfarm.MirrorLogin)
+}
+
+// P16.
+func TestADeploymentRightAfterAPushGetsTheNewImage(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		wantImage(m.T, m.Agent, testfarm.Web, testfarm.PutImage(m.T, m.Farm, 4660, testfarm.Web, "1", 3000))
+		time.Sleep(20 * time.Second)
+		next := testfarm.PutImage(m.T, m.Farm, 4661, testfarm.Web, "1", 3000)
+		for _, n := range m.Nodes {
+			wantImage(m.T, n, testfarm.Web, next)
+		}
+
+		for seed := range uint64(3) { // no time passes, but the check of each new token hears the digest
+			next = testfarm.PutImage(m.T, m.Farm, 4662+seed, testfarm.SecretRepo, "1", 3000)
+			wantImage(m.T, m.Agent, testfarm.SecretRepo, next,
+				testfarm.BearerOf(m.T, m.Farm, "alice", testfarm.SecretRepo)...)
+		}
+	})
+}
+
+// P15, P16.
+func TestAnUnclearResponseForTheOfficialImageShowsNothing(t *testing.T) {
+	t.Parallel()
+	for name, isOutage := range map[string]bool{"it ends no outage": true, "it starts none": false} {
+		t.Run(name, func(t *testing.T) {
+			inMirrorFarm(t, func(m mirrorFarm) {
+				want := m.publish(m.Agent)
+				time.Sleep(testfarm.MirrorTagTTL)
+				if isOutage {
+					end := m.fail(http.StatusUnauthorized)
+					m.wantLatest(want, "", m.Agent)
+					end()
+					time.Sleep(testfarm.MirrorTagTTL)
+				}
+				m.Hub.MustFault(hub.Fault{Repo: "library/hello-world", Do: hub.Status, Status: http.StatusBadGateway})
+				m.fail(http.StatusUnauthorized)
+				if isOutage {
+					m.wantLatest(want, "", m.Nodes...)
+				} else {
+					m.Want(http.StatusUnauthorized, "", testfarm.MirrorTag, m.Nodes...)
+				}
+			})
+		})
+	}
+}
+
+// P16.
+func TestALoginGetsTheLayersOfARepositoryThatHasBeenHidden(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		m := startMirrorFarm(t, testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{Hide: true}})
+		m.Hub.SetPublic(testfarm.SecretRepo)
+		i := testfarm.PutImage(t, m.Farm, 4670, testfarm.SecretRepo, "1", mib)
+		manifest := "manifests/" + i.Digest.String()
+		m.Want(http.StatusOK, "", manifest, m.Agent)
+		m.restrict("alice")
+		m.Want(http.StatusOK, "alice", manifest, m.Agent)
+		m.Want(http.StatusOK, "alice", "blobs/"+i.Layers[0].Digest.String(), m.Agent)
+	})
+}
+
+// The second version shares its layer with the first (P6, P15).
+func TestRemovingAnImageEndsPublicAccessToItsSharedLayer(t *testing.T) {
+	t.Parallel()
+	for name, turnsPrivate := range map[string]bool{"private since": true, "still public": false} {
+		t.Run(name, func(t *testing.T) {
+			inMirrorFarm(t, func(m mirrorFarm) {
+				m.publish(m.Nodes...)
+				layer := m.PushBlob("{}")
+				m.Want(http.StatusOK, "", layer, m.Nodes...)
+				if turnsPrivate {
+					m.restrict("alice")
+				}
+				m.Push("second", "second")
+				m.Want(http.StatusOK, "alice", "manifests/second", m.Nodes...)
+
+				testfarm.Operate(m.T, m.Farm, imageapi.Remove, testfarm.SecretRepo+":latest", imageapi.Request{})
+				time.Sleep(2 * time.Second)
+				if turnsPrivate {
+					m.Want(http.StatusUnauthorized, "", layer, m.Nodes...)
+					m.Want(http.StatusOK, "alice", layer, m.Nodes...)
+				} else {
+					m.fail(http.StatusServiceUnavailable)
+					m.Want(http.StatusOK, "", layer, m.Nodes...)
+				}
+				if got := m.Hub.Stats().Blobs[path.Base(layer)].Bytes; got != 2 {
+					m.T.Errorf("the upstream sent %d bytes of the layer; want it once", got)
+				}
+			})
+		})
+	}
+}

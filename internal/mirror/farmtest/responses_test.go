@@ -1,0 +1,272 @@
+package farmtest
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"net/http"
+	"path"
+	"runtime"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/testfarm"
+	"github.com/pullonce/pullonce/test/testsize"
+)
+
+// These tests show what follows from a response of the upstream, where a single pull cannot show it.
+
+// P16.
+func TestACachedDigestEscapesANewPolicyForAnHour(t *testing.T) {
+	testsize.Heavy(t)
+	t.Parallel()
+	for name, user := range map[string]string{"public": "", "private": "alice"} {
+		t.Run(name, func(t *testing.T) {
+			inMirrorFarm(t, func(m mirrorFarm) {
+				if user == "" {
+					m.Hub.SetPublic(testfarm.SecretRepo)
+				}
+				other, manifest := m.Push("other", "other"), m.Push("latest", "")
+				m.Want(http.StatusOK, user, manifest, m.Nodes...)
+				policy := m.Hub.MustFault(hub.Fault{Ref: path.Base(manifest), Do: hub.Status, Status: 412})
+				time.Sleep(61 * time.Minute)
+				m.Want(http.StatusOK, user, other, m.Nodes...) // renews the user's permission
+				m.Want(http.StatusPreconditionFailed, user, manifest, m.Nodes...)
+
+				testfarm.NoError(m.T, m.Hub.ClearFault(policy))
+				end := m.fail(http.StatusServiceUnavailable)
+				m.Want(http.StatusServiceUnavailable, user, manifest, m.Nodes...)
+				end()
+				time.Sleep(2 * time.Second)
+				m.Want(http.StatusOK, user, manifest, m.Nodes...)
+			})
+		})
+	}
+}
+
+// P16.
+func TestAPinHoldsAgainstANewPolicy(t *testing.T) {
+	testsize.Heavy(t)
+	testfarm.Test(t, func(t *testing.T) {
+		s := parseScenario("412,everywhere,repository,pinned,containerd,other,anonymous-farm,same,lasting")
+		st := newStage(t, s, 1)
+		st.beginFault()
+		time.Sleep(61 * time.Minute)
+		for _, n := range st.Nodes {
+			if got := st.engineAt(n, "containerd").pull(t.Context(), subjectRepo); got.digest != st.old {
+				t.Errorf("pull at %s = %v; want %s", n.Name(), got, st.old)
+			}
+		}
+	})
+}
+
+func TestOnlyTheMessageForAnAnonymousRequestIsPassedOn(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusPreconditionFailed})
+		for repo, want := range map[string]bool{testfarm.OpenRepo: true, testfarm.SecretRepo: false} {
+			r := m.Agent.Ask(m.T.Context(), http.MethodGet, repo+"/manifests/1")
+			if got := bytes.Contains(r.Body, []byte("fault on demand")); r.Status != 412 || got != want {
+				m.T.Errorf("GET in %s = %d %s; want 412, with the message: %t", repo, r.Status, r.Body, want)
+			}
+		}
+	}, testfarm.MirrorLogin, func(c *node.Config) { share(t, c, testfarm.SecretRepo) })
+}
+
+// P1, P16.
+func TestAHostThatTheRegistryRefusesHarmsNobodyAndIsNamed(t *testing.T) {
+	testsize.Heavy(t)
+	t.Parallel()
+	for _, refused := range []int{1, 3} { // a server and an agent
+		t.Run(fmt.Sprint("node-", refused), func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 2})
+				n := f.Nodes[refused]
+				f.Hub.MustFault(hub.Fault{From: n.Host.IP().String(), Do: hub.Status, Status: http.StatusForbidden})
+				for seed := range uint64(6) {
+					repo := fmt.Sprint("team/app", seed)
+					i := testfarm.PutImage(t, f, 5800+seed, repo, "1", mib/2, mib/2, 3000)
+					testfarm.StartPulls(t, tagPull(t, repo), f.Nodes...)()
+					testfarm.WantCopies(t, f, i, 1)
+				}
+				s, _ := testfarm.StatusAt(t, f.Nodes[0], "")
+				if !strings.Contains(s.Summary, n.Name()) || strings.Contains(s.Summary, "internet connection") {
+					t.Errorf("status = %q; want it to name %s, and not to blame the connection", s.Summary, n.Name())
+				}
+			})
+		})
+	}
+}
+
+// P16.
+func TestARateLimitRaisesAnAlarmThatAdvisesALogin(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		old := m.publish(m.Agent)
+		m.Push("latest", "moved")
+		m.fail(http.StatusTooManyRequests)
+		time.Sleep(2 * time.Second)
+		m.wantLatest(old, "", m.Agent)
+		wantAlarm(m.T, m.Farm, "docker.io", "rate limit", "login", "pin --digest")
+	})
+}
+
+// Anybody can use up the limit for anonymous requests (P6).
+func TestARateLimitLetsTheFarmsLoginOpenNothingPrivate(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		public := m.publish(m.Agent)
+		m.restrict(testfarm.FarmUser)
+		secret := m.Push("latest", "secret")
+		m.Hub.MustFault(hub.Fault{
+			Repo: testfarm.SecretRepo, Method: http.MethodHead, Anonymous: true, Do: hub.Status, Status: 429,
+		})
+		time.Sleep(2 * time.Second)
+		m.wantLatest(public, "", m.Nodes...)
+		m.wantClosed(secret, m.Nodes...)
+	}, testfarm.MirrorLogin)
+}
+
+// Whoever has the wrong certificate would get a URL that opens a private layer (P6).
+func TestOnlyAPublicLayerIsLeftToTheClientAfterACertificateError(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.Hub.MustFault(hub.Fault{Kind: hub.Redirect, Do: hub.Elsewhere, URL: m.AddStorage(m.Hub, nil, true)})
+		m.Want(http.StatusServiceUnavailable, "alice", m.PushBlob("private"), m.Nodes...)
+		m.Hub.SetPublic(testfarm.SecretRepo)
+		m.Hub.RevokeTokens()
+		time.Sleep(testfarm.MirrorTagTTL)
+		m.Want(http.StatusTemporaryRedirect, "", m.PushBlob("public"), m.Nodes...)
+	})
+}
+
+// P16.
+func TestListsAreAsFreshAsTags(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		subject := path.Base(m.publish(m.Agent))
+		lists := []string{mirrorList, "referrers/" + subject}
+		for _, list := range lists {
+			m.Want(http.StatusOK, "", list, m.Nodes...)
+		}
+		config := oci.Descriptor{MediaType: "a/signed", Digest: oci.MustDigest(path.Base(m.PushBlob("{}"))), Size: 2}
+		signature := testfarm.ManifestOf(m.T, oci.MediaTypeOCIManifest, map[string]any{
+			"config": config, "layers": []any{},
+			"subject": oci.Descriptor{MediaType: oci.MediaTypeOCIManifest, Digest: oci.MustDigest(subject), Size: 1},
+		})
+		_, err := m.Hub.PutManifest(testfarm.SecretRepo, "signed", signature.MediaType, signature.Raw)
+		testfarm.NoError(m.T, err)
+		time.Sleep(time.Second)
+		for _, list := range lists {
+			if r := m.Get(m.Agent, "", list); !bytes.Contains(r.Body, []byte("signed")) {
+				m.T.Errorf("GET %s after tag_ttl = %d %s; want the signature in it", list, r.Status, r.Body)
+			}
+		}
+	})
+}
+
+// An engine that has a way of its own must get to use it (P16).
+func TestAnUpstreamThatNoNodeReachesFailsPullsAtOnce(t *testing.T) {
+	testsize.Heavy(t)
+	t.Parallel()
+	for name, fail := range map[string]func(*testfarm.Farm){
+		"no connection": func(f *testfarm.Farm) { f.HubHost.Disconnect() },
+		"no response":   func(f *testfarm.Farm) { f.Hub.MustFault(hub.Fault{Do: hub.Hang}) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			testfarm.Test(t, func(t *testing.T) {
+				f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 3})
+				i := testfarm.PutImage(t, f, 5810, testfarm.Web, "1", 3000)
+				fail(f)
+				first := f.Agents()[0].Ask(t.Context(), http.MethodHead, testfarm.Web+"/manifests/1")
+				testfarm.WantWithin(t, "the first request", first.Took, 30*time.Second)
+
+				before := f.Sum("p2pd_upstream_requests_total")
+				paths := []string{
+					"manifests/1", "manifests/" + i.Digest.String(), "blobs/" + i.Layers[0].Digest.String(),
+				}
+				for _, n := range f.Nodes {
+					for _, object := range paths {
+						r := n.Ask(t.Context(), http.MethodGet, testfarm.Web+"/"+object)
+						if r.Status != http.StatusServiceUnavailable || r.Took > 2*time.Second {
+							t.Errorf("GET %.20s at %s = %d after %v; want 503 within 2 s",
+								object, n.Name(), r.Status, r.Took)
+						}
+					}
+				}
+				if sent := f.Sum("p2pd_upstream_requests_total") - before; sent > float64(len(f.Nodes)) {
+					t.Errorf("the nodes have sent %v requests; want at most one each", sent)
+				}
+
+				f.HubHost.Reconnect()
+				testfarm.NoError(t, f.Hub.ClearFault(""))
+				time.Sleep(15 * time.Second) // the last probe ends
+				wantImage(t, f.Agents()[1], testfarm.Web, i)
+			})
+		})
+	}
+}
+
+// P16.
+func TestAStatusOrOneSilentRepositoryNeverMakesAnUpstreamUnreachable(t *testing.T) {
+	inMirrorFarm(t, func(m mirrorFarm) {
+		m.Hub.MustFault(hub.Fault{Repo: testfarm.SecretRepo, Do: hub.Hang})
+		m.Hub.MustFault(hub.Fault{Kind: hub.Ping, Do: hub.Status, Status: http.StatusBadGateway})
+		m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Repo: testfarm.Web, Do: hub.Delay, Wait: 3 * time.Second})
+		var silent sync.WaitGroup
+		defer silent.Wait()
+		for seed := range uint64(4) {
+			silent.Go(func() { m.Get(m.Agent, "", fmt.Sprint("manifests/", seed)) })
+			time.Sleep(10 * time.Second)
+			wantImage(m.T, m.Agent, testfarm.Web, testfarm.PutImage(m.T, m.Farm, 5820+seed, testfarm.Web, "1", 3000))
+		}
+	})
+}
+
+// P4, P15.
+func TestRefusalsEvictNoTag(t *testing.T) {
+	const maxRecords = 100
+	inMirrorFarm(t, func(m mirrorFarm) {
+		want := testfarm.PutImage(m.T, m.Farm, 5830, testfarm.Web, "1", 3000)
+		wantImage(m.T, m.Agent, testfarm.Web, want)
+		for i := range 3 * maxRecords {
+			m.Want(http.StatusUnauthorized, "", fmt.Sprint("manifests/invented-", i), m.Agent)
+		}
+		for _, n := range m.Nodes {
+			n.Restart() // empties the memory
+		}
+		m.Settle()
+		m.fail(http.StatusServiceUnavailable)
+		wantImage(m.T, m.Agent, testfarm.Web, want)
+	}, func(c *node.Config) { c.Store.MaxRecords = maxRecords })
+}
+
+// P4.
+func TestARequestThatHasNotReachedTheUpstreamEndsWithItsLastCaller(t *testing.T) {
+	testfarm.TestAlone(t, func(t *testing.T) {
+		const requests, slots = 300, 4
+		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Change: func(_ int, c *node.Config) {
+			u := c.Mirror.Upstreams[oci.DockerHub]
+			u.Client.MaxConcurrent = slots
+			c.Mirror.Upstreams[oci.DockerHub] = u
+		}})
+		f.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Hang})
+		before := runtime.NumGoroutine()
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		var clients sync.WaitGroup
+		for i := range requests {
+			clients.Go(func() { f.Nodes[1].Ask(ctx, http.MethodHead, fmt.Sprint(testfarm.Web, "/manifests/", i)) })
+		}
+		clients.Wait()
+		time.Sleep(time.Second)
+		if more := runtime.NumGoroutine() - before; more > requests/3 {
+			t.Errorf("%d more goroutines after all %d clients have left; want only those of %d requests",
+				more, requests, slots)
+		}
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnUpstream); got != "[]" {
+			t.Errorf("warnings = %s; want none", got)
+		}
+	})
+}

@@ -1,0 +1,288 @@
+package farmtest
+
+import (
+	"math/rand/v2"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/node"
+	"github.com/pullonce/pullonce/test/hub"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// A scenario has one value of each of the dimensions.
+type scenario struct{ does, where, whom, image, client, registry, farmLogin, tag, lasts string }
+
+// redirects are the ways to send a client to storage that a node may not use. They concern only blobs.
+var redirects = []string{"plain-storage", "untrusted-storage", "internal-storage"}
+
+// dimensions has the values of the fields of a scenario, in their order.
+var dimensions = [...][]string{
+	append([]string{
+		"400", "401", "402", "403", "404", "405", "407", "408", "410", "412", "429", "451", "500", "501", "502", "503",
+		"silence", "reset", "page", "bare-429", // that one has no Retry-After
+	}, redirects...),
+	{"everywhere", "token", "manifest", "HEAD", "GET", "blob", "storage"}, // HEAD and GET are those of manifests
+	{"everybody", "repository", "host", "anonymous"},
+	// A polled tag has moved, and a client with another Accept header has seen that before the fault.
+	{"new", "cached", "polled", "pinned", "blocked", "private", "shared"},
+	{"containerd", "containerd+login", "containerd+eager-login", "podman", "podman+login"},
+	{"hub", "other"},
+	{"anonymous-farm", "farm-login", "expired-login"},
+	{"same", "moved"}, // the tag, since the farm has cached it
+	{"lasting", "once", "twice"},
+}
+
+func (s scenario) values() []string {
+	return []string{s.does, s.where, s.whom, s.image, s.client, s.registry, s.farmLogin, s.tag, s.lasts}
+}
+
+func (s scenario) String() string { return strings.Join(s.values(), ",") }
+
+func parseScenario(text string) scenario {
+	v := strings.Split(text, ",")
+	return scenario{v[0], v[1], v[2], v[3], v[4], v[5], v[6], v[7], v[8]}
+}
+
+func (s scenario) isPossible() bool {
+	switch {
+	case slices.Contains(redirects, s.does) && s.where != "blob":
+		return false
+	case s.where == "storage" && s.whom == "anonymous": // the storage knows no users
+		return false
+	case s.hasMoved() && !isOneOf(s.image, "cached", "private", "shared"):
+		return false
+	case s.flickers() && !isOneOf(s.does, "429", "bare-429", "500", "502", "503", "reset"):
+		return false
+	}
+	return s.image != "shared" || s.farmLogin != "anonymous-farm"
+}
+
+// randomScenario returns a scenario that is possible.
+func randomScenario(random *rand.Rand) scenario {
+	for {
+		var values []string
+		for _, dimension := range dimensions {
+			values = append(values, dimension[random.IntN(len(dimension))])
+		}
+		if s := parseScenario(strings.Join(values, ",")); s.isPossible() {
+			return s
+		}
+	}
+}
+
+// allPairs returns scenarios in which each value meets each value of another dimension at least once, if a scenario
+// without a known difference can have both. The first ones cover the most pairs.
+func allPairs() []scenario {
+	random := rand.New(rand.NewPCG(58, 0))
+	var candidates []scenario
+	for len(candidates) < 20_000 {
+		if s := randomScenario(random); s.knownDifference() == "" {
+			candidates = append(candidates, s)
+		}
+	}
+	covered := map[[2]string]bool{}
+	newPairs := func(s scenario) (pairs [][2]string) {
+		values := s.values()
+		for i, a := range values {
+			for _, b := range values[:i] {
+				if !covered[[2]string{a, b}] {
+					pairs = append(pairs, [2]string{a, b})
+				}
+			}
+		}
+		return pairs
+	}
+	var chosen []scenario
+	for wanted := len(newPairs(candidates[0])); wanted > 0; wanted-- {
+		for _, s := range candidates {
+			if pairs := newPairs(s); len(pairs) >= wanted {
+				chosen = append(chosen, s)
+				for _, pair := range pairs {
+					covered[pair] = true
+				}
+			}
+		}
+	}
+	return chosen
+}
+
+const subjectRepo, unrelatedRepo = "team/app", "team/unrelated"
+
+// A stage is a farm in which a scenario is prepared up to its fault.
+type stage struct {
+	scenario
+	*testfarm.Farm
+	t        *testing.T
+	upstream *hub.Hub
+	name     string // of the upstream
+	// victim is the one host of a fault. It owns the tag and the layers of subjectRepo.
+	victim *testfarm.Node
+	seed   uint64
+
+	old, current oci.Digest // of the tag in subjectRepo: what the farm has, and what the upstream has
+}
+
+// newStage starts two servers, an agent that prepares the image, and one more for each pulling host.
+func newStage(t *testing.T, s scenario, hosts int) *stage {
+	users := hub.Config{Users: map[string]string{"alice": "a-pass", testfarm.FarmUser: "f-pass"}}
+	f := testfarm.New(t, users)
+	st := &stage{scenario: s, Farm: f, t: t, upstream: f.Hub, name: oci.DockerHub}
+	configure := func(*node.Config) {}
+	if s.registry == "other" {
+		other := f.AddUpstream("registry.example", func(c *hub.Config) { c.Users = users.Users })
+		st.upstream, st.name, configure = other.Hub, other.Name, other.Mirror
+	}
+	f.Start(testfarm.Options{Servers: 2, Agents: 1 + hosts, Change: func(_ int, c *node.Config) {
+		configure(c)
+		st.configureLogin(c)
+	}})
+	st.victim = f.ServerOfRepository(oci.Repository{Upstream: st.name, Path: subjectRepo})
+	st.push("library/hello-world", "latest")
+	st.prepareImage()
+	if s.hasMoved() {
+		st.current = st.push(subjectRepo, "1")
+	}
+	if s.farmLogin == "expired-login" {
+		st.upstream.SetPassword(testfarm.FarmUser, "another")
+		st.upstream.RevokeTokens()
+	}
+	time.Sleep(2 * time.Second) // outlasts tag_ttl
+	return st
+}
+
+func (st *stage) configureLogin(c *node.Config) {
+	u := c.Mirror.Upstreams[st.name]
+	if st.farmLogin != "anonymous-farm" {
+		u.Client.Username, u.Client.Password = testfarm.FarmUser, "f-pass"
+	}
+	if st.image == "shared" {
+		pattern, err := auth.ParsePattern(subjectRepo)
+		testfarm.NoError(st.t, err)
+		u.Shared = []auth.Pattern{pattern}
+	}
+	c.Mirror.Upstreams[st.name] = u
+}
+
+// push gives a tag a new image with one layer, and returns its digest.
+func (st *stage) push(repo, tag string) oci.Digest {
+	var blobs []oci.Descriptor
+	for _, owner := range []*testfarm.Node{st.Agents()[0], st.victim} {
+		st.seed++
+		data := testfarm.BytesOwnedBy(st.Farm, owner, st.seed, 3000)
+		_, err := st.upstream.PutBlob(repo, data)
+		testfarm.NoError(st.t, err)
+		blob := oci.Descriptor{MediaType: testfarm.OctetStream, Digest: testfarm.Sum256(data), Size: 3000}
+		blobs = append(blobs, blob)
+	}
+	doc := testfarm.ManifestOf(st.t, oci.MediaTypeOCIManifest, map[string]any{"config": blobs[0], "layers": blobs[1:]})
+	_, err := st.upstream.PutManifest(repo, tag, doc.MediaType, doc.Raw)
+	testfarm.NoError(st.t, err)
+	return doc.Digest
+}
+
+// prepareImage brings the image into its state. Another host than that of the comparison pulls it.
+func (st *stage) prepareImage() {
+	first, name := st.Agents()[0], st.name+"/"+subjectRepo+":1"
+	st.current = st.push(subjectRepo, "1")
+	if st.image == "new" {
+		return
+	}
+	if st.isPrivate() {
+		st.upstream.SetReaders(subjectRepo, "alice", testfarm.FarmUser)
+	}
+	alice := st.engineAt(first, "containerd+login")
+	if got := alice.pull(st.t.Context(), subjectRepo); !got.fromMirror || got.err != nil {
+		st.t.Fatalf("the pull before the fault = %v, through the farm: %t", got, got.fromMirror)
+	}
+	st.old = st.current
+
+	switch st.image {
+	case "blocked":
+		testfarm.BlockImage(st.t, st.Farm, name)
+	case "pinned":
+		testfarm.Operate(st.t, st.Farm, imageapi.SetPin, name, imageapi.Request{})
+		st.current = st.push(subjectRepo, "1")
+	case "polled":
+		st.current = st.push(subjectRepo, "1")
+		time.Sleep(2 * time.Second)
+		first.Ask(st.t.Context(), http.MethodHead, st.name+"/"+subjectRepo+"/manifests/1",
+			"Accept", oci.MediaTypeOCIManifest)
+	}
+}
+
+func (s scenario) isPrivate() bool { return s.image == "private" || s.image == "shared" }
+func (s scenario) hasMoved() bool  { return s.tag == "moved" }
+func (s scenario) flickers() bool  { return s.lasts != "lasting" }
+func (s scenario) is429() bool     { return isOneOf(s.does, "429", "bare-429") }
+func (s scenario) hasLogin() bool  { return strings.HasSuffix(s.client, "login") }
+
+func (st *stage) engineAt(n *testfarm.Node, client string) engine {
+	return engine{
+		isPodman: strings.HasPrefix(client, "podman"), login: strings.HasSuffix(client, "login"),
+		sendsLogin: strings.HasSuffix(client, "eager-login"),
+		client:     st.Client(n.Host), registry: registry{st.name, st.upstream.URL()}, mirror: n.URL(),
+	}
+}
+
+// beginFault makes the upstream misbehave until its faults are cleared.
+func (st *stage) beginFault() {
+	fault := hub.Fault{Count: map[string]int{"once": 1, "twice": 2}[st.lasts]}
+	switch st.does {
+	case "silence":
+		fault.Do = hub.Hang
+	case "reset":
+		fault.Do = hub.Reset
+	case "page":
+		fault.Do = hub.LoginPage
+	case "plain-storage", "untrusted-storage":
+		fault.Do, fault.URL = hub.Elsewhere, st.AddStorage(st.upstream, nil, st.does == "untrusted-storage")
+	case "internal-storage":
+		fault.Do, fault.URL = hub.Elsewhere, st.AddStorage(st.upstream, st.Outside, true)
+	default:
+		fault.Do = hub.Status
+		fault.Status, _ = strconv.Atoi(strings.TrimPrefix(st.does, "bare-"))
+	}
+	if st.does == "429" {
+		fault.Wait = time.Hour
+	}
+
+	switch st.whom {
+	case "repository":
+		fault.Repo = subjectRepo
+	case "host":
+		fault.From = st.victim.Host.IP().String()
+	case "anonymous":
+		fault.Anonymous = true
+	}
+
+	add := func(kind hub.Kind, method string) {
+		fault.Kind, fault.Method = kind, method
+		st.upstream.MustFault(fault)
+	}
+	switch st.where {
+	case "everywhere":
+		add(hub.Any, "")
+	case "token":
+		st.upstream.RevokeTokens()
+		add(hub.Token, "")
+	case "manifest":
+		add(hub.Manifest, "")
+	case "HEAD", "GET":
+		add(hub.Manifest, st.where)
+	case "blob":
+		add(hub.Redirect, "")
+		if fault.Do != hub.Elsewhere {
+			add(hub.Blob, http.MethodHead)
+		}
+	case "storage":
+		add(hub.Blob, http.MethodGet)
+	}
+}

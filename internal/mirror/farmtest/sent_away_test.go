@@ -1,0 +1,140 @@
+package farmtest
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/admin/adminapi"
+	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/pulls"
+	"github.com/pullonce/pullonce/test/images"
+	"github.com/pullonce/pullonce/test/testfarm"
+)
+
+// A step is a request below secretRepo. With login, it has alice's token and names the upstream.
+type step struct {
+	method, path string
+	login        bool
+}
+
+// pullSteps returns the requests of a pull of the tag 1 by digest, as Docker and containerd send them.
+func pullSteps(i *images.Image, login bool) []step {
+	steps := []step{
+		{http.MethodHead, "/manifests/1", login}, {http.MethodGet, "/manifests/" + i.Digest.String(), login},
+	}
+	for _, b := range i.Blobs() {
+		steps = append(steps, step{http.MethodGet, "/blobs/" + b.Digest.String(), login})
+	}
+	return steps
+}
+
+// sendSteps sends requests a second apart, and then waits until the node has ended their pull.
+func sendSteps(t *testing.T, f *testfarm.Farm, n *testfarm.Node, steps ...step) {
+	t.Helper()
+	for _, s := range steps {
+		header, path := slices.Concat(testfarm.AcceptAll, []string{"User-Agent", dockerAgent}),
+			testfarm.SecretRepo+s.path
+		if s.login {
+			header, path = append(header, testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...),
+				path+"?ns=docker.io"
+		}
+		if got := n.Ask(t.Context(), s.method, path, header...).Status; (got == http.StatusUnauthorized) == s.login {
+			t.Fatalf("%+v = %d; want 401 exactly without a login", s, got)
+		}
+		time.Sleep(time.Second)
+	}
+	time.Sleep(time.Minute)
+}
+
+func pullsAt(t *testing.T, n *testfarm.Node) []pulls.Pull {
+	t.Helper()
+	list, err := n.Admin().Pulls(t.Context(), "", pulls.Query{}, time.Minute)
+	testfarm.NoError(t, err)
+	return list.Pulls
+}
+
+func TestTheStatusCountsPrivatePullsThatWereSentAway(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.PrivateFarm(t, 1, false, nil)
+		server, agent := f.Nodes[0], f.AddAgent(nil)
+		f.Settle()
+		secret := testfarm.PutImage(t, f, 4401, testfarm.SecretRepo, "1", 2048)
+		classic := []step{{http.MethodHead, "/manifests/1", false}, {http.MethodGet, "/manifests/1", false}}
+		sendSteps(t, f, agent, classic...)
+		sendSteps(t, f, agent, pullSteps(secret, false)...) // the containerd store tries the mirror for each request
+
+		want := "The farm works, but private images bypass the farm: 2 pulls on " + agent.Config.Name +
+			" had no valid login (docker.io/team/secret); for Docker run `p2pctl setup docker --proxy` and log in"
+		if s, _ := testfarm.StatusAt(t, server, ""); s.Degraded || !strings.HasPrefix(s.Summary, want) {
+			t.Errorf("status = %q, degraded %t; want only a notice %q", s.Summary, s.Degraded, want)
+		}
+
+		sendSteps(t, f, server, classic...)
+		sendSteps(t, f, agent, pullSteps(secret, true)...)
+		want = "1 pull on " + server.Config.Name + " had"
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnPrivate); !strings.Contains(got, want) {
+			t.Errorf("after the agent's engine has sent a login, warnings = %s; want %q", got, want)
+		}
+
+		// Neither an agent nor a local user learns the names of the server's pulls.
+		atAgent, _ := testfarm.StatusAt(t, agent, "")
+		r, err := server.Client().Get("http://" + server.Config.AdminListen + "/v1/status")
+		testfarm.NoError(t, err)
+		defer func() { _ = r.Body.Close() }()
+		var overHTTP adminapi.FarmStatus
+		testfarm.NoError(t, json.NewDecoder(r.Body).Decode(&overHTTP))
+		for _, s := range []adminapi.FarmStatus{atAgent, overHTTP} {
+			raw, err := json.Marshal(s)
+			testfarm.NoError(t, err)
+			if !strings.Contains(s.Summary, want) || strings.Contains(string(raw), testfarm.SecretRepo) {
+				t.Errorf("status = %s; want %q, without the repository", raw, want)
+			}
+		}
+	})
+}
+
+func TestAPullThatComesBackWithALoginIsOneGoodPull(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.PrivateFarm(t, 1, true, nil)
+		n, secret := f.Nodes[0], testfarm.PutImage(t, f, 4402, testfarm.SecretRepo, "1", 2048)
+		testfarm.Operate(t, f, imageapi.SetPin, testfarm.SecretRepo+":1",
+			imageapi.Request{}) // a refused pin would raise an alarm
+		head, get := step{http.MethodHead, "/manifests/1", false}, step{http.MethodGet, "/manifests/1", false}
+		withLogin := pullSteps(secret, true)
+		var eachTwice []step
+		for _, s := range withLogin {
+			eachTwice = append(eachTwice, step{s.method, s.path, false}, s)
+		}
+		for engine, steps := range map[string][]step{
+			"containerd":                          slices.Concat([]step{head}, withLogin),
+			"the proxy with the classic store":    slices.Concat([]step{head, get}, withLogin),
+			"the proxy with the containerd store": eachTwice,
+		} {
+			before := len(pullsAt(t, n))
+			sendSteps(t, f, n, steps...)
+			list := pullsAt(t, n)
+			var got []string
+			for _, p := range list[:len(list)-before] {
+				got = append(got, fmt.Sprint(p.Image, " ", p.Result, " ", p.Bytes.Total()))
+			}
+			want := fmt.Sprint("docker.io/team/secret:1 ok ", secret.UniqueBytes()-secret.Size)
+			if !slices.Equal(got, []string{want}) {
+				t.Errorf("%s: pulls = %q; want only %q", engine, got, want)
+			}
+			if s, _ := testfarm.StatusAt(t, n, ""); len(s.Warnings) > 0 {
+				t.Errorf("%s: status = %q; want no warning", engine, s.Summary)
+			}
+		}
+
+		sendSteps(t, f, n, head, withLogin[0]) // the engine has the image already
+		sendSteps(t, f, n, step{head.method, "/manifests/typo", false}, step{head.method, "/manifests/typo", true})
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnPrivate); got != "[]" {
+			t.Errorf("warnings after logins that began no pull = %s; want none", got)
+		}
+	})
+}

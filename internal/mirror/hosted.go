@@ -1,0 +1,155 @@
+package mirror
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer"
+	"github.com/pullonce/pullonce/transfer/search"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+// Hosted knows what the farm's own repositories contain; *hosted.Registry implements it and documents its errors. The
+// bytes are served by this package, like those of an upstream.
+type Hosted interface {
+	ResolveTag(ctx context.Context, repo oci.Repository, tag string) (d oci.Digest, stale bool, err error)
+	ResolveManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, err error)
+	ResolveBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error)
+	StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (size int64, err error)
+	Holds(ctx context.Context, d oci.Digest) (bool, error)
+	ReferrersIndex(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) ([]byte, error)
+	Tags(ctx context.Context, repo oci.Repository, n int, last string) (tags []string, more bool, err error)
+}
+
+// A hostedBackend serves content of one of the farm's own repositories. It checks no permission, because the Registry
+// API has already checked the client's rights against the farm's users.
+type hostedBackend struct{ target }
+
+// allow always refuses, because only the farm's access policy can allow a hosted name.
+func (hostedBackend) allow(context.Context, auth.Caller) error { return oci.ErrNameUnknown }
+
+func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (out Manifest, err error) {
+	m := s.m
+	out.Digest = s.ref.Digest
+	if s.ref.Tag != "" {
+		out.Digest, out.Stale, err = m.hosted.ResolveTag(ctx, s.repo, s.ref.Tag)
+	} else {
+		out.MediaType, err = m.hosted.ResolveManifest(ctx, s.repo, s.ref.Digest)
+	}
+	if err != nil {
+		return Manifest{}, err
+	}
+	mediaType, raw, err := m.store.Manifest(out.Digest)
+	if err != nil {
+		reply, err := m.fetchHostedManifest(ctx, digestKey(s.repo, out.Digest))
+		if err != nil {
+			return Manifest{}, err
+		}
+		mediaType, raw = reply.MediaType, reply.Body
+	}
+	out.MediaType, out.Raw, out.Size = cmp.Or(out.MediaType, mediaType), raw, int64(len(raw))
+	m.repoLinks.Add(s.repo, out.Digest, out.Size)
+	if !headOnly {
+		m.served.remember(s.repo, out, false)
+	}
+	return out, nil
+}
+
+// fetchHostedManifest gets a hosted manifest from the server that owns its digest, or else from any node, and stores
+// it. Concurrent callers share one request.
+func (m *Mirror) fetchHostedManifest(ctx context.Context, k cacheKey) (tracker.Response, error) {
+	return share(ctx, m.requests, "hosted "+k.String(), func(ctx context.Context) (tracker.Response, error) {
+		if err := m.ring.await(ctx); err != nil {
+			return tracker.Response{}, err
+		}
+		searched := false
+		here := func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
+			searched = true
+			return m.findHostedManifest(ctx, k)
+		}
+		reply, err := m.owners.QueryOwner(ctx, k.ref.Digest.String(), k.query(), here)
+		if isOutage(err) && !searched { // QueryOwner falls back only as far as this node may read upstreams
+			reply, err = here(ctx, search.Attempt{})
+		}
+		if err == nil {
+			m.names.storeManifest(k.repo, reply.Digest, reply.MediaType, reply.Body)
+		}
+		return reply, err
+	})
+}
+
+// findHostedManifest returns a hosted manifest from this node's disk or from any other node. The requesting node has
+// already checked its client's permission.
+func (m *Mirror) findHostedManifest(ctx context.Context, k cacheKey) (tracker.Response, error) {
+	d := k.ref.Digest
+	if k.kind != tracker.GetManifest {
+		return tracker.Response{}, fmt.Errorf("%w: query of kind %d about a hosted repository",
+			oci.ErrUnsupported, k.kind)
+	}
+	if mediaType, raw, err := m.store.Manifest(d); err == nil {
+		return tracker.Response{Digest: d, MediaType: mediaType, Size: int64(len(raw)), Body: raw}, nil
+	}
+	raw, ok := m.owners.FetchManifest(ctx, d, true)
+	if !ok {
+		return tracker.Response{}, oci.FarmError("no reachable node has the manifest " + d.String())
+	}
+	// The digest does not prove the type of a manifest without the field mediaType. Without the catalog, the type is
+	// inferred from the other fields.
+	pushedAs, _ := m.hosted.ResolveManifest(ctx, k.repo, d)
+	return tracker.Response{
+		Digest: d, MediaType: cmp.Or(pushedAs, oci.DetectManifestType(raw)), Size: int64(len(raw)), Body: raw,
+	}, nil
+}
+
+func (s hostedBackend) blob(ctx context.Context, ranged bool) (Blob, error) {
+	want, err := s.wantBlob(ctx, 0)
+	if err != nil {
+		return nil, err
+	}
+	if !ranged {
+		return s.m.openWhole(ctx, want)
+	}
+	if b, err := s.m.openStored(s.repo, s.ref.Digest); !errors.Is(err, errNotStored) {
+		return b, err
+	}
+	return s.m.newRangeBlob(want), nil
+}
+
+func (s hostedBackend) statBlob(ctx context.Context) (int64, error) {
+	return s.m.hosted.StatBlob(ctx, s.repo, s.ref.Digest)
+}
+
+func (s hostedBackend) referrers(ctx context.Context) (Page, error) {
+	raw, err := s.m.hosted.ReferrersIndex(ctx, s.repo, s.ref.Digest, s.last)
+	return Page{Raw: raw, Filtered: true}, err
+}
+
+// The remaining methods implement imageBackend.
+
+func (hostedBackend) isPublic(context.Context) bool         { return false }
+func (hostedBackend) allowFarm(context.Context) error       { return nil }
+func (hostedBackend) allowPeer(context.Context) error       { return nil }
+func (hostedBackend) confirmRepoLink(context.Context) error { return nil } // wantBlob does that
+
+func (s hostedBackend) currentDigest(ctx context.Context) (oci.Digest, error) {
+	d, _, err := s.m.hosted.ResolveTag(ctx, s.repo, s.ref.Tag)
+	return d, err
+}
+
+func (s hostedBackend) readManifest(ctx context.Context) (Manifest, error) {
+	return s.manifest(ctx, true)
+}
+
+func (s hostedBackend) blobSize(ctx context.Context) (int64, error) {
+	return s.m.hosted.ResolveBlob(ctx, s.repo, s.ref.Digest)
+}
+
+// wantBlob ignores the size in the manifest, because it may be false and the swarm also serves other repositories.
+func (s hostedBackend) wantBlob(ctx context.Context, _ int64) (transfer.Want, error) {
+	size, err := s.blobSize(ctx)
+	return s.want(size), err
+}

@@ -1,0 +1,209 @@
+package mirror
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+// rights says which credentials a lookup may use. Every lookup may use the farm's own in a repository that the operator
+// shares.
+type rights struct {
+	credentials bool   // others may be used too, and the result may be private
+	remote      bool   // the lookup is for another node, so only token may be used
+	token       string // allows pulls from the repository; a secret. It serves one query, and is not kept
+
+	leavesNoRefusal bool // a refusal does not make the repository count as private
+}
+
+// The rights of this node's own lookups: for every client, and for one whose permission is checked.
+var (
+	withoutCredentials = rights{}
+	withCredentials    = rights{credentials: true}
+)
+
+// key returns a string that identifies r, so that only lookups with equal rights share a request.
+func (r rights) key() string {
+	switch {
+	case r.remote:
+		return " remote " + r.token
+	case r.credentials:
+		return " local"
+	}
+	return ""
+}
+
+func bearer(token string) upstream.Secret { return upstream.Secret("Bearer " + token) }
+
+// An identity is what a request to an upstream is authenticated as: anonymous, the farm, or one client.
+type identity struct {
+	upstream.Identity
+	anonymous bool
+	shared    bool            // the farm, in a repository that the operator shares
+	ifPublic  bool            // the farm, only to get past the rate limit for anonymous requests
+	client    upstream.Secret // the client's credential; "" for the others
+}
+
+// A refusal is the error with which an upstream rejected the last anonymous request in a repository.
+type refusal struct {
+	err error
+	at  time.Time
+}
+
+// tryIdentities calls request with each identity that r permits until one succeeds. It returns that entry, marked as
+// private unless the identity was anonymous, or else the last error.
+func (u *Upstreams) tryIdentities(
+	ctx context.Context, k cacheKey, r rights, request func(identity, *upstream.Client) (entry, error),
+) (entry, error) {
+	client, err := u.client(k.repo)
+	if err != nil {
+		return entry{}, err
+	}
+	identities := u.identities(client, k, r)
+	if len(identities) == 0 {
+		last, _ := u.refusals.Get(k.repo)
+		return entry{}, cmp.Or(last.err, oci.ErrUnauthorized)
+	}
+	var anonymousErr error
+	isPublic := sync.OnceValue(func() bool { // call it only after the anonymous request
+		return isRateLimited(anonymousErr) && !k.isList() && client.IsPublic(ctx, k.repo.Path)
+	})
+	for _, who := range identities {
+		if who.ifPublic && !isPublic() {
+			continue
+		}
+		sent := time.Now()
+		var e entry
+		e, err = request(who, client.As(who.Identity))
+		if who.anonymous {
+			anonymousErr = err
+		}
+		if who.anonymous && !r.leavesNoRefusal {
+			u.noteAnonymous(k, err)
+		}
+		if err == nil {
+			isHidden := isMissing(anonymousErr) && !k.isList()
+			if isHidden && !r.leavesNoRefusal {
+				u.refusals.Set(k.repo, refusal{anonymousErr, sent})
+			}
+			e.At, e.Private, e.Shared = sent, !who.anonymous && !isPublic(), who.shared
+			if isRateLimited(anonymousErr) {
+				e = u.keepOpen(k, e)
+			}
+			return e, nil
+		}
+		if who.ifPublic && isRefused(err) {
+			err = anonymousErr
+		}
+		if who.client != "" && errors.Is(err, oci.ErrUnauthorized) {
+			u.credentials.remove(k.repo, who.client)
+		}
+		if ctx.Err() != nil || !credentialMayHelp(err) {
+			break
+		}
+	}
+	return entry{}, err
+}
+
+// keepOpen returns e as open as the cached entry for k, if both have the same digest. A rate limit must not turn public
+// content into private content.
+func (u *Upstreams) keepOpen(k cacheKey, e entry) entry {
+	before, _ := u.cache.get(k)
+	if e.Private && !k.isList() && before.Digest == e.Digest && u.wasOpen(k) {
+		e.Private, e.Shared = before.Private, before.Shared
+	}
+	return e
+}
+
+// refusalMemory is how long a repository counts as private after a refusal, for layers and for requests that have a
+// login.
+const refusalMemory = time.Minute
+
+// identities returns the identities that r permits, in the order in which to try them. After a refusal it omits the
+// anonymous identity for a while, because every layer of a private image would otherwise cause refused requests.
+func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r rights) []identity {
+	var logins []identity
+	shared := u.isShared(k.repo)
+	hasFarm := client.HasCredentials(k.repo.Path)
+	if shared && hasFarm {
+		logins = append(logins, identity{Identity: upstream.Farm(), shared: true})
+	}
+	if r.token != "" {
+		logins = append(logins, identity{Identity: upstream.ClientIdentity(bearer(r.token)), client: bearer(r.token)})
+	}
+	if r.credentials && !r.remote {
+		for _, secret := range u.credentials.list(k.repo) {
+			logins = append(logins, identity{Identity: upstream.ClientIdentity(secret), client: secret})
+		}
+		if !shared && hasFarm {
+			logins = append(logins, identity{Identity: upstream.Farm()})
+		}
+	}
+
+	var memory time.Duration
+	switch {
+	case len(logins) > 0:
+		memory = refusalMemory
+	case k.kind == tracker.StatBlob: // another server may have served its manifest since; see lookUpOpen
+	default: // the refusal is all that the client would get
+		memory = min(refusalMemory, u.config(k.repo).TagTTL)
+	}
+	if last, refused := u.refusals.Get(k.repo); refused && time.Since(last.at) < memory && !u.wasPublic(k) {
+		return logins
+	}
+	open := []identity{{Identity: upstream.Anonymous(), anonymous: true}}
+	if !shared && hasFarm {
+		open = append(open, identity{Identity: upstream.Farm(), ifPublic: true})
+	}
+	return append(open, logins...)
+}
+
+// noteAnonymous updates the refusal of a repository after an anonymous request has ended with err.
+func (u *Upstreams) noteAnonymous(k cacheKey, err error) {
+	switch {
+	case err == nil && !k.isList():
+		u.refusals.Remove(k.repo)
+	case refusesRepository(k, err):
+		u.refusals.Set(k.repo, refusal{err, time.Now()})
+	}
+}
+
+// refusesRepository reports whether the error of an anonymous request for k suggests a private repository. Upstreams
+// refuse lists and forbid single layers in public repositories too.
+func refusesRepository(k cacheKey, err error) bool {
+	forbiddenLayer := k.kind == tracker.StatBlob && errors.Is(err, oci.ErrDenied)
+	return isRefused(err) && !k.isList() && !forbiddenLayer
+}
+
+// isShared reports whether the configuration lets every client read what the farm's own credential can read in repo.
+func (u *Upstreams) isShared(repo oci.Repository) bool {
+	return slices.ContainsFunc(u.config(repo).Shared, func(p auth.Pattern) bool { return p.Match(repo.Path) })
+}
+
+// isOpen reports whether every client may read the entry e of repo, because it is public or shared.
+func (u *Upstreams) isOpen(repo oci.Repository, e entry) bool {
+	if !e.Private {
+		return true
+	}
+	return e.Shared && u.isShared(repo)
+}
+
+// wasOpen reports whether every client could read the cached entry for k.
+func (u *Upstreams) wasOpen(k cacheKey) bool {
+	e, ok := u.cache.get(k)
+	return ok && !e.Gone && u.isOpen(k.repo, e)
+}
+
+// wasPublic reports whether the cached entry for k needed no credential.
+func (u *Upstreams) wasPublic(k cacheKey) bool {
+	e, ok := u.cache.get(k)
+	return ok && !e.Gone && !e.Private
+}

@@ -1,0 +1,392 @@
+package mirror
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+// Images reads and removes content for operators instead of clients. Nothing that it returns may reach a client.
+type Images struct{ m *Mirror }
+
+// Images returns the methods for operators.
+func (m *Mirror) Images() Images { return Images{m} }
+
+// An imageBackend is the part of a backend that Images uses. It reads with the farm's credential, not with a client's.
+type imageBackend interface {
+	isPublic(ctx context.Context) bool                     // see Images.IsPublic
+	currentDigest(ctx context.Context) (oci.Digest, error) // see Images.Current
+	allowFarm(ctx context.Context) error                   // see Images.Allow
+	allowPeer(ctx context.Context) error                   // see Images.FetchForPeer
+	readManifest(ctx context.Context) (Manifest, error)    // see Images.Manifest
+	blobSize(ctx context.Context) (int64, error)           // see Images.Size
+	// confirmRepoLink checks that the upstream's repository has the blob, and caches the result.
+	confirmRepoLink(ctx context.Context) error
+	// wantBlob returns the request for the blob's swarm. inManifest is the blob's size according to a manifest.
+	wantBlob(ctx context.Context, inManifest int64) (transfer.Want, error)
+}
+
+// Source returns the repository that has the manifest d of repo: the hosted one that stores it as an import, or else
+// repo.
+func (c Images) Source(ctx context.Context, repo oci.Repository, d oci.Digest) oci.Repository {
+	return c.m.backendFor(ctx, digestKey(repo, d)).repository()
+}
+
+// ImportedTag returns the digest with which an upstream's tag was last imported, or the zero digest.
+func (c Images) ImportedTag(ctx context.Context, repo oci.Repository, tag string) (d oci.Digest) {
+	if src, ok := c.m.backendFor(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil)).(importBackend); ok {
+		d, _ = src.currentDigest(ctx)
+	}
+	return d
+}
+
+// IsPublic reports whether clients without a login may read a manifest of an upstream. It may query the upstream, and
+// reports false when that fails. Unlike in Allow, such a failure does not count as a failed pull.
+func (c Images) IsPublic(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
+	return c.m.backendFor(ctx, digestKey(repo, d)).isPublic(ctx)
+}
+
+// WasOpen reports whether every client may read a manifest of an upstream, according to the last entry that this node
+// or a server knows. It contacts no upstream, and reports false for an unknown manifest.
+func (c Images) WasOpen(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
+	k := digestKey(repo, d)
+	if _, isImported := c.m.backendFor(ctx, k).(importBackend); isImported {
+		return true
+	}
+	if _, err := c.m.upstreams.client(repo); err != nil { // this node does not mirror the upstream
+		return false
+	}
+	if e, ok := c.m.cache.get(k); ok && c.m.names.isFresh(k, e) {
+		return c.m.names.permits(withoutCredentials, repo, e)
+	}
+	_, isOpen := c.m.names.latest(ctx, k, withoutCredentials)
+	return isOpen
+}
+
+// Current queries the upstream or the catalog for the current digest of a tag. It ignores pins, and leaves the cache of
+// tags unchanged. It returns oci.ErrDenied when the farm's own credential cannot read the tag.
+func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, error) {
+	return c.m.backendFor(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil)).currentDigest(ctx)
+}
+
+// LastKnown returns the latest digest that this node has cached for a tag, and its age. The digest is zero when there
+// is none, or when the tag was deleted later. With forAll, it ignores an image manifest that was cached for clients
+// that do not accept both index types. Such a manifest may suit only one platform.
+//
+// A later "not found" counts as a deletion only if its request accepted the manifest's media type. Upstreams also
+// respond with "not found" when a client does not accept that type.
+func (c Images) LastKnown(repo oci.Repository, tag string, forAll bool) (oci.Digest, time.Duration) {
+	last, ok := c.newest(repo, c.m.cache.classes(repo, tag), forAll)
+	if !ok {
+		return oci.Digest{}, 0
+	}
+	return last.Digest, time.Since(last.At)
+}
+
+// newest selects the entry that LastKnown describes from a tag's entries.
+func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll bool) (entry, bool) {
+	indexes := acceptClass([]string{oci.MediaTypeOCIIndex, oci.MediaTypeDockerList})
+	var last entry
+	for k, e := range classes {
+		suitsAll := k.acceptsAll(indexes) || oci.IsIndexType(e.MediaType)
+		usable := suitsAll || !forAll
+		if usable && !e.Gone && e.At.After(last.At) {
+			last = e
+		}
+	}
+	if last.Digest.IsZero() {
+		return entry{}, false
+	}
+	for k, e := range classes {
+		hadRights := e.isGoneForLogins() || c.m.upstreams.isOpen(repo, last) // else the upstream may only hide the tag
+		if e.Gone && hadRights && k.accepts(last.MediaType) && !e.At.Before(last.At) {
+			return entry{}, false
+		}
+	}
+	return last, true
+}
+
+// Allow returns nil when this node may fetch the image d: it is hosted, imported, public or shared, or the farm's own
+// credential can read it. In the last case, other nodes get a token of that credential during the next minutes. Call
+// Allow before Manifest and Fetch.
+//
+// It returns oci.ErrDenied when d is blocked or the farm has no credential that can read it, and oci.ErrNotFound when
+// the upstream hides or lacks d.
+func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) error {
+	if err := c.m.CheckBlocked(repo, d); err != nil {
+		return err
+	}
+	return c.m.backendFor(ctx, digestKey(repo, d)).allowFarm(ctx)
+}
+
+// WasServed reports whether a server has confirmed the manifest d of repo to any node before. It contacts no upstream.
+func (c Images) WasServed(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
+	return c.m.names.wasConfirmed(ctx, digestKey(repo, d))
+}
+
+// Manifest fetches the manifest d of repo to this node's disk, and returns it. A failed write is no error: the store
+// raises an alarm.
+func (c Images) Manifest(
+	ctx context.Context, repo oci.Repository, d oci.Digest,
+) (mediaType string, raw []byte, err error) {
+	if err := c.m.CheckBlocked(repo, d); err != nil {
+		return "", nil, err
+	}
+	src := c.m.backendFor(ctx, digestKey(repo, d))
+	found, err := src.readManifest(ctx)
+	if err != nil {
+		return "", nil, err
+	}
+	_ = c.m.store.FlushManifest(d)
+	_ = c.m.store.AddRepoLink(src.repository(), d) // for Known; the manifest may have been on disk for another reason
+	return found.MediaType, found.Raw, nil
+}
+
+// HeldManifest returns the manifest d from any node that has it. It contacts no upstream and stores nothing.
+func (c Images) HeldManifest(ctx context.Context, d oci.Digest) (mediaType string, raw []byte, err error) {
+	raw, ok := c.m.names.findManifest(ctx, d, true)
+	if !ok {
+		return "", nil, fmt.Errorf("no node that can be reached has manifest %s: %w", d, oci.ErrUnavailable)
+	}
+	return cmp.Or(oci.DetectManifestType(raw), oci.MediaTypeOCIManifest), raw, nil
+}
+
+// Size returns the size in bytes of the blob d in repo, or -1 if the upstream does not report it. It does not download
+// the blob.
+func (c Images) Size(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
+	return c.m.backendFor(ctx, blobKey(repo, d)).blobSize(ctx)
+}
+
+// Fetch blocks until this node has a blob and its repository link, so that it can serve the blob in an outage.
+func (c Images) Fetch(ctx context.Context, repo oci.Repository, blob oci.Descriptor) error {
+	src := c.m.backendFor(ctx, blobKey(repo, blob.Digest))
+	if err := c.fetchBytes(ctx, src, blob); err != nil {
+		return err
+	}
+	return src.confirmRepoLink(ctx)
+}
+
+// FetchForPeer blocks until this node has a blob that another node has requested. A private blob must already have been
+// confirmed to some node, because otherwise an agent could read any private blob with this node's credential (P12).
+func (c Images) FetchForPeer(ctx context.Context, repo oci.Repository, blob oci.Descriptor) error {
+	if c.m.isStored(blob.Digest) {
+		return nil
+	}
+	src := c.m.backendFor(ctx, blobKey(repo, blob.Digest))
+	if err := src.allowPeer(ctx); err != nil {
+		return err
+	}
+	return c.fetchBytes(ctx, src, blob)
+}
+
+// fetchBytes blocks until this node has the blob that src serves.
+func (c Images) fetchBytes(ctx context.Context, src backend, blob oci.Descriptor) error {
+	if err := c.m.CheckBlocked(src.repository(), blob.Digest); err != nil {
+		return err
+	}
+	want, err := src.wantBlob(ctx, blob.Size)
+	if err != nil {
+		return err
+	}
+	return c.m.download(ctx, want)
+}
+
+// WriteBlob writes a blob of repo to w, even one that does not fit into the cache. It fails if the blob's size differs
+// from the descriptor's.
+func (c Images) WriteBlob(ctx context.Context, w io.Writer, repo oci.Repository, blob oci.Descriptor) error {
+	b, err := c.openBlob(ctx, repo, blob)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = b.Close() }()
+	if b.Size() != blob.Size {
+		return fmt.Errorf("%w: it gives %d bytes for a blob of %d", oci.ErrManifestInvalid, blob.Size, b.Size())
+	}
+	if blob.Size == 0 {
+		return nil
+	}
+	return b.WriteRange(ctx, w, 0, blob.Size)
+}
+
+// openBlob opens a blob of repo for WriteBlob, after checking that it is not blocked and that repo really has it.
+func (c Images) openBlob(ctx context.Context, repo oci.Repository, blob oci.Descriptor) (Blob, error) {
+	if err := c.m.CheckBlocked(repo, blob.Digest); err != nil {
+		return nil, err
+	}
+	src := c.m.backendFor(ctx, blobKey(repo, blob.Digest))
+	// A manifest can name any digest, including that of a private layer in the cache.
+	if err := src.confirmRepoLink(ctx); err != nil {
+		return nil, explainRefusal(repo, err)
+	}
+	want, err := src.wantBlob(ctx, blob.Size)
+	if err != nil {
+		return nil, err
+	}
+	return c.m.openWhole(ctx, want)
+}
+
+// Referrers returns the manifests in repo whose subject is d. It does not look for imports, so pass a result of Source.
+func (c Images) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest) (_ []oci.Descriptor, err error) {
+	var e entry
+	if c.m.cfg.IsHosted(repo) {
+		e.Body, err = c.m.hosted.ReferrersIndex(ctx, repo, d, "")
+	} else {
+		e, err = c.m.names.lookUp(ctx, referrersKey(repo, d, ""), withCredentials)
+	}
+	if err != nil {
+		return nil, err
+	}
+	index, err := oci.ParseManifest(oci.MediaTypeOCIIndex, e.Body)
+	return index.Manifests, err
+}
+
+// Known returns the images that this node knows, possibly with duplicates. It sends no request.
+//
+// The list begins with the cached and copied tags, most recently resolved first, even if their manifests are not on
+// this node. It omits a tag whose digest may suit only one platform, because an operator may pin the listed digest for
+// all hosts. The manifests on disk follow, once for each of their repositories.
+func (c Images) Known() []oci.Image {
+	names := c.knownTags()
+	for _, k := range append(c.m.cache.storedKeys(manifestRecord), c.m.cache.copies.keys()...) {
+		name := oci.Image{Repository: k.repo, Digest: k.ref.Digest}
+		if k.kind == tracker.GetManifest && c.hasManifest(name) {
+			names = append(names, name)
+		}
+	}
+	c.m.store.Each(func(d oci.Digest, _ int64) bool {
+		if c.isManifest(d) {
+			repos := c.m.store.RepoLinks(d)
+			// Only the catalog knows the repositories of a replica.
+			if info, _ := c.m.store.Stat(d); info.Hosted && len(repos) == 0 {
+				repos = []oci.Repository{{Upstream: c.m.cfg.HostedPrefix, Path: "replica"}}
+			}
+			for _, repo := range repos {
+				names = append(names, oci.Image{Repository: repo, Digest: d})
+			}
+		}
+		return true
+	})
+	return names
+}
+
+func (c Images) knownTags() []oci.Image {
+	type resolvedTag struct {
+		name oci.Image
+		at   time.Time
+	}
+	var tags []resolvedTag
+	for name, classes := range c.m.cache.allTags {
+		if e, ok := c.newest(name.Repository, classes, true); ok {
+			tags = append(tags, resolvedTag{name.At(e.Digest), e.At})
+		}
+	}
+	slices.SortFunc(tags, func(a, b resolvedTag) int { return b.at.Compare(a.at) })
+	names := make([]oci.Image, len(tags))
+	for i, tag := range tags {
+		names[i] = tag.name
+	}
+	return names
+}
+
+// isManifest reports whether d is a manifest on this node's disk. Other blobs have no media type there.
+func (c Images) isManifest(d oci.Digest) bool {
+	info, err := c.m.store.Stat(d)
+	return err == nil && info.MediaType != ""
+}
+
+// hasManifest reports whether this node has both the manifest of image and its repository link.
+func (c Images) hasManifest(image oci.Image) bool {
+	if !c.isManifest(image.Digest) {
+		return false
+	}
+	e, ok := c.m.cache.get(digestKey(image.Repository, image.Digest))
+	return ok && !e.Gone
+}
+
+// ForgetTags deletes this node's cached entries for the tag of image, and for every tag in its repository that last
+// resolved to its digest. The next request for such a tag goes to its owner or the upstream.
+func (c Images) ForgetTags(image oci.Image) {
+	if image.Tag != "" {
+		c.forgetTag(image.Repository, image.Tag)
+	}
+	for name, classes := range c.m.cache.allTags {
+		if name.Repository != image.Repository {
+			continue
+		}
+		for _, forAll := range []bool{true, false} {
+			if e, ok := c.newest(name.Repository, classes, forAll); ok && e.Digest == image.Digest {
+				c.forgetTag(name.Repository, name.Tag)
+			}
+		}
+	}
+}
+
+func (c Images) forgetTag(repo oci.Repository, tag string) {
+	for k := range c.m.cache.classes(repo, tag) {
+		c.m.cache.remove(k)
+	}
+}
+
+// ExpireTag records that the tag of image pointed to the digest of image at the given time. The next request resolves
+// the tag again, and gets this digest only while the upstream is unavailable. Newer entries are kept, and hosted tags
+// are ignored.
+func (c Images) ExpireTag(image oci.Image, at time.Time) {
+	if c.m.cfg.IsHosted(image.Repository) {
+		return
+	}
+	for k, e := range c.m.cache.classes(image.Repository, image.Tag) {
+		switch {
+		case e.At.After(at): // a newer entry for one class says nothing about the others
+		case e.Digest == image.Digest && !e.Gone: // clients of this class need it in an outage
+			e.Expired = true
+			c.m.cache.set(k, e)
+		default:
+			c.m.cache.remove(k)
+		}
+	}
+	// It is unknown who may read the digest, so it is private until lastKnown finds its manifest's repository link.
+	k := manifestKey(image.Repository, oci.Reference{Tag: image.Tag}, nil)
+	c.m.cache.set(k, entry{Digest: image.Digest, Private: true, At: at, Expired: true})
+}
+
+// RemoveRepoLink forgets that repo has the blob or manifest d. It also forgets which blobs the recent manifests of repo
+// name.
+func (c Images) RemoveRepoLink(repo oci.Repository, d oci.Digest) {
+	c.m.repoLinks.Remove(repo, d)
+	c.m.cache.remove(digestKey(repo, d))
+	c.m.served.recent.Remove(repo)
+}
+
+// EndPublicAccess makes the blob or manifest d of repo private on this node, until the upstream serves it without a
+// credential again. A server checks that at once in the background, because other images need d in an outage. A
+// part of a pinned image stays public.
+func (c Images) EndPublicAccess(ctx context.Context, repo oci.Repository, d oci.Digest) {
+	if c.m.cfg.IsHosted(repo) || c.m.policy.IsPinned(repo, d) {
+		return
+	}
+	for _, k := range []cacheKey{digestKey(repo, d), blobKey(repo, d)} {
+		if c.m.cache.makePrivate(k) && c.m.cfg.Server {
+			_, _ = c.m.requests.join(ctx, "check "+k.String(), func(ctx context.Context) (any, error) {
+				return c.m.names.resolve(ctx, k, withoutCredentials)
+			})
+		}
+	}
+}
+
+// Remove deletes a cached blob or manifest from this node, and its repository link for repo. It keeps replicas of
+// hosted blobs.
+func (c Images) Remove(repo oci.Repository, d oci.Digest) error {
+	c.RemoveRepoLink(repo, d)
+	err := c.m.store.DeleteCached(d)
+	if !c.m.isStored(d) {
+		c.m.swarms.Deleted(d)
+	}
+	return err
+}

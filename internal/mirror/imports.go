@@ -1,0 +1,81 @@
+package mirror
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"net/url"
+	"strconv"
+
+	"github.com/pullonce/pullonce/internal/farm/timing"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+// An importBackend serves an upstream's image that an operator has imported from an archive. The image is stored in a
+// hidden hosted repository (ADR 35), and everybody may read it.
+type importBackend struct{ hostedBackend }
+
+func (importBackend) allow(context.Context, auth.Caller) error { return nil }
+func (importBackend) isPublic(context.Context) bool            { return true }
+
+// referrers does not fail without a quorum, because the rest of an imported image does not either.
+func (s importBackend) referrers(ctx context.Context) (Page, error) {
+	page, err := s.hostedBackend.referrers(ctx)
+	if errors.Is(err, oci.ErrNoQuorum) {
+		return s.m.noReferrers(), nil
+	}
+	return page, err
+}
+
+// exists reports whether the content was imported. The signatures and referrers of an imported manifest always count as
+// imported, so that a client need not wait for an upstream to learn that there are none. exists reports false when the
+// catalog is unavailable, and the request then goes to the upstream.
+func (s importBackend) exists(ctx context.Context) bool {
+	d := s.ref.Digest
+	switch s.kind {
+	case tracker.StatBlob:
+		_, err := s.blobSize(ctx)
+		return err == nil
+	case tracker.ResolveTag:
+		if _, err := s.currentDigest(ctx); err == nil {
+			return true
+		}
+		if d = (oci.Image{Tag: s.ref.Tag}).TagSubject(); d.IsZero() {
+			return false
+		}
+	}
+	_, err := s.m.hosted.ResolveManifest(ctx, s.repo, d)
+	return err == nil
+}
+
+// maxImportedTags is the largest page of imported tags.
+const maxImportedTags = 10_000
+
+// tagsWithImports returns the upstream's page of tags. If the upstream is unreachable or lacks the repository, it lists
+// the imported tags instead.
+func (m *Mirror) tagsWithImports(ctx context.Context, k cacheKey) (Page, error) {
+	waiting, cancel := context.WithTimeout(ctx, timing.StaleWait)
+	defer cancel()
+	page, err := m.list(waiting, k)
+	if !isOutage(err) && !isMissing(err) {
+		return page, err
+	}
+	n := maxImportedTags
+	if k.n > 0 {
+		n = min(n, k.n)
+	}
+	tags, more, err := m.hosted.Tags(ctx, oci.ImportRepository(m.cfg.HostedPrefix, k.repo), n, k.last)
+	if err != nil {
+		return Page{}, err
+	}
+	page = Page{Stale: true}
+	if more {
+		page.LinkHeader = "<?" +
+			url.Values{"n": {strconv.Itoa(n)}, "last": {tags[len(tags)-1]}}.Encode() + `>; rel="next"`
+	}
+	page.Raw, err = json.Marshal(map[string]any{"name": k.repo.Path, "tags": append([]string{}, tags...)})
+	return page, err
+}

@@ -1,0 +1,176 @@
+package mirror
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+// A cacheKey identifies one thing that can be requested from a repository: a tag, a manifest, a blob or a page of a
+// list.
+type cacheKey struct {
+	kind tracker.Kind
+	repo oci.Repository
+	ref  oci.Reference // zero for a list of tags
+	// class stands for the media types that a client accepts for a tag; see acceptClass. An upstream may give each
+	// class another manifest.
+	class int
+	n     int    // of a list of tags: the size of the page
+	last  string // of a list: the tag to start after, or the artifact type of referrers
+}
+
+// manifestKey returns the key for a tag or a manifest's digest. accept matters only for a tag; nil means any
+// media type.
+func manifestKey(repo oci.Repository, ref oci.Reference, accept []string) cacheKey {
+	if ref.Tag != "" {
+		return cacheKey{kind: tracker.ResolveTag, repo: repo, ref: ref, class: acceptClass(accept)}
+	}
+	return digestKey(repo, ref.Digest)
+}
+
+func digestKey(repo oci.Repository, d oci.Digest) cacheKey {
+	return cacheKey{kind: tracker.GetManifest, repo: repo, ref: oci.Reference{Digest: d}}
+}
+
+func blobKey(repo oci.Repository, d oci.Digest) cacheKey {
+	return cacheKey{kind: tracker.StatBlob, repo: repo, ref: oci.Reference{Digest: d}}
+}
+
+// privateBlobKey returns the key of the entry which records that some repository has d as a private blob.
+func privateBlobKey(d oci.Digest) cacheKey {
+	return blobKey(oci.Repository{Upstream: "pullonce.invalid", Path: "private"}, d)
+}
+
+func referrersKey(repo oci.Repository, d oci.Digest, artifactType string) cacheKey {
+	return cacheKey{kind: tracker.ListReferrers, repo: repo, ref: oci.Reference{Digest: d}, last: artifactType}
+}
+
+// keyOf returns the key for another node's query, without the fields that its kind does not use. It returns
+// oci.ErrNotFound if the query lacks the reference that its kind needs.
+func keyOf(q tracker.Query) (cacheKey, error) {
+	k := cacheKey{kind: q.Kind, repo: q.Repository}
+	switch q.Kind {
+	case tracker.ListTags:
+		k.n, k.last = q.N, q.Last
+		return k, nil
+	case tracker.ResolveTag:
+		k.ref.Tag, k.class = q.Reference.Tag, acceptClass(q.Accept)
+	case tracker.ListReferrers:
+		k.ref.Digest, k.last = q.Reference.Digest, q.Last
+	case tracker.GetManifest, tracker.StatBlob:
+		k.ref.Digest = q.Reference.Digest
+	}
+	if k.ref == (oci.Reference{}) {
+		return cacheKey{}, fmt.Errorf("%q in a query of kind %d: %w", q.Reference, q.Kind, oci.ErrNotFound)
+	}
+	return k, nil
+}
+
+func (k cacheKey) query() tracker.Query {
+	return tracker.Query{
+		Kind: k.kind, Repository: k.repo, Reference: k.ref, Accept: acceptTypes(k.class), N: k.n, Last: k.last,
+	}
+}
+
+// isRepoLink reports whether the entry for k is a repository link: the fact that the repository has a digest. Such an
+// entry never changes, except for its Private flag.
+func (k cacheKey) isRepoLink() bool {
+	return k.kind == tracker.GetManifest || k.kind == tracker.StatBlob
+}
+
+func (k cacheKey) isList() bool { return k.kind == tracker.ListTags || k.kind == tracker.ListReferrers }
+
+// The kinds of records under which the store keeps entries.
+const (
+	tagRecord      = "tag"
+	manifestRecord = "manifest"
+	blobRecord     = "blob"
+	listRecord     = "list"
+)
+
+// record returns the kind and the key of the store's record that holds the entry for k.
+func (k cacheKey) record() (kind, key string) {
+	switch k.kind {
+	case tracker.ResolveTag:
+		return tagRecord, k.repo.String() + ":" + k.ref.Tag + "\x00" + strconv.Itoa(k.class)
+	case tracker.GetManifest:
+		return manifestRecord, k.repo.String() + "@" + k.ref.Digest.String()
+	case tracker.StatBlob:
+		return blobRecord, k.repo.String() + "@" + k.ref.Digest.String()
+	}
+	return listRecord, fmt.Sprintf("%d %s %s %d %q", k.kind, k.repo, k.ref, k.n, k.last)
+}
+
+// keyOfRecord is the inverse of record, for tags and repository links.
+func keyOfRecord(kind, key string) (cacheKey, bool) {
+	name, class, _ := strings.Cut(key, "\x00")
+	image, err := oci.ParseImage(name)
+	if err != nil {
+		return cacheKey{}, false
+	}
+	switch kind {
+	case manifestRecord:
+		return digestKey(image.Repository, image.Digest), true
+	case blobRecord:
+		return blobKey(image.Repository, image.Digest), true
+	}
+	k := manifestKey(image.Repository, oci.Reference{Tag: image.Tag}, nil)
+	k.class, err = strconv.Atoi(class)
+	return k, err == nil
+}
+
+// String returns a string that identifies k.
+func (k cacheKey) String() string {
+	kind, key := k.record()
+	return kind + " " + key
+}
+
+// ownerKey returns the string whose position on the ring decides which server handles queries for k. A blob link uses
+// its digest, because a server that owns the blob learns the link from its download. All other queries for a repository
+// go to one server, which can reuse its connection and token (ADR 47).
+func (k cacheKey) ownerKey() string {
+	if k.kind == tracker.StatBlob {
+		return k.ref.Digest.String()
+	}
+	return k.repo.String()
+}
+
+// acceptClass converts the media types that a client accepts into a bit mask, so that clients with the same abilities
+// share one cache entry. Bit i stands for oci.ManifestTypes()[i]. A client that accepts */* or names none of these
+// types gets the mask of all types.
+func acceptClass(accept []string) int {
+	types := oci.ManifestTypes()
+	class := 0
+	for i, t := range types {
+		if slices.Contains(accept, t) {
+			class |= 1 << i
+		}
+	}
+	if class == 0 || slices.Contains(accept, "*/*") {
+		return 1<<len(types) - 1
+	}
+	return class
+}
+
+// accepts reports whether the clients of the tag k accept a media type.
+func (k cacheKey) accepts(mediaType string) bool {
+	return k.acceptsAll(acceptClass([]string{mediaType}))
+}
+
+// acceptsAll reports whether the clients of the tag k accept all media types of a class.
+func (k cacheKey) acceptsAll(class int) bool { return k.class&class == class }
+
+// acceptTypes returns the media types that the clients of a class accept.
+func acceptTypes(class int) []string {
+	var types []string
+	for i, t := range oci.ManifestTypes() {
+		if class>>i&1 == 1 {
+			types = append(types, t)
+		}
+	}
+	return types
+}

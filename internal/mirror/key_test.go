@@ -1,0 +1,21 @@
+package mirror
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+func TestAQuestionWithoutItsReferenceIsNotFound(t *testing.T) {
+	digest := oci.Reference{Digest: oci.FromBytes(oci.SHA256, nil)}
+	for kind, ref := range map[tracker.Kind]oci.Reference{
+		tracker.ResolveTag: digest, tracker.GetManifest: latest, tracker.StatBlob: latest, tracker.ListReferrers: {},
+	} {
+		if _, err := keyOf(tracker.Query{Kind: kind, Repository: testRepo, Reference: ref}); !errors.Is(err,
+			oci.ErrNotFound) {
+			t.Errorf("subjectOf(kind %d, %q) = %v; want ErrNotFound", kind, ref, err)
+		}
+	}
+}

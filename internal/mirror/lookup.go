@@ -1,0 +1,358 @@
+package mirror
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/timing"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/lru"
+	"github.com/pullonce/pullonce/internal/support/recent"
+	"github.com/pullonce/pullonce/transfer/search"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+const (
+	// publicTTL is how long a repository link is used before the upstream is queried again.
+	publicTTL = time.Hour
+	// retryAfter is how long the last known entry is served before a failed refresh is retried.
+	retryAfter = 2 * time.Second
+	// renewalWait is how long a client waits for the refresh of a repository link before it gets the old one. The
+	// refresh continues in the background.
+	renewalWait = 2 * time.Second
+	// failingPause is how long small prefetches and early link checks pause after an upstream failure.
+	failingPause = time.Minute
+	// ownTries is how often askItself sends a request that gets a bare 429.
+	ownTries = 5
+)
+
+var (
+	errNoEgress = oci.FarmError("no server can reach the upstream, and this host has no access to it")
+	errSlow     = fmt.Errorf("no response from the upstream yet: %w", oci.ErrUnavailable)
+)
+
+// A resolver finds out what an upstream says about a tag, a digest or a list. It knows no client: its callers decide
+// which rights a lookup has. This file is the side of the node that wants to know, and resolve.go that of the server.
+type resolver struct {
+	cfg         Config
+	store       *blobstore.Store
+	upstreams   *Upstreams
+	owners      Owners
+	cache       *entryCache
+	served      *servedManifests
+	policy      Policy
+	hosted      Hosted
+	ring        ringGate
+	hasEgress   bool
+	mayFallBack bool
+	metrics     *metrics
+	log         *slog.Logger
+
+	requests *sharedRequests
+	proofs   sharedRequests              // see prove
+	failures *lru.Cache[cacheKey, error] // see noteFailure
+	inFlight sync.Map                    // cacheKey to a channel, see awaitInFlight
+	// failing holds the upstreams that recently failed a request. See failingPause.
+	failing *recent.Set[string]
+}
+
+// lookUp returns the entry for k from this node's cache, or else a new one. If that takes long, it returns the last
+// known entry. The entry for a manifest includes its bytes.
+//
+// With withoutCredentials, everybody may read the result.
+func (n *resolver) lookUp(ctx context.Context, k cacheKey, r rights) (entry, error) {
+	old, hasOld := n.readable(k, r)
+	loginMayHelp := r.credentials && !old.Private
+	inBackoff := time.Now().Before(old.retryAt) && !loginMayHelp
+	if hasOld && (n.isFresh(k, old) || inBackoff) {
+		return old, nil
+	}
+
+	defer n.awaitUpstream(ctx, k.repo)()
+	request, err := n.requests.join(ctx, "server "+k.String()+r.key(), func(ctx context.Context) (any, error) {
+		e, mayAsk, err := n.queryOwner(ctx, k, r)
+		if err != nil {
+			return n.afterFailure(ctx, k, r, err, mayAsk)
+		}
+		return e, nil
+	})
+	if err != nil {
+		return entry{}, err
+	}
+	wait := timing.StaleWait
+	if hasOld && k.isRepoLink() {
+		wait = renewalWait
+	} else {
+		defer request.leave()
+	}
+	waiting, cancel := context.WithTimeoutCause(ctx, wait, errSlow)
+	defer cancel()
+	if e, err := await[entry](waiting, request); !errors.Is(err, errSlow) {
+		return e, err
+	}
+	if e, ok := n.lastKnown(ctx, k, r); ok {
+		return n.markStale(k, e, errSlow), nil
+	}
+	return await[entry](ctx, request)
+}
+
+// startLinkCheck looks up the blob link k in the background, so that the client's access check does not add round trips
+// after the download. It applies only to blobs that a public or shared manifest lists and that an agent owns, because
+// a server learns the link from its own download.
+func (n *resolver) startLinkCheck(ctx context.Context, k cacheKey) {
+	d := k.ref.Digest
+	if !n.ring.isOpen() || n.failing.Has(k.repo.Upstream) {
+		return
+	}
+	if !n.served.isNamedByOpenManifest(k.repo, d) || n.owners.IsOwnedByServer(d) {
+		return
+	}
+	n.requests.start(ctx, "link "+k.String(), func(ctx context.Context) {
+		_, _ = n.lookUp(ctx, k, withoutCredentials) // the client's own check reports any error
+	})
+}
+
+// afterFailure decides what follows from the upstream's response err for k. By now every permitted identity has been
+// tried after 401, 403, 404 or 429 (tryIdentities), and other nodes have been after 403, 429, 5xx or silence
+// (Owners.QueryOwner). mayAsk is the result of queryOwner.
+func (n *resolver) afterFailure(ctx context.Context, k cacheKey, r rights, err error, mayAsk bool) (entry, error) {
+	switch {
+	// No usable answer: no response, 408, 429, 5xx, a web page, or a refusal that says nothing about k.
+	case isOutage(err), errors.Is(err, oci.ErrInconclusive):
+		last, ok := n.lastKnown(ctx, k, r)
+		if ok && k.kind == tracker.ResolveTag && mayAsk {
+			if e, ok := n.askItself(ctx, k, r); ok {
+				return e, nil
+			}
+			last, ok = n.lastKnown(ctx, k, r) // the tag may have moved meanwhile
+		}
+		if !ok {
+			return entry{}, err
+		}
+		return n.markStale(k, last, err), nil
+	// 412 or 451 for a manifest: no older answer may follow.
+	case isForbidden(k, err):
+	// Any other status for a digest that the farm has: it stays as readable as it was.
+	case k.isRepoLink():
+		if e, ok := n.stillReadable(ctx, k, r); ok {
+			return e, nil
+		}
+	}
+	// The client gets the status. Only 401, 403, 404, 410, 412 and 451 end the cached entry.
+	n.noteRefusal(k, r, err)
+	return entry{}, err
+}
+
+// askItself resolves a tag at the upstream, because the failure of a server may concern only its request or address
+// (P16). Only a success counts: this node may be firewalled or banned, or lack the farm's login.
+func (n *resolver) askItself(ctx context.Context, k cacheKey, r rights) (entry, bool) {
+	ctx, cancel := context.WithTimeout(ctx, timing.OwnRequestWait)
+	defer cancel()
+	r.leavesNoRefusal = true
+	for range ownTries {
+		e, err := n.fetch(ctx, k, r)
+		if err == nil && n.permits(r, k.repo, e) {
+			n.keep(k, e)
+			return e, true
+		}
+		if !isBareLimit(err) {
+			break
+		}
+	}
+	return entry{}, false
+}
+
+// cached returns the entry for k from this node's cache, if r permits it and it is fresh.
+func (n *resolver) cached(k cacheKey, r rights) (entry, bool) {
+	e, ok := n.readable(k, r)
+	return e, ok && n.isFresh(k, e)
+}
+
+// readable returns the entry for k from this node's cache, however old it is, if r permits it. It also persists a blob
+// link, because a link that is in use must survive a restart (P15).
+func (n *resolver) readable(k cacheKey, r rights) (entry, bool) {
+	e, ok := n.cache.get(k)
+	if !ok || !n.permits(r, k.repo, e) {
+		return entry{}, false
+	}
+	if k.kind == tracker.StatBlob {
+		n.cache.persistBlobLink(k)
+	}
+	return n.withStoredBody(k, e)
+}
+
+// permits reports whether e may be served: private content needs a credential, and deleted content is never served.
+func (n *resolver) permits(r rights, repo oci.Repository, e entry) bool {
+	if e.Gone {
+		return false
+	}
+	return r.credentials || n.upstreams.isOpen(repo, e)
+}
+
+// isFresh reports whether the entry e for k can be served without revalidating it.
+func (n *resolver) isFresh(k cacheKey, e entry) bool {
+	lifetime := publicTTL
+	if !k.isRepoLink() {
+		lifetime = min(lifetime, n.upstreams.config(k.repo).TagTTL)
+	}
+	switch {
+	case !e.Expired && time.Since(e.At) < lifetime:
+		return true
+	case !k.isRepoLink():
+		return false
+	case k.kind == tracker.GetManifest: // the upstream may forbid it by now
+		return false
+	case n.served.isNamedByOpenManifest(k.repo, k.ref.Digest):
+		return true
+	case e.Private: // a client's permission expires on its own, but the farm's right to share does not
+		return !n.upstreams.isOpen(k.repo, e)
+	}
+	_, err := n.store.Stat(k.ref.Digest) // see stillReadable
+	return err == nil
+}
+
+// queryOwner gets a new entry for k from the server that owns it, or from the upstream if that is this node or no
+// server delivers, and caches it. After an error, mayAsk says that a request of this node is allowed and useful.
+func (n *resolver) queryOwner(ctx context.Context, k cacheKey, r rights) (_ entry, mayAsk bool, _ error) {
+	if err := n.ring.await(ctx); err != nil {
+		return entry{}, false, err
+	}
+	var own entry
+	mayAsk = n.mayFallBack
+	here := func(ctx context.Context, a search.Attempt) (_ tracker.Response, err error) {
+		if !n.cfg.Server && !n.hasEgress {
+			return tracker.Response{}, errNoEgress
+		}
+		if errors.Is(a.Cause, oci.ErrUnreachable) {
+			if err := n.upstreams.probe(ctx, k.repo); err != nil {
+				return tracker.Response{}, err
+			}
+		}
+		own, err = n.resolve(ctx, k, r)
+		mayAsk = isBareLimit(err) || ctx.Err() != nil
+		return own.forPeer(), err
+	}
+	q := k.query()
+	q.Anonymous, q.Patience = !r.credentials, n.upstreams.Flow(k.repo).Patience
+	reply, err := n.owners.QueryOwner(ctx, k.ownerKey(), q, here)
+	if err != nil {
+		return entry{}, mayAsk, err
+	}
+	if !reply.IsRemote {
+		return own, false, nil
+	}
+	e := entryFromPeer(reply, time.Now())
+	n.keep(k, e)
+	if !n.permits(r, k.repo, e) { // the server shares the repository, and this node does not
+		return entry{}, false, oci.ErrUnauthorized
+	}
+	return e, false, nil
+}
+
+// keep caches e and stores its manifest, if it has one. For a tag, it also caches the repository link of the tag's
+// manifest.
+func (n *resolver) keep(k cacheKey, e entry) {
+	n.cache.set(k, e)
+	if k.isList() {
+		return
+	}
+	if e.Body != nil {
+		// Hosted repositories serve the stored type, and an upstream may claim any type for the same bytes.
+		n.storeManifest(k.repo, e.Digest, cmp.Or(oci.DetectManifestType(e.Body), oci.MediaTypeOCIManifest), e.Body)
+	}
+	if k.kind != tracker.ResolveTag || e.MediaType == "" {
+		return
+	}
+	manifest := digestKey(k.repo, e.Digest)
+	if n.upstreams.isOpen(k.repo, e) || !n.upstreams.wasOpen(manifest) { // a private tag can name a public manifest
+		n.cache.set(manifest, e)
+	}
+}
+
+// lastKnown returns the newest entry for k that this node or a server has, if it may be served in an outage (P15).
+func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r rights) (entry, bool) {
+	e, ok := n.latest(ctx, k, r)
+	if kept, isNewer := n.keptAfter(ctx, k, r, e.At); isNewer {
+		e, ok = kept, true
+	}
+	if ok && k.kind == tracker.GetManifest {
+		e.Body, ok = n.findManifest(ctx, e.Digest, true)
+	}
+	if ok && k.kind == tracker.ResolveTag {
+		ok = !n.wasForbidden(ctx, digestKey(k.repo, e.Digest))
+	}
+	return e, ok
+}
+
+// keptAfter returns an entry for the digest at which the tag k is kept warm, if that began after t and the client may
+// read and accepts the manifest. A kept tag moves without a client's request, so its cached entry can name an evicted
+// image.
+func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r rights, t time.Time) (entry, bool) {
+	if k.kind != tracker.ResolveTag {
+		return entry{}, false
+	}
+	d, since := n.policy.KeptDigest(k.repo, k.ref.Tag)
+	if !since.After(t) {
+		return entry{}, false
+	}
+	e, mayRead := n.latest(ctx, digestKey(k.repo, d), r)
+	e.At = since
+	return e, mayRead && k.accepts(e.MediaType)
+}
+
+// markStale caches and returns the last known entry e as one that could not be refreshed because of cause.
+func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
+	e.Expired, e.retryAt, e.staleCause = true, time.Now().Add(retryAfter), cause
+	n.keep(k, e)
+	n.failing.Add(k.repo.Upstream)
+	if !k.isRepoLink() {
+		n.metrics.staleResponses.Inc()
+	}
+	if k.kind == tracker.ResolveTag {
+		n.log.Warn("serving the last known digest of a tag", slog.String("repository", k.repo.String()),
+			slog.String("tag", k.ref.Tag), slog.Any("error", cause))
+	}
+	return e
+}
+
+// latest returns the newest entry for k that this node or a server has, and whether it exists and r permits it.
+func (n *resolver) latest(ctx context.Context, k cacheKey, r rights) (entry, bool) {
+	e, ok := n.cache.latest(k, r, cachedOnServers(ctx, n.owners, k))
+	if ok && isFromWarm(k, e) { // the tag inherits its manifest's flags
+		if repoLink, ok := n.latest(ctx, digestKey(k.repo, e.Digest), r); ok {
+			e.Private, e.Shared = repoLink.Private, repoLink.Shared
+		}
+	}
+	return e, ok && n.permits(r, k.repo, e)
+}
+
+// cachedOnServers returns the entries that the other servers have cached for k.
+func cachedOnServers(ctx context.Context, owners Owners, k cacheKey) []entry {
+	sent := time.Now() // before the request, so that network delay can only make an entry look older
+	var entries []entry
+	for _, reply := range owners.QueryServers(ctx, k.query()) {
+		at := sent
+		if reply.Gone { // in doubt, a deletion is the later event
+			at = time.Now()
+		}
+		entries = append(entries, entryFromPeer(reply, at))
+	}
+	return entries
+}
+
+// awaitUpstream keeps the client of ctx waiting for the timeout of repo's upstream, until done is called. Use it for
+// calls to other nodes that may query the upstream, and for requests that clients share, because these do not report
+// their progress.
+func (n *resolver) awaitUpstream(ctx context.Context, repo oci.Repository) (done func()) {
+	timeout := n.upstreams.config(repo).Client.Timeout
+	if !n.ring.isOpen() {
+		timeout += timing.JoinWait
+	}
+	return keepWaiting(ctx, timeout)
+}

@@ -1,0 +1,119 @@
+package mirror
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+// maxPublicAge is for how long an anonymous response shows that the farm's credential downloads nothing private.
+const maxPublicAge = time.Minute
+
+// fetchManifest returns the repository link and the bytes of a manifest. Because upstreams count each manifest download
+// against a rate limit, it takes the bytes from the farm if any node has them (P1), unless the upstream must prove that
+// it has them too.
+func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r rights) (entry, error) {
+	raw, held := n.findManifest(ctx, k.ref.Digest, false)
+	if held && n.needsProof(ctx, k, entry{Private: true}) {
+		n.metrics.proofs.Inc()
+		held = false
+	}
+	repoLink, known := n.cache.get(k)
+	_, isCopy := n.cache.copies.get(k)
+	if held && (!known || isCopy) { // another server has owned the digest before
+		repoLink, known = n.latest(ctx, k, r)
+	}
+	isFresh := known && n.permits(r, k.repo, repoLink) && n.isFresh(k, repoLink)
+	if held && isFresh {
+		repoLink.Body = raw
+		return repoLink, nil
+	}
+
+	knownPublic := isFresh && !repoLink.Private && time.Since(repoLink.At) < maxPublicAge
+	var farmErr error // of the download in place of the anonymous one
+	e, err := n.upstreams.tryIdentities(ctx, k, r, func(who identity, c *upstream.Client) (entry, error) {
+		if held {
+			e, err := headManifest(ctx, c, k)
+			e.Digest, e.Body = k.ref.Digest, raw
+			return e, err
+		}
+		if isFarm := !who.anonymous && who.client == ""; isFarm && isRateLimited(farmErr) {
+			return entry{}, farmErr
+		}
+		farm := c.As(upstream.Farm())
+		if !who.anonymous || !farm.HasCredentials(k.repo.Path) {
+			return getManifest(ctx, c, k)
+		}
+		// The farm's credential has a higher limit. It may download what an anonymous request has shown to be public.
+		if !knownPublic {
+			if _, err := headManifest(ctx, c, k); err != nil {
+				return entry{}, err
+			}
+		}
+		e, err := getManifest(ctx, farm, k)
+		farmErr = err
+		if credentialMayHelp(err) || errors.Is(err, upstream.ErrLogin) { // that says nothing about anonymous requests
+			return getManifest(ctx, c, k)
+		}
+		return e, err
+	})
+	if knownPublic { // the download may have used the farm's credential, so it does not show that it is still public
+		e.At = repoLink.At
+	}
+	return e, err
+}
+
+// headManifest resolves a tag or a manifest digest at the upstream. The entry has a Body only if that needed a GET
+// request.
+func headManifest(ctx context.Context, c *upstream.Client, k cacheKey) (entry, error) {
+	d, raw, err := c.Resolve(ctx, k.repo.Path, k.ref.String(), acceptTypes(k.class))
+	return entry{Digest: d.Digest, MediaType: d.MediaType, Size: d.Size, Body: raw}, err
+}
+
+func getManifest(ctx context.Context, c *upstream.Client, k cacheKey) (entry, error) {
+	mediaType, raw, d, err := c.Manifest(ctx, k.repo.Path, k.ref.String(), oci.ManifestTypes())
+	return entry{Digest: d, MediaType: mediaType, Size: int64(len(raw)), Body: raw}, err
+}
+
+// findManifest returns the bytes of a manifest from this node's disk or from another node, whichever repository they
+// came from. If everywhere is true, it may query all nodes.
+func (n *resolver) findManifest(ctx context.Context, d oci.Digest, everywhere bool) ([]byte, bool) {
+	if _, raw, err := n.store.Manifest(d); err == nil {
+		return raw, true
+	}
+	return n.owners.FetchManifest(ctx, d, everywhere)
+}
+
+// withStoredBody adds the bytes on this node's disk to the entry for a manifest, and returns false if they are missing.
+// It returns other entries unchanged.
+func (n *resolver) withStoredBody(k cacheKey, e entry) (entry, bool) {
+	if k.kind != tracker.GetManifest {
+		return e, true
+	}
+	_, raw, err := n.store.Manifest(k.ref.Digest)
+	e.Body = raw
+	return e, err == nil
+}
+
+// storeManifest stores the manifest d of repo and announces it to the digest's owner. A manifest that is already stored
+// keeps its media type. Disk errors are only logged, because the manifest can still be served.
+func (n *resolver) storeManifest(repo oci.Repository, d oci.Digest, mediaType string, raw []byte) {
+	info, _ := n.store.Stat(d)
+	if info.MediaType != "" && n.store.HasRepoLink(repo, d) {
+		return
+	}
+	// The store's repository link only lists the image for operators. It has no Private flag, so it grants no access.
+	origin := blobstore.Origin{Repository: repo, MediaType: cmp.Or(info.MediaType, mediaType)}
+	if err := n.store.PutManifest(d, raw, origin); err != nil {
+		n.log.Warn("cannot store a manifest", slog.String("digest", d.String()), slog.Any("error", err))
+		return
+	}
+	n.owners.BlobChanged(d)
+}

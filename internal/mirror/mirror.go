@@ -1,0 +1,172 @@
+package mirror
+
+import (
+	"context"
+	"io"
+	"log/slog"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/timing"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/chans"
+	"github.com/pullonce/pullonce/internal/support/lru"
+	"github.com/pullonce/pullonce/internal/support/progress"
+	"github.com/pullonce/pullonce/internal/support/recent"
+	"github.com/pullonce/pullonce/transfer"
+	"github.com/pullonce/pullonce/transfer/search"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+const (
+	// queryTimeout plus the longest timeout of an upstream limits a query to a server or an upstream.
+	queryTimeout = 30 * time.Second
+	// maxRepositories bounds each table in memory that has one entry for a repository.
+	maxRepositories = 20_000
+)
+
+// Owners queries other nodes. *tracker.Tracker implements and documents it.
+type Owners interface {
+	QueryOwner(
+		ctx context.Context, key string, q tracker.Query,
+		here func(context.Context, search.Attempt) (tracker.Response, error),
+	) (tracker.Response, error)
+	QueryServers(ctx context.Context, q tracker.Query) []tracker.Response
+	FetchManifest(ctx context.Context, d oci.Digest, everywhere bool) (manifest []byte, ok bool)
+	IsHeld(ctx context.Context, d oci.Digest) bool
+	IsOwnedByServer(d oci.Digest) bool
+	BlobChanged(d oci.Digest)
+}
+
+// Swarms fetches blobs from other nodes and from the upstream. *transfer.Manager implements and documents it.
+type Swarms interface {
+	Get(w transfer.Want) (*transfer.Handle, error)
+	Deleted(d oci.Digest)
+	OpenColdRange(ctx context.Context, w transfer.Want, off, n int64) (_ io.ReadCloser, ok bool)
+}
+
+// Parts holds the dependencies of a Mirror. All are needed.
+type Parts struct {
+	Store     *blobstore.Store
+	Upstreams *Upstreams
+	Owners    Owners
+	Swarms    Swarms
+	// Joined is closed when this node knows the ring. Pulls of content that is not on this node wait for it.
+	Joined <-chan struct{}
+	// HasEgress says that this node may contact the upstreams.
+	HasEgress bool
+	// MayFallBack says that it may do so for names that it does not own.
+	MayFallBack bool
+	Metrics     prometheus.Registerer
+}
+
+// A Mirror serves the pulls of this host's clients and the queries of other nodes. Stop it before its parts are
+// closed.
+//
+// Its reads return the refusals of Allow. They return oci.ErrNotFound when the repository does not have the content,
+// and oci.ErrUnavailable when neither the farm nor the upstream can deliver it now.
+type Mirror struct {
+	cfg       Config
+	store     *blobstore.Store
+	upstreams *Upstreams
+	owners    Owners
+	swarms    Swarms
+	hosted    Hosted
+	policy    Policy
+	ring      ringGate
+	metrics   *metrics
+	log       *slog.Logger
+
+	names     *resolver
+	access    *accessControl
+	cache     *entryCache
+	served    *servedManifests
+	repoLinks RepoLinks
+	prefetch  *prefetcher
+	skipped   *skippedLayers
+	coverage  *coverage
+	requests  *sharedRequests
+}
+
+// New returns a Mirror and registers its metrics with parts.Metrics. It starts no goroutine. It panics when another
+// Mirror's metrics are registered there.
+func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
+	m := &Mirror{
+		cfg: cfg, store: parts.Store, upstreams: parts.Upstreams, owners: parts.Owners, swarms: parts.Swarms,
+		ring: parts.Joined, log: log,
+		policy:    emptyPolicy{},
+		metrics:   newMetrics(parts.Metrics),
+		cache:     parts.Upstreams.cache,
+		served:    newServedManifests(),
+		repoLinks: NewRepoLinks(parts.Upstreams, parts.Owners),
+		coverage:  newCoverage(),
+		requests:  &sharedRequests{timeout: queryTimeout + longestTimeout(cfg)},
+	}
+	m.names = &resolver{
+		cfg: cfg, store: m.store, upstreams: m.upstreams, owners: m.owners, cache: m.cache, served: m.served,
+		policy: m.policy, ring: m.ring, hasEgress: parts.HasEgress, metrics: m.metrics, log: log, requests: m.requests,
+		mayFallBack: parts.HasEgress && parts.MayFallBack,
+		proofs:      sharedRequests{timeout: proofTimeout},
+		failures:    lru.New[cacheKey, error](maxRepositories, failureTTL),
+		failing:     recent.NewSet[string](failingPause),
+	}
+	m.access = newAccessControl(m.names)
+	m.skipped = newSkippedLayers(m.names)
+	m.prefetch = newPrefetcher(m.names, m.swarms)
+	parts.Upstreams.needsProof = m.names.needsProof
+	return m
+}
+
+// AttachHosted makes m serve the names below Config.HostedPrefix. Call it before the first request.
+func (m *Mirror) AttachHosted(h Hosted) { m.hosted, m.names.hosted = h, h }
+
+// AttachPolicy makes m apply pins, imports and blocks. Call it before the first request.
+func (m *Mirror) AttachPolicy(p Policy) { m.policy, m.names.policy = p, p }
+
+func longestTimeout(cfg Config) (longest time.Duration) {
+	for _, u := range cfg.Upstreams {
+		longest = max(longest, u.Client.Timeout)
+	}
+	return longest
+}
+
+// keepWaiting lets the client of ctx wait for timeout without progress, until done is called.
+func keepWaiting(ctx context.Context, timeout time.Duration) (done func()) {
+	meter := progress.From(ctx)
+	closeRequest := meter.Open(timeout)
+	return func() {
+		closeRequest()
+		meter.Note()
+	}
+}
+
+// Stop cancels all queries and prefetches and blocks until they have ended. Later pulls that need another node fail
+// with transfer.ErrStopped. It may be called twice.
+func (m *Mirror) Stop() {
+	m.prefetch.stop()
+	m.skipped.work.stop()
+	m.names.proofs.stop()
+	m.requests.stop()
+}
+
+// Served returns the bytes and responses that clients have received from the source s since the node started.
+func (m *Mirror) Served(s transfer.Source) Served {
+	served := &m.metrics.served[s]
+	return Served{Bytes: served.bytes.Load(), Requests: served.requests.Load()}
+}
+
+// A ringGate opens when this node knows the ring. It is Parts.Joined.
+type ringGate <-chan struct{}
+
+func (g ringGate) isOpen() bool { return chans.IsClosed(g) }
+
+// await blocks until this node knows the ring.
+func (g ringGate) await(ctx context.Context) error {
+	if g.isOpen() {
+		return nil
+	}
+	defer keepWaiting(ctx, timing.JoinWait)()
+	return chans.Wait(ctx, g)
+}

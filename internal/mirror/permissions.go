@@ -1,0 +1,218 @@
+package mirror
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/farm/timing"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/transfer/search"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+const (
+	// maxPermissions bounds the clients' credentials that are cached as accepted. Refused ones have the same limit
+	// separately.
+	maxPermissions = 50_000
+	// refusalTTL is how long a refusal is remembered at most. It is short, so that a new permission is soon noticed.
+	refusalTTL = 15 * time.Second
+)
+
+var errPasswordWithoutEgress = oci.FarmError(
+	"this host has egress: no, so it cannot check a password; the repository must be shared")
+
+// hasPermission reports whether the upstream accepted the caller's credential for repo at the last check.
+func (a *accessControl) hasPermission(caller auth.Caller, repo oci.Repository) bool {
+	if !hasUpstreamLogin(caller) {
+		return false
+	}
+	last, _, _ := a.permissions.Get(a.secret.KeyOf(caller.Authorization), repo)
+	return last == auth.Granted
+}
+
+// checkPermission returns nil when the upstream lets the caller's own credential read k, and otherwise the error for
+// the client. While the upstream is unavailable, an expired permission stays valid for Upstream.AuthStale. See logIn
+// for heard.
+func (a *accessControl) checkPermission(
+	ctx context.Context, caller auth.Caller, k cacheKey,
+) (heard oci.Digest, _ error) {
+	key := a.secret.KeyOf(caller.Authorization)
+	permission, fresh, _ := a.permissions.Get(key, k.repo)
+	if !fresh {
+		defer a.names.awaitUpstream(ctx, k.repo)()
+		waiting := ctx
+		if permission == auth.Granted {
+			var cancel context.CancelFunc
+			waiting, cancel = context.WithTimeoutCause(ctx, timing.StaleWait, errSlow)
+			defer cancel()
+		}
+		now, err := share(waiting, a.names.requests, "permission "+string(key[:])+k.String(),
+			func(ctx context.Context) (checkedLogin, error) {
+				return a.requestPermission(ctx, key, caller.Authorization, k)
+			})
+		switch {
+		case err == nil:
+			permission, heard = now.permission, now.digest
+		case permission == auth.Granted && allowsStalePermission(caller.Authorization, err):
+			a.names.metrics.stalePermissions.Inc()
+		default:
+			return heard, err
+		}
+	}
+	if permission == auth.Unauthorized {
+		return heard, a.unauthorized(ctx, caller, k.repo)
+	}
+	return heard, permission.Err()
+}
+
+// allowsStalePermission reports whether an expired permission still counts after its check has failed with err. A
+// token gets no extension from a 429, because its holder can provoke one to keep reading after the token has expired.
+func allowsStalePermission(credential auth.Credential, err error) bool {
+	if _, isToken := credential.Bearer(); isToken && isRateLimited(err) {
+		return false
+	}
+	return isOutage(err)
+}
+
+// A checkedLogin is the upstream's response to a client's credential.
+type checkedLogin struct {
+	permission auth.Permission
+	digest     oci.Digest // of the requested manifest, or zero
+}
+
+// requestPermission checks with the upstream whether a credential may read k. It caches the result under key if it
+// applies to the whole repository.
+func (a *accessControl) requestPermission(
+	ctx context.Context, key auth.Key, credential auth.Credential, k cacheKey,
+) (checkedLogin, error) {
+	proof, err := a.sendProbe(ctx, credential, k)
+	if isForbidden(k, err) && !a.names.isInconclusive(ctx, k, err) {
+		a.names.noteRefusal(k, withCredentials, err)
+		a.permissions.Forget(key, k.repo) // or it would outlast an outage, in which a server may still have k
+	}
+	permission, err := permissionFrom(err)
+	if err != nil {
+		return checkedLogin{}, err
+	}
+	cfg := a.upstreams.config(k.repo)
+	switch {
+	case permission == auth.Granted && proof.Private:
+		a.permissions.Grant(key, k.repo, cfg.AuthTTL, cfg.AuthStale)
+	case permission == auth.Granted: // for k alone
+	case permission == auth.NotFound, k.isList(): // the refusal may be about k alone
+		a.permissions.Forget(key, k.repo)
+	default:
+		a.permissions.Refuse(key, k.repo, permission, min(refusalTTL, cfg.AuthTTL, cfg.TagTTL))
+	}
+	return checkedLogin{permission, proof.Digest}, nil
+}
+
+// sendProbe runs probeCredential for a client's credential. A node without egress delegates that to a server, with a
+// token for pulls from this one repository, so the client's login stays on this node.
+func (a *accessControl) sendProbe(
+	ctx context.Context, credential auth.Credential, k cacheKey,
+) (tracker.Response, error) {
+	client, err := a.upstreams.client(k.repo)
+	if err != nil {
+		return tracker.Response{}, err
+	}
+	client = client.As(upstream.ClientIdentity(upstream.Secret(credential)))
+	if a.names.hasEgress {
+		return probeCredential(ctx, client, k)
+	}
+	token, _, err := client.PullToken(ctx, k.repo.Path)
+	switch {
+	case err == nil:
+	case !errors.Is(err, upstream.ErrNoPullToken):
+		return tracker.Response{}, err
+	case strings.HasPrefix(string(credential), "Bearer "): // it has expired, or may allow too much
+		return tracker.Response{}, oci.ErrUnauthorized
+	default:
+		return tracker.Response{}, errPasswordWithoutEgress
+	}
+	if err := a.names.ring.await(ctx); err != nil {
+		return tracker.Response{}, err
+	}
+	q := k.query()
+	q.Token, q.CheckToken, q.Patience = string(token), true, client.Patience()
+	return a.names.owners.QueryOwner(ctx, k.ownerKey(), q,
+		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
+			return probeCredential(ctx, client, k)
+		})
+}
+
+// probeCredential returns the upstream's error unless the credential of c may read k. In the result, Private means that
+// the probe proves the right to pull from the whole repository. A list does not prove that, because upstreams may allow
+// listing without pulling, and neither does a public blob.
+func probeCredential(ctx context.Context, c *upstream.Client, k cacheKey) (tracker.Response, error) {
+	d, err := probe(ctx, c, k)
+	if err != nil {
+		return tracker.Response{}, err
+	}
+	if k.kind == tracker.StatBlob {
+		_, err := probe(ctx, c.As(upstream.Anonymous()), k)
+		return tracker.Response{Private: oci.IsRejection(err)}, nil
+	}
+	return tracker.Response{Digest: d, Private: !k.isList()}, nil
+}
+
+// probe returns nil if the identity of c may read k, and the digest if k is a manifest. It uses requests that
+// upstreams do not count against their pull limits.
+func probe(ctx context.Context, c *upstream.Client, k cacheKey) (_ oci.Digest, err error) {
+	var manifest entry
+	switch k.kind {
+	case tracker.StatBlob:
+		_, err = c.StatBlob(ctx, k.repo.Path, k.ref.Digest)
+	case tracker.ListTags:
+		_, _, err = c.Tags(ctx, k.repo.Path, 1, "")
+	case tracker.ListReferrers:
+		_, _, err = c.Referrers(ctx, k.repo.Path, k.ref.Digest, k.last)
+	default:
+		manifest, err = headManifest(ctx, c, k)
+	}
+	return manifest.Digest, err
+}
+
+// permissionFrom converts the result of a probe into a permission. An error that says nothing about permissions is
+// returned unchanged.
+func permissionFrom(err error) (auth.Permission, error) {
+	switch {
+	case err == nil:
+		return auth.Granted, nil
+	case errors.Is(err, oci.ErrUnauthorized):
+		return auth.Unauthorized, nil
+	case errors.Is(err, oci.ErrDenied):
+		return auth.Denied, nil
+	case isMissing(err):
+		return auth.NotFound, nil
+	}
+	return 0, err
+}
+
+// unauthorized returns the *auth.UnauthorizedError for a client that must send a credential. It contains the
+// upstream's WWW-Authenticate challenge; if that is not known yet, unauthorized requests it from the upstream.
+//
+// A client that has sent a token learns from the challenge that the token is not sufficient (RFC 6750, section 3.1).
+// Otherwise some clients would send the same token again and again.
+func (a *accessControl) unauthorized(ctx context.Context, caller auth.Caller, repo oci.Repository) error {
+	client, err := a.upstreams.client(repo)
+	if err != nil {
+		return err
+	}
+	challenge := client.Challenge(repo.Path)
+	if challenge == "" {
+		_, _ = share(ctx, a.names.requests, "ping "+repo.Upstream, func(ctx context.Context) (struct{}, error) {
+			return struct{}{}, client.Ping(ctx)
+		})
+		challenge = client.Challenge(repo.Path)
+	}
+	if strings.HasPrefix(challenge, "Bearer ") && strings.HasPrefix(string(caller.Authorization), "Bearer ") {
+		challenge += `,error="insufficient_scope"`
+	}
+	return &auth.UnauthorizedError{Challenge: challenge}
+}

@@ -1,0 +1,85 @@
+package mirror
+
+import (
+	"context"
+	"errors"
+	"net"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Policy is what operators have decided about images.
+type Policy interface {
+	Pins
+	Imports
+	Blocks
+}
+
+// Pins knows the pinned tags. *rollout.Pins implements it, and also Blocks and Imports.
+type Pins interface {
+	// Pinned returns the digest at which a tag is pinned, and false when it is not. It may block for two seconds.
+	Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool)
+	// Keeps reports whether d belongs to a pinned, running or warm image of repo that this node keeps.
+	Keeps(repo oci.Repository, d oci.Digest) bool
+	// KeptDigest returns the digest at which a tag is kept warm, and since when. Both are zero if it is not kept.
+	KeptDigest(repo oci.Repository, tag string) (d oci.Digest, since time.Time)
+	// IsPinned reports whether d belongs to an image at which a tag of repo is pinned.
+	IsPinned(repo oci.Repository, d oci.Digest) bool
+	// PullFailed reports that a client did not get a manifest or a blob.
+	PullFailed(repo oci.Repository, d oci.Digest, err error)
+}
+
+// Blocks knows the digests that operators have blocked.
+type Blocks interface {
+	// CheckBlocked returns an *auth.DeniedError with the operator's reason if d is blocked. It calls no other node.
+	CheckBlocked(repo oci.Repository, d oci.Digest) error
+	// AwaitPlan gives a node that has just started or reconnected time to learn about new blocks.
+	AwaitPlan(ctx context.Context)
+}
+
+// Imports knows which repositories of upstreams have images that were imported from archives (ADR 35).
+type Imports interface {
+	// HasImports reports whether repo has imports. If patient is true, a node that has just started may block as in
+	// Pins.Pinned.
+	HasImports(ctx context.Context, repo oci.Repository, patient bool) bool
+}
+
+// emptyPolicy pins, blocks and imports nothing.
+type emptyPolicy struct{}
+
+func (emptyPolicy) Pinned(context.Context, oci.Repository, string) (oci.Digest, bool) {
+	return oci.Digest{}, false
+}
+
+func (emptyPolicy) KeptDigest(oci.Repository, string) (oci.Digest, time.Time) {
+	return oci.Digest{}, time.Time{}
+}
+func (emptyPolicy) Keeps(oci.Repository, oci.Digest) bool                 { return false }
+func (emptyPolicy) IsPinned(oci.Repository, oci.Digest) bool              { return false }
+func (emptyPolicy) PullFailed(oci.Repository, oci.Digest, error)          {}
+func (emptyPolicy) CheckBlocked(oci.Repository, oci.Digest) error         { return nil }
+func (emptyPolicy) AwaitPlan(context.Context)                             {}
+func (emptyPolicy) HasImports(context.Context, oci.Repository, bool) bool { return false }
+
+// CheckBlocked calls Blocks.CheckBlocked. The methods that read content call it themselves.
+func (m *Mirror) CheckBlocked(repo oci.Repository, d oci.Digest) error {
+	return m.policy.CheckBlocked(repo, d)
+}
+
+// reportFailure tells Pins that the pull of d failed with err, unless err is nil or the client caused it.
+func (m *Mirror) reportFailure(ctx context.Context, repo oci.Repository, d oci.Digest, err error) {
+	if err == nil {
+		return
+	}
+	_, connectionFailed := errors.AsType[*net.OpError](err)
+	clientLost := connectionFailed && !isOutage(err)
+	clientLeft := errors.Is(context.Cause(ctx), context.Canceled)
+	if clientLost || clientLeft {
+		return
+	}
+	if name, isImport := oci.ImportedAt(repo.Path); isImport && m.cfg.IsHosted(repo) {
+		repo = name // pins use the name that clients pull
+	}
+	m.policy.PullFailed(repo, d, err)
+}

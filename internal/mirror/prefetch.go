@@ -1,0 +1,164 @@
+package mirror
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/farm/timing"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/lru"
+	"github.com/pullonce/pullonce/internal/support/recent"
+	"github.com/pullonce/pullonce/transfer"
+)
+
+const (
+	// layersAhead is how many large layers are fetched after the one that a client has requested. With the three that
+	// an engine reads at once, a pull then has ten downloads. It also bounds what a cancelled pull wastes.
+	layersAhead = 7
+	// slowPause is how long no large layer is prefetched from an upstream after a slow layer.
+	slowPause = time.Minute
+	// maxServed bounds the digests that are remembered as served to this host's container engine.
+	maxServed = 65_536
+	// maxPrefetches bounds the layers that are prefetched at the same time. Others are fetched when a client requests
+	// them.
+	maxPrefetches = 256
+)
+
+// A prefetcher fetches the layers of an image before the client requests them, because container engines fetch only
+// three layers at a time, which leaves the network idle. When a client requests a layer of a manifest that it has
+// recently received, the prefetcher joins the swarms of the next layers. It skips earlier
+// layers because engines pull in order, starting after the layers that they already have.
+//
+// Prefetching a large layer helps only while the network is idle. On a slow link, it would delay the layers that
+// clients are waiting for. Small layers have their own rules; see startSmall and ADR 47.
+type prefetcher struct {
+	cfg    Config
+	store  *blobstore.Store
+	swarms Swarms
+	names  *resolver
+	served *servedManifests
+	log    *slog.Logger
+
+	engineHas *lru.Cache[oci.Digest, struct{}] // blobs that this host's container engine has received
+	delivered *recent.Set[oci.Digest]          // blobs that a client has just received from a download
+	slow      *recent.Set[string]              // names of upstreams
+	slots     chan struct{}                    // one element for each layer that is being prefetched
+	small     *smallBudget
+	fetches   sharedRequests // each is cancelled after timing.Prefetch, unless a client has joined the download
+}
+
+func newPrefetcher(names *resolver, swarms Swarms) *prefetcher {
+	return &prefetcher{
+		cfg: names.cfg, store: names.store, swarms: swarms, names: names, served: names.served, log: names.log,
+		engineHas: lru.New[oci.Digest, struct{}](maxServed, 0),
+		delivered: recent.NewSet[oci.Digest](servedFor),
+		slow:      recent.NewSet[string](slowPause),
+		slots:     make(chan struct{}, maxPrefetches),
+		small:     newSmallBudget(),
+		fetches:   sharedRequests{timeout: timing.Prefetch},
+	}
+}
+
+// onRequest is called when a client requests a whole blob. It starts the next small layers if the image's config has
+// just been downloaded, which suggests that downloads work. It does not block.
+func (p *prefetcher) onRequest(ctx context.Context, requested transfer.Want) {
+	next, config := p.layersAfter(requested.Repository, requested.Digest)
+	if p.isEnabled() && p.delivered.Has(config) {
+		p.startSmall(ctx, requested, next)
+	}
+}
+
+// onFirstPiece starts the image's next layers after a client has waited for the first piece of a whole blob. It does
+// not block.
+func (p *prefetcher) onFirstPiece(ctx context.Context, requested transfer.Want, waited time.Duration) {
+	repo := requested.Repository
+	if waited > p.cfg.SlowPiece {
+		p.slow.Add(repo.Upstream)
+	}
+	if !p.isEnabled() {
+		return
+	}
+	next, _ := p.layersAfter(repo, requested.Digest)
+	p.startSmall(ctx, requested, next)
+	if p.slow.Has(repo.Upstream) {
+		return
+	}
+	for _, layer := range p.largeLayers(next) {
+		if !p.isStored(layer) {
+			key := blobKey(repo, layer.Digest).String()
+			p.fetches.start(ctx, key, func(ctx context.Context) { p.fetch(ctx, requested, layer) })
+		}
+	}
+}
+
+// isEnabled reports whether layers may be prefetched. A node that does not know the ring yet would download blobs
+// that other nodes already have.
+func (p *prefetcher) isEnabled() bool { return p.cfg.Prefetch && p.names.ring.isOpen() }
+
+// layersAfter returns the layers that follow d in the latest manifest of repo that lists it, and that manifest's
+// config. It returns nothing if d is a config, because clients that never read whole layers request the config too.
+func (p *prefetcher) layersAfter(repo oci.Repository, d oci.Digest) (next []namedBlob, config oci.Digest) {
+	list, _ := p.served.recent.Get(repo)
+	for _, one := range slices.Backward(list) {
+		if i := one.indexOf(d); i >= 0 && !one.isIndex && d != one.config {
+			return one.named[i+1:], one.config
+		}
+	}
+	return nil, oci.Digest{}
+}
+
+// largeLayers returns the first layersAhead large layers of next that the engine needs.
+func (p *prefetcher) largeLayers(next []namedBlob) []namedBlob {
+	layers := slices.DeleteFunc(slices.Clone(next), func(layer namedBlob) bool {
+		return !p.engineNeeds(layer) || layer.Size <= p.cfg.SmallLayerMax
+	})
+	return layers[:min(len(layers), layersAhead)]
+}
+
+func (p *prefetcher) engineNeeds(layer namedBlob) bool {
+	_, has := p.engineHas.Get(layer.Digest)
+	return !has && !layer.External
+}
+
+func (p *prefetcher) isStored(layer namedBlob) bool {
+	_, err := p.store.Stat(layer.Digest)
+	return err == nil
+}
+
+// fetch downloads a layer with the repository and permissions of the client's request, and logs any failure.
+func (p *prefetcher) fetch(ctx context.Context, requested transfer.Want, layer namedBlob) {
+	want := requested
+	want.Digest, want.Size, want.Ahead = layer.Digest, layer.Size, true
+	if err := p.fetchLayer(ctx, want); err != nil {
+		p.log.Debug("cannot prefetch a layer", slog.String("digest", layer.Digest.String()), slog.Any("error", err))
+	}
+}
+
+// fetchLayer blocks until a layer is on this node. It skips the layer when maxPrefetches others are being fetched.
+func (p *prefetcher) fetchLayer(ctx context.Context, layer transfer.Want) error {
+	select {
+	case p.slots <- struct{}{}:
+		defer func() { <-p.slots }()
+	default:
+		return nil
+	}
+	h, err := p.swarms.Get(layer)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = h.Close() }()
+	return h.Stored(ctx)
+}
+
+// noteReceived records that this host's container engine is receiving the blob d. Because the engine will not request
+// it again, it is not prefetched for another image.
+func (p *prefetcher) noteReceived(d oci.Digest) {
+	p.engineHas.Set(d, struct{}{})
+	p.delivered.Add(d)
+}
+
+// stop cancels all prefetches and blocks until they have ended.
+func (p *prefetcher) stop() { p.fetches.stop() }

@@ -1,0 +1,104 @@
+package mirror
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+const (
+	// catalogWait is how long a pull from an upstream waits to learn whether a digest is hosted or private. Such a pull
+	// must not depend on a server (P3).
+	catalogWait = time.Second
+	// proofTimeout bounds the download in prove. The download outlives its clients, or a large layer would never pass.
+	proofTimeout = time.Hour
+	// minTellingSize is the size in bytes from which no web page has a blob's size by chance.
+	minTellingSize = 1 << 20
+)
+
+// needsProof reports whether an upstream must send the bytes before its response e is accepted as the repository link
+// k. Otherwise an upstream could expose hosted content by confirming its digest, and so could a proxy that answers 200
+// to everything for a private layer (P6).
+func (n *resolver) needsProof(ctx context.Context, k cacheKey, e entry) bool {
+	opensNothing := func(known entry) bool {
+		return n.upstreams.isOpen(k.repo, known) || !n.upstreams.isOpen(k.repo, e)
+	}
+	if known, ok := n.cache.get(k); ok && !known.Gone && opensNothing(known) {
+		return false
+	}
+	if !n.isHostedContent(ctx, k.ref.Digest) && !n.isWeakClaim(ctx, k, e) {
+		return false
+	}
+	known, ok := n.latest(ctx, k, withCredentials)
+	return !ok || !opensNothing(known)
+}
+
+// isWeakClaim reports whether k is a blob that some repository has as private, and e could be the response to any
+// request.
+func (n *resolver) isWeakClaim(ctx context.Context, k cacheKey, e entry) bool {
+	if k.kind != tracker.StatBlob {
+		return false
+	}
+	waiting, cancel := context.WithTimeout(ctx, catalogWait)
+	defer cancel()
+	private, isPrivate := n.latest(waiting, privateBlobKey(k.ref.Digest), withCredentials)
+	return isPrivate && (e.Size < minTellingSize || e.Size != private.Size)
+}
+
+// wasConfirmed reports whether this node or any server has cached the repository link k. It does not contact the
+// upstream.
+func (n *resolver) wasConfirmed(ctx context.Context, k cacheKey) bool {
+	_, ok := n.latest(ctx, k, withCredentials)
+	return ok
+}
+
+// isHostedContent reports whether a hosted repository has d. If no server responds, only this node's disk can tell.
+func (n *resolver) isHostedContent(ctx context.Context, d oci.Digest) bool {
+	if n.cfg.HostedPrefix == "" || n.hosted == nil {
+		return false
+	}
+	info, _ := n.store.Stat(d)
+	if info.Hosted || slices.ContainsFunc(n.store.RepoLinks(d), n.cfg.IsHosted) {
+		return true
+	}
+	waiting, cancel := context.WithTimeout(ctx, catalogWait)
+	defer cancel()
+	held, _ := share(waiting, n.requests, "holds "+d.String(), func(ctx context.Context) (bool, error) {
+		return n.hosted.Holds(ctx, d)
+	})
+	return held
+}
+
+// prove downloads and verifies the content if the upstream's response e for k would create a repository link that needs
+// a proof. It returns nil if no proof is needed or the bytes match the digest.
+func (n *resolver) prove(ctx context.Context, k cacheKey, r rights, e entry) error {
+	if k.isList() {
+		return nil
+	}
+	repoLink := k
+	if k.kind == tracker.ResolveTag {
+		repoLink = digestKey(k.repo, e.Digest)
+	}
+	if !n.needsProof(ctx, repoLink, e) {
+		return nil
+	}
+	_, err := share(ctx, &n.proofs, repoLink.String(), func(ctx context.Context) (entry, error) {
+		n.metrics.proofs.Inc()
+		proven, err := n.upstreams.tryIdentities(ctx, repoLink, r, func(_ identity, c *upstream.Client) (entry, error) {
+			if repoLink.kind == tracker.GetManifest {
+				return getManifest(ctx, c, repoLink)
+			}
+			size, err := c.MeasureBlob(ctx, repoLink.repo.Path, e.Digest, e.Size)
+			return entry{Digest: e.Digest, Size: size}, err
+		})
+		if err == nil {
+			n.keep(repoLink, proven)
+		}
+		return proven, err
+	})
+	return err
+}

@@ -1,0 +1,270 @@
+package mirror
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"log/slog"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/farm/timing"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/transfer"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+// A Manifest is a manifest as it is served to a client.
+type Manifest struct {
+	MediaType string
+	Digest    oci.Digest
+	Size      int64  // bytes
+	Raw       []byte // the unchanged bytes; may be nil if only the size was requested
+	Stale     bool   // the last known digest of the tag, because the upstream or the catalog did not respond
+}
+
+// Allow returns nil if the client may read the target. Otherwise it returns the upstream's refusal: an
+// *auth.UnauthorizedError with the upstream's challenge, oci.ErrDenied or oci.ErrNotFound.
+//
+// The read that follows uses the cache entry that Allow has checked. For a list, and for a layer of a manifest that
+// everybody may read, Allow defers the check to that read, which returns the same errors.
+func (m *Mirror) Allow(ctx context.Context, r auth.Request) error {
+	repo, target := r.Repository, r.Target
+	if _, err := m.upstreams.client(repo); err != nil {
+		return err
+	}
+	// The client gets the reason of a block even if the upstream has deleted the image.
+	if err := m.CheckBlocked(repo, cmp.Or(target.Manifest.Digest, target.Blob)); err != nil {
+		return err
+	}
+	if !m.ring.isOpen() { // pins and imports wait for the farm
+		defer keepWaiting(ctx, timing.JoinWait)()
+	}
+	switch {
+	case target.Manifest != (oci.Reference{}):
+		ref := m.followPin(ctx, repo, target.Manifest)
+		return m.backendFor(ctx, manifestKey(repo, ref, target.Accept)).allow(ctx, r.Caller)
+	case target.Blob.IsZero(), m.served.isNamedByOpenManifest(repo, target.Blob):
+		return nil
+	}
+	return m.backendFor(ctx, blobKey(repo, target.Blob)).allow(ctx, r.Caller)
+}
+
+// KnownPublic reports whether this host's clients have pulled from repo since the node started, and only public
+// content. It decides whether reports may show the name. It grants no access.
+func (m *Mirror) KnownPublic(repo oci.Repository) bool {
+	public, _ := m.access.onlyPublic.Get(repo)
+	return public
+}
+
+// Manifest returns the manifest with the tag or digest ref in repo, for the client of ctx. accept lists the media types
+// that the client accepts; it matters only for a tag. With headOnly, Raw may be nil. Otherwise Manifest
+// remembers the image's layers for prefetching.
+func (m *Mirror) Manifest(
+	ctx context.Context, repo oci.Repository, ref oci.Reference, accept []string, headOnly bool,
+) (Manifest, error) {
+	if ref.Tag == "" { // a tag waits for the policy anyway
+		m.policy.AwaitPlan(ctx)
+	}
+	pinned := m.followPin(ctx, repo, ref)
+	src := m.backendFor(ctx, manifestKey(repo, pinned, accept))
+	out, err := src.manifest(ctx, headOnly)
+	m.reportFailure(ctx, src.repository(), pinned.Digest, err)
+	if blocked := m.CheckBlocked(repo, cmp.Or(ref.Digest, out.Digest)); blocked != nil {
+		return Manifest{}, blocked
+	}
+	if err == nil {
+		m.skipped.noteManifest(ctx, out.Digest)
+	}
+	return out, err
+}
+
+// Blob opens a blob of repo for the client of ctx. The bytes come from this node's disk, or from other nodes and the
+// upstream while they arrive. It blocks until the first piece is there. If ranged is true, the client wants only a part
+// of the blob: then nothing is fetched before a call of Ready or WriteRange. Otherwise Blob also starts to prefetch the
+// image's next layers. ctx bounds this call only. The caller closes the Blob.
+func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ranged bool) (Blob, error) {
+	if err := m.CheckBlocked(repo, d); err != nil {
+		return nil, err
+	}
+	start := time.Now()
+	src := m.backendFor(ctx, blobKey(repo, d))
+	layer := transfer.Want{Repository: src.repository(), Digest: d, Anonymous: m.access.isAnonymous(ctx, repo)}
+	if !ranged {
+		m.prefetch.onRequest(ctx, layer)
+	}
+	b, err := src.blob(ctx, ranged)
+	if err != nil {
+		if isOutage(err) {
+			m.names.failing.Add(layer.Repository.Upstream)
+		}
+		m.reportFailure(ctx, src.repository(), d, err)
+		return nil, err
+	}
+	m.skipped.noteBlob(ctx, src.repository(), d)
+	if !ranged {
+		layer.Anonymous = m.access.isAnonymous(ctx, repo) // opening the blob may have verified the client's credentials
+		m.prefetch.onFirstPiece(ctx, layer, time.Since(start))
+	}
+	return b, nil
+}
+
+// BlobLocation returns the address to which the upstream redirects the client of ctx for a blob, for a request with
+// that method. It is for a blob that has failed with cause, a refused redirect. The upstream itself decides access,
+// because the request carries no credential but the client's own.
+func (m *Mirror) BlobLocation(
+	ctx context.Context, method string, repo oci.Repository, d oci.Digest, cause error,
+) (string, error) {
+	client, err := m.upstreams.client(repo)
+	if err := cmp.Or(err, m.CheckBlocked(repo, d)); err != nil {
+		return "", err
+	}
+	location, err := client.As(upstream.Anonymous()).Location(ctx, method, repo.Path, d)
+	if errors.Is(cause, oci.ErrUntrustedStorage) { // the client may skip the check, and show an impostor a signed URL
+		return location, err
+	}
+	if caller := auth.CallerOf(ctx); credentialMayHelp(err) && hasUpstreamLogin(caller) && !caller.Granted {
+		login := upstream.ClientIdentity(upstream.Secret(caller.Authorization))
+		return client.As(login).Location(ctx, method, repo.Path, d)
+	}
+	return location, err
+}
+
+func (m *Mirror) isStored(d oci.Digest) bool {
+	_, err := m.store.Stat(d)
+	return err == nil
+}
+
+// errNotStored says that a blob is not whole on this node's disk, or not readable.
+var errNotStored = errors.New("blob is not on this node")
+
+// openStored opens a blob on this node's disk, or returns errNotStored.
+func (m *Mirror) openStored(repo oci.Repository, d oci.Digest) (Blob, error) {
+	blob, err := m.store.Open(d)
+	if err != nil {
+		if !errors.Is(err, oci.ErrNotFound) {
+			m.log.Warn("cannot read a blob, fetching it again", slog.String("digest", d.String()),
+				slog.Any("error", err))
+		}
+		return nil, errNotStored
+	}
+	reader, err := blob.NewReader()
+	if err != nil {
+		_ = blob.Close()
+		return nil, err
+	}
+	return &storedBlob{m: m, blob: blob, reader: reader, repo: repo}, nil
+}
+
+// openWhole opens a blob from this node's disk or, if it is not there, from its swarm.
+func (m *Mirror) openWhole(ctx context.Context, want transfer.Want) (Blob, error) {
+	b, err := m.openStored(want.Repository, want.Digest)
+	if errors.Is(err, errNotStored) {
+		return m.openArriving(ctx, want)
+	}
+	return b, err
+}
+
+// download blocks until a blob is stored on this node's disk. It has a lower priority than the pulls of clients.
+func (m *Mirror) download(ctx context.Context, want transfer.Want) error {
+	if m.isStored(want.Digest) {
+		return nil
+	}
+	want.Ahead = true
+	h, err := m.joinSwarm(ctx, want)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = h.Close() }()
+	return h.Stored(ctx)
+}
+
+// openArriving starts or joins the fetch of a blob, and blocks until its first piece has arrived. Until then, a false
+// piece list can be replaced without the client noticing. On a slow network it returns earlier, so that the client can
+// get the headers in time.
+func (m *Mirror) openArriving(ctx context.Context, want transfer.Want) (Blob, error) {
+	h, err := m.joinSwarm(ctx, want)
+	if err != nil {
+		return nil, err
+	}
+	b := &arrivingBlob{m: m, handle: h, repo: want.Repository, digest: want.Digest}
+	if b.size, err = awaitSize(ctx, h); err != nil {
+		_ = h.Close()
+		return nil, err
+	}
+	m.prefetch.noteReceived(want.Digest)
+	return b, nil
+}
+
+// awaitSize returns the size of the blob of h, after its first piece has arrived or timing.FirstPieceWait has passed.
+func awaitSize(ctx context.Context, h *transfer.Handle) (int64, error) {
+	waiting, cancel := context.WithTimeout(ctx, timing.FirstPieceWait)
+	defer cancel()
+	if err := h.Ready(waiting, 0); err != nil && waiting.Err() == nil {
+		return 0, err
+	}
+	size, err := h.Size(ctx)
+	if err == nil && size == 0 { // the response has no last piece to hold back, so the digest must be proven now
+		err = h.Done(ctx)
+		if err == nil {
+			return h.Size(ctx)
+		}
+	}
+	return size, err
+}
+
+// joinSwarm starts or joins the fetch of a blob as soon as this node knows the ring. The caller closes the handle.
+func (m *Mirror) joinSwarm(ctx context.Context, want transfer.Want) (*transfer.Handle, error) {
+	if err := m.ring.await(ctx); err != nil {
+		return nil, err
+	}
+	return m.swarms.Get(want)
+}
+
+// StatBlob returns the size of a blob in bytes, for the client of ctx. It rarely has to fetch the blob for that; see
+// checkSize.
+func (m *Mirror) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
+	if err := m.CheckBlocked(repo, d); err != nil {
+		return 0, err
+	}
+	return m.backendFor(ctx, blobKey(repo, d)).statBlob(ctx)
+}
+
+// A Page is a page of tags, or the index of all referrers, as the upstream gave it.
+type Page struct {
+	Raw        []byte
+	LinkHeader string // the upstream's Link header to the next page; "" on the last page
+	Filtered   bool   // referrers: only those of the wanted artifact type are listed
+	Stale      bool   // the last known page, because the upstream did not respond
+}
+
+// Tags returns a page of the tags of repo for the client of ctx: at most n after the tag last, in the upstream's order.
+// With n = 0 the upstream chooses the size.
+func (m *Mirror) Tags(ctx context.Context, repo oci.Repository, n int, last string) (Page, error) {
+	k := cacheKey{kind: tracker.ListTags, repo: repo, n: n, last: last}
+	if m.policy.HasImports(ctx, repo, false) {
+		return m.tagsWithImports(ctx, k)
+	}
+	return m.list(ctx, k)
+}
+
+// Referrers returns the index of the manifests in repo whose subject is d, for the client of ctx. An artifactType other
+// than "" leaves out all others if the upstream can filter. In an outage, a manifest whose list the farm has never seen
+// has an empty, stale list.
+func (m *Mirror) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) (Page, error) {
+	return m.backendFor(ctx, referrersKey(repo, d, artifactType)).referrers(ctx)
+}
+
+// noReferrers returns the substitute for a list that is unavailable, because Docker 29 fails a pull without one. It is
+// never cached.
+func (m *Mirror) noReferrers() Page {
+	m.metrics.staleResponses.Inc()
+	const index = `{"schemaVersion":2,"mediaType":"` + oci.MediaTypeOCIIndex + `","manifests":[]}`
+	return Page{Raw: []byte(index), Stale: true}
+}
+
+func (m *Mirror) list(ctx context.Context, k cacheKey) (Page, error) {
+	e, err := m.access.authorized(ctx, k)
+	return Page{Raw: e.Body, LinkHeader: e.NextPage, Filtered: e.Filtered, Stale: e.isStale()}, err
+}

@@ -1,0 +1,147 @@
+package mirror
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore/piece"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/sleep"
+	"github.com/pullonce/pullonce/transfer"
+)
+
+// A Span is a part of a blob.
+type Span struct {
+	Off, N int64 // the first byte, and the number of bytes
+}
+
+const (
+	// longRange is the number of bytes from which one request counts as a part of a download, such as a resumed pull.
+	// Lazy snapshotters read less at a time.
+	longRange = 16 << 20
+	// A client that splits a download requests up to maxSplit ranges at once, which arrive within splitWait.
+	maxSplit, splitWait = 32, 100 * time.Millisecond
+	// maxColdParts limits the parts of one request that are passed through, because each costs an upstream request.
+	maxColdParts = 32
+)
+
+// A rangeBlob serves parts of a blob that is not on this node's disk. They come from the blob's swarm, like a whole
+// blob, with one exception: when a client reads only a little of a blob that the farm does not have, its ranges are
+// passed through from the upstream, unverified and uncached.
+type rangeBlob struct {
+	m    *Mirror
+	want transfer.Want // Size is confirmed
+	sent bytesBySource
+
+	swarm *transfer.Handle // once it is set, all further parts come from it
+	cold  io.ReadCloser    // the upstream's response for the next part; may be nil
+}
+
+func (m *Mirror) newRangeBlob(want transfer.Want) *rangeBlob { return &rangeBlob{m: m, want: want} }
+
+// Size implements Blob.
+func (b *rangeBlob) Size() int64 { return b.want.Size }
+
+// Ready implements Blob.
+func (b *rangeBlob) Ready(ctx context.Context, parts []Span) (err error) {
+	defer func() { b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
+	if b.want.Size > piece.MaxCount*piece.MaxSize { // the size may be false, and would overflow in coverage
+		return fmt.Errorf("%s has too many bytes (%d): %w", b.want.Digest, b.want.Size, oci.ErrUnavailable)
+	}
+	if err := b.m.ring.await(ctx); err != nil {
+		return err
+	}
+	if len(parts) > maxColdParts || b.isDownload(ctx, parts) {
+		return b.joinSwarm(ctx, parts[0].Off)
+	}
+	return b.open(ctx, parts[0].Off, parts[0].N)
+}
+
+// isDownload reports whether the client is reading the whole blob in parts. It may wait for the client's other ranges.
+func (b *rangeBlob) isDownload(ctx context.Context, parts []Span) bool {
+	d, size := b.want.Digest, b.want.Size
+	var requested int64
+	for _, p := range parts {
+		requested += p.N
+	}
+	// A response with all bytes of a blob must be verified, whatever coverage remembers.
+	if requested >= min(size, longRange) {
+		return true
+	}
+	b.m.coverage.add(d, size, parts)
+	if requested >= size/maxSplit && !b.m.coverage.isCovered(d) {
+		_ = sleep.For(ctx, splitWait) // the caller's next step notices that ctx has ended
+	}
+	return b.m.coverage.isCovered(d)
+}
+
+// open finds the source of a part: the upstream if the blob is cold, and otherwise the swarm.
+func (b *rangeBlob) open(ctx context.Context, off, n int64) error {
+	if body, ok := b.m.swarms.OpenColdRange(ctx, b.want, off, n); ok {
+		b.cold = body
+		return nil
+	}
+	if ctx.Err() != nil { // a client that has left starts no download
+		return context.Cause(ctx)
+	}
+	return b.joinSwarm(ctx, off)
+}
+
+// joinSwarm starts or joins the fetch of the whole blob, and blocks until the byte at off can be sent.
+func (b *rangeBlob) joinSwarm(ctx context.Context, off int64) (err error) {
+	if b.swarm, err = b.m.swarms.Get(b.want); err != nil {
+		return err
+	}
+	if err := b.swarm.Ready(ctx, off); err != nil {
+		return err
+	}
+	size, err := b.swarm.Size(ctx)
+	if err != nil {
+		return err
+	}
+	if size != b.want.Size { // by a longer piece list, a response could be complete without the last piece
+		return fmt.Errorf("%s has %d bytes, its piece list says %d: %w",
+			b.want.Digest, b.want.Size, size, oci.ErrUnavailable)
+	}
+	return nil
+}
+
+// WriteRange implements Blob. The calls must follow the parts that Ready was called with.
+func (b *rangeBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) (err error) {
+	defer func() { b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
+	if b.swarm == nil && b.cold == nil {
+		if err := b.open(ctx, off, n); err != nil {
+			return err
+		}
+	}
+	if b.swarm != nil {
+		return b.sent.write(ctx, b.swarm, w, off, n)
+	}
+	defer b.closeCold()
+	written, err := io.CopyN(w, b.cold, n)
+	b.sent[transfer.FromUpstream] += written
+	if errors.Is(err, io.EOF) {
+		return fmt.Errorf("upstream ended within a range of %s: %w", b.want.Digest, oci.ErrUnavailable)
+	}
+	return err
+}
+
+func (b *rangeBlob) closeCold() {
+	if b.cold != nil {
+		_ = b.cold.Close()
+		b.cold = nil
+	}
+}
+
+// Close implements Blob.
+func (b *rangeBlob) Close() error {
+	b.m.countSent(b.want.Repository, b.want.Digest, b.sent)
+	b.closeCold()
+	if b.swarm == nil {
+		return nil
+	}
+	return b.swarm.Close()
+}

@@ -1,0 +1,160 @@
+package mirror
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+// isOutage reports whether err says that the upstream gives no usable answer.
+func isOutage(err error) bool {
+	return isRateLimited(err) || errors.Is(err, oci.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded)
+}
+
+func isRateLimited(err error) bool {
+	_, limited := errors.AsType[*oci.TooManyRequestsError](err)
+	return limited
+}
+
+func isBareLimit(err error) bool {
+	limit, ok := errors.AsType[*oci.TooManyRequestsError](err)
+	return ok && limit.Bare
+}
+
+// isRefused reports whether err says that the upstream wants another credential.
+func isRefused(err error) bool {
+	return errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied)
+}
+
+// isMissing reports whether err is the upstream's "not found", for content or for a whole repository.
+func isMissing(err error) bool {
+	return errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrNameUnknown)
+}
+
+// isForbidden reports whether err says that the upstream's policy forbids the tag or manifest k.
+func isForbidden(k cacheKey, err error) bool {
+	status, ok := errors.AsType[*oci.StatusError](err)
+	isManifest := k.kind == tracker.ResolveTag || k.kind == tracker.GetManifest
+	return ok && status.IsPolicy() && isManifest
+}
+
+// credentialMayHelp reports whether a login may succeed where an anonymous request failed with err. Many registries
+// hide private content behind "not found", and a login has its own rate limit.
+func credentialMayHelp(err error) bool { return oci.IsRejection(err) || isRateLimited(err) }
+
+// stillReadable renews the repository link k although the upstream refuses it, if the farm still has the bytes. Anybody
+// could have copied what was public, so a refusal would protect nothing. For a private link, the client's permission
+// has been checked.
+func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r rights) (entry, bool) {
+	e, ok := n.latest(ctx, k, r)
+	if !ok || (e.Private && !r.credentials) {
+		return entry{}, false
+	}
+	if k.kind == tracker.GetManifest {
+		e.Body, ok = n.findManifest(ctx, k.ref.Digest, true)
+	} else {
+		ok = n.owners.IsHeld(ctx, k.ref.Digest)
+	}
+	if !ok {
+		return entry{}, false
+	}
+	if !e.Private {
+		e.At, e.Expired, e.retryAt, e.undated = time.Now(), false, time.Time{}, false
+	}
+	n.keep(k, e)
+	return e, true
+}
+
+// isInconclusive reports whether the last known entry for k stays valid, although this node's request got err.
+func (n *resolver) isInconclusive(ctx context.Context, k cacheKey, err error) bool {
+	switch {
+	case isForbidden(k, err):
+		return k.isRepoLink() && n.policy.IsPinned(k.repo, k.ref.Digest)
+	case isMissing(err):
+		return n.isKept(k)
+	case isRefused(err) && n.refusesTheFarm(ctx, k, err):
+		return true
+	}
+	// Docker 29 fails a pull without a list of referrers.
+	return k.kind == tracker.ListReferrers && n.isWithdrawn(ctx, digestKey(k.repo, k.ref.Digest))
+}
+
+// isKept reports whether k is a part of an image that the farm keeps, even after the upstream has deleted it.
+func (n *resolver) isKept(k cacheKey) bool {
+	return k.isRepoLink() && n.policy.Keeps(k.repo, k.ref.Digest)
+}
+
+// refusesTheFarm reports whether every client could read k, and the upstream refuses the farm's login or everybody.
+// A refused login does not count for a tag, which may have moved: the engine may have a better login (P16).
+func (n *resolver) refusesTheFarm(ctx context.Context, k cacheKey, refusal error) bool {
+	last, wasOpen := n.lastOpen(ctx, k)
+	if !wasOpen {
+		return false
+	}
+	if errors.Is(refusal, upstream.ErrLogin) && k.kind != tracker.ResolveTag {
+		return true
+	}
+	// A proxy that stands in for Docker Hub may never serve anonymous requests.
+	client := n.upstreams.clients[k.repo.Upstream]
+	isOpenToAll := !last.Private || client.IsDockerHub()
+	return isOpenToAll && client.RefusesEverybody(ctx)
+}
+
+// isWithdrawn reports whether every client could read a manifest, and the upstream now refuses it.
+func (n *resolver) isWithdrawn(ctx context.Context, manifest cacheKey) bool {
+	if _, wasOpen := n.lastOpen(ctx, manifest); !wasOpen {
+		return false
+	}
+	_, err := n.upstreams.tryIdentities(ctx, manifest, withoutCredentials,
+		func(_ identity, c *upstream.Client) (entry, error) { return headManifest(ctx, c, manifest) })
+	return err != nil
+}
+
+// lastOpen returns the newest entry for k that any server knows, if every client could read it.
+func (n *resolver) lastOpen(ctx context.Context, k cacheKey) (entry, bool) {
+	own, known := n.cache.get(k)
+	if known && !isFromWarm(k, own) && !n.permits(withoutCredentials, k.repo, own) {
+		return entry{}, false
+	}
+	return n.latest(ctx, k, withoutCredentials)
+}
+
+// wasForbidden reports whether the upstream's last response for a manifest was 412 or 451. See noteRefusal.
+func (n *resolver) wasForbidden(ctx context.Context, manifest cacheKey) bool {
+	e, _ := n.cache.latest(manifest, withCredentials, cachedOnServers(ctx, n.owners, manifest))
+	return e.Gone
+}
+
+// noteRefusal marks k as gone if err says that the upstream refuses it or does not have it, so that an outage cannot
+// bring back the earlier entry.
+func (n *resolver) noteRefusal(k cacheKey, r rights, err error) {
+	now := time.Now()
+	before, known := n.cache.get(k)
+	switch {
+	case isForbidden(k, err): // for every credential, and every class of clients
+		gone := goneEntry(forbidden, now)
+		n.cache.set(k, gone)
+		n.cache.set(manifestKey(k.repo, k.ref, nil), gone)
+		if !before.Digest.IsZero() && !n.policy.IsPinned(k.repo, before.Digest) {
+			n.cache.set(digestKey(k.repo, before.Digest), gone)
+		}
+	case !oci.IsRejection(err):
+	case errors.Is(err, oci.ErrDenied) && n.upstreams.clients[k.repo.Upstream].IsBanned():
+	case r.credentials:
+		// Some upstreams return "not found" for an expired token, so the token of another node proves no deletion.
+		if known && isMissing(err) && !r.remote && !k.isRepoLink() {
+			n.cache.set(k, goneEntry(missingForLogin, now))
+		}
+	case known && k.isRepoLink() && !before.Private: // see stillReadable: its only holder may be rebooting
+	case known:
+		if n.upstreams.isOpen(k.repo, before) { // private content is always refused to such a lookup
+			n.cache.set(k, goneEntry(refusedWithoutLogin, now))
+		}
+	case k.kind == tracker.ResolveTag: // another server may have an earlier digest
+		n.cache.set(k, goneEntry(refusedWithoutLogin, now))
+	}
+}

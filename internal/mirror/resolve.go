@@ -1,0 +1,161 @@
+package mirror
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+// Document implements tracker.Documents: it handles a query that another node has sent to this server.
+//
+// A node may get every cached entry, including private ones. That node decides which of its clients may read it.
+func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Response, error) {
+	k, err := keyOf(q)
+	if err != nil {
+		return tracker.Response{}, err
+	}
+	if q.CachedOnly {
+		e, ok := m.cache.getForOutage(k)
+		if !ok {
+			return tracker.Response{}, fmt.Errorf("%q of %s in the cache: %w", k.ref, k.repo, oci.ErrNotFound)
+		}
+		return e.forPeer(), nil
+	}
+	if m.cfg.IsHosted(k.repo) {
+		return m.findHostedManifest(ctx, k)
+	}
+	client, err := m.upstreams.client(k.repo)
+	if err != nil {
+		return tracker.Response{}, err
+	}
+	if q.CheckToken {
+		return probeCredential(ctx, client.As(upstream.ClientIdentity(bearer(q.Token))), k)
+	}
+
+	if q.Background && k.kind == tracker.StatBlob {
+		return m.skipped.resolve(ctx, k)
+	}
+	r := withoutCredentials
+	if !q.Anonymous {
+		r = rights{credentials: true, remote: true, token: q.Token}
+	}
+	if _, isCached := m.names.cached(k, r); !isCached {
+		if err := client.CheckSilence(ctx); err != nil {
+			return tracker.Response{}, err
+		}
+	}
+	e, err := m.names.resolve(ctx, k, r)
+	if err != nil {
+		return tracker.Response{}, err
+	}
+	if k.kind == tracker.StatBlob {
+		if info, err := m.store.Stat(e.Digest); err == nil {
+			e.Size = info.Size // the upstream may have named a wrong size, or none
+		}
+	}
+	return e.forPeer(), nil
+}
+
+// resolve returns the entry for k from this node's cache or from the upstream. It never returns a stale one.
+func (n *resolver) resolve(ctx context.Context, k cacheKey, r rights) (entry, error) {
+	if e, ok := n.cached(k, r); ok {
+		return e, nil
+	}
+	if err, failed := n.failures.Get(k); failed && !r.credentials {
+		return entry{}, err
+	}
+	return share(ctx, n.requests, "upstream "+k.String()+r.key(), func(ctx context.Context) (entry, error) {
+		if r.credentials { // each host brings its own token, and one request serves them all
+			defer n.awaitInFlight(ctx, k)()
+		}
+		if e, ok := n.cached(k, r); ok { // another request has finished in the meantime
+			return e, nil
+		}
+		e, err := n.fetch(ctx, k, r)
+		if err != nil {
+			return entry{}, n.noteFailure(ctx, k, r, err)
+		}
+		n.keep(k, e)
+		return e, nil
+	})
+}
+
+// failureTTL is how long a server repeats that the upstream gives no usable answer for a cached entry. In an outage,
+// all hosts may want the same tag.
+const failureTTL = time.Second
+
+// noteFailure records that this node's request for k has failed with err, and returns the error for the node that has
+// asked.
+func (n *resolver) noteFailure(ctx context.Context, k cacheKey, r rights, err error) error {
+	switch {
+	case ctx.Err() != nil:
+		return err
+	case isOutage(err):
+	case n.isInconclusive(ctx, k, err):
+		err = fmt.Errorf("%w (%w)", err, oci.ErrInconclusive)
+	default:
+		n.noteRefusal(k, r, err)
+		return err
+	}
+	if !r.credentials && n.upstreams.wasOpen(k) {
+		n.failures.Set(k, err)
+	}
+	return err
+}
+
+// maxInFlightWait bounds awaitInFlight. The other request may hang, while the waiting one could succeed with another
+// credential.
+const maxInFlightWait = 2 * time.Second
+
+// awaitInFlight blocks while another request for k is in flight, after which the caller usually finds the entry in the
+// cache. The caller must call done after its own request.
+func (n *resolver) awaitInFlight(ctx context.Context, k cacheKey) (done func()) {
+	own := make(chan struct{})
+	other, busy := n.inFlight.LoadOrStore(k, own)
+	if !busy {
+		return func() {
+			n.inFlight.Delete(k)
+			close(own)
+		}
+	}
+	select {
+	case <-other.(chan struct{}):
+	case <-time.After(maxInFlightWait):
+	case <-ctx.Done():
+	}
+	return func() {}
+}
+
+// fetch queries the upstream for k with the credentials that r permits, and returns the new entry.
+func (n *resolver) fetch(ctx context.Context, k cacheKey, r rights) (entry, error) {
+	if k.kind == tracker.GetManifest {
+		return n.fetchManifest(ctx, k, r)
+	}
+	e, err := n.queryUpstream(ctx, k, r)
+	if err != nil {
+		return entry{}, err
+	}
+	return e, n.prove(ctx, k, r, e)
+}
+
+// queryUpstream returns the upstream's response for a tag, a blob or a list, which may still need a proof.
+func (n *resolver) queryUpstream(ctx context.Context, k cacheKey, r rights) (entry, error) {
+	return n.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (e entry, err error) {
+		switch k.kind {
+		case tracker.ResolveTag:
+			return headManifest(ctx, c, k)
+		case tracker.StatBlob:
+			e.Digest = k.ref.Digest
+			e.Size, err = c.StatBlob(ctx, k.repo.Path, k.ref.Digest)
+		case tracker.ListTags:
+			e.Body, e.NextPage, err = c.Tags(ctx, k.repo.Path, k.n, k.last)
+		default:
+			e.Body, e.Filtered, err = c.Referrers(ctx, k.repo.Path, k.ref.Digest, k.last)
+		}
+		return e, err
+	})
+}

@@ -1,0 +1,189 @@
+package mirror
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/lru"
+	"github.com/pullonce/pullonce/internal/support/recent"
+	"github.com/pullonce/pullonce/internal/support/sleep"
+	"github.com/pullonce/pullonce/transfer/search"
+	"github.com/pullonce/pullonce/transfer/tracker"
+)
+
+const (
+	// touchEvery is how often the requests for one image count as a use of its blobs.
+	touchEvery = 10 * time.Second
+	// maxTouchedChildren is how many manifests of an index count as used with it.
+	maxTouchedChildren = 128
+	// linkDelay lets the downloads of a pull confirm their own repository links, which saves their lookups.
+	linkDelay = time.Second
+	// linkMemory is how long the lookup of a skipped layer is not repeated.
+	linkMemory = 10 * time.Minute
+	// skippedTimeout bounds the work for one image.
+	skippedTimeout = 5 * time.Minute
+)
+
+// skippedLayers looks after the layers that an engine does not request because it already has them. An empty engine
+// needs them in an outage (P15), so they must stay in the cache, and be linked to the image's repository. All of this
+// runs in the background, and downloads only small layers that need a proof.
+type skippedLayers struct {
+	names *resolver
+	work  sharedRequests
+
+	touched  *recent.Set[oci.Digest]     // manifests
+	linked   *recent.Set[cacheKey]       // manifests
+	unlinked *lru.Cache[cacheKey, error] // on a server: why a lookup has failed, or nil if it lacks a proof
+}
+
+func newSkippedLayers(names *resolver) *skippedLayers {
+	return &skippedLayers{
+		names: names, work: sharedRequests{timeout: skippedTimeout},
+		touched: recent.NewSet[oci.Digest](touchEvery), linked: recent.NewSet[cacheKey](linkMemory),
+		unlinked: lru.New[cacheKey, error](maxRepositories, linkMemory),
+	}
+}
+
+// noteManifest counts a client's request for the manifest d as a use of the image's blobs on this node.
+func (s *skippedLayers) noteManifest(ctx context.Context, d oci.Digest) {
+	if s.needsTouch(d) {
+		s.work.start(ctx, "touch "+d.String(), func(ctx context.Context) { s.touchImage(ctx, d) })
+	}
+}
+
+func (s *skippedLayers) needsTouch(manifest oci.Digest) bool {
+	if s.touched.Has(manifest) {
+		return false
+	}
+	_, err := s.names.store.Stat(manifest)
+	return err == nil
+}
+
+// touchImage touches the blobs of the manifest d, or of its children if it is an index. Because any client can start
+// this work, it does not follow nested indexes.
+func (s *skippedLayers) touchImage(ctx context.Context, d oci.Digest) {
+	children := s.touchManifest(d)
+	for _, child := range children[:min(len(children), maxTouchedChildren)] {
+		if ctx.Err() != nil {
+			return
+		}
+		if s.needsTouch(child.Digest) {
+			s.touchManifest(child.Digest)
+		}
+	}
+}
+
+func (s *skippedLayers) touchManifest(d oci.Digest) (children []oci.Descriptor) {
+	s.touched.Add(d)
+	mediaType, raw, err := s.names.store.Manifest(d)
+	if err != nil {
+		return nil
+	}
+	manifest, err := oci.ParseManifest(mediaType, raw)
+	if err != nil {
+		return nil
+	}
+	for _, blob := range manifest.Blobs() {
+		s.names.store.Touch(blob.Digest)
+	}
+	return manifest.Manifests
+}
+
+// noteBlob looks up the missing repository links of the public or shared image whose blob d a client is getting. Only
+// the latest manifest with d counts, because a scanner may have read many others with the same base layer.
+func (s *skippedLayers) noteBlob(ctx context.Context, repo oci.Repository, d oci.Digest) {
+	images, _ := s.names.served.recent.Get(repo)
+	for _, image := range slices.Backward(images) {
+		if !s.isPullOf(image, d) {
+			continue
+		}
+		if k := digestKey(repo, image.digest); image.open && !s.linked.Has(k) {
+			s.linked.Add(k)
+			s.work.start(ctx, "link "+k.String(), func(ctx context.Context) { s.linkImage(ctx, repo, image) })
+		}
+		return
+	}
+}
+
+// isPullOf reports whether a request for the blob d shows that a client pulls the image. Tools that inspect images read
+// the config too, so that counts only when the engine may have no layer left to request.
+func (s *skippedLayers) isPullOf(image recentManifest, d oci.Digest) bool {
+	if d != image.config {
+		return !image.isIndex && image.indexOf(d) >= 0
+	}
+	return !slices.ContainsFunc(image.named, func(layer namedBlob) bool {
+		_, err := s.names.store.Stat(layer.Digest)
+		return err != nil && layer.Digest != d
+	})
+}
+
+// linkImage looks up one repository link at a time, and stops at the first failure.
+func (s *skippedLayers) linkImage(ctx context.Context, repo oci.Repository, image recentManifest) {
+	if sleep.For(ctx, linkDelay) != nil || s.names.ring.await(ctx) != nil {
+		return
+	}
+	for _, blob := range image.named {
+		k := blobKey(repo, blob.Digest)
+		if _, isLinked := s.names.readable(k, withoutCredentials); isLinked || blob.External {
+			continue
+		}
+		if err := s.queryOwner(ctx, k); err != nil {
+			s.names.log.Debug("cannot link a skipped layer", slog.String("repository", repo.String()),
+				slog.String("digest", blob.Digest.String()), slog.Any("error", err))
+			return
+		}
+	}
+}
+
+// queryOwner gets the repository link k from the server that owns it, and caches it.
+func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
+	q := k.query()
+	q.Anonymous, q.Background = true, true
+	reply, err := s.names.owners.QueryOwner(ctx, k.ownerKey(), q,
+		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
+			if !s.names.cfg.Server { // no other node would learn the result
+				return tracker.Response{}, oci.FarmError("no server responds")
+			}
+			return s.resolve(ctx, k)
+		})
+	if err == nil && reply.IsRemote && !reply.Digest.IsZero() {
+		s.names.keep(k, entryFromPeer(reply, time.Now()))
+	}
+	return err
+}
+
+// resolve is the server's side of queryOwner. The response is empty if the link lacks a proof. Every failure of the
+// upstream is oci.ErrNotFound, so that no other server repeats the request.
+func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Response, error) {
+	return share(ctx, s.names.requests, "skipped "+k.String(), func(ctx context.Context) (tracker.Response, error) {
+		if e, ok := s.names.readable(k, withoutCredentials); ok {
+			return e.forPeer(), nil
+		}
+		if err, wasTried := s.unlinked.Get(k); wasTried {
+			return tracker.Response{}, err
+		}
+		e, err := s.names.queryUpstream(ctx, k, rights{leavesNoRefusal: true})
+		if err != nil {
+			err = fmt.Errorf("%w: %v", oci.ErrNotFound, err) //nolint:errorlint // the cause must have no effect
+		}
+		if err != nil || !s.mayLink(ctx, k, e) {
+			s.unlinked.Set(k, err)
+			return tracker.Response{}, err
+		}
+		s.names.keep(k, e)
+		return e.forPeer(), nil
+	})
+}
+
+// mayLink reports whether the upstream's response e needs no proof, or has passed one. It proves only small layers,
+// because no client has requested the download.
+func (s *skippedLayers) mayLink(ctx context.Context, k cacheKey, e entry) bool {
+	if e.Size < 0 || e.Size >= minTellingSize {
+		return !s.names.needsProof(ctx, k, e)
+	}
+	return s.names.prove(ctx, k, rights{leavesNoRefusal: true}, e) == nil
+}

@@ -1,0 +1,270 @@
+package mirror
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/pullonce/pullonce/internal/farm/timing"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/transfer"
+)
+
+// An upstreamBackend serves content of a registry outside the farm. Every read for a client goes through authorize.
+type upstreamBackend struct{ target }
+
+// allow authorizes the caller, and saves the entry in the client request for the read that follows.
+func (s upstreamBackend) allow(ctx context.Context, caller auth.Caller) error {
+	e, err := s.m.access.authorize(ctx, caller, s.cacheKey)
+	if err != nil {
+		s.m.reportFailure(ctx, s.repo, s.ref.Digest, err)
+		return err
+	}
+	request := requestOf(ctx)
+	request.allowed, request.entry = s.cacheKey, e
+	return nil
+}
+
+func (s upstreamBackend) manifest(ctx context.Context, headOnly bool) (Manifest, error) {
+	e, err := s.m.access.authorized(ctx, s.cacheKey)
+	if err != nil {
+		return Manifest{}, err
+	}
+	byTag := s.ref.Tag != ""
+	out := Manifest{MediaType: e.MediaType, Digest: e.Digest, Size: e.Size, Stale: byTag && e.isStale()}
+	if headOnly && e.MediaType != "" {
+		return out, nil
+	}
+
+	open := s.m.upstreams.isOpen(s.repo, e)
+	if byTag {
+		if e, err = s.manifestOfTag(ctx, e); err != nil {
+			return Manifest{}, err
+		}
+	}
+	out.MediaType, out.Raw, out.Size = e.MediaType, e.Body, int64(len(e.Body))
+	if !headOnly {
+		s.m.served.remember(s.repo, out, open)
+	}
+	return out, nil
+}
+
+// manifestOfTag returns the manifest that a tag's entry points to. A client that may read the tag may also read that
+// manifest.
+func (s upstreamBackend) manifestOfTag(ctx context.Context, tag entry) (entry, error) {
+	k := digestKey(s.repo, tag.Digest)
+	if e, ok := s.m.names.withStoredBody(k, tag); ok && e.MediaType != "" {
+		return e, nil
+	}
+	if !s.m.upstreams.isOpen(s.repo, tag) {
+		return s.m.names.lookUp(ctx, k, withCredentials)
+	}
+	e, err := s.m.names.lookUp(ctx, k, withoutCredentials)
+	if caller := auth.CallerOf(ctx); isRateLimited(err) && hasUpstreamLogin(caller) {
+		return s.m.access.authorize(ctx, caller, k)
+	}
+	return e, err
+}
+
+func (s upstreamBackend) blob(ctx context.Context, ranged bool) (Blob, error) {
+	m, repo, d := s.m, s.repo, s.ref.Digest
+	want := s.want(m.served.sizeOf(repo, d))
+	want.Anonymous = m.access.isAnonymous(ctx, repo)
+	if !ranged && m.served.isNamedByOpenManifest(repo, d) && !m.isStored(d) {
+		b, err := s.openBeforeCheck(ctx, want)
+		// Otherwise the layer needs the client's credential, which the check below provides.
+		if !needsLogin(ctx, err) {
+			return b, err
+		}
+	}
+
+	repoLink, err := m.access.authorized(ctx, s.cacheKey)
+	if err != nil {
+		return nil, err
+	}
+	want.Anonymous = m.upstreams.isOpen(repo, repoLink) && m.access.isAnonymous(ctx, repo)
+	if !ranged {
+		return s.openChecked(ctx, want)
+	}
+	if b, err := m.openStored(repo, d); !errors.Is(err, errNotStored) {
+		return b, err
+	}
+	if want.Size, err = s.checkSize(ctx, repoLink.Size); err != nil {
+		return nil, err
+	}
+	return m.newRangeBlob(want), nil
+}
+
+// openChecked opens a whole blob that the client may read. One that was public may since have become private and been
+// evicted, in which case only the client's own login gets it again.
+func (s upstreamBackend) openChecked(ctx context.Context, want transfer.Want) (Blob, error) {
+	b, err := s.m.openWhole(ctx, want)
+	if !want.Anonymous || !needsLogin(ctx, err) {
+		return b, err
+	}
+	if _, err := s.m.access.logIn(ctx, auth.CallerOf(ctx), s.cacheKey, err); err != nil {
+		return nil, err
+	}
+	want.Anonymous = false
+	return s.m.openWhole(ctx, want)
+}
+
+// needsLogin reports whether the client of ctx should be asked for its login after err, or has one that may help.
+func needsLogin(ctx context.Context, err error) bool {
+	if hasUpstreamLogin(auth.CallerOf(ctx)) {
+		return credentialMayHelp(err)
+	}
+	return errors.Is(err, oci.ErrUnauthorized)
+}
+
+// openBeforeCheck opens a layer of a manifest that everybody may read, and checks access only when its first piece has
+// arrived. By then the blob's owner has learned the repository link from its download, so the check costs no upstream
+// request if that owner is a server. Otherwise, the link is looked up in parallel with the download.
+func (s upstreamBackend) openBeforeCheck(ctx context.Context, want transfer.Want) (Blob, error) {
+	s.m.names.startLinkCheck(ctx, s.cacheKey)
+	b, err := s.m.openArriving(ctx, want)
+	if err != nil {
+		return nil, err
+	}
+	// A manifest can name any digest.
+	if _, err := s.m.access.authorized(ctx, s.cacheKey); err != nil {
+		_ = b.Close()
+		return nil, err
+	}
+	return b, nil
+}
+
+func (s upstreamBackend) statBlob(ctx context.Context) (int64, error) {
+	repoLink, err := s.m.access.authorized(ctx, s.cacheKey)
+	if err != nil {
+		return 0, err
+	}
+	return s.checkSize(ctx, repoLink.Size)
+}
+
+// checkSize returns the size of a blob in bytes. announced is the size according to the upstream, or -1. Upstreams and
+// manifests can both be wrong. If they disagree, or neither gives a size, checkSize fetches the whole blob.
+func (s upstreamBackend) checkSize(ctx context.Context, announced int64) (int64, error) {
+	if info, err := s.m.store.Stat(s.ref.Digest); err == nil {
+		return info.Size, nil
+	}
+	inManifest := s.m.served.sizeOf(s.repo, s.ref.Digest)
+	switch {
+	case inManifest == announced:
+		return announced, nil
+	case inManifest == 0 && announced >= 0:
+		return announced, nil
+	case inManifest > 0 && announced < 0:
+		return inManifest, nil
+	}
+	want := s.want(inManifest)
+	want.Anonymous = s.m.access.isAnonymous(ctx, s.repo)
+	h, err := s.m.joinSwarm(ctx, want)
+	if err != nil {
+		return 0, err
+	}
+	defer func() { _ = h.Close() }()
+	if err := h.Done(ctx); err != nil {
+		return 0, err
+	}
+	return h.Size(ctx)
+}
+
+func (s upstreamBackend) referrers(ctx context.Context) (Page, error) {
+	waiting, cancel := context.WithTimeoutCause(ctx, timing.ReferrersWait, errSlow)
+	defer cancel()
+	page, err := s.m.list(waiting, s.cacheKey)
+	if !isOutage(err) && !errors.Is(err, oci.ErrInconclusive) {
+		return page, err
+	}
+	// Without a list, the subject decides who may read (P6).
+	if _, err := s.m.access.authorized(ctx, digestKey(s.repo, s.ref.Digest)); err != nil {
+		return Page{}, err
+	}
+	return s.m.noReferrers(), nil
+}
+
+// The remaining methods implement imageBackend.
+
+func (s upstreamBackend) isPublic(ctx context.Context) bool {
+	if _, err := s.m.upstreams.client(s.repo); err != nil {
+		return false
+	}
+	_, err := s.m.names.lookUp(ctx, s.cacheKey, withoutCredentials)
+	return err == nil
+}
+
+func (s upstreamBackend) currentDigest(ctx context.Context) (oci.Digest, error) {
+	client, err := s.m.upstreams.client(s.repo)
+	if err != nil {
+		return oci.Digest{}, err
+	}
+	d, _, err := client.As(upstream.Anonymous()).Resolve(ctx, s.repo.Path, s.ref.Tag, oci.ManifestTypes())
+	if err != nil && client.HasCredentials(s.repo.Path) {
+		d, _, err = client.As(upstream.Farm()).Resolve(ctx, s.repo.Path, s.ref.Tag, oci.ManifestTypes())
+	}
+	return d.Digest, explainRefusal(s.repo, err)
+}
+
+func (s upstreamBackend) allowFarm(ctx context.Context) error {
+	client, err := s.m.upstreams.client(s.repo)
+	if err != nil {
+		return err
+	}
+	_, err = s.m.names.lookUp(ctx, s.cacheKey, withoutCredentials)
+	mayBePrivate := credentialMayHelp(err) || isOutage(err)
+	if !mayBePrivate || !client.HasCredentials(s.repo.Path) {
+		return explainRefusal(s.repo, err)
+	}
+	// If the upstream is unreachable, the image may still be in the farm.
+	_, err = probe(ctx, client.As(upstream.Farm()), s.cacheKey)
+	isKept := isMissing(err) && s.m.names.isKept(s.cacheKey)
+	if err != nil && !isOutage(err) && !isKept {
+		return explainRefusal(s.repo, err)
+	}
+	s.m.upstreams.credentials.warmed.Set(s.repo, struct{}{})
+	return nil
+}
+
+func (s upstreamBackend) allowPeer(ctx context.Context) error {
+	_, err := s.m.names.lookUp(ctx, s.cacheKey, withoutCredentials)
+	if err != nil && !s.m.names.wasConfirmed(ctx, s.cacheKey) {
+		return err
+	}
+	return nil
+}
+
+func (s upstreamBackend) readManifest(ctx context.Context) (Manifest, error) {
+	e, err := s.m.names.lookUp(ctx, s.cacheKey, withCredentials)
+	return Manifest{MediaType: e.MediaType, Raw: e.Body}, err
+}
+
+func (s upstreamBackend) blobSize(ctx context.Context) (int64, error) {
+	if info, err := s.m.store.Stat(s.ref.Digest); err == nil {
+		return info.Size, nil
+	}
+	repoLink, err := s.m.names.lookUp(ctx, s.cacheKey, withCredentials)
+	return repoLink.Size, err
+}
+
+func (s upstreamBackend) confirmRepoLink(ctx context.Context) error {
+	_, err := s.m.names.lookUp(ctx, s.cacheKey, withCredentials)
+	return err
+}
+
+func (s upstreamBackend) wantBlob(_ context.Context, inManifest int64) (transfer.Want, error) {
+	return s.want(inManifest), nil
+}
+
+// explainRefusal returns err. For a refusal of the upstream, it returns an oci.ErrDenied that says what the operator
+// can do.
+func explainRefusal(repo oci.Repository, err error) error {
+	if !isRefused(err) {
+		return err
+	}
+	return fmt.Errorf("%w: %s is private or does not exist, and upstreams.%s.credentials has no login that can read it",
+		oci.ErrDenied, repo, repo.Upstream)
+}

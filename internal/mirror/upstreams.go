@@ -1,0 +1,203 @@
+package mirror
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/blobstore"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/lru"
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/transfer/ingest"
+)
+
+// maxUnmirrored bounds the names that Unmirrored returns, and unmirroredTTL is how long it returns one.
+const maxUnmirrored, unmirroredTTL = 8, 24 * time.Hour
+
+// Upstreams sends requests to the registries outside the farm, each with the credential that can read the repository.
+// It implements ingest.Upstream. Close it when nothing uses it any more.
+type Upstreams struct {
+	cfg         Config
+	clients     map[string]*upstream.Client // by name
+	unmirrored  *lru.Cache[string, struct{}]
+	cache       *entryCache
+	credentials *ClientCredentials
+	refusals    *lru.Cache[oci.Repository, refusal]
+	needsProof  func(context.Context, cacheKey, entry) bool // resolver.needsProof; New sets it
+}
+
+// OpenUpstreams returns the clients of all configured upstreams. It sends no request, so an upstream may be down. If
+// configurations are invalid, it returns all their errors, joined.
+func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstreams, error) {
+	u := &Upstreams{
+		cfg: cfg, clients: make(map[string]*upstream.Client), cache: newEntryCache(store, log),
+		refusals:   lru.New[oci.Repository, refusal](maxRepositories, 0),
+		unmirrored: lru.New[string, struct{}](maxUnmirrored, unmirroredTTL),
+	}
+	u.credentials = newClientCredentials(u.client)
+	limit := upstream.NewLimit(cfg.UpstreamRate)
+	var errs []error
+	for name, one := range cfg.Upstreams {
+		one.Client.Name, one.Client.Shared = name, limit
+		one.Client.HostCAFile = cfg.HostCAFile
+		client, err := upstream.New(one.Client, log.With(slog.String("upstream", name)))
+		if err != nil {
+			errs = append(errs, fmt.Errorf("upstream %s: %w", name, err))
+			continue
+		}
+		u.clients[name] = client
+	}
+	return u, errors.Join(errs...)
+}
+
+// Close closes idle connections.
+func (u *Upstreams) Close() {
+	for _, c := range u.clients {
+		c.Close()
+	}
+}
+
+// Reload reads the host's CAs and the upstreams' certificate files again, and drops all remembered tokens and
+// credentials. An upstream whose files cannot be read keeps its old certificates.
+func (u *Upstreams) Reload() error {
+	hostCAs := upstream.ReadHostCAs(u.cfg.HostCAFile)
+	var errs []error
+	for name, c := range u.clients {
+		if err := c.Reload(hostCAs); err != nil {
+			errs = append(errs, fmt.Errorf("upstream %s: %w", name, err))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// Credentials returns the credentials of clients. Packages tracker and transfer get tokens from it for other nodes.
+func (u *Upstreams) Credentials() *ClientCredentials { return u.credentials }
+
+// Stats returns the totals of each upstream by its name. A built-in upstream is left out until its first request, so
+// that it causes no metrics and no probes.
+func (u *Upstreams) Stats() map[string]upstream.Stats {
+	all := make(map[string]upstream.Stats, len(u.clients))
+	for name, c := range u.clients {
+		if stats := c.Stats(); stats.Requests > 0 || !u.cfg.Upstreams[name].Builtin {
+			all[name] = stats
+		}
+	}
+	return all
+}
+
+// Builtin returns the sorted names of the upstreams that the operator has not configured.
+func (u *Upstreams) Builtin() []string {
+	names := slices.Sorted(maps.Keys(u.cfg.Upstreams))
+	return slices.DeleteFunc(names, func(name string) bool { return !u.cfg.Upstreams[name].Builtin })
+}
+
+// NoteUnmirrored records that a client has requested an image of a registry that is not among the upstreams.
+func (u *Upstreams) NoteUnmirrored(registry string) { u.unmirrored.Set(registry, struct{}{}) }
+
+// Unmirrored returns the sorted names that NoteUnmirrored has recently recorded. Engines pull from them directly.
+func (u *Upstreams) Unmirrored() []string {
+	names := u.unmirrored.Keys()
+	slices.Sort(names)
+	return names
+}
+
+// client returns the client of a repository's upstream, or oci.ErrNameUnknown when the node does not mirror that
+// registry.
+func (u *Upstreams) client(repo oci.Repository) (*upstream.Client, error) {
+	c, ok := u.clients[repo.Upstream]
+	if !ok {
+		return nil, fmt.Errorf("%w: upstream %.100q is not configured", oci.ErrNameUnknown, repo.Upstream)
+	}
+	return c, nil
+}
+
+func (u *Upstreams) config(repo oci.Repository) Upstream { return u.cfg.Upstreams[repo.Upstream] }
+
+// Ping returns an error unless the configured upstream with that name responds like a registry.
+func (u *Upstreams) Ping(ctx context.Context, name string) error { return u.clients[name].Ping(ctx) }
+
+// probe returns oci.ErrUnreachable unless the upstream of repo responds within a moment.
+func (u *Upstreams) probe(ctx context.Context, repo oci.Repository) error {
+	client, err := u.client(repo)
+	if err != nil {
+		return err
+	}
+	return client.Probe(ctx)
+}
+
+// Blob implements ingest.Upstream. It returns status 403 when the upstream's storage refuses the blob.
+func (u *Upstreams) Blob(
+	ctx context.Context, r ingest.Access, d oci.Digest, part ingest.Range,
+) (ingest.Body, error) {
+	var s *upstream.Stream
+	k := blobKey(r.Repository, d)
+	repoLink, err := u.tryIdentities(ctx, k, rights{credentials: !r.Anonymous, remote: r.Node != "", token: r.Token},
+		func(who identity, c *upstream.Client) (_ entry, err error) {
+			n := part.Length
+			if who.client != "" { // the credential may expire before the next request
+				n = part.Total
+			}
+			if s, err = c.Stream(ctx, r.Repository.Path, d, part.Offset, n); err != nil {
+				return entry{}, err
+			}
+			return entry{Digest: d, Size: s.Size()}, nil
+		})
+	switch {
+	case errors.Is(err, upstream.ErrStorageDenied):
+		//nolint:errorlint // it must not be ErrUnavailable
+		return ingest.Body{}, fmt.Errorf("%w: %v", oci.ErrDenied, err)
+	case errors.Is(err, upstream.ErrStorage): // no other node need try
+		//nolint:errorlint // as above
+		return ingest.Body{}, fmt.Errorf("%w: %v", &oci.StatusError{Status: http.StatusForbidden}, err)
+	case errors.Is(err, upstream.ErrNoRange) && part.Offset > 0:
+		//nolint:errorlint // as above
+		return ingest.Body{}, fmt.Errorf("%v: %w", err, &oci.MismatchError{Digest: d, Piece: -1})
+	case err != nil:
+		return ingest.Body{}, err
+	}
+	u.confirmRepoLink(ctx, k, repoLink)
+	return ingest.Body{ReadCloser: s, End: s.End(), Size: s.Size(), Skip: s.Skip()}, nil
+}
+
+// confirmRepoLink caches a repository link that a download has confirmed, unless it needs a proof. An agent does not
+// cache it, so that it queries a server. Otherwise no server would know the repository link, and other hosts could not
+// use the blob while the upstream is down (P3).
+func (u *Upstreams) confirmRepoLink(ctx context.Context, k cacheKey, repoLink entry) {
+	if !u.cfg.Server || u.needsProof(ctx, k, repoLink) {
+		return
+	}
+	if known, _ := u.cache.get(k); known.Size > 0 { // some upstreams report a wrong size for range requests
+		repoLink.Size = known.Size
+	}
+	u.cache.set(k, repoLink)
+}
+
+// Flow implements ingest.Upstream.
+func (u *Upstreams) Flow(repo oci.Repository) (f ingest.Flow) {
+	if c, err := u.client(repo); err == nil {
+		f.Bytes, f.Limited = c.Received()
+		f.Patience, f.Silence = c.Patience(), c.Silence()
+	}
+	return f
+}
+
+// Connections returns how many ranges of one blob may be read from repo's upstream at once. It returns 0 when the
+// upstream does not support ranges, and -1 when the upstream is not configured.
+func (u *Upstreams) Connections(repo oci.Repository) int {
+	c, err := u.client(repo)
+	switch {
+	case err != nil:
+		return -1
+	case !c.Ranges():
+		return 0
+	case c.LimitsDownloads():
+		return 1
+	}
+	return u.config(repo).Connections
+}

@@ -1,0 +1,125 @@
+// Package pulls defines the description of a pull: where its layers came from, and what they waited for.
+//
+// The types pass as JSON through the admin API and between nodes. Package pulls/recorder fills them in. All types are
+// plain values.
+package pulls
+
+import (
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// Kept is the number of pulls that a node remembers.
+const Kept = 100
+
+// The results of a pull.
+const (
+	Running   = "running"   // a request is in progress
+	OK        = "ok"        // the engine got everything that it requested
+	Failed    = "failed"    // the node could not deliver something
+	Refused   = "refused"   // the image does not exist, or the engine may not read it
+	Cancelled = "cancelled" // the engine disconnected early
+)
+
+// The sources of bytes.
+const (
+	None     = "none" // there are no bytes
+	Disk     = "disk"
+	Peer     = "peer"
+	Upstream = "upstream"
+)
+
+// A Pull describes one pull of an image by an engine.
+type Pull struct {
+	ID string `json:"id"`
+	// Image includes the tag or digest that the engine requested. It is "" if the client may not see it.
+	Image   string     `json:"image"`
+	Digest  oci.Digest `json:"digest,omitzero"`
+	Engine  string     `json:"engine"` // the first word of the User-Agent, such as docker/27.1.1
+	Started time.Time  `json:"started"`
+	Seconds float64    `json:"seconds"` // until the end of the last request
+	// ManifestSeconds is how long the requests for manifests took together.
+	ManifestSeconds float64 `json:"manifest_seconds"`
+	Result          string  `json:"result"`
+	Error           string  `json:"error,omitempty"`
+	// SentAway says that the node refused a private image for lack of a valid login, and that none followed. It is
+	// reset after a day, or when the engine is allowed to read the repository.
+	SentAway bool  `json:"sent_away,omitempty"`
+	Bytes    Bytes `json:"bytes"`
+	Mounted  int   `json:"mounted,omitempty"` // the number of layers with Layer.Mounted
+	// Layers is ordered by first request, and includes the config blob.
+	Layers []Layer `json:"layers,omitempty"`
+}
+
+// HideImage removes everything that could identify the image.
+func (p *Pull) HideImage() {
+	p.Image, p.Digest, p.Error = "", oci.Digest{}, ""
+	for i := range p.Layers {
+		p.Layers[i].Digest = oci.Digest{}
+	}
+}
+
+// Bytes counts what an engine has received, by source.
+type Bytes struct {
+	Disk     int64 `json:"disk"`
+	Peer     int64 `json:"peer"`
+	Upstream int64 `json:"upstream"`
+}
+
+// A Layer describes all requests of a pull for one blob.
+type Layer struct {
+	Digest oci.Digest `json:"digest,omitzero"`
+	Result string     `json:"result"`
+	Source string     `json:"source"`          // of most bytes
+	Peers  []string   `json:"peers,omitempty"` // IDs of the nodes that sent pieces, the largest sender first
+	Bytes  int64      `json:"bytes"`
+	// Mounted says that the host has mounted the unpacked form of the layer. The other fields then describe that form.
+	Mounted bool `json:"mounted,omitempty"`
+	// StartSeconds is the time from the start of the pull to the first request. Seconds and FirstByteSeconds count from
+	// there.
+	StartSeconds     float64 `json:"start_seconds"`
+	FirstByteSeconds float64 `json:"first_byte_seconds"`
+	Seconds          float64 `json:"seconds"`
+	// WaitedFor names what took most of the time: "upstream", "peers", "lookup", "next piece" or "engine"; "" while the
+	// layer runs.
+	WaitedFor string `json:"waited_for"`
+}
+
+// Total returns the sum of all sources.
+func (b Bytes) Total() int64 { return b.Disk + b.Peer + b.Upstream }
+
+// Source returns the source of most bytes, or None without any.
+func (b Bytes) Source() string {
+	switch max(b.Disk, b.Peer, b.Upstream) {
+	case 0:
+		return None
+	case b.Upstream:
+		return Upstream
+	case b.Peer:
+		return Peer
+	}
+	return Disk
+}
+
+// Rate returns the speed of the layer in MiB/s, or 0 when no time has passed.
+func (l Layer) Rate() float64 {
+	if l.Seconds <= 0 {
+		return 0
+	}
+	return float64(l.Bytes) / (1 << 20) / l.Seconds
+}
+
+// A Query selects pulls. The zero Query selects all.
+type Query struct {
+	ID      string // selects one pull, with its layers
+	Image   string // a part of the image's name
+	Private bool   // the client may see the names of private images
+}
+
+// An Origin says where this node fetched a blob from. The zero Origin means that it has not fetched the blob recently.
+type Origin struct {
+	PeerBytes, UpstreamBytes int64
+	Peers                    []string  // the largest sender first
+	Last                     time.Time // when the last byte arrived
+}

@@ -1,0 +1,184 @@
+package recorder
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/pulls"
+)
+
+// These limits bound the memory of one pull.
+const (
+	maxLayers        = 256
+	maxManifests     = 64
+	maxManifestBytes = 128 << 10 // of all its manifests
+)
+
+// A record is the state of one pull. Recorder.mu guards all fields but id and first, which never change.
+type record struct {
+	id    string
+	first Request
+
+	span          // the outcome is that of the last request for a manifest
+	digest        oci.Digest
+	manifests     []Response
+	manifestBytes int
+	large         bool // some manifests were not kept, so all content of the repository counts as part of the pull
+	manifestTime  time.Duration
+	layers        []*layer
+	timer         *time.Timer
+	ended         bool
+	needsLogin    bool // the pull consists of requests that lacked a valid login
+}
+
+// isSentAway implements pulls.Pull.SentAway.
+func (p *record) isSentAway() bool {
+	refused := p.needsLogin && p.ended && p.result == pulls.Refused
+	return refused && !p.first.Engine.isDoctor() && time.Since(p.last) < sentAwayFor
+}
+
+// A span describes a group of requests.
+type span struct {
+	active int       // requests in progress
+	last   time.Time // when the last one ended
+	result string    // of the last one, so a successful retry counts
+	err    error
+}
+
+// until returns when the last request ended, or the current time while one is in progress.
+func (s *span) until() time.Time {
+	if s.active > 0 {
+		return time.Now()
+	}
+	return s.last
+}
+
+// A layer is the state of the requests for one blob.
+type layer struct {
+	span
+	digest    oci.Digest
+	start     time.Time
+	firstByte time.Duration
+	bytes     int64
+	origin    pulls.Origin
+	mounted   bool
+}
+
+// mentions reports whether a manifest of the pull contains the digest that q requests. Searching
+// the text is much cheaper than parsing it.
+func (p *record) mentions(q Request) bool {
+	d := []byte(q.Name.Digest.String())
+	return p.large || slices.ContainsFunc(p.manifests, func(m Response) bool { return bytes.Contains(m.Manifest, d) })
+}
+
+// continuedBy reports whether the manifest request q belongs to this pull: it requests a manifest of the index, or
+// repeats the first request before any layer.
+func (p *record) continuedBy(q Request) bool {
+	sameDigest := q.Name.Tag == "" && q.Name.Digest == p.digest
+	if q.Name == p.first.Name || sameDigest {
+		return len(p.layers) == 0 && q.Start.Sub(p.first.Start) < idleTime
+	}
+	return q.Name.Tag == "" && p.mentions(q)
+}
+
+// addManifest adds a finished manifest request to the pull.
+func (p *record) addManifest(q Request, response Response) {
+	p.last, p.result, p.err, p.digest = time.Now(), response.Result, response.Err, cmp.Or(p.digest, response.Digest)
+	p.manifestTime += p.last.Sub(q.Start)
+	if p.large || slices.ContainsFunc(p.manifests, func(m Response) bool { return m.Digest == response.Digest }) {
+		return
+	}
+	p.manifests, p.manifestBytes = append(p.manifests, response), p.manifestBytes+len(response.Manifest)
+	if response.unseen || len(p.manifests) > maxManifests || p.manifestBytes > maxManifestBytes {
+		p.manifests, p.large = nil, true
+	}
+}
+
+// beginLayer adds a request for a blob and returns its layer. Layers beyond maxLayers are not listed in the pull.
+func (p *record) beginLayer(q Request) *layer {
+	l := &layer{digest: q.Name.Digest, start: q.Start}
+	if i := slices.IndexFunc(p.layers, func(l *layer) bool { return l.digest == q.Name.Digest }); i >= 0 {
+		l = p.layers[i]
+	} else if len(p.layers) < maxLayers {
+		p.layers = append(p.layers, l)
+	}
+	p.active++
+	l.active++
+	return l
+}
+
+// endLayer ends a request for a blob. A blob that arrived during the pull does not count as served from disk, even if
+// it was prefetched.
+func (p *record) endLayer(l *layer, response Response, origin pulls.Origin) {
+	p.active--
+	l.active--
+	p.last = time.Now()
+	l.last, l.result, l.err = p.last, response.Result, response.Err
+	if !response.NeedsLogin {
+		l.bytes, l.firstByte = l.bytes+response.Bytes, cmp.Or(l.firstByte, response.FirstByte)
+	}
+	if !origin.Last.Before(p.first.Start) {
+		l.origin = origin
+	}
+}
+
+// describe returns the pull as it is now. Its result is the worst result of its requests.
+func (p *record) describe() pulls.Pull {
+	pull := pulls.Pull{
+		ID: p.id, Image: p.first.Name.String(), Digest: p.digest, Engine: p.first.Engine.Name,
+		Started: p.first.Start.UTC(),
+		Seconds: p.until().Sub(p.first.Start).Seconds(), ManifestSeconds: p.manifestTime.Seconds(), Result: p.result,
+		SentAway: p.isSentAway(),
+	}
+	order, err := []string{pulls.OK, pulls.Cancelled, pulls.Refused, pulls.Failed, pulls.Running}, p.err
+	for _, l := range p.layers {
+		one, from := l.describe(p.first.Start)
+		pull.Layers = append(pull.Layers, one)
+		if l.mounted {
+			pull.Mounted++
+		}
+		pull.Bytes.Disk += from.Disk
+		pull.Bytes.Peer += from.Peer
+		pull.Bytes.Upstream += from.Upstream
+		if slices.Index(order, one.Result) > slices.Index(order, pull.Result) {
+			pull.Result, err = one.Result, l.err
+		}
+	}
+	if err != nil {
+		pull.Error = fmt.Sprintf("%.300s", err)
+	}
+	return pull
+}
+
+// describe returns the layer as it is now, and its bytes by source. Bytes count when their request has ended.
+func (l *layer) describe(pullStart time.Time) (pulls.Layer, pulls.Bytes) {
+	from := pulls.Bytes{Upstream: min(l.bytes, l.origin.UpstreamBytes)}
+	from.Peer = min(l.bytes-from.Upstream, l.origin.PeerBytes)
+	from.Disk = l.bytes - from.Upstream - from.Peer
+	took := l.until().Sub(l.start)
+	one := pulls.Layer{
+		Digest: l.digest, Result: l.result, Source: from.Source(), Peers: l.origin.Peers, Bytes: l.bytes,
+		Mounted:      l.mounted,
+		StartSeconds: l.start.Sub(pullStart).Seconds(), FirstByteSeconds: l.firstByte.Seconds(),
+		Seconds: took.Seconds(),
+	}
+	switch arriving := l.origin.Last.Sub(l.start) > took/2; {
+	case l.active > 0:
+		one.Result = pulls.Running
+	case arriving && from.Upstream > from.Peer:
+		one.WaitedFor = "upstream"
+	case arriving:
+		one.WaitedFor = "peers"
+	case l.firstByte > took/2:
+		one.WaitedFor = "lookup"
+	case l.result == pulls.Failed:
+		one.WaitedFor = "next piece"
+	default:
+		one.WaitedFor = "engine"
+	}
+	return one, from
+}

@@ -1,0 +1,364 @@
+// Package recorder groups the requests of engines into pulls, keeps the recent ones in memory, and logs and counts
+// each.
+//
+// Engines do not say where a pull begins or ends. A pull is a GET of a manifest, and the requests of the same engine
+// for its content until 10 s after the last one. Engines first try a private image without a login, so those requests
+// form a refused pull of their own, which is dropped when a login follows. Package registryapi reports the requests. A
+// Recorder is safe for concurrent use.
+package recorder
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/pulls"
+)
+
+// idleTime is how long after its last request a pull ends.
+const idleTime = 10 * time.Second
+
+// sentAwayFor is how long a pull counts as sent away.
+const sentAwayFor = 24 * time.Hour
+
+// An Engine identifies a client.
+type Engine struct {
+	Address netip.Addr
+	Name    string // the first word of the User-Agent
+}
+
+// isDoctor reports whether e is the test pull of p2pctl, which says nothing about the engines of this host.
+func (e Engine) isDoctor() bool { return strings.HasPrefix(e.Name, "p2pctl") }
+
+// A Request is a request for a manifest or blob.
+type Request struct {
+	Engine Engine
+	Name   oci.Image // with the tag or the digest of the URL
+	Head   bool
+	Start  time.Time
+}
+
+// A Response says how a request has ended.
+type Response struct {
+	Result     string // such as pulls.OK
+	Err        error
+	NeedsLogin bool          // the upstream wants a login, and the request had no valid one
+	Digest     oci.Digest    // of a manifest
+	Manifest   []byte        // its content, which must not change afterwards
+	Bytes      int64         // of a blob
+	FirstByte  time.Duration // of a blob
+
+	unseen bool // the engine had the manifest already
+}
+
+// A Recorder records the pulls of one host. It is a prometheus.Collector.
+type Recorder struct {
+	prometheus.Collector
+	ended  *prometheus.CounterVec
+	origin func(oci.Digest) pulls.Origin
+	log    *slog.Logger
+
+	mu          sync.Mutex
+	records     []*record   // the oldest first
+	heads       [32]Request // the last HEAD requests for tags, with the digests that they resolved to
+	nextHead    int
+	lastRequest time.Time
+}
+
+// New returns an empty Recorder. origin reports where the node fetched a blob from. The caller must call Close.
+func New(origin func(oci.Digest) pulls.Origin, log *slog.Logger) *Recorder {
+	ended := prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "p2pd_pulls_total", Help: "Pulls of this host that have ended, by result and by the source of most " +
+			"bytes (none: no layer was sent).",
+	}, []string{"result", "source"})
+	for _, result := range []string{pulls.OK, pulls.Failed, pulls.Refused, pulls.Cancelled} {
+		for _, source := range []string{pulls.None, pulls.Disk, pulls.Peer, pulls.Upstream} {
+			ended.WithLabelValues(result, source)
+		}
+	}
+	return &Recorder{Collector: ended, ended: ended, origin: origin, log: log}
+}
+
+// Manifest records a request for a manifest. Call it before sending the response. A HEAD request begins a pull only if
+// it failed or needs a login, because no GET will follow.
+func (r *Recorder) Manifest(q Request, response Response) {
+	if dropped := r.addManifest(q, response); dropped != nil {
+		r.end(dropped, true)
+	}
+}
+
+// addManifest adds a request to its pull, or begins one. It returns the old pull that it has
+// dropped to make room, or nil.
+func (r *Recorder) addManifest(q Request, response Response) (dropped *record) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.noteRequest(q)
+	if response.NeedsLogin {
+		return r.addRefusal(q, response)
+	}
+	if response.Result == pulls.OK || errors.Is(response.Err, oci.ErrNotFound) {
+		r.forgetRefusals(q)
+	}
+	if q.Head && response.Result != pulls.Failed {
+		if q.Name.Tag != "" {
+			q.Name.Digest = response.Digest
+			r.heads[r.nextHead], r.nextHead = q, (r.nextHead+1)%len(r.heads)
+		}
+		return nil
+	}
+	if response.unseen && r.find(q, func(p *record, _ Request) bool { return p.large }) != nil {
+		return nil // the request for another layer has begun the pull
+	}
+	p := r.find(q, (*record).continuedBy)
+	if p == nil {
+		p, dropped = r.begin(r.withTag(q))
+		p.manifestTime = q.Start.Sub(p.first.Start)
+	}
+	p.addManifest(q, response)
+	return dropped
+}
+
+// addRefusal is addManifest for a request that needs a login. All such requests of an engine for one repository form
+// one pull. The caller holds r.mu.
+func (r *Recorder) addRefusal(q Request, response Response) (dropped *record) {
+	p := r.find(q, func(p *record, _ Request) bool { return p.needsLogin })
+	if p == nil {
+		p, dropped = r.begin(q)
+		p.needsLogin = true
+	}
+	p.addManifest(q, response)
+	return dropped
+}
+
+// forgetRefusals is called when q has passed the login of its repository. It drops the open refused pulls there, which
+// were only first attempts. Older ones of the same engine no longer count as sent away. The caller holds r.mu.
+func (r *Recorder) forgetRefusals(q Request) {
+	for i, p := range slices.Backward(r.records) {
+		if !p.needsLogin || p.first.Name.Repository != q.Name.Repository {
+			continue
+		}
+		if !p.ended {
+			p.timer.Stop()
+			p.ended = true
+			r.records = slices.Delete(r.records, i, i+1)
+		} else if p.first.Engine == q.Engine {
+			p.needsLogin = false
+		}
+	}
+}
+
+// noteRequest records the time of a request.
+func (r *Recorder) noteRequest(q Request) {
+	if !q.Engine.isDoctor() {
+		r.lastRequest = q.Start
+	}
+}
+
+// withTag returns the first request of the pull that q begins. Docker and containerd resolve a tag with HEAD and then
+// GET the digest, so such a HEAD gives the pull its name and its start. The caller holds r.mu.
+func (r *Recorder) withTag(q Request) Request {
+	first := q
+	for i := range r.heads { // from the oldest to the latest
+		head := &r.heads[(r.nextHead+i)%len(r.heads)]
+		if head.Engine == q.Engine && head.Name.ByDigest() == q.Name && q.Start.Sub(head.Start) < idleTime {
+			first.Name, first.Start = head.Name.ByTag(), head.Start
+			*head = Request{}
+		}
+	}
+	return first
+}
+
+// begin adds a pull. dropped is the old pull that has made room for it, or nil. The caller holds r.mu.
+func (r *Recorder) begin(first Request) (p, dropped *record) {
+	if len(r.records) == pulls.Kept {
+		i := max(0, slices.IndexFunc(r.records, func(p *record) bool { return p.active == 0 }))
+		dropped = r.records[i]
+		r.records = slices.Delete(r.records, i, i+1)
+	}
+	p = &record{id: fmt.Sprintf("%08x", rand.Uint32()), first: first}
+	p.timer = time.AfterFunc(idleTime, func() { r.end(p, false) })
+	r.records = append(r.records, p)
+	return p, dropped
+}
+
+// find returns the latest open pull that has the engine and the repository of q and for which
+// matches returns true, or nil. The caller holds r.mu.
+func (r *Recorder) find(q Request, matches func(*record, Request) bool) *record {
+	for _, p := range slices.Backward(r.records) {
+		if !p.ended && p.first.Engine == q.Engine && p.first.Name.Repository == q.Name.Repository && matches(p, q) {
+			return p
+		}
+	}
+	return nil
+}
+
+// Blob records the start of a request for a blob. The caller calls done at its end. done is nil when the request is
+// part of no pull.
+func (r *Recorder) Blob(q Request) (done func(Response)) {
+	if head, ok := r.headWithoutPull(q); ok {
+		r.Manifest(head, Response{Result: pulls.OK, Digest: head.Name.Digest, unseen: true})
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.noteRequest(q)
+	p := r.find(q, (*record).mentions)
+	if p == nil || q.Head {
+		return nil
+	}
+	return r.beginLayer(p, q, q.Name.Digest)
+}
+
+// beginLayer adds the request q to p, and returns the function that ends it. sent is the digest of the blob that is
+// sent in response. The caller holds r.mu.
+func (r *Recorder) beginLayer(p *record, q Request, sent oci.Digest) (done func(Response)) {
+	l := p.beginLayer(q)
+	return func(response Response) {
+		origin := r.origin(sent)
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		p.endLayer(l, response, origin)
+	}
+}
+
+// Unpacked records that the snapshotter starts downloading the unpacked form of a layer. The caller calls done at the
+// end.
+func (r *Recorder) Unpacked(repo oci.Repository, layer, unpacked oci.Digest) (done func(Response)) {
+	q := Request{Name: oci.Image{Repository: repo, Digest: layer}, Start: time.Now()}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, p := range slices.Backward(r.records) { // the snapshotter does not know its engine's address
+		if !p.ended && p.first.Name.Repository == repo && p.mentions(q) {
+			return r.beginLayer(p, q, unpacked)
+		}
+	}
+	return func(Response) {}
+}
+
+// Mounted records that the snapshotter has mounted a layer, in the latest pull that includes it.
+func (r *Recorder) Mounted(repo oci.Repository, d oci.Digest) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, p := range slices.Backward(r.records) {
+		i := slices.IndexFunc(p.layers, func(l *layer) bool { return l.digest == d })
+		if i >= 0 && p.first.Name.Repository == repo {
+			p.layers[i].mounted = true
+			return
+		}
+	}
+}
+
+// headWithoutPull reconstructs the manifest request that the engine skipped before the blob request q, from its latest
+// HEAD in that repository: an engine that still has a manifest does not GET it again. ok is false if there is no such
+// HEAD, or if q already belongs to a pull.
+func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for i := range r.heads {
+		head := r.heads[(r.nextHead+i)%len(r.heads)]
+		if head.Engine == q.Engine && head.Name.Repository == q.Name.Repository &&
+			!head.Name.Digest.IsZero() && q.Start.Sub(head.Start) < idleTime {
+			manifest, ok = Request{Engine: q.Engine, Name: head.Name.ByDigest(), Start: q.Start}, true
+		}
+	}
+	return manifest, ok && !q.Head && r.find(q, (*record).mentions) == nil
+}
+
+// end ends a pull, and logs and counts it exactly once. Unless force is set, it only restarts the timer of a pull that
+// has not been idle for idleTime.
+func (r *Recorder) end(p *record, force bool) {
+	r.mu.Lock()
+	wait := idleTime - time.Since(p.until())
+	switch {
+	case p.ended:
+		r.mu.Unlock()
+		return
+	case wait > 0 && !force:
+		p.timer.Reset(wait)
+		r.mu.Unlock()
+		return
+	}
+	p.timer.Stop()
+	p.ended, p.manifests = true, nil
+	pull := p.describe()
+	r.mu.Unlock()
+
+	r.ended.WithLabelValues(pull.Result, pull.Bytes.Source()).Inc()
+	layers := make([]string, len(pull.Layers))
+	for i, l := range pull.Layers {
+		layers[i] = fmt.Sprintf("%.19s %s, %d B from %s, %.3f s, %.1f MiB/s, waited for %s",
+			l.Digest, l.Result, l.Bytes,
+			strings.Join(append([]string{l.Source}, l.Peers...), " "), l.Seconds, l.Rate(), l.WaitedFor)
+	}
+	r.log.Info("pull ended", slog.String("id", pull.ID), slog.String("image", pull.Image),
+		slog.String("engine", pull.Engine),
+		slog.String("result", pull.Result), slog.String("error", pull.Error), slog.Float64("seconds", pull.Seconds),
+		slog.Int64("disk", pull.Bytes.Disk), slog.Int64("peer", pull.Bytes.Peer),
+		slog.Int64("upstream", pull.Bytes.Upstream),
+		slog.String("layers", strings.Join(layers, "; ")))
+}
+
+// Close ends all open pulls, so that they are logged.
+func (r *Recorder) Close() {
+	for _, p := range r.all() {
+		r.end(p, true)
+	}
+}
+
+// all returns the records, the oldest first.
+func (r *Recorder) all() []*record {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Clone(r.records)
+}
+
+// LastRequest returns when an engine last requested a manifest or blob, or zero.
+func (r *Recorder) LastRequest() time.Time {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.lastRequest
+}
+
+// SentAway returns the number of remembered pulls with pulls.Pull.SentAway.
+func (r *Recorder) SentAway() (count int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, p := range r.records {
+		if p.isSentAway() {
+			count++
+		}
+	}
+	return count
+}
+
+// List returns the pulls that q selects, the latest first. Without q.Private, only pulls of public repositories have
+// names, digests and error texts, and only these can match q.Image.
+func (r *Recorder) List(q pulls.Query, public func(oci.Repository) bool) []pulls.Pull {
+	var list []pulls.Pull
+	for _, p := range slices.Backward(r.all()) {
+		if q.ID != "" && q.ID != p.id {
+			continue
+		}
+		r.mu.Lock()
+		pull := p.describe()
+		r.mu.Unlock()
+		if q.ID == "" {
+			pull.Layers = nil
+		}
+		if !q.Private && !public(p.first.Name.Repository) {
+			pull.HideImage()
+		}
+		if strings.Contains(pull.Image, q.Image) {
+			list = append(list, pull)
+		}
+	}
+	return list
+}

@@ -1,0 +1,165 @@
+package upstream
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+
+	"github.com/pullonce/pullonce/internal/farm/timing"
+
+	"golang.org/x/net/http/httpproxy"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/hostnet"
+)
+
+// A scope says from where an address can be reached. A higher scope is nearer to this host.
+type scope int32
+
+const (
+	scopePublic scope = iota
+	scopePrivate
+	scopeLinkLocal // clouds have their metadata services here
+	scopeHost
+)
+
+func (s scope) String() string { return [...]string{"public", "private", "link-local", "loopback"}[s] }
+
+// reservedAddresses are not routed on the internet. Some networks use them like private ones.
+var reservedAddresses = []netip.Prefix{
+	netip.MustParsePrefix("100.64.0.0/10"),  // between a provider and its customers, RFC 6598
+	netip.MustParsePrefix("192.0.0.0/24"),   // protocol assignments, RFC 6890
+	netip.MustParsePrefix("198.18.0.0/15"),  // benchmarks, RFC 2544
+	netip.MustParsePrefix("240.0.0.0/4"),    // future use, RFC 1112
+	netip.MustParsePrefix("64:ff9b:1::/48"), // local NAT64, RFC 8215
+	netip.MustParsePrefix("fec0::/10"),      // site-local, RFC 3879
+}
+
+// nat64 has the IPv6 addresses that a gateway translates to the IPv4 address in their last four bytes (RFC 6052).
+var nat64 = netip.MustParsePrefix("64:ff9b::/96")
+
+func scopeOf(ip netip.Addr) scope {
+	ip = ip.Unmap().WithZone("")
+	if nat64.Contains(ip) {
+		ip, _ = netip.AddrFromSlice(ip.AsSlice()[12:])
+	}
+	switch {
+	case ip.IsLoopback(), ip.IsUnspecified(): // a connection to 0.0.0.0 reaches this host
+		return scopeHost
+	case ip.IsLinkLocalUnicast(), ip.IsMulticast():
+		return scopeLinkLocal
+	case ip.IsPrivate(), slices.ContainsFunc(reservedAddresses, func(p netip.Prefix) bool { return p.Contains(ip) }):
+		return scopePrivate
+	}
+	return scopePublic
+}
+
+// An addressGuard opens connections for one upstream. Because the upstream chooses the hosts of its redirects and of
+// its token service, the guard rejects hosts whose address has a higher scope than the registry's own. A registry on
+// the internet therefore cannot make this node send requests into its own network (SSRF), while one in a private
+// network can keep its storage there.
+type addressGuard struct {
+	host       hostnet.Network
+	registry   string   // the registry's host, without port
+	configured []string // "host:port" of the other servers in the configuration: they may have any address
+	least      scope    // allowed in any case
+
+	mu    sync.Mutex
+	known bool // the registry's own address was seen
+	// The lowest scope that the registry has had, so that a public one gains nothing by DNS rebinding.
+	own scope
+}
+
+// newAddressGuard returns the guard for a valid cfg. The proxies and cfg.AuthRealm may have any address.
+func newAddressGuard(cfg Config, proxies *httpproxy.Config) *addressGuard {
+	g := &addressGuard{host: cfg.Network}
+	for _, text := range []string{proxies.HTTPProxy, proxies.HTTPSProxy, cfg.AuthRealm} {
+		if !strings.Contains(text, "://") {
+			text = "http://" + text // as package httpproxy reads it
+		}
+		if u, err := url.Parse(text); err == nil && u.Host != "" {
+			g.configured = append(g.configured, hostPort(u))
+		}
+	}
+	if u, err := url.Parse(cfg.address()); err == nil {
+		g.registry = u.Hostname()
+	}
+	if cfg.PrivateRedirects {
+		g.least = scopePrivate
+	}
+	return g
+}
+
+// hostPort returns the "host:port" that a client of u connects to. A URL without port has the usual one of its scheme.
+func hostPort(u *url.URL) string {
+	port := u.Port()
+	if port == "" {
+		port = map[string]string{"http": "80", "https": "443", "socks5": "1080", "socks5h": "1080"}[u.Scheme]
+	}
+	return net.JoinHostPort(u.Hostname(), port)
+}
+
+// dial checks the resolved IP address before it connects.
+func (g *addressGuard) dial(ctx context.Context, network, address string) (net.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, timing.UpstreamDial)
+	defer cancel()
+	return g.host.Dial(ctx, network, address, func(_, resolved string, _ syscall.RawConn) error {
+		to, err := netip.ParseAddrPort(resolved)
+		if err != nil {
+			return err
+		}
+		return g.check(address, to.Addr())
+	})
+}
+
+// check returns oci.ErrInternalAddress when ip, the address of the server "host:port", is more internal than the guard
+// allows. It learns the scope of the registry's own address.
+func (g *addressGuard) check(server string, ip netip.Addr) error {
+	s := scopeOf(ip)
+	host, _, _ := net.SplitHostPort(server) // on an error host is "", which no configuration names
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if strings.EqualFold(host, g.registry) {
+		if !g.known || s < g.own {
+			g.known, g.own = true, s
+		}
+		return nil
+	}
+	if g.isConfigured(server) {
+		return nil
+	}
+	if s > max(g.own, g.least) {
+		return fmt.Errorf("%w: %s has the %s address %s", oci.ErrInternalAddress, server, s, ip)
+	}
+	return nil
+}
+
+func (g *addressGuard) isConfigured(server string) bool {
+	return slices.ContainsFunc(g.configured, func(other string) bool { return strings.EqualFold(server, other) })
+}
+
+// guardProxy wraps choose, the function that selects a request's proxy, so that proxied requests are checked too. Host
+// names pass, because only the proxy resolves them.
+func (g *addressGuard) guardProxy(choose func(*url.URL) (*url.URL, error)) func(*http.Request) (*url.URL, error) {
+	return func(r *http.Request) (*url.URL, error) {
+		proxy, err := choose(r.URL)
+		if err != nil {
+			return nil, err
+		}
+		dialChecks := proxy == nil && !g.isConfigured(hostPort(r.URL))
+		if dialChecks {
+			return nil, nil
+		}
+		if ip, notIP := netip.ParseAddr(r.URL.Hostname()); notIP == nil {
+			return proxy, g.check(hostPort(r.URL), ip)
+		}
+		return proxy, nil
+	}
+}

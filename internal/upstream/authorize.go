@@ -1,0 +1,268 @@
+package upstream
+
+import (
+	"context"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"net/url"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"golang.org/x/sync/singleflight"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/lru"
+)
+
+// An authorizer determines the Authorization header for the requests of one identity, and caches its tokens, scopes and
+// redirects.
+type authorizer struct {
+	registry    *registry
+	source      *cachedSource // nil: anonymous
+	clientToken string        // a client's Bearer token, sent unchanged
+	malformed   bool          // the client's Authorization header is not usable: every request fails
+	isFarm      bool
+	// lacksCertificate says that the farm has a client certificate for the upstream, which this identity may not use.
+	lacksCertificate bool
+
+	tokens    *lru.Cache[challenge, string]
+	scopes    *lru.Cache[string, string] // by repository, where the registry wants another than defaultScope
+	redirects *lru.Cache[redirectKey, *url.URL]
+	flight    singleflight.Group
+
+	// failedChallenge gave no valid header, so the next request goes without one and gets a new challenge. It belongs
+	// to the identity, because its credentials may be the reason.
+	failedChallenge atomic.Pointer[challenge]
+	refusedLogin    atomic.Pointer[refusedLogin] // nil while the credentials work, and for clients
+}
+
+// newAuthorizer returns an anonymous authorizer that caches up to the given numbers of tokens and redirects.
+func newAuthorizer(r *registry, tokens, redirects int) *authorizer {
+	return &authorizer{
+		registry: r, lacksCertificate: r.cfg.CertFile != "",
+		tokens:    lru.New[challenge, string](tokens, 0),
+		scopes:    lru.New[string, string](tokens, maxTokenTTL),
+		redirects: lru.New[redirectKey, *url.URL](redirects, 0),
+	}
+}
+
+// challengeMemory holds the last challenges of a registry for all identities, so that later requests need no 401 first.
+type challengeMemory struct {
+	byRepository *lru.Cache[string, challenge] // "" stands for /v2/
+
+	mu        sync.Mutex
+	challenge challenge // zero before the first 401
+	varies    bool      // the registry has sent different challenges
+}
+
+// get returns the last challenge, or the zero challenge when the registry has sent none. If the challenges vary, only
+// that of the repository counts, or else that of /v2/. A client can choose the repository of the last one.
+func (l *challengeMemory) get(repository string) challenge {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if !l.varies {
+		return l.challenge
+	}
+	ch, ok := l.byRepository.Get(repository)
+	if !ok {
+		ch, _ = l.byRepository.Get("")
+	}
+	return ch
+}
+
+func (l *challengeMemory) set(repository string, ch challenge) {
+	ch.scope = "" // belongs to one request
+	l.byRepository.Set(repository, ch)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.challenge != (challenge{}) && l.challenge != ch {
+		l.varies = true
+	}
+	l.challenge = ch
+}
+
+func (l *challengeMemory) hasVaried() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.varies
+}
+
+// authorize returns the Authorization header for a request to repository, and may request a token for it. It returns ""
+// when the registry has not requested authentication, or accepts nothing that this identity has: public content may
+// still be readable.
+func (a *authorizer) authorize(ctx context.Context, repository string) (string, error) {
+	switch {
+	case a.malformed:
+		return "", fmt.Errorf("%w: client's authorization scheme is not supported", oci.ErrUnauthorized)
+	case a.clientToken != "":
+		return "Bearer " + a.clientToken, nil
+	}
+	ch := a.registry.lastChallenge.get(repository)
+	needsLogin := ch.scheme == schemeBasic && a.source == nil
+	failed := a.failedChallenge.Load()
+	hasFailed := failed != nil && *failed == ch && !a.hasToken(ch, repository)
+	if ch.scheme == "" || hasFailed || needsLogin {
+		return "", nil
+	}
+	creds, err := a.source.get(ctx)
+	if err != nil {
+		return "", err // not the registry's fault: its challenge stays valid
+	}
+	authorization, err := a.authorizationFor(ctx, ch, a.scopeFor(repository), creds)
+	callerLeft := ctx.Err() != nil && !errors.Is(context.Cause(ctx), errNoFirstByte)
+	if err != nil && !callerLeft {
+		a.failedChallenge.Store(&ch)
+		if ctx.Err() == nil && a.registry.lastChallenge.hasVaried() {
+			return "", nil // the repository may have another token service
+		}
+	}
+	return authorization, err
+}
+
+// hasToken reports whether a token for the repository is cached. It must go into the first attempt, because the refusal
+// of a second one is final.
+func (a *authorizer) hasToken(ch challenge, repository string) bool {
+	ch.scope = a.scopeFor(repository)
+	_, ok := a.tokens.Get(ch)
+	return ok
+}
+
+// retryAfterChallenge returns the Authorization header for a second attempt, after the registry responded with 401 to
+// the header refused. headers are the response's WWW-Authenticate headers. It returns oci.ErrUnauthorized if there is
+// no other one to try.
+func (a *authorizer) retryAfterChallenge(
+	ctx context.Context, repository, refused string, headers []string,
+) (string, error) {
+	ch, ok := a.learnChallenge(repository, headers)
+	if !ok {
+		return "", fmt.Errorf("%w: registry names no supported authentication scheme", oci.ErrUnauthorized)
+	}
+	if a.clientToken != "" {
+		return "", fmt.Errorf("%w: registry refuses the client's token", oci.ErrUnauthorized)
+	}
+	scope := ch.scope
+	if usual := a.defaultScope(repository); scope == "" {
+		scope = usual
+	} else if scope != usual {
+		a.scopes.Set(repository, scope)
+	}
+	return a.renew(ctx, ch, scope, refused)
+}
+
+// retryAfterDenial returns the Authorization header for a second attempt after a 403, or "" when there is no other one
+// to try. Some registries respond to an expired password or token with 403, and send no challenge.
+func (a *authorizer) retryAfterDenial(ctx context.Context, repository, refused string) (string, error) {
+	if a.clientToken != "" {
+		return "", nil
+	}
+	authorization, err := a.renew(ctx, a.registry.lastChallenge.get(repository), a.scopeFor(repository), refused)
+	if errors.Is(err, oci.ErrUnauthorized) {
+		return "", nil
+	}
+	return authorization, err
+}
+
+// renew returns an Authorization header that differs from refused, or else oci.ErrUnauthorized. It drops the refused
+// token and reads the credentials again, because either may have expired. refused is "" after a request without a
+// header.
+func (a *authorizer) renew(ctx context.Context, ch challenge, scope, refused string) (string, error) {
+	ch.scope = scope
+	if token, _ := a.tokens.Get(ch); refused == "Bearer "+token { // another request may have renewed it already
+		a.tokens.Remove(ch)
+	}
+	if refused != "" {
+		a.source.expire()
+	}
+	creds, err := a.source.get(ctx)
+	if err != nil {
+		return "", err
+	}
+	authorization, err := a.authorizationFor(ctx, ch, scope, creds)
+	if err == nil && authorization == refused {
+		return "", fmt.Errorf("%w: registry refuses the credentials", oci.ErrUnauthorized)
+	}
+	return authorization, err
+}
+
+// learnChallenge stores the best of the WWW-Authenticate headers for a repository, or for /v2/ with "".
+func (a *authorizer) learnChallenge(repository string, headers []string) (challenge, bool) {
+	ch, ok := chooseChallenge(parseChallenges(headers))
+	if ok {
+		a.registry.lastChallenge.set(repository, ch)
+		a.failedChallenge.Store(nil)
+	}
+	return ch, ok
+}
+
+// chooseChallenge prefers Bearer to Basic, because then the registry does not see the password.
+func chooseChallenge(all []challenge) (challenge, bool) {
+	for _, scheme := range []string{schemeBearer, schemeBasic} {
+		if i := slices.IndexFunc(all, func(c challenge) bool { return c.scheme == scheme }); i >= 0 {
+			return all[i], true
+		}
+	}
+	return challenge{}, false
+}
+
+func (a *authorizer) defaultScope(repository string) string {
+	return "repository:" + a.registry.prefix + repository + ":pull"
+}
+
+// scopeFor returns the scope that the registry last required for a request to the repository, or the default scope.
+func (a *authorizer) scopeFor(repository string) string {
+	if scope, ok := a.scopes.Get(repository); ok {
+		return scope
+	}
+	return a.defaultScope(repository)
+}
+
+// authorizationFor returns the Authorization header that satisfies ch with creds. It may request a token for scope.
+func (a *authorizer) authorizationFor(
+	ctx context.Context, ch challenge, scope string, creds Credentials,
+) (string, error) {
+	switch {
+	case creds.Token != "":
+		return "Bearer " + string(creds.Token), nil
+	case ch.scheme == schemeBearer:
+		ch.scope = scope
+		token, err := a.token(ctx, ch)
+		if err != nil {
+			return "", fmt.Errorf("%w: %w", errNoToken, err)
+		}
+		return "Bearer " + token, nil
+	case creds.Username == "" || creds.IdentityToken != "":
+		return "", fmt.Errorf("%w: registry wants Basic credentials and none are configured", oci.ErrUnauthorized)
+	}
+	return basicAuthorization(creds), nil
+}
+
+func basicAuthorization(creds Credentials) string {
+	return "Basic " + base64.StdEncoding.EncodeToString([]byte(creds.Username+":"+string(creds.Password)))
+}
+
+// Challenge returns the WWW-Authenticate header with which the upstream challenges requests for a repository.
+// Config.AuthRealm has priority. It returns "" when the upstream has sent no challenge yet, or names a token service
+// that must not receive credentials.
+func (c *Client) Challenge(path string) string {
+	ch := c.lastChallenge.get(path)
+	if c.cfg.AuthRealm != "" {
+		ch = challenge{scheme: schemeBearer, realm: c.cfg.AuthRealm, service: c.cfg.AuthService}
+	}
+	if ch.scheme == schemeBasic {
+		return "Basic realm=" + quoted(c.cfg.Name)
+	}
+	if ch.scheme != schemeBearer {
+		return ""
+	}
+	realm, err := c.tokenServiceURL(ch)
+	if err != nil {
+		return ""
+	}
+	if c.cfg.AuthRealm == "" && !c.maySendCredentialsTo(realm) {
+		return ""
+	}
+	ch.scope = c.authorizer(path).scopeFor(path)
+	return ch.header()
+}

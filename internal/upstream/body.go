@@ -1,0 +1,165 @@
+package upstream
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/progress"
+	"github.com/pullonce/pullonce/internal/support/sleep"
+)
+
+// minFirstRead is the shortest timeout of the first read. The first byte may already be in the socket when the caller
+// reads late.
+const minFirstRead = time.Second
+
+// A response has status 200 or 206. Reading it applies the stall timeout, the minimum rate and the rate limits. It
+// holds a request slot until Close.
+type response struct {
+	header http.Header
+	status int
+	length int64 // of the body; -1: not known
+
+	client      *Client
+	ctx         context.Context //nolint:containedctx // Read has no context parameter
+	cancel      context.CancelCauseFunc
+	src         io.Reader
+	release     func()
+	operation   string
+	firstByteBy time.Time
+	meter       *progress.Meter // of the caller
+
+	timer       *time.Timer
+	received    int64
+	notBefore   time.Time     // the rate limits allow no read before this time
+	windowWait  time.Duration // time spent in reads since the minimum rate was last checked
+	windowBytes int64         // bytes received in that time
+	err         error         // result of all further reads
+}
+
+// Read returns io.EOF only after all announced bytes. A body that ends early, is too long or stalls gives
+// oci.ErrUnavailable.
+func (a *response) Read(p []byte) (int, error) {
+	if a.err != nil || len(p) == 0 {
+		return 0, a.err
+	}
+	// A read waits for the rate limits that the previous one has exceeded, so each byte is passed on as soon as it
+	// arrives.
+	if wait := time.Until(a.notBefore); wait > 0 && sleep.For(a.ctx, wait) != nil {
+		a.err = a.readError(context.Cause(a.ctx))
+		return 0, a.err
+	}
+	for _, l := range a.client.limits {
+		p = p[:min(len(p), l.Burst())]
+	}
+	began := time.Now()
+	a.startStallTimer(began)
+	n, err := a.src.Read(p)
+	a.timer.Stop()
+	a.checkMinimumRate(n, time.Since(began))
+	a.count(n)
+	a.err = a.readError(err)
+	if n > 0 {
+		return n, nil
+	}
+	return 0, a.err
+}
+
+func (a *response) startStallTimer(now time.Time) {
+	timeout := min(a.client.cfg.StallTimeout, a.client.cfg.Timeout)
+	if a.received == 0 {
+		timeout = max(a.firstByteBy.Sub(now), minFirstRead)
+	}
+	if a.timer == nil {
+		a.timer = time.AfterFunc(timeout, func() { a.cancel(errStalled) })
+		return
+	}
+	a.timer.Reset(timeout)
+}
+
+const minBytesPerSecond = 1024
+
+// checkMinimumRate cancels a request whose average rate over two stall timeouts is too low.
+func (a *response) checkMinimumRate(n int, took time.Duration) {
+	if a.received > 0 { // the wait for the first byte says nothing about the rate
+		a.windowWait += took
+	}
+	a.windowBytes += int64(n)
+	if a.windowWait < 2*a.client.cfg.StallTimeout {
+		return
+	}
+	if a.windowBytes < int64(a.windowWait.Seconds()*minBytesPerSecond) {
+		a.cancel(errStalled)
+	}
+	a.windowWait, a.windowBytes = 0, 0
+}
+
+// count adds n bytes to the counters and the rate limits.
+func (a *response) count(n int) {
+	a.received += int64(n)
+	a.client.counters.bytes.Add(int64(n))
+	now := time.Now()
+	for _, l := range a.client.limits {
+		if until := now.Add(l.ReserveN(now, n).DelayFrom(now)); until.After(a.notBefore) {
+			a.notBefore = until
+		}
+	}
+	if n > 0 {
+		a.meter.Note()
+		a.meter.Add(progress.Report{Moved: a.notBefore})
+	}
+}
+
+// readError converts the error of a read from the connection, which may be nil, into the error for the caller. It
+// detects bodies that are too long, truncated or stalled, and counts them as failures.
+func (a *response) readError(err error) error {
+	cause := context.Cause(a.ctx)
+	switch {
+	case a.length >= 0 && a.received > a.length:
+		err = fmt.Errorf("more than the %d bytes that were announced", a.length)
+	case err == nil:
+		return nil
+	case err == io.EOF && a.received >= a.length:
+		return io.EOF
+	case cause == errStalled: //nolint:errorlint // only this reader's own error, not one from the caller's context
+		err = errStalled
+		if a.received == 0 {
+			err = fmt.Errorf("%w: %w", errStalled, errNoFirstByte)
+		}
+	case cause != nil: // the caller's context has ended, or Close was called
+		return fmt.Errorf("%s at %s: %w", a.operation, a.client.cfg.Name, cause)
+	case err == io.EOF:
+		err = io.ErrUnexpectedEOF
+	}
+	a.client.counters.failures.Add(1)
+	scope := oci.ErrUnavailable
+	if errors.Is(err, errNoFirstByte) { // the request has had its whole timeout
+		scope = oci.ErrUpstreamFailed
+	}
+	return fmt.Errorf("%s at %s: after %d bytes: %w: %w", a.operation, a.client.cfg.Name, a.received, scope, err)
+}
+
+// Close frees the request slot, and closes the connection unless the body was read. It may be called twice, and during
+// a Read.
+func (a *response) Close() error {
+	a.cancel(errClosed)
+	a.release()
+	return nil
+}
+
+// readAll returns the whole body, which must have at most limit bytes. It always closes the response.
+func (a *response) readAll(limit int64) ([]byte, error) {
+	defer func() { _ = a.Close() }()
+	if a.length <= limit {
+		raw, err := io.ReadAll(io.LimitReader(a, limit+1))
+		if int64(len(raw)) <= limit {
+			return raw, err
+		}
+	}
+	return nil, fmt.Errorf("%s at %s: %w: the limit is %d bytes",
+		a.operation, a.client.cfg.Name, oci.ErrTooLarge, limit)
+}

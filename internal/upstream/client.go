@@ -1,0 +1,140 @@
+package upstream
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net/http"
+	"net/url"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+	"golang.org/x/sync/singleflight"
+	"golang.org/x/time/rate"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/iolock"
+	"github.com/pullonce/pullonce/internal/support/lru"
+	"github.com/pullonce/pullonce/internal/support/recent"
+)
+
+// Client sends requests to one upstream as one Identity. New returns the farm's Client; Client.As returns one for
+// another identity.
+type Client struct {
+	*registry
+	identity         identityKind
+	clientAuthorizer *authorizer // set only for identityClient
+}
+
+// registry is the state that all Clients of one upstream share.
+type registry struct {
+	cfg      Config
+	log      *slog.Logger
+	base     *url.URL
+	prefix   string // that the names of all repositories begin with at the upstream, such as "proxy/"; or ""
+	guard    *addressGuard
+	counters *counters
+	health   health
+
+	transports atomic.Pointer[transports]
+	readingCAs iolock.Mutex // held to replace transports
+
+	authorizers     atomic.Pointer[authorizers]
+	lastChallenge   challengeMemory
+	challengeProbes *rate.Limiter // pings that look for a challenge, at a registry that has never sent one
+	banProbes       *rate.Limiter // pings that tell a refused address from a refused credential
+	checkingBan     iolock.Mutex
+	canary          singleflight.Group
+
+	blobSlots, otherSlots requestSlots
+	limits                []*rate.Limiter
+	unsupported           *recent.Set[feature]
+}
+
+// New returns a Client that uses the farm's credentials. It sends no request, so an upstream that is down is no error.
+func New(cfg Config, log *slog.Logger) (*Client, error) {
+	if err := cfg.Validate(); err != nil {
+		return nil, fmt.Errorf("upstream %s: %w", cfg.Name, err)
+	}
+	guard := newAddressGuard(cfg, proxyConfig(cfg))
+	transports, err := newTransports(cfg, guard, nil)
+	if err != nil {
+		return nil, fmt.Errorf("upstream %s: %w", cfg.Name, err)
+	}
+	base, prefix, err := parseBase(cfg.address())
+	if err != nil {
+		return nil, fmt.Errorf("upstream %s: %w", cfg.Name, err)
+	}
+	r := &registry{
+		cfg: cfg, log: log, base: base, prefix: prefix, guard: guard, counters: new(counters),
+
+		lastChallenge:   challengeMemory{byRepository: lru.New[string, challenge](maxTokens, maxTokenTTL)},
+		challengeProbes: rate.NewLimiter(rate.Every(time.Minute), 1),
+		banProbes:       rate.NewLimiter(rate.Every(time.Minute), 1),
+		blobSlots:       requestSlots{free: semaphore.NewWeighted(int64(cfg.MaxConcurrent))},
+		otherSlots:      requestSlots{free: semaphore.NewWeighted(int64(cfg.MaxConcurrent))},
+		unsupported:     recent.NewSet[feature](unsupportedFor),
+	}
+	for _, l := range []*Limit{NewLimit(cfg.BytesPerSecond), cfg.Shared} {
+		if l != nil {
+			r.limits = append(r.limits, l.limiter)
+		}
+	}
+	r.transports.Store(transports)
+	r.authorizers.Store(newAuthorizers(r))
+	return &Client{registry: r}, nil
+}
+
+// Timeout returns Config.Timeout.
+func (c *Client) Timeout() time.Duration { return c.cfg.Timeout }
+
+// Close ends a running probe, and closes the idle connections of all identities. Open bodies stay open.
+func (c *Client) Close() {
+	c.health.stopProbes()
+	c.transports.Load().closeIdle()
+}
+
+// Ping requests /v2/ and learns how the upstream authenticates. It returns nil when the upstream responds like a
+// registry, even with 401.
+func (c *Client) Ping(ctx context.Context) error {
+	a, err := c.open(ctx, request{kind: kindPing, method: http.MethodGet, operation: "ping"})
+	if err != nil {
+		return err
+	}
+	_, _ = io.CopyN(io.Discard, a, maxErrorBytes) // lets the connection be reused
+	return a.Close()
+}
+
+// wrapError adds the operation and the upstream's name to err, and counts failures. After ctx has ended, its cause
+// replaces err.
+func (c *Client) wrapError(ctx context.Context, operation string, err error) error {
+	if ctx.Err() != nil {
+		err = context.Cause(ctx)
+	} else if errors.Is(err, oci.ErrUnavailable) {
+		c.counters.failures.Add(1)
+	}
+	return fmt.Errorf("%s at %s: %w", operation, c.cfg.Name, err)
+}
+
+// share runs call once for all concurrent callers with the same key. The call has its own timeout, and continues when a
+// caller gives up.
+func share[T any](
+	ctx context.Context, g *singleflight.Group, key string, timeout time.Duration,
+	call func(context.Context) (T, error),
+) (T, error) {
+	shared := g.DoChan(key, func() (any, error) {
+		ctx, cancel := context.WithTimeoutCause(context.WithoutCancel(ctx), timeout, errNoFirstByte)
+		defer cancel()
+		return call(ctx)
+	})
+	select {
+	case <-ctx.Done():
+		var none T
+		return none, fmt.Errorf("%w: %w", oci.ErrUnavailable, context.Cause(ctx))
+	case result := <-shared:
+		return result.Val.(T), result.Err
+	}
+}

@@ -1,0 +1,204 @@
+package upstream
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/singleflight"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Secret is a password or token. It is formatted as "[secret]", so that logs and messages do not show it.
+type Secret string
+
+// String returns "[secret]", or "" for an empty secret.
+func (s Secret) String() string {
+	if s == "" {
+		return ""
+	}
+	return "[secret]"
+}
+
+// GoString returns String, for %#v.
+func (s Secret) GoString() string { return s.String() }
+
+// LogValue returns String, for slog.
+func (s Secret) LogValue() slog.Value { return slog.StringValue(s.String()) }
+
+// MarshalText returns String, so that a printed configuration shows no password.
+func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
+
+// A CredentialSource supplies credentials, for example from a file or a program. It is called again after some minutes,
+// or when the credentials have expired or were refused. It must return when ctx ends, and be safe for concurrent use.
+// Its errors must not contain secrets or the output of programs.
+type CredentialSource interface {
+	Credentials(ctx context.Context) (Credentials, error)
+}
+
+// Credentials authenticate the farm or a client at an upstream. The zero value is anonymous.
+type Credentials struct {
+	Username string
+	Password Secret
+	// IdentityToken is an OAuth2 refresh token for the token service. It replaces the password.
+	IdentityToken Secret
+	// Token is a Bearer token for the registry itself. If set, the other credentials are not used.
+	Token Secret
+	// Expires is the end of their validity. Zero: not known.
+	Expires time.Time
+}
+
+// Credentials returns c, so that fixed credentials are a CredentialSource.
+func (c Credentials) Credentials(context.Context) (Credentials, error) { return c, nil }
+
+// String returns "anonymous" or the user name. It contains no secret.
+func (c Credentials) String() string {
+	if c.isZero() {
+		return "anonymous"
+	}
+	return "credentials of " + c.Username
+}
+
+func (c Credentials) isZero() bool { return c.Username == "" && c.IdentityToken == "" && c.Token == "" }
+
+// equalSecrets reports whether c and d are equal except for Expires.
+func (c Credentials) equalSecrets(d Credentials) bool {
+	c.Expires, d.Expires = time.Time{}, time.Time{}
+	return c == d
+}
+
+// validate returns an error when c cannot be sent in an HTTP request. Errors contain no secret.
+func (c Credentials) validate() error {
+	switch {
+	case strings.ContainsFunc(c.Username, func(r rune) bool { return r == ':' || r < ' ' || r == 0x7f }):
+		return errors.New("username has a colon or a control character")
+	case len(c.Username)+len(c.Password) > oci.MaxTokenBytes || len(c.IdentityToken) > oci.MaxTokenBytes:
+		return fmt.Errorf("credentials have more than %d bytes", oci.MaxTokenBytes)
+	case c.Token != "" && !validToken(string(c.Token)):
+		return errors.New("token contains a space or an unprintable character")
+	case c.Username == "" && c.Password != "":
+		return errors.New("password has no username")
+	}
+	return nil
+}
+
+// Rule selects the farm's credentials for the repositories that match a pattern.
+type Rule struct {
+	Match  auth.Pattern
+	Source CredentialSource
+}
+
+const (
+	sourceTTL         = 5 * time.Minute  // lifetime of cached credentials
+	minSourceInterval = time.Second      // between two calls of one source
+	sourceTimeout     = 15 * time.Second // of one call
+)
+
+// cachedSource caches the result of a CredentialSource. It caches errors too, so that a broken helper program is not
+// started for each request. A nil cachedSource is anonymous.
+type cachedSource struct {
+	source CredentialSource
+	flight singleflight.Group
+	last   atomic.Pointer[sourceResult]
+}
+
+type sourceResult struct {
+	creds       Credentials
+	err         error // wraps cause, the source's own error
+	cause       error
+	at, expires time.Time
+}
+
+func (r *sourceResult) isValid() bool { return r != nil && time.Now().Before(r.expires) }
+
+// get returns the cached credentials or error, and calls the source when they have expired. Concurrent callers share
+// one call.
+func (m *cachedSource) get(ctx context.Context) (Credentials, error) {
+	if m == nil {
+		return Credentials{}, nil
+	}
+	if creds, ok := m.source.(Credentials); ok {
+		return creds, nil
+	}
+	if r := m.last.Load(); r.isValid() {
+		return r.creds, r.err
+	}
+	return share(ctx, &m.flight, "", sourceTimeout, func(ctx context.Context) (Credentials, error) {
+		r := m.last.Load()
+		if !r.isValid() {
+			r = m.read(ctx)
+			m.last.Store(r)
+		}
+		return r.creds, r.err
+	})
+}
+
+// read calls the source, validates the credentials, and returns the result with the time until which it may be cached.
+func (m *cachedSource) read(ctx context.Context) *sourceResult {
+	creds, err := m.source.Credentials(ctx)
+	if err == nil {
+		err = creds.validate()
+	}
+	life, now, cause := sourceTTL, time.Now(), err
+	if err != nil {
+		creds, err, life = Credentials{}, fmt.Errorf("%w: %w: %w", oci.ErrUnavailable, ErrLogin, err), 0
+	}
+	if !creds.Expires.IsZero() {
+		life = min(life, creds.Expires.Sub(now)*9/10) // leaves time for the request
+	}
+	return &sourceResult{creds: creds, err: err, cause: cause, at: now, expires: now.Add(max(life, minSourceInterval))}
+}
+
+// expire makes the next get call the source again, unless the last call was less than minSourceInterval ago.
+func (m *cachedSource) expire() {
+	if m == nil {
+		return
+	}
+	if r := m.last.Load(); r != nil {
+		expired := *r
+		expired.expires = r.at.Add(minSourceInterval)
+		m.last.CompareAndSwap(r, &expired)
+	}
+}
+
+// maxCredentialFile limits the bytes that are read from a file with credentials.
+const maxCredentialFile = 1 << 20
+
+// PasswordFile returns a CredentialSource with a fixed user name. The password or access token is the content of the
+// file at path without surrounding white space.
+func PasswordFile(user, path string) CredentialSource { return passwordFileSource{user, path} }
+
+type passwordFileSource struct{ user, path string }
+
+func (p passwordFileSource) Credentials(context.Context) (Credentials, error) {
+	raw, err := readCredentialFile(p.path)
+	if err != nil {
+		return Credentials{}, fmt.Errorf("password file: %w", err)
+	}
+	password := strings.TrimSpace(string(raw))
+	if password == "" {
+		return Credentials{}, fmt.Errorf("password file %s: is empty", p.path)
+	}
+	return Credentials{Username: p.user, Password: Secret(password)}, nil
+}
+
+func readCredentialFile(path string) ([]byte, error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = f.Close() }()
+	raw, err := io.ReadAll(io.LimitReader(f, maxCredentialFile+1))
+	if err == nil && len(raw) > maxCredentialFile {
+		err = fmt.Errorf("%s: has more than %d bytes", path, maxCredentialFile)
+	}
+	return raw, err
+}

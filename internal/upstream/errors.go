@@ -1,0 +1,146 @@
+package upstream
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// ErrNoRange is returned when the blob does not have the requested range. It is also an oci.ErrUnavailable.
+var ErrNoRange = fmt.Errorf("upstream does not serve the range: %w", oci.ErrUnavailable)
+
+var (
+	errNoFirstByte  = errors.New("no response within the timeout")
+	errNoConnection = errors.New("no connection in time")
+	errStalled      = errors.New("stalled")
+	errClosed       = errors.New("body closed")
+	errNoToken      = errors.New("get token")
+	errServer       = errors.New("status") // 408, or 500 and above
+	// errNotImplemented is the one errServer that is not worth a retry.
+	errNotImplemented = serverStatusError(http.StatusNotImplemented)
+	// errPage reports a response that is not from a registry, such as the login page of a proxy.
+	errPage = fmt.Errorf("%w: response is not from a registry, but perhaps a login page", oci.ErrUnavailable)
+)
+
+// ErrStorage is returned with oci.ErrUnavailable when a redirect target refuses a request that the registry allowed.
+var ErrStorage = errors.New("redirect target refuses")
+
+// ErrStorageDenied is an ErrStorage with status 403, which may concern only this host's address.
+var ErrStorageDenied = fmt.Errorf("%w", ErrStorage)
+
+// ErrLogin marks an error that is due to the farm's credential: the upstream refuses it, or it cannot be read.
+var ErrLogin = errors.New("the farm's credential does not work")
+
+// A pathError is an oci.ErrUnavailable for a connection that has failed. Its cause names no repository, so the node's
+// status may show it.
+type pathError struct{ cause error }
+
+func (e *pathError) Error() string { return oci.ErrUnavailable.Error() + ": " + e.cause.Error() }
+
+func (e *pathError) Unwrap() []error { return []error{oci.ErrUnavailable, e.cause} }
+
+// maxErrorBytes limits the bytes that are read from the body of an error response.
+const maxErrorBytes = 8 << 10
+
+// statusError returns the error for the status of a response, or nil for 200 and 206. It may read from the body, but
+// does not close it. The error's type and scope say what follows from the status; see mirror.resolver.afterFailure.
+func statusError(resp *http.Response) error {
+	switch status := resp.StatusCode; {
+	case status == http.StatusOK || status == http.StatusPartialContent:
+		return nil
+	case status == http.StatusUnauthorized:
+		return oci.ErrUnauthorized
+	case status == http.StatusForbidden:
+		return oci.ErrDenied
+	case status == http.StatusNotFound || status == http.StatusGone:
+		if readErrorBody(resp).Code == "NAME_UNKNOWN" {
+			return oci.ErrNameUnknown
+		}
+		return oci.ErrNotFound
+	case status == http.StatusMethodNotAllowed:
+		return fmt.Errorf("%w: status %d", oci.ErrUnsupported, status)
+	case status == http.StatusRequestedRangeNotSatisfiable:
+		return ErrNoRange
+	case status == http.StatusTooManyRequests:
+		return tooManyRequestsError(resp)
+	case status == http.StatusNotImplemented:
+		return errNotImplemented
+	case status >= 500 || status == http.StatusRequestTimeout:
+		return serverError(resp)
+	case status >= 400:
+		return &oci.StatusError{Status: status, Message: fmt.Sprintf("%.500s", readErrorBody(resp).Message)}
+	default:
+		return fmt.Errorf("%w: unexpected status %d", oci.ErrUnavailable, status)
+	}
+}
+
+func isStatusError(err error) bool {
+	_, ok := errors.AsType[*oci.StatusError](err)
+	return ok
+}
+
+// mayAllowGet reports whether a GET request may succeed although the HEAD request failed with err. Some
+// registries refuse HEAD with any status, and some storage URLs are signed for GET only.
+func mayAllowGet(err error) bool {
+	if errors.Is(err, errNoToken) || errors.Is(err, ErrLogin) {
+		return false
+	}
+	return oci.IsRejection(err) || isStatusError(err) ||
+		errors.Is(err, oci.ErrUnsupported) || errors.Is(err, ErrStorage) || errors.Is(err, errServer)
+}
+
+func tooManyRequestsError(resp *http.Response) error {
+	wait, ok := parseRetryAfter(resp.Header.Get("Retry-After"), time.Now())
+	isUsedUp := parseRateLimit(resp.Header.Get("Ratelimit-Remaining")) == 0
+	err := &oci.TooManyRequestsError{RetryAfter: wait, Bare: !ok && !isUsedUp}
+	if ok && wait <= maxRetryWait {
+		return &transient{err, wait}
+	}
+	return err
+}
+
+func serverStatusError(status int) error {
+	return fmt.Errorf("%w: %w %d", oci.ErrServerStatus, errServer, status)
+}
+
+func serverError(resp *http.Response) error {
+	err := serverStatusError(resp.StatusCode)
+	wait, _ := parseRetryAfter(resp.Header.Get("Retry-After"), time.Now())
+	if wait > maxRetryWait {
+		return err
+	}
+	return &transient{err, wait}
+}
+
+// An errorEntry is one error in the body of a registry's response.
+type errorEntry struct{ Code, Message string }
+
+// readErrorBody returns the first error in the body of resp, or the zero value. A hostile upstream could repeat a
+// secret in it, so it belongs in no log.
+func readErrorBody(resp *http.Response) errorEntry {
+	var body struct{ Errors []errorEntry }
+	raw, err := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes))
+	if err != nil || json.Unmarshal(raw, &body) != nil || len(body.Errors) == 0 {
+		return errorEntry{}
+	}
+	return body.Errors[0]
+}
+
+// discard reads the rest of a short response and closes it, so that the connection can be reused.
+func discard(resp *http.Response) {
+	_, _ = io.CopyN(io.Discard, resp.Body, maxErrorBytes)
+	_ = resp.Body.Close()
+}
+
+func discardOnError(resp *http.Response, err error) (*http.Response, error) {
+	if err != nil {
+		discard(resp)
+		return nil, err
+	}
+	return resp, nil
+}

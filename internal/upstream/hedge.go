@@ -1,0 +1,176 @@
+package upstream
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"net/http/httptrace"
+	"sync/atomic"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// Patience returns how long this node may hear nothing from the upstream before another node tries as well. It is 4 s
+// with the default Config.Timeout, and grows with it, because a slow cache must not get a storm of requests.
+func (g *registry) Patience() time.Duration { return g.cfg.Timeout / 15 }
+
+// Silence returns for how long this node's requests have had no response at all, also those that it has given up. It is
+// 0 when the last request got one.
+func (g *registry) Silence() time.Duration { return g.health.silence() }
+
+// roundTrip sends one HTTP request, and returns the response with any status.
+func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Response, error) {
+	used := a.registry.transports.Load()
+	sent := a.registry.sendHedged(ctx, used.forIdentity(a), req)
+	if isUntrusted(sent.err) {
+		// The CA may have been renewed, and a concurrent request may have loaded it already.
+		if current := a.registry.refreshCAs(used); current != used {
+			sent = a.registry.sendHedged(ctx, current.forIdentity(a), req)
+		}
+	}
+	if a.lacksCertificate && sent.wantsCertificate() {
+		sent.abandon()
+		return nil, fmt.Errorf("%w: registry wants a client certificate", oci.ErrUnauthorized)
+	}
+	if sent.err != nil {
+		return nil, sent.failure(ctx)
+	}
+	if sent.resp.StatusCode == http.StatusProxyAuthRequired {
+		discard(sent.resp)
+		return nil, &pathError{errors.New("the proxy wants a login")}
+	}
+	a.registry.counters.responses.Add(1)
+	if sent.resp.StatusCode == http.StatusTooManyRequests {
+		a.registry.counters.tooManyRequests.Add(1)
+	}
+	return sent.resp, nil
+}
+
+// An attempt is one HTTP request on one connection.
+type attempt struct {
+	connected, reused atomic.Bool
+	cancel            context.CancelFunc
+	done              chan struct{} // closed when resp and err are set
+	resp              *http.Response
+	err               error
+}
+
+// sendHedged sends req, and returns the finished attempt whose result counts. If an old connection stays silent, it
+// sends req on a new one as well, because a NAT gateway may have forgotten the old one.
+func (g *registry) sendHedged(ctx context.Context, transport *http.Transport, req *http.Request) *attempt {
+	first := g.startAttempt(ctx, transport, req)
+	timer := time.NewTimer(g.Patience() / 2)
+	defer timer.Stop()
+	select {
+	case <-first.done:
+		return first
+	case <-timer.C:
+	}
+	if !first.reused.Load() {
+		return first.wait()
+	}
+
+	transport.CloseIdleConnections() // they are as old
+	second := g.startAttempt(ctx, transport, req)
+	select {
+	case <-first.done:
+		if first.err != nil {
+			return second.wait()
+		}
+	case <-second.done:
+		if ctx.Err() != nil || second.isConclusive() {
+			first.abandon()
+			return second
+		}
+	}
+	second.abandon()
+	return first.wait()
+}
+
+func (g *registry) startAttempt(ctx context.Context, transport *http.Transport, req *http.Request) *attempt {
+	a := &attempt{done: make(chan struct{})}
+	ctx, a.cancel = context.WithCancel(ctx)
+	req = req.WithContext(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		// The transport replaces an idle connection that turns out to be closed.
+		GetConn: func(string) { a.connected.Store(false) },
+		GotConn: func(info httptrace.GotConnInfo) {
+			a.connected.Store(true)
+			a.reused.Store(info.Reused)
+		},
+	}))
+	if req.GetBody != nil {
+		req.Body, _ = req.GetBody() // the body is in memory
+	}
+	g.counters.requests.Add(1)
+	g.health.noteRequest()
+	go func() {
+		defer close(a.done)
+		a.resp, a.err = transport.RoundTrip(req) //nolint:bodyclose // the caller or abandon closes it
+		if a.err == nil && a.resp.StatusCode != http.StatusProxyAuthRequired {
+			g.health.noteResponse(sameOrigin(req.URL, g.base))
+		}
+	}()
+	return a
+}
+
+func (a *attempt) wait() *attempt {
+	<-a.done
+	return a
+}
+
+func (a *attempt) abandon() {
+	a.cancel()
+	if a.wait().err == nil {
+		_ = a.resp.Body.Close()
+	}
+}
+
+// isConclusive reports whether a second attempt makes the first one pointless. A rejection does not, because a busy
+// upstream may reject a second connection while it works on the first.
+func (a *attempt) isConclusive() bool {
+	if a.err != nil {
+		return isTimeout(a.err)
+	}
+	return a.resp.StatusCode != http.StatusTooManyRequests && a.resp.StatusCode < http.StatusInternalServerError
+}
+
+// failure returns the error of an attempt that got no response. It concerns only this node, unless the upstream has
+// accepted the request and kept it waiting: by its timeout, another node has tried too.
+func (a *attempt) failure(ctx context.Context) error {
+	cause := context.Cause(ctx)
+	switch {
+	case cause != nil && a.connected.Load():
+		return fmt.Errorf("%w: %w", oci.ErrUpstreamFailed, cause)
+	case cause != nil:
+		return &pathError{cause}
+	case isTimeout(a.err):
+		return &pathError{fmt.Errorf("%w: %v", errNoFirstByte, a.err)} //nolint:errorlint // not the caller's deadline
+	case isUntrusted(a.err), errors.Is(a.err, oci.ErrInternalAddress):
+		return &pathError{a.err}
+	}
+	return &transient{error: &pathError{a.err}}
+}
+
+func isUntrusted(err error) bool {
+	_, ok := errors.AsType[*tls.CertificateVerificationError](err)
+	return ok
+}
+
+func isTimeout(err error) bool {
+	network, ok := errors.AsType[net.Error](err)
+	return ok && network.Timeout()
+}
+
+// wantsCertificate reports whether the server has rejected a client without a certificate: by a TLS alert, or as nginx
+// does.
+func (a *attempt) wantsCertificate() bool {
+	if a.err == nil {
+		return a.resp.StatusCode == http.StatusBadRequest
+	}
+	failure, ok := errors.AsType[*net.OpError](a.err)
+	return ok && failure.Op == "remote error"
+}

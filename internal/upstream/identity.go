@@ -1,0 +1,224 @@
+package upstream
+
+import (
+	"crypto/hmac"
+	"crypto/rand"
+	"crypto/sha256"
+	"crypto/x509"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/auth"
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/lru"
+)
+
+// Identity is the party that an upstream request is authenticated as: the farm, one client, or nobody (anonymous).
+// The zero Identity is the farm.
+type Identity struct {
+	kind          identityKind
+	authorization Secret // of a client
+}
+
+type identityKind int
+
+const (
+	identityFarm identityKind = iota
+	identityAnonymous
+	identityClient
+)
+
+// Anonymous returns the identity that sends no credentials, whatever is configured.
+func Anonymous() Identity { return Identity{kind: identityAnonymous} }
+
+// Farm returns the farm's own identity. It uses the first rule in Config.Credentials that matches the repository, and
+// is anonymous when none does.
+func Farm() Identity { return Identity{} }
+
+// ClientIdentity returns the identity of a client that sent this Authorization header. "" gives Anonymous.
+//
+// A Bearer token is sent to the registry unchanged. Basic credentials are sent to the registry's token service, or to
+// the registry itself if it requires them. For any other scheme every request fails with oci.ErrUnauthorized before
+// it is sent.
+func ClientIdentity(authorization Secret) Identity {
+	if strings.TrimSpace(string(authorization)) == "" {
+		return Anonymous()
+	}
+	return Identity{kind: identityClient, authorization: authorization}
+}
+
+// String returns the kind of identity: "farm", "client" or "anonymous". It contains no credential.
+func (i Identity) String() string {
+	switch i.kind {
+	case identityAnonymous:
+		return "anonymous"
+	case identityClient:
+		return "client"
+	}
+	return "farm"
+}
+
+// GoString returns String, so that %#v shows no credential.
+func (i Identity) GoString() string { return i.String() }
+
+// LogValue returns String, so that logs show no credential.
+func (i Identity) LogValue() slog.Value { return slog.StringValue(i.String()) }
+
+// As returns a Client that sends requests to the same upstream as identity i. Both share connections, limits, health
+// and counters. Tokens and redirects belong to i alone. As is cheap, and the result needs no Close.
+func (c *Client) As(i Identity) *Client {
+	view := &Client{registry: c.registry, identity: i.kind}
+	if i.kind == identityClient {
+		view.clientAuthorizer = c.authorizers.Load().forClient(i.authorization)
+	}
+	return view
+}
+
+// authorizer returns the authorizer of c's identity for the repository at path.
+func (c *Client) authorizer(path string) *authorizer {
+	if c.clientAuthorizer != nil {
+		return c.clientAuthorizer
+	}
+	all := c.authorizers.Load()
+	if c.identity == identityFarm {
+		for _, rule := range all.rules {
+			if rule.match.Match(path) {
+				return rule.authorizer
+			}
+		}
+	}
+	return all.anonymous
+}
+
+// HasCredentials reports whether requests for the repository at path can carry credentials.
+func (c *Client) HasCredentials(path string) bool {
+	a := c.authorizer(path)
+	return a.source != nil || a.clientToken != ""
+}
+
+// Reload reads the upstream's certificate files again, and drops the cached credentials, tokens and redirects of all
+// identities. hostCAs comes from ReadHostCAs, or is nil. After an error it keeps the old certificates. Requests that
+// are in flight are not affected.
+func (c *Client) Reload(hostCAs *x509.CertPool) error {
+	c.readingCAs.Lock()
+	defer c.readingCAs.Unlock()
+	old := c.transports.Load()
+	t, err := newTransports(c.cfg, c.guard, hostCAs)
+	if err == nil {
+		c.transports.Store(t)
+	}
+	c.authorizers.Store(newAuthorizers(c.registry))
+	old.closeIdle()
+	return err
+}
+
+const (
+	maxRedirectTargets = 4096             // cached for one of the farm's identities
+	maxClients         = 256              // client identities with cached tokens
+	clientTTL          = 30 * time.Minute // since the client's last request
+	maxClientTokens    = 16               // cached for one client
+	maxClientRedirects = 64               // cached for one client
+)
+
+// authorizers holds the authorizers of all identities.
+type authorizers struct {
+	anonymous *authorizer
+	rules     []ruleAuthorizer
+	// By an HMAC of the Authorization header, so that the keys hold no secret.
+	clients *lru.Cache[[sha256.Size]byte, *authorizer]
+	hmacKey []byte
+}
+
+type ruleAuthorizer struct {
+	match      auth.Pattern
+	authorizer *authorizer
+}
+
+func newAuthorizers(r *registry) *authorizers {
+	all := &authorizers{
+		anonymous: newAuthorizer(r, maxTokens, maxRedirectTargets),
+		clients:   lru.New[[sha256.Size]byte, *authorizer](maxClients, clientTTL),
+		hmacKey:   []byte(rand.Text()),
+	}
+	for _, rule := range r.cfg.rules() {
+		a := newAuthorizer(r, maxTokens, maxRedirectTargets)
+		a.source, a.isFarm = &cachedSource{source: rule.Source}, true
+		a.lacksCertificate = false
+		all.rules = append(all.rules, ruleAuthorizer{rule.Match, a})
+	}
+	return all
+}
+
+func (all *authorizers) forClient(authorization Secret) *authorizer {
+	mac := hmac.New(sha256.New, all.hmacKey)
+	_, _ = mac.Write([]byte(authorization))
+	key := [sha256.Size]byte(mac.Sum(nil))
+	a, ok := all.clients.Get(key)
+	if !ok {
+		return all.clients.GetOrSet(key, all.newClient(string(authorization)))
+	}
+	all.clients.Set(key, a) // restarts its lifetime
+	return a
+}
+
+// newClient returns the authorizer for a client's Authorization header. If the header is neither a valid
+// Bearer token nor valid Basic credentials, all its requests fail.
+func (all *authorizers) newClient(authorization string) *authorizer {
+	a := newAuthorizer(all.anonymous.registry, maxClientTokens, maxClientRedirects)
+	scheme, value, _ := strings.Cut(strings.TrimSpace(authorization), " ")
+	value = strings.TrimSpace(value)
+	switch strings.ToLower(scheme) {
+	case schemeBearer:
+		a.malformed = !validToken(value)
+		if !a.malformed {
+			// The header may have megabytes of spaces, and the authorizer is cached.
+			a.clientToken = strings.Clone(value)
+		}
+	case schemeBasic:
+		creds, err := parseBasic(value)
+		a.source = &cachedSource{source: creds}
+		a.malformed = err != nil
+	default:
+		a.malformed = true
+	}
+	return a
+}
+
+// errBasic contains nothing of the header, which may hold a password.
+var errBasic = errors.New("no Basic credentials")
+
+// parseBasic decodes the part of an Authorization header after "Basic ". Every error is errBasic.
+func parseBasic(value string) (Credentials, error) {
+	if len(value) > oci.MaxTokenBytes {
+		return Credentials{}, errBasic
+	}
+	raw, err := base64.StdEncoding.DecodeString(value)
+	if err != nil {
+		return Credentials{}, errBasic
+	}
+	name, password, ok := strings.Cut(string(raw), ":")
+	creds := Credentials{Username: name, Password: Secret(password)}
+	if !ok || name == "" || creds.validate() != nil {
+		return Credentials{}, errBasic
+	}
+	return creds, nil
+}
+
+// rules returns the rules in Credentials, followed by a rule for Username and Password that matches every repository.
+// A client certificate needs that rule too, even if it has no login.
+func (c Config) rules() []Rule {
+	rules := c.Credentials
+	if c.Username != "" || c.CertFile != "" {
+		all, err := auth.ParsePattern("*")
+		if err != nil {
+			panic(fmt.Sprintf("parse pattern *: %v", err)) // the pattern is constant and valid
+		}
+		rules = append(rules[:len(rules):len(rules)],
+			Rule{all, Credentials{Username: c.Username, Password: c.Password}})
+	}
+	return rules
+}

@@ -1,0 +1,246 @@
+package upstream
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"strconv"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+const (
+	maxTagsBytes      = 16 << 20 // some registries send all tags in one page
+	minPageBytes      = 16 << 10 // smaller pages of tags count as this, so that Tags ends when the pages form a cycle
+	minCursorPage     = 100      // tags that Tags requests at least for each page when it must read all pages
+	maxReferrersPages = 64
+)
+
+// Tags returns one page of a repository's tags as JSON. n is the requested page size (0: the upstream's default), and
+// the page starts after the tag last. nextPage is the Link header of the next page, `<…>; rel="next"`, or "" on the
+// last page.
+//
+// The parameters in nextPage are n and last, as the OCI distribution specification defines them. If an upstream uses
+// proprietary ones instead, Tags reads all following pages too, and returns them as one.
+func (c *Client) Tags(ctx context.Context, path string, n int, last string) (raw []byte, nextPage string, err error) {
+	query := url.Values{}
+	if n > 0 {
+		query.Set("n", strconv.Itoa(n))
+	}
+	if last != "" {
+		query.Set("last", last)
+	}
+	all := tagList{Tags: []string{}}
+	for size := 0; ; {
+		raw, next, err := c.tagsPage(ctx, path, query)
+		if err != nil {
+			return nil, "", err
+		}
+		var page tagList
+		err = json.Unmarshal(raw, &page)
+		noList := page.Name == "" && page.Tags == nil
+		needsNoMerge := next == "" || isStandardTagPage(next)
+		switch {
+		case err != nil || noList:
+			return nil, "", c.wrapError(ctx, "list tags of "+path,
+				fmt.Errorf("%w: response is no list of tags", oci.ErrUnavailable))
+		case size == 0 && needsNoMerge:
+			return raw, linkHeader(next), nil
+		case n > 0 && n < minCursorPage:
+			return c.Tags(ctx, path, minCursorPage, last)
+		}
+		all.Name, all.Tags = page.Name, append(all.Tags, page.Tags...)
+		if needsNoMerge {
+			raw, err = json.Marshal(all)
+			return raw, linkHeader(next), err
+		}
+		size += max(len(raw), minPageBytes)
+		if size > maxTagsBytes {
+			return nil, "", c.wrapError(ctx, "list tags of "+path,
+				fmt.Errorf("%w: the limit is %d bytes", oci.ErrTooLarge, maxTagsBytes))
+		}
+		if query, err = nextQuery(next); err != nil {
+			return nil, "", c.wrapError(ctx, "list tags of "+path, err)
+		}
+	}
+}
+
+type tagList struct {
+	Name string   `json:"name"`
+	Tags []string `json:"tags"`
+}
+
+// tagsPage returns one page of tags and the URL of the next page, if any.
+func (c *Client) tagsPage(ctx context.Context, path string, query url.Values) (raw []byte, next string, err error) {
+	a, err := c.open(ctx, request{
+		method: http.MethodGet, repository: path, path: "tags/list", query: query,
+		accept: "application/json", operation: "list tags of " + path,
+	})
+	if err != nil {
+		return nil, "", err
+	}
+	raw, err = a.readAll(maxTagsBytes)
+	return raw, nextPageURL(a.header.Values("Link")), err
+}
+
+// isStandardTagPage reports whether the URL of a next page has the parameters of the OCI distribution specification and
+// no others: a number n, which may be missing, and a tag last.
+func isStandardTagPage(next string) bool {
+	u, err := url.Parse(next)
+	if err != nil {
+		return false
+	}
+	query := u.Query()
+	last := query.Get("last")
+	query.Del("last")
+	query.Del("n")
+	return len(query) == 0 && oci.CheckTag(last) == nil
+}
+
+func linkHeader(next string) string {
+	if next == "" {
+		return ""
+	}
+	return "<" + next + `>; rel="next"`
+}
+
+// Referrers returns an OCI index of the manifests whose subject is d, with all pages merged into one. artifactType
+// selects one type; "" means all. filtered reports whether the upstream has applied that filter. If the upstream lacks
+// the referrers API, the result is the index under the fallback tag of the OCI distribution specification, or an empty
+// index.
+func (c *Client) Referrers(
+	ctx context.Context, path string, d oci.Digest, artifactType string,
+) (raw []byte, filtered bool, err error) {
+	r := request{
+		method: http.MethodGet, repository: path, path: "referrers/" + d.String(), query: url.Values{},
+		accept: oci.MediaTypeOCIIndex, operation: "list referrers of " + d.String() + " in " + path,
+	}
+	if artifactType != "" {
+		r.query.Set("artifactType", artifactType)
+	}
+	var all []json.RawMessage
+	size := 0
+	for i := range maxReferrersPages {
+		raw, header, err := c.referrersPage(ctx, r)
+		if err != nil {
+			return nil, false, err
+		}
+		if raw == nil {
+			raw, err := c.referrersTag(ctx, path, d)
+			return raw, false, err
+		}
+		var page referrersIndex
+		err = json.Unmarshal(raw, &page)
+		noIndex := page.SchemaVersion == 0 && page.Manifests == nil
+		if err != nil || noIndex {
+			return nil, false, c.wrapError(ctx, r.operation,
+				fmt.Errorf("%w: referrers response is not an index", oci.ErrUnavailable))
+		}
+		size += len(raw)
+		if size > oci.MaxManifestBytes {
+			return nil, false, c.wrapError(ctx, r.operation,
+				fmt.Errorf("%w: more than %d bytes", oci.ErrTooLarge, oci.MaxManifestBytes))
+		}
+		all = append(all, page.Manifests...)
+		next := nextPageURL(header.Values("Link"))
+		if next == "" {
+			if i > 0 { // a single page stays unchanged
+				raw, err = marshalIndex(all)
+			}
+			return raw, artifactType != "" && header.Get("OCI-Filters-Applied") != "", err
+		}
+		if r.query, err = nextQuery(next); err != nil {
+			return nil, false, c.wrapError(ctx, r.operation, err)
+		}
+	}
+	return nil, false, c.wrapError(ctx, r.operation,
+		fmt.Errorf("%w: more than %d pages", oci.ErrTooLarge, maxReferrersPages))
+}
+
+// referrersPage returns one page of referrers. When the upstream lacks the referrers API, the page and the error are
+// nil.
+func (c *Client) referrersPage(ctx context.Context, r request) ([]byte, http.Header, error) {
+	a, err := c.open(ctx, r)
+	switch {
+	case errors.Is(err, oci.ErrNotFound), errors.Is(err, oci.ErrNameUnknown), errors.Is(err, oci.ErrUnsupported),
+		// Some registries redirect to a page that does not exist.
+		errors.Is(err, ErrStorage), errors.Is(err, errNotImplemented), isStatusError(err):
+		return nil, nil, nil
+	case err != nil:
+		return nil, nil, err
+	}
+	t := mediaType(a.header.Get("Content-Type"))
+	mayBeIndex := t == oci.MediaTypeOCIIndex || isGenericType(t)
+	if !mayBeIndex || t == "text/html" {
+		_ = a.Close()
+		return nil, nil, nil
+	}
+	raw, err := a.readAll(oci.MaxManifestBytes)
+	return raw, a.header, err
+}
+
+// referrersTag returns the index under the fallback tag, or an empty index when the tag does not exist or is no index.
+func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([]byte, error) {
+	tag := d.Algorithm() + "-" + d.Hex()[:min(len(d.Hex()), 64)]
+	mediaType, raw, _, err := c.Manifest(ctx, path, tag, []string{oci.MediaTypeOCIIndex})
+	switch {
+	case errors.Is(err, oci.ErrNotFound):
+		if err := c.checkVisible(ctx, path, d); err != nil {
+			return nil, err
+		}
+		return marshalIndex(nil)
+	case err != nil:
+		return nil, err
+	case mediaType != oci.MediaTypeOCIIndex:
+		return marshalIndex(nil)
+	}
+	return raw, nil
+}
+
+// checkVisible returns nil if the upstream shows this identity the manifest d, or else the repository's first tag.
+// Otherwise it returns the error for the manifest. Some upstreams respond with 404 to every request without read
+// access, even for an expired token. For a client's credential, only d counts.
+func (c *Client) checkVisible(ctx context.Context, path string, d oci.Digest) error {
+	_, _, err := c.Resolve(ctx, path, d.String(), nil)
+	if errors.Is(err, oci.ErrNotFound) && c.identity != identityClient && c.showsFirstTag(ctx, path) {
+		return nil
+	}
+	return err
+}
+
+// showsFirstTag reports whether this identity gets the repository's list of tags, and the manifest of the first tag if
+// there is one. The list alone proves nothing: an upstream may allow lists and no pulls.
+func (c *Client) showsFirstTag(ctx context.Context, path string) bool {
+	raw, _, err := c.tagsPage(ctx, path, url.Values{"n": {"1"}})
+	var page tagList
+	if err == nil && json.Unmarshal(raw, &page) == nil && len(page.Tags) > 0 {
+		_, _, err = c.Resolve(ctx, path, page.Tags[0], nil)
+	}
+	return err == nil
+}
+
+// referrersIndex is an OCI image index with unparsed entries.
+type referrersIndex struct {
+	SchemaVersion int               `json:"schemaVersion"`
+	MediaType     string            `json:"mediaType"`
+	Manifests     []json.RawMessage `json:"manifests"`
+}
+
+func marshalIndex(manifests []json.RawMessage) ([]byte, error) {
+	if manifests == nil {
+		manifests = []json.RawMessage{} // not null
+	}
+	return json.Marshal(referrersIndex{SchemaVersion: 2, MediaType: oci.MediaTypeOCIIndex, Manifests: manifests})
+}
+
+// nextQuery returns the query of the next page's URL. It ignores the rest, because the host must not change.
+func nextQuery(next string) (url.Values, error) {
+	u, err := url.Parse(next)
+	if err != nil || u.RawQuery == "" {
+		return nil, fmt.Errorf("%w: the Link header leads to no next page", oci.ErrUnavailable)
+	}
+	return u.Query(), nil
+}

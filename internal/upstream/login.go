@@ -1,0 +1,187 @@
+package upstream
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// loginPause is how long credentials that the upstream has refused are not sent again, because failed logins can lock
+// an account.
+const loginPause = 5 * time.Minute
+
+// A refusedLogin records that the upstream has refused the farm's credentials themselves, and not just one repository.
+type refusedLogin struct {
+	creds Credentials
+	err   error // wraps ErrLogin
+	at    time.Time
+}
+
+// pausedLogin returns the error of a recently refused login, unless the credentials have changed since.
+func (a *authorizer) pausedLogin(ctx context.Context) error {
+	refused := a.refusedLogin.Load()
+	if refused == nil || time.Since(refused.at) > loginPause {
+		return nil
+	}
+	a.source.expire()
+	if creds, err := a.source.get(ctx); err == nil && !creds.equalSecrets(refused.creds) {
+		return nil
+	}
+	return refused.err
+}
+
+// checkLogin returns an error while a refused login is paused. If Docker Hub has refused everybody, it first checks
+// whether that outage has ended, which ends the pause too.
+func (c *Client) checkLogin(ctx context.Context, a *authorizer) error {
+	err := a.pausedLogin(ctx)
+	if _, sinceLast := c.health.refusesAll(); err == nil || !c.IsDockerHub() || sinceLast > problemLifetime {
+		return err
+	}
+	c.sendCanary(ctx)
+	return a.pausedLogin(ctx)
+}
+
+// noteLogin records what the result of a request shows about the farm's credentials. It returns err, wrapped in
+// ErrLogin if they are the cause.
+func (c *Client) noteLogin(ctx context.Context, r request, err error) error {
+	a := c.authorizer(r.repository)
+	if !a.isFarm || r.kind == kindPing {
+		return err
+	}
+	if err == nil {
+		a.refusedLogin.Store(nil)
+	}
+	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
+	mayConcernLogin := isRefusal(err) || isLimited
+	if !mayConcernLogin || errors.Is(err, ErrLogin) {
+		return err
+	}
+	creds, _ := a.source.get(ctx) // an error gives none
+	ch := c.lastChallenge.get(r.repository)
+	gotToken := ch.scheme == schemeBearer && creds.Token == "" && !errors.Is(err, errNoToken)
+	if creds.isZero() || gotToken {
+		return err
+	}
+	if isLimited {
+		return a.renewPause(creds, err)
+	}
+	// Many registries refuse a repository that the user may not read in the same way as a wrong password.
+	_, loginErr := share(ctx, &a.flight, "login", c.cfg.AuthTimeout, func(ctx context.Context) (struct{}, error) {
+		return struct{}{}, c.logIn(ctx, a, ch, creds)
+	})
+	if !isRefusal(loginErr) {
+		return err
+	}
+	if c.IsDockerHub() {
+		c.RefusesEverybody(ctx) // if so, Stats blames the Hub instead of the credential
+	}
+	err = fmt.Errorf("%w: %w", ErrLogin, err)
+	a.refusedLogin.Store(&refusedLogin{creds: creds, err: err, at: time.Now()})
+	return err
+}
+
+// renewPause handles status 429 for a login. If the upstream has refused creds before, it has probably locked the
+// account, so renewPause restarts their pause and returns that refusal. Otherwise it returns err.
+func (a *authorizer) renewPause(creds Credentials, err error) error {
+	refused := a.refusedLogin.Load()
+	if refused == nil || !creds.equalSecrets(refused.creds) {
+		return err
+	}
+	a.refusedLogin.CompareAndSwap(refused, &refusedLogin{creds: creds, err: refused.err, at: time.Now()})
+	return refused.err
+}
+
+// logIn sends credentials without naming a repository, as docker login does.
+func (c *Client) logIn(ctx context.Context, a *authorizer, ch challenge, creds Credentials) error {
+	if ch.scheme == schemeBearer && creds.Token == "" {
+		_, _, err := a.requestToken(ctx, ch, creds)
+		return err
+	}
+	authorization, err := a.authorizationFor(ctx, ch, "", creds)
+	if err != nil {
+		return err
+	}
+	r := request{method: http.MethodGet, authorizer: a}
+	resp, err := c.sendTo(ctx, r, c.registryURL(r), authorization)
+	if err != nil {
+		return err
+	}
+	defer discard(resp)
+	return statusError(resp)
+}
+
+// loginProblem describes the first of the farm's credentials that does not work, or returns "".
+func (c *Client) loginProblem() string {
+	for _, rule := range c.authorizers.Load().rules {
+		if last := rule.authorizer.source.last.Load(); last != nil && last.err != nil {
+			return fmt.Sprintf("the farm's credential for %s cannot be read: %v", rule.match, last.cause)
+		}
+		refused := rule.authorizer.refusedLogin.Load()
+		switch {
+		case refused == nil:
+		case refused.creds.Username != "":
+			return "it refuses the farm's credential of the user " + refused.creds.Username
+		default:
+			return fmt.Sprintf("it refuses the farm's credential for %s", rule.match)
+		}
+	}
+	return ""
+}
+
+// forgetRefusedLogins lets all of the farm's credentials be tried again.
+func (c *Client) forgetRefusedLogins() {
+	for _, rule := range c.authorizers.Load().rules {
+		rule.authorizer.refusedLogin.Store(nil)
+	}
+}
+
+// The official image whose refusal shows that Docker Hub refuses everybody.
+const canaryPath, canaryTag = "library/hello-world", "latest"
+
+// IsDockerHub reports whether the upstream is Docker Hub itself, and not a proxy for it.
+func (c *Client) IsDockerHub() bool { return c.base.Host == "registry-1.docker.io" }
+
+// RefusesEverybody reports whether the upstream is Docker Hub, and has been refusing even an official image for less
+// than a day. That is an outage, although it looks as if all repositories had become private.
+func (c *Client) RefusesEverybody(ctx context.Context) bool {
+	if c.cfg.Name != oci.DockerHub {
+		return false
+	}
+	if _, sinceLast := c.health.refusesAll(); sinceLast > canaryLifetime {
+		c.sendCanary(ctx)
+	}
+	sinceFirst, _ := c.health.refusesAll()
+	return sinceFirst < maxRefusalOutage
+}
+
+// sendCanary updates what health knows about the official image. Without a clear response, the last one stands.
+func (c *Client) sendCanary(ctx context.Context) {
+	_, _ = share(ctx, &c.canary, "", c.cfg.AuthTimeout, func(ctx context.Context) (struct{}, error) {
+		return struct{}{}, c.As(Anonymous()).requestCanary(ctx)
+	})
+}
+
+func (c *Client) requestCanary(ctx context.Context) error {
+	r, _, err := c.manifestRequest(canaryPath, canaryTag, nil)
+	if err != nil {
+		return err
+	}
+	r.method, r.kind = http.MethodHead, kindOther
+	a, err := c.open(ctx, r)
+	if isRefusal(err) {
+		cause := CauseOutage
+		if errors.Is(err, oci.ErrDenied) {
+			cause = CauseAddress
+		}
+		c.health.noteRefusesAll()
+		c.health.noteProbeProblem("it refuses all requests, even for official images", cause)
+	}
+	if err != nil {
+		return err
+	}
+	return a.Close()
+}

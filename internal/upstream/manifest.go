@@ -1,0 +1,148 @@
+package upstream
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// Resolve returns the descriptor of the manifest that ref, a tag or a digest, names now. It sends a HEAD request, which
+// Docker Hub does not count against its pull limit. If the upstream refuses HEAD or leaves out a header, it falls back
+// to Manifest and returns raw too. accept lists the accepted media types; nil means oci.ManifestTypes.
+func (c *Client) Resolve(
+	ctx context.Context, path, ref string, accept []string,
+) (d oci.Descriptor, raw []byte, err error) {
+	get, wanted, err := c.manifestRequest(path, ref, accept)
+	if err != nil {
+		return oci.Descriptor{}, nil, err
+	}
+	head := get // with the same budget
+	head.kind, head.method, head.operation = kindOther, http.MethodHead, "resolve "+ref+" of "+path
+	a, err := c.open(ctx, head)
+	switch {
+	case err == nil:
+		_ = a.Close()
+		d, ok := a.descriptor()
+		if oci.IsSchema1(d.MediaType) {
+			return oci.Descriptor{}, nil, c.wrapError(ctx, head.operation, errSchema1)
+		}
+		if ok {
+			return d, nil, nil
+		}
+	case !mayAllowGet(err):
+		return oci.Descriptor{}, nil, err
+	}
+	return c.getManifest(ctx, get, wanted)
+}
+
+// descriptor returns the descriptor in a's headers. ok is false when a part of it is missing or invalid.
+func (a *response) descriptor() (oci.Descriptor, bool) {
+	d, err := oci.ParseDigest(a.header.Get("Docker-Content-Digest"))
+	desc := oci.Descriptor{MediaType: mediaType(a.header.Get("Content-Type")), Digest: d, Size: a.length}
+	return desc, err == nil && desc.Size > 0 && desc.Size <= oci.MaxManifestBytes && !isGenericType(desc.MediaType)
+}
+
+// Manifest downloads the manifest that ref, a tag or a digest, names. It returns an *oci.MismatchError when the bytes
+// do not match the digest in ref or, for a tag, the digest that the upstream sent. Docker schema 1 is
+// oci.ErrUnsupported.
+func (c *Client) Manifest(
+	ctx context.Context, path, ref string, accept []string,
+) (mediaType string, raw []byte, d oci.Digest, err error) {
+	r, wanted, err := c.manifestRequest(path, ref, accept)
+	if err != nil {
+		return "", nil, oci.Digest{}, err
+	}
+	desc, raw, err := c.getManifest(ctx, r, wanted)
+	return desc.MediaType, raw, desc.Digest, err
+}
+
+// manifestRequest returns the GET request for a manifest. wanted is zero for a tag.
+func (c *Client) manifestRequest(path, ref string, accept []string) (r request, wanted oci.Digest, err error) {
+	reference, err := oci.ParseReference(ref)
+	if err != nil {
+		return request{}, oci.Digest{}, fmt.Errorf("get manifest of %s at %s: %w", path, c.cfg.Name, err)
+	}
+	if len(accept) == 0 {
+		accept = oci.ManifestTypes()
+	}
+	return request{
+		kind: kindManifest, method: http.MethodGet, repository: path, path: "manifests/" + ref,
+		accept: strings.Join(accept, ", "), operation: "get manifest " + ref + " of " + path, budget: c.newBudget(),
+	}, reference.Digest, nil
+}
+
+func (c *Client) getManifest(ctx context.Context, r request, wanted oci.Digest) (oci.Descriptor, []byte, error) {
+	a, err := c.open(ctx, r)
+	if err != nil {
+		return oci.Descriptor{}, nil, err
+	}
+	raw, err := a.readAll(oci.MaxManifestBytes)
+	if err != nil {
+		return oci.Descriptor{}, nil, err
+	}
+	d := oci.Descriptor{MediaType: a.manifestType(raw), Size: int64(len(raw))}
+	d.Digest, err = a.digestOf(wanted, raw)
+	if proven := err == nil && !wanted.IsZero(); !proven && !a.isManifest(raw) {
+		err = errPage
+		c.health.record(r.kind, time.Now(), err)
+	}
+	if err == nil && oci.IsSchema1(d.MediaType) {
+		err = errSchema1
+	}
+	if err != nil {
+		return oci.Descriptor{}, nil, c.wrapError(ctx, r.operation, err)
+	}
+	return d, raw, nil
+}
+
+var errSchema1 = fmt.Errorf("%w: Docker schema 1", oci.ErrUnsupported)
+
+// digestOf returns the digest of raw. It verifies it against wanted or, if that is zero, against the response headers.
+func (a *response) digestOf(wanted oci.Digest, raw []byte) (oci.Digest, error) {
+	want := wanted
+	if want.IsZero() {
+		want, _ = oci.ParseDigest(a.header.Get("Docker-Content-Digest"))
+	}
+	if want.IsZero() {
+		return oci.FromBytes(oci.SHA256, raw), nil
+	}
+	if oci.FromBytes(want.Algorithm(), raw) != want {
+		return oci.Digest{}, &oci.MismatchError{Digest: want, Piece: -1}
+	}
+	return want, nil
+}
+
+// isManifest reports whether raw may be a manifest: a JSON object that is one by its content or by its Content-Type.
+func (a *response) isManifest(raw []byte) bool {
+	if oci.DetectManifestType(raw) != "" {
+		return true
+	}
+	var object map[string]json.RawMessage
+	return slices.Contains(oci.ManifestTypes(), mediaType(a.header.Get("Content-Type"))) &&
+		json.Unmarshal(raw, &object) == nil
+}
+
+// manifestType returns the Content-Type header or, if that is generic, the type that the content implies.
+func (a *response) manifestType(raw []byte) string {
+	header := mediaType(a.header.Get("Content-Type"))
+	if !isGenericType(header) {
+		return header
+	}
+	return cmp.Or(oci.DetectManifestType(raw), header)
+}
+
+// isGenericType reports whether servers send this Content-Type for files of any type.
+func isGenericType(mediaType string) bool {
+	switch mediaType {
+	case "", "application/json", "application/octet-stream", "text/plain", "text/html":
+		return true
+	}
+	return false
+}

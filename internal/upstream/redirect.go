@@ -1,0 +1,173 @@
+package upstream
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// maxRedirects limits the redirects that one request follows.
+const maxRedirects = 5
+
+// A redirectKey includes the repository, because the registry has checked the permission for it.
+type redirectKey struct {
+	repository string
+	blob       oci.Digest
+}
+
+// sendToCachedTarget sends r to the cached redirect target of its blob. If that fails, the next attempt goes to the
+// registry.
+func (c *Client) sendToCachedTarget(ctx context.Context, r request, target *url.URL) (*http.Response, error) {
+	resp, err := c.sendToRedirect(ctx, r, target)
+	if err == nil {
+		resp, err = discardOnError(resp, statusError(resp))
+	}
+	if err == nil || errors.Is(err, ErrNoRange) {
+		return resp, err
+	}
+	r.authorizer.redirects.Remove(redirectKey{r.repository, r.blob})
+	if _, limited := errors.AsType[*oci.TooManyRequestsError](err); limited {
+		return nil, err
+	}
+	if !errors.Is(err, oci.ErrUnavailable) {
+		//nolint:errorlint // only the registry may refuse
+		err = fmt.Errorf("%w: cached redirect target: %v", oci.ErrUnavailable, err)
+	}
+	return nil, &transient{error: err}
+}
+
+// followRedirects follows the registry's redirect in resp, and caches the final URL of a blob.
+func (c *Client) followRedirects(ctx context.Context, r request, resp *http.Response) (*http.Response, error) {
+	at := c.registryURL(r)
+	for hops := 0; isRedirect(resp); hops++ {
+		discard(resp)
+		if hops == maxRedirects {
+			return nil, fmt.Errorf("%w: more than %d redirects", oci.ErrUnavailable, maxRedirects)
+		}
+		next, err := redirectTarget(at, resp)
+		if err != nil {
+			return nil, err
+		}
+		if at.Scheme == "https" && next.Scheme == "http" {
+			return nil, &pathError{fmt.Errorf("%w: %s", oci.ErrPlainStorage, next.Host)}
+		}
+		at = next
+		resp, err = c.sendToRedirect(ctx, r, at)
+		if isUntrusted(err) {
+			return nil, &pathError{fmt.Errorf("%w: %s", oci.ErrUntrustedStorage, at.Host)}
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	err := targetError(resp)
+	if err == nil && !r.blob.IsZero() && !sameOrigin(at, c.base) {
+		r.authorizer.redirects.SetFor(redirectKey{r.repository, r.blob}, at, c.cfg.RedirectTTL)
+	}
+	return discardOnError(resp, err)
+}
+
+// sendToRedirect returns a response with any status. The identity's Authorization header goes only to the registry's
+// own origin.
+func (c *Client) sendToRedirect(ctx context.Context, r request, target *url.URL) (*http.Response, error) {
+	if !sameOrigin(target, c.base) {
+		return c.sendToOtherHost(ctx, r, target)
+	}
+	authorization, err := r.authorizer.authorize(ctx, r.repository)
+	if err != nil {
+		return nil, err
+	}
+	return c.sendTo(ctx, r, target, authorization)
+}
+
+// sendToOtherHost sends r to a CDN, or to another registry that wants a token of its own. That token is always
+// anonymous. Otherwise a CDN could name the registry's token service, and would get a token with the identity's rights.
+func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL) (*http.Response, error) {
+	resp, err := c.sendTo(ctx, r, target, "")
+	if err != nil || resp.StatusCode != http.StatusUnauthorized {
+		return resp, err
+	}
+	ch, _ := chooseChallenge(parseChallenges(resp.Header.Values("WWW-Authenticate")))
+	if ch.scheme != schemeBearer {
+		return resp, nil
+	}
+	anonymous := c.authorizers.Load().anonymous
+	if ch.scope == "" && r.repository != "" {
+		ch.scope = anonymous.defaultScope(r.repository)
+	}
+	refused := ""
+	for range 2 { // the first token can be from the cache
+		authorization, err := anonymous.renew(ctx, ch, ch.scope, refused)
+		if _, temporary := errors.AsType[*transient](err); temporary {
+			return discardOnError(resp, err)
+		}
+		if err != nil { // storage services send challenges too, but have no token service
+			break
+		}
+		discard(resp)
+		if refused != "" {
+			r.budget.chargeRenewal()
+		}
+		resp, err = c.sendTo(ctx, r, target, authorization)
+		if err != nil || resp.StatusCode != http.StatusUnauthorized {
+			return resp, err
+		}
+		refused = authorization
+	}
+	return resp, nil
+}
+
+func isRedirect(resp *http.Response) bool {
+	switch resp.StatusCode {
+	case http.StatusMovedPermanently, http.StatusFound, http.StatusSeeOther, http.StatusTemporaryRedirect,
+		http.StatusPermanentRedirect:
+		return true
+	}
+	return false
+}
+
+// targetError is statusError for a redirect target. The registry has allowed the request, so a refusal is not about
+// permissions.
+func targetError(resp *http.Response) error {
+	switch resp.StatusCode {
+	// Some registries redirect every request, so only the target knows that content is missing.
+	case http.StatusNotFound:
+		return statusError(resp)
+	case http.StatusTooManyRequests, http.StatusRequestTimeout, http.StatusRequestedRangeNotSatisfiable:
+		return statusError(resp)
+	}
+	if resp.StatusCode < 400 || resp.StatusCode >= 500 {
+		return statusError(resp)
+	}
+	refusal := ErrStorage
+	if resp.StatusCode == http.StatusForbidden {
+		refusal = ErrStorageDenied
+	}
+	err := fmt.Errorf("%w: %w, %s returns status %d",
+		oci.ErrUnavailable, refusal, resp.Request.URL.Host, resp.StatusCode)
+	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes))
+	if bytes.Contains(bytes.ToLower(text), []byte("expired")) { // as S3 and CloudFront say of a signed URL
+		return &transient{error: err}
+	}
+	return err
+}
+
+// redirectTarget returns the URL that resp redirects to. Errors name only the host, because the rest of a signed URL is
+// a secret.
+func redirectTarget(from *url.URL, resp *http.Response) (*url.URL, error) {
+	target, err := from.Parse(resp.Header.Get("Location"))
+	switch {
+	case err != nil || resp.Header.Get("Location") == "" || target.Host == "" || target.User != nil:
+		return nil, fmt.Errorf("%w: %s redirects to no usable URL", oci.ErrUnavailable, from.Host)
+	case target.Scheme != "https" && target.Scheme != "http":
+		return nil, fmt.Errorf("%w: %s redirects to a scheme that is not HTTP", oci.ErrUnavailable, from.Host)
+	}
+	target.Fragment = ""
+	return target, nil
+}

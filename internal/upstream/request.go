@@ -1,0 +1,266 @@
+package upstream
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/pullonce/pullonce/internal/oci"
+	"github.com/pullonce/pullonce/internal/support/progress"
+)
+
+// request is one request to the registry. All requests are safe to repeat.
+type request struct {
+	kind       requestKind
+	method     string
+	repository string // "" for /v2/ itself
+	path       string // below the repository: "manifests/latest"
+	query      url.Values
+	accept     string
+	byteRange  string      // value of the Range header, or ""
+	blob       oci.Digest  // set for GET of a blob: its redirect target is cached
+	operation  string      // for errors: "get manifest latest of library/nginx"
+	budget     *budget     // nil: open makes a new one
+	authorizer *authorizer // set by send
+}
+
+type requestKind int
+
+const (
+	kindOther requestKind = iota
+	kindPing
+	kindManifest // the GET of one, which counts against a pull limit
+	kindBlob     // for the content of a blob
+	kindBlobSize
+	requestKinds // their number
+)
+
+func (k requestKind) isForBlob() bool { return k == kindBlob || k == kindBlobSize }
+
+// open waits for a free slot, and sends r until it succeeds, its budget is spent or Config.Timeout has passed. The
+// caller must close the response.
+func (c *Client) open(ctx context.Context, r request) (*response, error) {
+	timeout := c.cfg.Timeout
+	if r.kind == kindPing {
+		timeout = min(timeout, c.cfg.AuthTimeout)
+	}
+	if r.budget == nil {
+		r.budget = c.newBudget()
+	}
+	// The content of a blob is always tried, because a client that has its manifest may not fall back any more.
+	failsFast := r.kind != kindBlob && r.kind != kindPing
+	if failsFast {
+		if err := c.checkReachable(ctx); err != nil {
+			return nil, c.wrapError(ctx, r.operation, err)
+		}
+	}
+	releaseSlot, err := c.acquireSlot(ctx, r.kind, timeout)
+	if err != nil {
+		return nil, c.wrapError(ctx, r.operation, err)
+	}
+	began := time.Now()
+	if !r.kind.isForBlob() { // a cache may be silent until it has fetched a blob
+		defer time.AfterFunc(overdueAfter, func() { c.health.record(r.kind, began, errNoFirstByte) }).Stop()
+	}
+	own, cancel := context.WithCancelCause(ctx)
+	if failsFast {
+		defer c.watchSilence(ctx, cancel)()
+	}
+	deadline := time.AfterFunc(timeout, func() { cancel(errNoFirstByte) })
+	resp, err := c.send(own, r)
+	for err != nil && r.budget.retry(own, err) {
+		resp, err = c.send(own, r)
+	}
+	if !deadline.Stop() && err == nil { // the timer has cancelled own, so the body cannot be read
+		_ = resp.Body.Close()
+		err = fmt.Errorf("%w: %w", oci.ErrUpstreamFailed, errNoFirstByte)
+	}
+	if cause := context.Cause(own); err != nil && errors.Is(cause, oci.ErrUnreachable) {
+		err = cause
+	}
+	err = c.noteLogin(ctx, r, err)
+	c.noteHealth(ctx, r.kind, began, err)
+	if err != nil {
+		cancel(errClosed)
+		releaseSlot()
+		return nil, c.wrapError(ctx, r.operation, c.forIdentity(err))
+	}
+	release := sync.OnceFunc(func() {
+		_ = resp.Body.Close()
+		releaseSlot()
+	})
+	return &response{
+		header: resp.Header, status: resp.StatusCode, length: resp.ContentLength, src: resp.Body, release: release,
+		client: c, ctx: own, cancel: cancel, operation: r.operation, firstByteBy: began.Add(timeout),
+		meter: progress.From(ctx),
+	}, nil
+}
+
+// noteHealth records the result of a request, and starts a probe if the failure may concern all requests.
+func (c *Client) noteHealth(ctx context.Context, kind requestKind, began time.Time, err error) {
+	if err == nil && c.identity == identityAnonymous && c.health.noteAnonymousSuccess() {
+		c.forgetRefusedLogins()
+	}
+	if ctx.Err() == nil {
+		c.health.record(kind, began, err)
+		_, hasNoPath := errors.AsType[*pathError](err)
+		isCutOff := hasNoPath && !c.health.respondedWithin(time.Since(began))
+		if kind != kindPing && isCutOff {
+			c.health.noteNeed()
+			c.startProbe(ctx, c.Patience())
+		}
+		if kind != kindPing && errors.Is(err, oci.ErrDenied) {
+			c.checkBan(ctx)
+		}
+		return
+	}
+	// Another node takes over from one that cannot connect, long before its timeout.
+	if oci.ScopeOf(err) == oci.ScopeNode && time.Since(began) >= c.Patience() {
+		c.health.record(kind, began, &pathError{errNoConnection})
+	}
+}
+
+// longToken is the size in bytes above which a token can make a request too large. Many servers accept 8 KiB for URL
+// and headers.
+const longToken = 4 << 10
+
+// forIdentity adapts an *oci.StatusError to the identity of c, because other clients may get that error too.
+func (c *Client) forIdentity(err error) error {
+	refusal, ok := errors.AsType[*oci.StatusError](err)
+	if !ok || c.identity == identityAnonymous {
+		return err
+	}
+	// A user can get a token that fits only into short requests.
+	if a := c.clientAuthorizer; a != nil && len(a.clientToken) > longToken && !refusal.IsPolicy() {
+		return fmt.Errorf("%w: status %d for a token of %d bytes",
+			oci.ErrUnauthorized, refusal.Status, len(a.clientToken))
+	}
+	return &oci.StatusError{Status: refusal.Status} // the message may say what only this identity may know
+}
+
+// send makes one attempt at r, with authentication and redirects. A status other than 200 and 206 is an error.
+func (c *Client) send(ctx context.Context, r request) (*http.Response, error) {
+	r.authorizer = c.authorizer(r.repository)
+	if r.kind == kindBlob { // callers take a size as proof of permission, which only the registry checks
+		if target, ok := r.authorizer.redirects.Get(redirectKey{r.repository, r.blob}); ok {
+			return c.sendToCachedTarget(ctx, r, target)
+		}
+	}
+	resp, err := c.sendToRegistry(ctx, r)
+	if err != nil {
+		return nil, err
+	}
+	if isRedirect(resp) {
+		return c.followRedirects(ctx, r, resp)
+	}
+	return discardOnError(resp, statusError(resp))
+}
+
+// sendToRegistry sends r to the registry itself, and returns the response with any status. After a refusal it
+// authenticates again and sends r once more.
+func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response, error) {
+	if r.kind == kindPing {
+		return c.ping(ctx, r.authorizer)
+	}
+	a, target := r.authorizer, c.registryURL(r)
+	if err := c.checkLogin(ctx, a); err != nil {
+		return nil, err
+	}
+	first, err := a.authorize(ctx, r.repository)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := c.sendTo(ctx, r, target, first)
+	if err != nil {
+		return nil, err
+	}
+	loginMayHelp := slices.Contains(
+		[]int{http.StatusNotFound, http.StatusForbidden, http.StatusTooManyRequests}, resp.StatusCode)
+	second := ""
+	switch {
+	case resp.StatusCode == http.StatusUnauthorized:
+		discard(resp) // the token request can reuse the connection
+		second, err = a.retryAfterChallenge(ctx, r.repository, first, resp.Header.Values("WWW-Authenticate"))
+	case resp.StatusCode == http.StatusForbidden && first != "":
+		second, err = a.retryAfterDenial(ctx, r.repository, first)
+	case loginMayHelp && first == "" && a.source != nil:
+		second, err = c.authorizeWithoutChallenge(ctx, a, r.repository)
+	}
+	if second == "" || err != nil {
+		return discardOnError(resp, err)
+	}
+	discard(resp)
+	if first != "" {
+		r.budget.chargeRenewal()
+	}
+	return c.sendTo(ctx, r, target, second)
+}
+
+// authorizeWithoutChallenge returns an Authorization header for a registry that refuses an anonymous request
+// without a challenge. It returns "" when even /v2/ has none.
+func (c *Client) authorizeWithoutChallenge(ctx context.Context, a *authorizer, repository string) (string, error) {
+	if c.lastChallenge.get(repository).scheme == "" && c.challengeProbes.Allow() {
+		resp, err := c.ping(ctx, a)
+		if err != nil {
+			return "", err
+		}
+		discard(resp)
+	}
+	a.failedChallenge.Store(nil)
+	return a.authorize(ctx, repository)
+}
+
+// ping requests /v2/ anonymously. A 401 shows that the registry works, so ping stores its challenge and changes the
+// status to 200.
+func (c *Client) ping(ctx context.Context, a *authorizer) (*http.Response, error) {
+	r := request{method: http.MethodGet, authorizer: a}
+	resp, err := c.sendTo(ctx, r, c.registryURL(r), "")
+	if err != nil || resp.StatusCode != http.StatusUnauthorized {
+		return resp, err
+	}
+	discard(resp)
+	a.learnChallenge("", resp.Header.Values("WWW-Authenticate"))
+	resp.StatusCode, resp.Body, resp.ContentLength = http.StatusOK, http.NoBody, 0
+	return resp, nil
+}
+
+// sendTo sends one HTTP request with the headers of r. authorization may be "".
+func (c *Client) sendTo(ctx context.Context, r request, target *url.URL, authorization string) (*http.Response, error) {
+	req := newRequest(r.method, target)
+	for name, value := range map[string]string{
+		"Accept": r.accept, "Range": r.byteRange, "Authorization": authorization,
+	} {
+		if value != "" {
+			req.Header.Set(name, value)
+		}
+	}
+	resp, err := r.authorizer.roundTrip(ctx, req)
+	if err == nil && sameOrigin(target, c.base) {
+		c.counters.setRateLimit(resp.Header)
+	}
+	return resp, err
+}
+
+func newRequest(method string, target *url.URL) *http.Request {
+	return &http.Request{Method: method, URL: target, Host: target.Host, Header: http.Header{
+		"User-Agent":      {clientID},
+		"Accept-Encoding": {"identity"}, // compressed bytes would not match the digest
+	}}
+}
+
+func (c *Client) registryURL(r request) *url.URL {
+	u := *c.base
+	u.Path += "/v2/"
+	if r.repository != "" {
+		u.Path += c.prefix + r.repository + "/" + r.path
+	}
+	u.RawQuery = r.query.Encode()
+	return &u
+}
+
+func sameOrigin(a, b *url.URL) bool { return a.Scheme == b.Scheme && a.Host == b.Host }

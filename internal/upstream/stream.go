@@ -1,0 +1,225 @@
+package upstream
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"math"
+	"net/http"
+	"sync/atomic"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+// A Stream reads a blob, and resumes after a broken or stalled connection with a Range request. The bytes are not
+// verified.
+type Stream struct {
+	client  *Client
+	ctx     context.Context //nolint:containedctx // Read has no context parameter
+	cancel  context.CancelCauseFunc
+	request request
+	body    atomic.Pointer[response] // Close may be called during a Read
+
+	offset int64 // of the next byte
+	end    int64 // exclusive; -1: not known
+	size   int64 // of the whole blob; -1: not known
+	skip   int64 // bytes in the body before offset
+	err    error // result of all further reads
+}
+
+// Stream requests n bytes of a blob, starting at off; n below 0 means the rest of the blob. The caller must close the
+// Stream, which frees a slot of Config.MaxConcurrent. The error is ErrNoRange when the blob does not have this range.
+//
+// An upstream without range support sends the whole blob. Read then discards the bytes before off (see Skip), and the
+// stream continues to the end of the blob (see End).
+func (c *Client) Stream(ctx context.Context, path string, d oci.Digest, off, n int64) (*Stream, error) {
+	return c.stream(ctx, c.blobRequest(kindBlob, path, d), off, n)
+}
+
+func (c *Client) blobRequest(kind requestKind, path string, d oci.Digest) request {
+	return request{
+		kind: kind, method: http.MethodGet, repository: path, path: "blobs/" + d.String(), blob: d,
+		operation: "get blob " + d.String() + " of " + path, budget: c.newBudget(),
+	}
+}
+
+func (c *Client) stream(ctx context.Context, r request, off, n int64) (*Stream, error) {
+	if off < 0 || n == 0 || n > math.MaxInt64-off {
+		return nil, c.wrapError(ctx, r.operation, fmt.Errorf("invalid range: %d bytes at %d", n, off))
+	}
+	s := &Stream{client: c, request: r, offset: off, end: -1, size: -1}
+	if n > 0 {
+		s.end = off + n
+	}
+	s.ctx, s.cancel = context.WithCancelCause(ctx)
+	if err := s.open(); err != nil {
+		_ = s.Close()
+		return nil, err
+	}
+	r.budget.streaming = true
+	return s, nil
+}
+
+// End returns the offset after the last byte of the stream, or -1 when it is not known.
+func (s *Stream) End() int64 { return s.end }
+
+// Skip returns the number of unrequested bytes that the next Read must discard. A caller that cannot wait closes the
+// stream instead.
+func (s *Stream) Skip() int64 { return s.skip }
+
+// Size returns the size of the whole blob, or -1 when the upstream did not send it.
+func (s *Stream) Size() int64 { return s.size }
+
+// open requests the remaining bytes.
+func (s *Stream) open() error {
+	s.request.byteRange = ""
+	if s.end >= 0 {
+		s.request.byteRange = fmt.Sprintf("bytes=%d-%d", s.offset, s.end-1)
+	} else if s.offset > 0 {
+		s.request.byteRange = fmt.Sprintf("bytes=%d-", s.offset)
+	}
+	body, err := s.client.open(s.ctx, s.request)
+	if _, limited := errors.AsType[*oci.TooManyRequestsError](err); limited {
+		s.client.unsupported.Add(featureParallel)
+	}
+	if err != nil {
+		return err
+	}
+	s.body.Store(body)
+	if err := s.accept(body); err != nil {
+		_ = body.Close()
+		return s.wrapError(err)
+	}
+	return nil
+}
+
+// accept checks that a response fits the request and the earlier responses, and adapts the stream to it.
+func (s *Stream) accept(body *response) error {
+	if encoding := body.header.Get("Content-Encoding"); encoding != "" && encoding != "identity" {
+		return fmt.Errorf("%w: response is compressed although the request did not accept that", oci.ErrUnavailable)
+	}
+	if body.isPage(s.request.blob) {
+		return errPage
+	}
+	size, ranged := body.length, body.status == http.StatusPartialContent
+	if ranged {
+		r, err := s.checkRange(body.header.Get("Content-Range"))
+		if err != nil {
+			return err
+		}
+		size, body.length = r.total, r.length
+	}
+	if size >= 0 && s.size >= 0 && size != s.size {
+		return fmt.Errorf("%w: size was %d and is %d", oci.ErrUnavailable, s.size, size)
+	}
+	if !s.request.budget.streaming { // the caller has seen only the first response's size
+		s.size = size
+	}
+	endsEarly := s.end >= 0 && size > s.end
+	firstByteOnly := s.end == 1 && size < 0
+	if ranged {
+		s.client.unsupported.Remove(featureRanges)
+	} else if s.offset > 0 || endsEarly || firstByteOnly {
+		s.client.unsupported.Add(featureRanges)
+	}
+	s.skip = 0
+	endIsOpen := s.end < 0 || s.end > s.size
+	if !ranged {
+		s.skip, s.end = s.offset, size
+	} else if endIsOpen && s.size >= 0 {
+		s.end = s.size
+	}
+	return s.ctx.Err() // Close may have missed the new body
+}
+
+// checkRange parses a Content-Range header. HTTP allows a range that is shorter than the requested one.
+func (s *Stream) checkRange(header string) (contentRange, error) {
+	r, ok := parseContentRange(header)
+	tooLong := s.end >= 0 && r.length > s.end-s.offset
+	switch {
+	case s.request.byteRange == "":
+		return r, fmt.Errorf("%w: response is a range, although none was requested", oci.ErrUnavailable)
+	case !ok:
+		return r, fmt.Errorf("%w: response has no valid Content-Range", oci.ErrUnavailable)
+	case r.first != s.offset || tooLong:
+		return r, fmt.Errorf("%w: response has %d bytes at %d for the range %s",
+			oci.ErrUnavailable, r.length, r.first, s.request.byteRange)
+	}
+	return r, nil
+}
+
+// Read implements io.Reader. It resumes for as long as the stream makes progress; see Config.Resumes.
+func (s *Stream) Read(p []byte) (int, error) {
+	for s.err == nil {
+		n, err := s.readBody(p)
+		if n > 0 || err == nil {
+			s.offset += int64(n)
+			s.request.budget.noteProgress(n)
+			return n, nil // the body repeats its error
+		}
+		s.err = s.resume(err)
+	}
+	return 0, s.err
+}
+
+// readBody reads from the current response. It returns io.EOF only at the end of the stream.
+func (s *Stream) readBody(p []byte) (int, error) {
+	if s.end >= 0 {
+		if s.offset >= s.end {
+			return 0, io.EOF
+		}
+		p = p[:min(int64(len(p)), s.end-s.offset)]
+	}
+	if err := s.discardSkipped(); err != nil {
+		return 0, err
+	}
+	n, err := s.body.Load().Read(p)
+	if err == io.EOF && n == 0 && s.end >= 0 {
+		return 0, s.wrapError(fmt.Errorf("%w: %w", oci.ErrUnavailable, io.ErrUnexpectedEOF))
+	}
+	return n, err
+}
+
+func (s *Stream) discardSkipped() error {
+	if s.skip == 0 {
+		return nil
+	}
+	s.client.log.Warn("upstream does not support ranges, discarding unrequested bytes",
+		slog.String("digest", s.request.blob.String()), slog.Int64("bytes", s.skip))
+	n, err := io.CopyN(io.Discard, s.body.Load(), s.skip)
+	s.client.counters.discarded.Add(n)
+	s.skip -= n
+	if errors.Is(err, io.EOF) {
+		return s.wrapError(fmt.Errorf("%w: it ends at byte %d", oci.ErrUnavailable, n))
+	}
+	return err
+}
+
+// resume replaces the body that has ended with err. It returns nil when the stream can continue.
+func (s *Stream) resume(err error) error {
+	_ = s.body.Load().Close()
+	for s.request.budget.retry(s.ctx, err) {
+		if err = s.open(); err == nil {
+			return nil
+		}
+	}
+	if err != io.EOF && s.ctx.Err() != nil { // a wrapped EOF is a broken connection
+		return s.wrapError(err)
+	}
+	return err
+}
+
+func (s *Stream) wrapError(err error) error {
+	return s.client.wrapError(s.ctx, s.request.operation, err)
+}
+
+// Close ends the stream and its connection; a concurrent Read fails. It may be called twice, and never fails.
+func (s *Stream) Close() error {
+	s.cancel(errClosed)
+	if body := s.body.Load(); body != nil {
+		_ = body.Close()
+	}
+	return nil
+}

@@ -1,0 +1,235 @@
+package upstream
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"strings"
+	"time"
+
+	"golang.org/x/net/publicsuffix"
+
+	"github.com/pullonce/pullonce/internal/oci"
+)
+
+const (
+	defaultTokenTTL  = 60 * time.Second // from the distribution token specification
+	maxTokenTTL      = time.Hour
+	maxTokenResponse = 256 << 10 // response of the token service
+	maxTokens        = 4096      // cached for one identity
+	clientID         = "pullonce"
+)
+
+// token returns a valid token for the challenge ch, from the cache or from the token service.
+func (a *authorizer) token(ctx context.Context, ch challenge) (string, error) {
+	if token, ok := a.tokens.Get(ch); ok {
+		return token, nil
+	}
+	key := fmt.Sprintf("%q", ch)
+	return share(ctx, &a.flight, key, a.registry.cfg.AuthTimeout, func(ctx context.Context) (string, error) {
+		if token, ok := a.tokens.Get(ch); ok {
+			return token, nil
+		}
+		token, ttl, err := a.fetchToken(ctx, ch)
+		if err == nil {
+			a.tokens.SetFor(ch, token, ttl)
+		}
+		// The timeout is short, so this host may be the cause, and another may try.
+		if errors.Is(err, errNoFirstByte) && oci.ScopeOf(err) != oci.ScopeNode {
+			err = &pathError{errNoFirstByte}
+		}
+		return token, err
+	})
+}
+
+// fetchToken requests a token for ch and returns it with its lifetime. Because refused credentials may have been
+// rotated, it reads them again after a refusal and retries with the new ones.
+func (a *authorizer) fetchToken(ctx context.Context, ch challenge) (token string, ttl time.Duration, err error) {
+	creds, err := a.source.get(ctx)
+	if err != nil {
+		return "", 0, err
+	}
+	token, ttl, err = a.requestToken(ctx, ch, creds)
+	if !isRefusal(err) {
+		return token, ttl, err
+	}
+	a.source.expire()
+	rotated, readErr := a.source.get(ctx)
+	if readErr != nil || rotated.equalSecrets(creds) || rotated.Token != "" {
+		return "", 0, err
+	}
+	return a.requestToken(ctx, ch, rotated)
+}
+
+func isRefusal(err error) bool {
+	return errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied)
+}
+
+func (a *authorizer) requestToken(
+	ctx context.Context, ch challenge, creds Credentials,
+) (token string, ttl time.Duration, err error) {
+	req, err := a.registry.tokenRequest(ch, creds)
+	if err != nil {
+		return "", 0, err
+	}
+	resp, err := a.roundTrip(ctx, req) //nolint:bodyclose // readTokenResponse closes it
+	if err != nil {
+		return "", 0, err
+	}
+	return readTokenResponse(resp)
+}
+
+// TokenServiceResponds reports whether the service at Config.AuthRealm currently responds to an anonymous token
+// request.
+func (c *Client) TokenServiceResponds(ctx context.Context) bool {
+	req, err := c.tokenRequest(challenge{scheme: schemeBearer, realm: c.cfg.AuthRealm, service: c.cfg.AuthService},
+		Credentials{})
+	if err != nil {
+		return false
+	}
+	for range 2 { // one broken connection is no outage
+		resp, err := c.authorizer("").roundTrip(ctx, req) //nolint:bodyclose // readTokenResponse closes it
+		if err != nil {
+			continue
+		}
+		// Some services refuse every request without a login or without a scope.
+		if _, _, err := readTokenResponse(resp); err == nil ||
+			isRefusal(err) || resp.StatusCode == http.StatusBadRequest {
+			return true
+		}
+	}
+	return false
+}
+
+// readTokenResponse reads and closes a token service's response. Its 404 does not mean that a manifest or blob is
+// missing.
+func readTokenResponse(resp *http.Response) (token string, ttl time.Duration, err error) {
+	defer discard(resp)
+	switch err := statusError(resp); {
+	case errors.Is(err, oci.ErrNotFound), errors.Is(err, oci.ErrNameUnknown), errors.Is(err, oci.ErrUnsupported):
+		return "", 0, fmt.Errorf("%w: token service returns status %d", oci.ErrUnavailable, resp.StatusCode)
+	case err != nil:
+		return "", 0, err
+	}
+	return readToken(resp.Body)
+}
+
+// tokenRequest returns the request for a token. It refuses to send credentials to a foreign host.
+func (g *registry) tokenRequest(ch challenge, creds Credentials) (*http.Request, error) {
+	realm, err := g.tokenServiceURL(ch)
+	if err != nil {
+		return nil, err
+	}
+	if !creds.isZero() && !g.maySendCredentialsTo(realm) {
+		return nil, fmt.Errorf("%w: registry names a token service, %s, that its credentials may not go to",
+			oci.ErrUnauthorized, realm.Host)
+	}
+	realm.Fragment = ""
+	req := newRequest(http.MethodGet, realm)
+	req.Header.Set("Accept", "application/json")
+	if creds.IdentityToken != "" {
+		setRefreshForm(req, ch, creds)
+		return req, nil
+	}
+	query := realm.Query()
+	if ch.service != "" {
+		query.Set("service", ch.service)
+	}
+	for scope := range strings.FieldsSeq(ch.scope) {
+		query.Add("scope", scope)
+	}
+	if !creds.isZero() {
+		query.Set("account", creds.Username)
+		req.Header.Set("Authorization", basicAuthorization(creds))
+	}
+	realm.RawQuery = query.Encode()
+	return req, nil
+}
+
+// setRefreshForm turns req into the OAuth2 form of a token request, which exchanges a refresh token. See "Docker
+// Registry v2 authentication using OAuth2" in the distribution documentation.
+func setRefreshForm(req *http.Request, ch challenge, creds Credentials) {
+	form := url.Values{
+		"grant_type": {"refresh_token"}, "refresh_token": {string(creds.IdentityToken)},
+		"service": {ch.service}, "client_id": {clientID}, "scope": {ch.scope},
+	}.Encode()
+	req.Method, req.ContentLength = http.MethodPost, int64(len(form))
+	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+	req.GetBody = func() (io.ReadCloser, error) { return io.NopCloser(strings.NewReader(form)), nil }
+	req.Body, _ = req.GetBody()
+}
+
+// readToken returns the token in body. ttl is nine tenths of its lifetime, which has started before the token arrives.
+func readToken(body io.Reader) (token string, ttl time.Duration, err error) {
+	raw, err := io.ReadAll(io.LimitReader(body, maxTokenResponse+1))
+	if err != nil {
+		return "", 0, &transient{error: fmt.Errorf("%w: read token: %w", oci.ErrUnavailable, err)}
+	}
+	if len(raw) > maxTokenResponse {
+		return "", 0, fmt.Errorf("%w: token service returns more than %d bytes", oci.ErrUnavailable, maxTokenResponse)
+	}
+	var reply struct {
+		Token       string
+		AccessToken string  `json:"access_token"`
+		ExpiresIn   float64 `json:"expires_in"`
+	}
+	if json.Unmarshal(raw, &reply) != nil {
+		return "", 0, fmt.Errorf("%w: token service returns invalid JSON", oci.ErrUnavailable)
+	}
+	token = cmp.Or(reply.Token, reply.AccessToken)
+	if !validToken(token) {
+		return "", 0, fmt.Errorf("%w: token service returns no token", oci.ErrUnavailable)
+	}
+	ttl = defaultTokenTTL
+	if reply.ExpiresIn > 0 {
+		ttl = time.Duration(min(reply.ExpiresIn, maxTokenTTL.Seconds()) * float64(time.Second))
+	}
+	return token, ttl * 9 / 10, nil
+}
+
+// validToken reports whether token is printable ASCII without spaces, not empty, and at most oci.MaxTokenBytes long.
+func validToken(token string) bool {
+	for i := range len(token) {
+		if token[i] <= ' ' || token[i] >= 0x7f {
+			return false
+		}
+	}
+	return token != "" && len(token) <= oci.MaxTokenBytes
+}
+
+// tokenServiceURL parses the realm of a challenge. The registry chose it, so it may be wrong or hostile.
+func (g *registry) tokenServiceURL(ch challenge) (*url.URL, error) {
+	realm, err := url.Parse(ch.realm)
+	if err != nil || !isHTTP(realm) || realm.User != nil {
+		return nil, fmt.Errorf("%w: registry names a token service that is no URL", oci.ErrUnavailable)
+	}
+	if realm.Scheme == "http" && g.base.Scheme == "https" {
+		return nil, fmt.Errorf("%w: registry names a token service without TLS, %s", oci.ErrUnauthorized, realm.Host)
+	}
+	return realm, nil
+}
+
+// maySendCredentialsTo reports whether the token service at realm may receive credentials: it is on the registry's
+// host, in its registrable domain, or on the host of Config.AuthRealm.
+func (g *registry) maySendCredentialsTo(realm *url.URL) bool {
+	host, own := strings.ToLower(realm.Hostname()), strings.ToLower(g.base.Hostname())
+	if host == own {
+		return true
+	}
+	if configured, err := url.Parse(g.cfg.AuthRealm); err == nil &&
+		strings.EqualFold(configured.Hostname(), host) && host != "" {
+		return true
+	}
+	if net.ParseIP(host) != nil || net.ParseIP(own) != nil {
+		return false
+	}
+	domain, err1 := publicsuffix.EffectiveTLDPlusOne(host)
+	ownDomain, err2 := publicsuffix.EffectiveTLDPlusOne(own)
+	return err1 == nil && err2 == nil && domain == ownDomain
+}

@@ -1,0 +1,113 @@
+package upstream_test
+
+import (
+	"crypto/tls"
+	"errors"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/pullonce/pullonce/internal/upstream"
+	"github.com/pullonce/pullonce/test/hub"
+)
+
+// A renewingRegistry can change its CA. It refuses all logins, and closes each connection after one response.
+type renewingRegistry struct {
+	url           string
+	tls           atomic.Pointer[tls.Config]
+	tokenRequests atomic.Int64
+}
+
+func startRenewingRegistry(t *testing.T) *renewingRegistry {
+	t.Helper()
+	r := new(renewingRegistry)
+	server := httptest.NewUnstartedServer(r)
+	server.Config.SetKeepAlivesEnabled(false)
+	server.TLS = &tls.Config{
+		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return r.tls.Load(), nil },
+	}
+	server.StartTLS()
+	t.Cleanup(server.Close)
+	r.url = server.URL
+	return r
+}
+
+func (r *renewingRegistry) ServeHTTP(w http.ResponseWriter, q *http.Request) {
+	isAnonymous := q.Header.Get("Authorization") == ""
+	switch {
+	case q.URL.Path == "/token":
+		r.tokenRequests.Add(1)
+		if !isAnonymous {
+			w.WriteHeader(http.StatusUnauthorized)
+			return
+		}
+		_, _ = w.Write([]byte(`{"token": "anonymous", "expires_in": 3600}`))
+	case isAnonymous:
+		challengeTo(w, "https://"+q.Host+"/token")
+	default:
+		w.Header().Set("Content-Type", "application/octet-stream")
+		_, _ = w.Write([]byte("data"))
+	}
+}
+
+// renew gives the registry a new CA, and writes it to caFile.
+func (r *renewingRegistry) renew(t *testing.T, caFile string) {
+	t.Helper()
+	config, ca, err := hub.SelfSigned("127.0.0.1")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := os.WriteFile(caFile, ca, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	r.tls.Store(config)
+}
+
+func TestARenewedCAFailsNoRequestAndCausesNoLogin(t *testing.T) {
+	registry, caFile := startRenewingRegistry(t), filepath.Join(t.TempDir(), "ca.pem")
+	registry.renew(t, caFile)
+	farm := client(t, registry.url, func(cfg *upstream.Config) {
+		cfg.CAFile, cfg.Username, cfg.Password = caFile, "ann", password
+	})
+	readAll := func(when string) {
+		var reads sync.WaitGroup
+		for range 6 {
+			reads.Go(func() {
+				if err := read(t.Context(), farm.As(upstream.Anonymous()), repo, digestOf(nil)); err != nil {
+					t.Errorf("anonymous read %s: %v", when, err)
+				}
+			})
+		}
+		reads.Wait()
+		if err := read(t.Context(), farm, repo, digestOf(nil)); !errors.Is(err, upstream.ErrLogin) {
+			t.Errorf("the farm's read %s = %v; want ErrLogin", when, err)
+		}
+	}
+	readAll("before the renewal")
+
+	registry.tokenRequests.Store(0)
+	registry.renew(t, caFile)
+	readAll("after the renewal")
+	if got := registry.tokenRequests.Load(); got != 0 {
+		t.Errorf("%d token requests after the renewal; want none", got)
+	}
+}
+
+func TestACertificateErrorIsFinalWhileTheCAsAreUnchanged(t *testing.T) {
+	registry, caFile := startRenewingRegistry(t), filepath.Join(t.TempDir(), "ca.pem")
+	registry.renew(t, caFile)
+	registry.renew(t, caFile+".unknown")
+	for _, file := range []string{caFile, ""} {
+		c := client(t, registry.url, func(cfg *upstream.Config) {
+			cfg.CAFile, cfg.HostCAFile = file, os.DevNull
+		})
+		if err := c.Ping(t.Context()); err == nil || c.Stats().Requests != 1 {
+			t.Errorf("Ping with ca_file %q = %v after %d requests; want an error after 1",
+				file, err, c.Stats().Requests)
+		}
+	}
+}
