@@ -15,6 +15,7 @@ var rules = []struct {
 	check func([]*file) []string
 }{
 	{"imports point down", layering},
+	{"directories form no cycle", directoryCycles},
 	{"packages are named for what they hold", naming},
 	{"every package has a doc comment", documented},
 	{"nothing runs by itself", inits},
@@ -65,6 +66,10 @@ func TestEachRuleFindsWhatBreaksIt(t *testing.T) {
 		{
 			"catalog in the cache", "transfer/a.go", `import "github.com/pullonce/pullonce/internal/catalog"`, layering,
 			"the cache stands alone",
+		},
+		{
+			"registry permissions in the cache", "internal/mirror/a.go",
+			`import "github.com/pullonce/pullonce/internal/auth/access"`, layering, "the cache stands alone",
 		},
 		{
 			"up from a test", "ring/a_test.go", `import "github.com/pullonce/pullonce/transfer"`,

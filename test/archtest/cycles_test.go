@@ -1,0 +1,64 @@
+package archtest_test
+
+import (
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// componentOf returns the top-level directory, or the direct child of internal, that contains dir.
+func componentOf(dir string) string {
+	parts := strings.Split(dir, "/")
+	if parts[0] == "internal" && len(parts) > 1 {
+		return "internal/" + parts[1]
+	}
+	return parts[0]
+}
+
+// directoryCycles returns the cycles that non-test imports form among components. The compiler only rejects cycles
+// among packages.
+func directoryCycles(files []*file) []string {
+	imports := map[string][]string{}
+	for _, f := range files {
+		from := componentOf(f.dir)
+		for _, imported := range f.inside {
+			if to := componentOf(imported); !f.test && to != from && !slices.Contains(imports[from], to) {
+				imports[from] = append(imports[from], to)
+			}
+		}
+	}
+
+	var cycles []string
+	visited := map[string]bool{}
+	var visit func(path []string, component string)
+	visit = func(path []string, component string) {
+		if start := slices.Index(path, component); start >= 0 {
+			cycles = append(cycles, strings.Join(path[start:], " -> ")+" -> "+component)
+		}
+		if visited[component] {
+			return
+		}
+		visited[component] = true
+		for _, next := range imports[component] {
+			visit(append(path, component), next)
+		}
+	}
+	for _, component := range slices.Sorted(maps.Keys(imports)) {
+		visit(nil, component)
+	}
+	return cycles
+}
+
+func TestDirectoryCyclesAreFound(t *testing.T) {
+	files := []*file{
+		{dir: "internal/a/x", inside: []string{"internal/a/y", "internal/b"}},
+		{dir: "internal/b", inside: []string{"ring/z"}},
+		{dir: "ring", inside: []string{"internal/a/y"}},
+		{dir: "ring", inside: []string{"internal/b"}, test: true},
+	}
+	want := []string{"internal/a -> internal/b -> ring -> internal/a"}
+	if got := directoryCycles(files); !slices.Equal(got, want) {
+		t.Errorf("directoryCycles = %q; want %q", got, want)
+	}
+}
