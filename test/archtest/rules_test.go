@@ -186,7 +186,9 @@ func (f *file) localName(pkg string) string {
 }
 
 // purePackages do no I/O, read no clock and start nothing.
-var purePackages = []string{"transfer/swarm", "internal/oci", "internal/blobstore/piece", "ring", "internal/catalog/state"}
+var purePackages = []string{
+	"transfer/swarm", "internal/oci", "internal/blobstore/piece", "ring", "internal/catalog/state",
+}
 
 // impure returns uses of the network, files, clocks and goroutines in packages of pure logic, and of locks in swarm.
 func impure(files []*file) []string {

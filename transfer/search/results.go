@@ -51,6 +51,9 @@ func (m *machine) onNodeError(s *source, err error) {
 	if oci.ScopeOf(err) != oci.ScopeNode || oci.ScopeOf(m.err) == oci.ScopeNode {
 		m.err = err
 	}
+	if m.upstreamFailed {
+		m.finishUnlessWaiting()
+	}
 	m.budget.nodeErrors++
 	if oci.IsMismatch(err) && m.budget.nodeErrors >= maxNodeErrors {
 		m.upstreamFailed = true // the upstream itself is probably serving corrupt data
@@ -65,11 +68,15 @@ func (m *machine) onUpstreamError(s *source, err error) {
 	m.err = err
 	m.upstreamFailed = true
 	m.addSecondTry(s, err)
+	m.finishUnlessWaiting()
+}
 
+// finishUnlessWaiting fails the search after an upstream error, unless a source may still succeed.
+func (m *machine) finishUnlessWaiting() {
 	// During an outage, an unresponsive node may have the only copy. Wait for it, unless the search is already late.
-	awaitUnresponsive := errors.Is(err, oci.ErrUpstreamFailed) && m.sources.count(isStalled) == 0
+	awaitUnresponsive := errors.Is(m.err, oci.ErrUpstreamFailed) && m.sources.count(isStalled) == 0
 	if !awaitUnresponsive && !m.hasActiveSource() {
-		m.finish(err)
+		m.finish(m.err)
 	}
 }
 

@@ -78,6 +78,13 @@ func TestSourceErrors(t *testing.T) {
 			s.freeze("a").starts("b")
 			s.result("b", oci.ErrNotFound).returns(oci.ErrNotFound)
 		},
+		"a 404 does not wait for an unresponsive source after the last active source fails": func(s *scenario) {
+			s.begin().starts("a")
+			s.freeze("a").starts("b")
+			s.hedge().starts("c")
+			s.result("b", oci.ErrNotFound).waits()
+			s.result("c", oci.ErrUnreachable).returns(oci.ErrNotFound)
+		},
 		"an outage waits for an unresponsive source": func(s *scenario) {
 			s.begin().starts("a")
 			s.freeze("a").starts("b")
