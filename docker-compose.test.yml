@@ -1,10 +1,10 @@
-# A farm of three nodes, a stand-in for Docker Hub, and a checker that pulls through the nodes. It needs only Docker:
+# Runs a three-node farm, a mock Docker Hub registry, and a checker that pulls through the nodes. Requires only Docker:
 #
 #   docker compose -f docker-compose.test.yml up
 #
 # With `--exit-code-from checker`, Compose stops the farm after the check and returns its result. See docs/demo.md.
 
-# The services share the build cache but no image name, because parallel builds of one name can fail.
+# The services share the build cache but use separate image names, because parallel builds with the same name can fail.
 x-build: &build
   context: .
   dockerfile: test/compose/Dockerfile
@@ -22,7 +22,7 @@ x-node: &node
     P2PD_REGISTRY_LISTEN: 0.0.0.0:5000
     P2PD_REGISTRY_TLS_MODE: "off" # only reachable from this test's containers
     P2PD_ADMIN_LISTEN: 0.0.0.0:5080
-    # Everybody can read this token, so use it only in this test. `p2pctl init` makes the tokens of a real farm.
+    # This token is public, so use it only for this test. To generate tokens for a real farm, run `p2pctl init`.
     P2PD_TRUST_TOKEN: pullonce-server.n5xgy6jamzxxeidunbssa5dfon2cyidon52cayjaonswg4tfoqxa.e3aqjpyd
     P2PD_HOSTED_ANONYMOUS_WRITES: "true"
     P2PD_CACHE_MIN_FREE: 1MiB # the disk may be nearly full

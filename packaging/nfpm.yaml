@@ -1,4 +1,4 @@
-# The .deb and the .rpm. scripts/release sets the variables.
+# Defines the .deb and .rpm packages. scripts/release sets the variables.
 name: pullonce
 version: ${PACKAGE_VERSION}
 version_schema: none
@@ -9,9 +9,9 @@ homepage: https://github.com/pullonce/pullonce
 license: Apache-2.0
 description: |
   Peer-to-peer cache for container images
-  Every host of a farm runs p2pd, from which its container engine pulls. The
+  Each host in a farm (cluster) runs p2pd as a local registry mirror. The
   hosts share layers while they download them, so that an image crosses the
-  internet once for all of them. p2pctl shows and changes the farm.
+  internet once for all of them. Use p2pctl to inspect and manage the farm.
 depends:
   - ca-certificates
   - systemd
@@ -21,7 +21,8 @@ contents:
   - {src: "${BIN}/p2pd", dst: /usr/bin/p2pd, expand: true}
   - {src: "${BIN}/p2pctl", dst: /usr/bin/p2pctl, expand: true}
   - {src: "${BIN}/p2pengine", dst: /usr/bin/p2pengine, expand: true}
-  # The package owns no file in /etc, so an upgrade never asks about one. postinst copies this example.
+  # The package owns no files in /etc, so upgrades never prompt about configuration changes. postinst copies this
+  # sample.
   - {src: packaging/p2pd.yaml, dst: /usr/share/pullonce/p2pd.yaml}
   - {src: packaging/systemd/p2pd.service, dst: /usr/lib/systemd/system/p2pd.service}
   - {src: packaging/systemd/p2pd-ports.service, dst: /usr/lib/systemd/system/p2pd-ports.service}

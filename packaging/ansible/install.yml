@@ -1,13 +1,13 @@
-# Brings all hosts to the state that the inventory describes.
+# Installs and configures Pullonce on all hosts in the inventory.
 
-# The first servers become ready only together, so they cannot be started one at a time.
-- name: Set up the hosts that are not ready members yet
+# The initial servers must start together, because none of them becomes ready until it can reach the others.
+- name: Set up hosts that are new or not ready
   hosts: pullonce_servers:pullonce_agents
   any_errors_fatal: true
   become: true
   gather_facts: false
   tasks:
-    - name: Look for a ready member
+    - name: Check whether the host is already a ready farm member
       ansible.builtin.import_role:
         name: pullonce
         tasks_from: probe
@@ -17,5 +17,5 @@
         name: pullonce
       when: pullonce_is_new
 
-- name: Update the other hosts in turn
+- name: Run a rolling update on the remaining hosts
   ansible.builtin.import_playbook: upgrade.yml

@@ -1,4 +1,4 @@
-# Drains and reboots the hosts. The first host that does not drain, or does not get ready again, ends the run.
+# Drains and reboots the hosts. The playbook stops if any host fails to drain or does not become ready again.
 
 - name: Reboot the servers, one at a time
   hosts: pullonce_servers

@@ -1,4 +1,4 @@
-# Removes Pullonce and its data from the hosts that --limit names.
+# Removes Pullonce and its data from the hosts selected with --limit.
 
 - name: Remove hosts from the farm, one at a time
   hosts: pullonce_agents:pullonce_servers
@@ -7,10 +7,10 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Require a choice of hosts
+    - name: Check that hosts were selected explicitly
       ansible.builtin.assert:
         that: ansible_limit is defined
-        fail_msg: Name the hosts to remove with --limit.
+        fail_msg: Specify the hosts to remove with --limit.
         quiet: true
 
     - name: Remove the host

@@ -1,15 +1,15 @@
-# Replaces the server token and the agent token. After a failure, run it again: it goes on with the same new tokens.
+# Rotates the server and agent tokens. If the playbook fails, run it again: it resumes with the same new tokens.
 
-- name: Give all hosts new tokens
+- name: Rotate the tokens on all hosts
   hosts: pullonce_servers:pullonce_agents
   any_errors_fatal: true
   become: true
   gather_facts: false
   tasks:
-    - name: Require all hosts
+    - name: Check that the run includes all hosts
       ansible.builtin.assert:
         that: ansible_limit is not defined
-        fail_msg: A host that keeps its old token leaves the farm. Run this playbook without --limit.
+        fail_msg: Run this playbook without --limit. Any host that kept its old token would be disconnected from the farm.
         quiet: true
 
     - name: Rotate the tokens

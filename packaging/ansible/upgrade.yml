@@ -1,4 +1,4 @@
-# Gives a running farm a new package or new settings. The first host that does not get ready ends the run.
+# Rolls out a new package or new settings to a running farm. The playbook stops if any host does not become ready.
 
 - name: Update the servers, one at a time
   hosts: pullonce_servers

@@ -1,6 +1,7 @@
 #cloud-config
-# Makes a Debian or Ubuntu host with Docker an agent. Replace the URL, the checksum and the servers; see docs/ansible.md.
-# Every container can read user data, so the token comes from the machine image.
+# Sets up a Debian or Ubuntu Docker host as an agent. Replace the URL, checksum and server addresses. See
+# docs/ansible.md.
+# Store the token in the machine image, because any container can read the user data.
 runcmd:
   - set -e
   - curl -fsSL --retry 5 -o /var/cache/pullonce.deb https://files.example.com/pullonce.deb
@@ -8,5 +9,6 @@ runcmd:
   - apt-get install -y -o DPkg::Lock::Timeout=300 /var/cache/pullonce.deb
   - |
     echo 'gossip: {forget_after: 15m}' >>/etc/p2pd/p2pd.yaml
-  # Exit code 3: the host is set up, but has not met the farm yet. Hosts may start in any order.
+  # Exit code 3 means that the host is configured but has not reached the farm yet. Accept it so that hosts can start in
+  # any order.
   - p2pctl join 10.0.0.11 10.0.0.12 10.0.0.13 --token-file /root/agent.token || [ $? = 3 ]

@@ -1,4 +1,5 @@
-# Each alert must fire for the host "bad" and for no other, but not in the first minute. The problems of "good" are too small or too short.
+# Each alert must fire only for the host "bad", and not during the first minute. The problems on the host "good" are too
+# minor or too brief to trigger an alert.
 rule_files: [alerts.yaml]
 tests:
   - interval: 1m

@@ -267,7 +267,7 @@ func TestTheRoleRunsAFarm(t *testing.T) {
 			c.run("docker image inspect next@" + image.Digest.String())
 		}},
 		{"a control node without the tokens makes no second farm", func(t *testing.T) {
-			control.mustFail(t, "The farm has tokens already", upgrade+" -e pullonce_token_dir="+t.TempDir())
+			control.mustFail(t, "The farm already has tokens", upgrade+" -e pullonce_token_dir="+t.TempDir())
 		}},
 		{"a farm without pushed images takes new tokens", func(t *testing.T) {
 			control.run(t, rotate)

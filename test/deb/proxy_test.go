@@ -296,7 +296,7 @@ func (f *proxyFarm) pushAndPullHosted(t *testing.T) {
 func (f *proxyFarm) undoRestoresDocker(t *testing.T) {
 	u := f.addPrivate(t, "ghcr.io")
 	for _, h := range f.hosts {
-		h.mustSay("! dpkg -r pullonce", "docker needs its proxy")
+		h.mustSay("! dpkg -r pullonce", "Docker still uses the registry proxy")
 		h.mustSay("! p2pctl setup docker --undo", "--proxy --undo")
 		h.mustSay("! p2pctl setup docker --proxy --undo", "--yes")
 		h.run(proxyOn + " --undo && docker pull " + u.name + " && ! docker info | grep Proxy")

@@ -221,9 +221,9 @@ func (l life) checkRights(t *testing.T) {
 	l.run(t, "kubectl", "taint", "node", "n1", "other:PreferNoSchedule")
 	for _, c := range []struct{ node, patch, refusal string }{
 		{"n2", `{"metadata": {"labels": {"a": "b"}}}`, "only its own node"},
-		{"n1", `{"metadata": {"labels": {"a": "b"}}}`, "nothing but taints"},
-		{"n1", `{"metadata": {"labels": null}}`, "nothing but taints"},
-		{"n1", `{"spec": {"unschedulable": true}}`, "nothing but taints"},
+		{"n1", `{"metadata": {"labels": {"a": "b"}}}`, "may change only taints"},
+		{"n1", `{"metadata": {"labels": null}}`, "may change only taints"},
+		{"n1", `{"spec": {"unschedulable": true}}`, "may change only taints"},
 		{"n1", `{"spec": {"taints": null}}`, "only remove the startup taint"},
 	} {
 		_, err := l.call(t.Context(), http.MethodPatch, "/api/v1/nodes/"+c.node+"?dryRun=All", c.patch, agent)

@@ -22,7 +22,7 @@ func (l life) checkServerRights(t *testing.T) {
 	for patch, refusal := range map[string]string{
 		`{"metadata": {"labels": {"a": "b"}}}`: "only its own label",
 		`{"metadata": {"labels": null}}`:       "only its own label",
-		`{"spec": {"unschedulable": true}}`:    "nothing but labels",
+		`{"spec": {"unschedulable": true}}`:    "may change only labels",
 	} {
 		_, err := l.call(t.Context(), http.MethodPatch, "/api/v1/nodes/n1?dryRun=All", patch, server)
 		if err == nil || !strings.Contains(err.Error(), refusal) {

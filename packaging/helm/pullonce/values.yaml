@@ -1,75 +1,82 @@
-# docs/kubernetes.md is the guide to these values.
+# For installation instructions, see docs/kubernetes.md.
 
-# Names begin with the name of the release, and that of the chart unless the release's contains it. Below, that is <fullname>.
+# Object names start with the release name, followed by the chart name unless the release name already contains it. The
+# comments below refer to this prefix as <fullname>.
 nameOverride: ""
 fullnameOverride: ""
-# Labels for all objects, and for all pods. Selectors do not use them.
+# Additional labels for all objects (commonLabels) and all pods (podLabels). They are not used in selectors.
 commonLabels: {}
 podLabels: {}
 
 image:
-  # Nodes must be able to pull it while the farm is down.
+  # Nodes must be able to pull this image while the farm is unavailable.
   repository: ghcr.io/pullonce/pullonce
-  # Default: the appVersion of the chart.
+  # Defaults to the chart's appVersion.
   tag: ""
-  # Such as sha256:…. Nodes then ignore the tag.
+  # Image digest (sha256:…). If set, it takes precedence over the tag.
   digest: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Keys of p2pd.yaml for all pods, see docs/configuration.md. They override what the chart derives from other values.
+# p2pd.yaml settings for all pods. They override the settings that the chart generates. See docs/configuration.md.
 config:
-  # The kubelet lets the disk fill to 85%. The cache then still keeps 3% of it, or 6% beside a server, so pods can be
-  # evicted that much earlier. floor: 0 avoids that, but leaves no cache on a disk that is more than 80% full.
-  # Warm and pinned images come on top.
+  # The kubelet lets the disk fill to 85%. Even then, the cache keeps up to 3% of the disk (6% on nodes that also run a
+  # server), in addition to preloaded and pinned images, so pods may be evicted sooner. Setting floor to 0 avoids this,
+  # but disables caching when the disk is more than 80% full.
   cache:
     floor: 3%
   gossip:
     forget_after: 15m
-  # The well-known registries need no entry here: see builtin_upstreams.
+  # You do not need to list the well-known registries that are in builtin_upstreams.
   upstreams:
     docker.io: {}
 
 warm:
-  # Images that stay in the caches of all present and future nodes, and follow their tags. See docs/rollouts.md.
+  # Images to keep cached on all nodes, including nodes that join later. When a tag changes, the nodes download the new
+  # image. See docs/rollouts.md.
   keep: []
 
 containerd:
-  # false: you point the engines at http://127.0.0.1:<agent.ports.registry> yourself.
+  # Whether to configure containerd automatically. If false, configure each engine to use
+  # http://127.0.0.1:<agent.ports.registry> as its mirror.
   setup: true
-  # The directory in containerd's config_path.
+  # Must match the directory in containerd's config_path setting.
   hostsDir: /etc/containerd/certs.d
-  # An init container tests here that containerd reads hostsDir. "": no test, and no mount of the socket.
+  # An init container uses this socket to verify that containerd reads hostsDir. If empty, the check is skipped and the
+  # socket is not mounted.
   socket: /run/containerd/containerd.sock
 
-# A container in each agent's pod that pulls images into containerd, for p2pctl warm --engine. See docs/p2pengine.md.
+# A sidecar in each agent pod that pulls images into containerd for p2pctl warm --engine. See docs/p2pengine.md.
 p2pengine:
-  # It gets containerd.socket, and so the rights of root on the node.
+  # The sidecar mounts containerd.socket, which is equivalent to root access on the node.
   enabled: false
-  # Connects each agent to the p2pengine service of its node, which replaces this container. The nodes need the package for
-  # that: see docs/fast-start.md. A node without it pulls normally, and p2pctl status names it.
+  # Connects each agent to the p2pengine service on its node instead of running the sidecar. This requires the Pullonce
+  # package on the node. Nodes without the package pull images normally and are reported by p2pctl status. See
+  # docs/fast-start.md.
   fastStart: false
-  # containerd's root directory. p2pengine reads the free space there.
+  # containerd's root directory, which p2pengine checks for free disk space.
   storageDir: /var/lib/containerd
   resources:
     requests: {cpu: 5m, memory: 16Mi}
 
-# Directory on each node. Agents use agent/ below it, and servers use server/.
+# Data directory on each node. Agents use the agent/ subdirectory, and servers use server/.
 hostPath: /var/lib/pullonce
-# Label of a node that has its zone. "": no zones.
+# Node label that identifies the zone. Set it to "" to disable zones.
 zoneLabel: topology.kubernetes.io/zone
 clusterDomain: cluster.local
-# p2pd resolves names with this file of the node, as containerd does. Only names that end in .svc or .svc.<clusterDomain> go to the
-# cluster's DNS. "": all names go there, so pulls through the farm depend on it.
+# Resolver configuration file on the node. Like containerd, p2pd uses it for DNS lookups. Only names that end in .svc or
+# .svc.<clusterDomain> are resolved by cluster DNS. If empty, all lookups use cluster DNS, so pulls through the farm
+# depend on its availability.
 nodeResolvConf: /etc/resolv.conf
 
 agent:
-  # Ports on the node. Only peer and gossip must be open between the nodes.
+  # Host ports. Only the peer and gossip ports need to be open between nodes.
   ports: {registry: 5000, admin: 5080, metrics: 5081, gossip: 5946, peer: 5947}
-  # Like config, for agents only.
+  # p2pd.yaml settings for agents only.
   config: {}
-  # Measured among 1,000 members: 15 MiB and under 1% of a core when idle, and 119 MiB at most during a pull.
-  # A CPU limit would slow down every pull. A memory limit also becomes GOMEMLIMIT.
+  # In a test with 1,000 mostly simulated members, an agent used 15 MiB and less than 1% of a core when idle, and at
+  # most 119 MiB during a pull. Avoid a CPU limit, which slows down every pull.
+  # If you set a memory limit, it is also used as GOMEMLIMIT.
   resources:
     requests: {cpu: 50m, memory: 128Mi}
   priorityClassName: system-node-critical
@@ -82,88 +89,98 @@ agent:
   maxUnavailable: 10%
 
 servers:
-  # At most one runs on a node. With fewer than 3, set storageClass: a pod that moves leaves its hostPath behind.
+  # Each server needs its own node. With fewer than 3 replicas, set storageClass, because a pod that moves to another
+  # node loses access to its hostPath data.
   replicas: 3
-  # "": the data is below hostPath. A server then labels its node, and prefers it at the next start.
+  # If empty, data is stored under hostPath. Each server then labels its node and prefers that node when it is
+  # rescheduled.
   storageClass: ""
   size: 50Gi
   ports: {registry: 5010, admin: 5090, metrics: 5091, gossip: 5956, peer: 5957}
-  # Like config, for servers only.
+  # p2pd.yaml settings for servers only.
   config: {}
-  # A server also keeps the catalog in memory: 284 MiB with 100,000 tags.
+  # Servers also keep the catalog in memory. In one test, 100,000 tags required 284 MiB.
   resources:
     requests: {cpu: 100m, memory: 256Mi}
   priorityClassName: system-cluster-critical
-  # Required, because root on a server's node can read the server token. Use a label that no kubelet may set,
-  # such as {node-restriction.kubernetes.io/pullonce: server}.
+  # Required, because anyone with root access to a server's node can read the server token. Use a label that kubelets
+  # cannot set, such as {node-restriction.kubernetes.io/pullonce: server}.
   nodeSelector: {}
-  # true: do without such a label. Root on any node can then take over the farm.
+  # Set to true to install without a restricted label. Anyone with root access to any node can then take over the farm.
   anyNode: false
   tolerations: []
   affinity: {}
   podAnnotations: {}
 
-# Secrets with the key "token". Default names: <fullname>-server-token and <fullname>-agent-token.
+# Secrets that store the farm's tokens under the key "token". The default names are <fullname>-server-token and
+# <fullname>-agent-token.
 tokens:
-  # A Job creates the Secrets that do not exist. It runs on the nodes of the servers.
+  # Whether to run a Job that creates any missing Secrets. The Job runs on the server nodes.
   create: true
   serverSecret: ""
   agentSecret: ""
 
-# Give new nodes this taint. The agent removes it when it has joined the farm, or after the timeout.
+# To delay pods until the agent is ready, enable this option and create new nodes with this taint. The agent removes the
+# taint after it joins the farm, or when the timeout expires.
 startupTaint:
   enabled: false
-  # The Cluster Autoscaler knows that taints with this prefix go away.
+  # The Cluster Autoscaler treats taints with this prefix as temporary.
   key: startup-taint.cluster-autoscaler.kubernetes.io/pullonce
   timeout: 60s
 
-# The Service <fullname>-registry, on port 443, for pods that push images. It needs config.hosted.prefix.
+# Creates the <fullname>-registry Service on port 443, so that pods can push images. Requires config.hosted.prefix.
 registryService:
   enabled: false
-  # Port on the nodes of the servers.
+  # Host port on the server nodes.
   hostPort: 5443
-  # A Secret of type kubernetes.io/tls. "": a certificate of the farm's own CA.
+  # Name of a kubernetes.io/tls Secret. If empty, the servers use a certificate issued by the farm's CA.
   tlsSecret: ""
 
-# A Service whose name ends in -mirror, for engines and builders inside pods. It leads to the agent on the pod's own node. See docs/ci.md.
+# Creates the <fullname>-mirror Service for container engines and builders that run inside pods. It routes requests to
+# the agent on the pod's own node. See docs/ci.md.
 mirrorService:
   enabled: false
-  # Port of the Service, and on the nodes. It only reads, and refuses other machines.
+  # Used as both the Service port and the host port. It is read-only and rejects requests from other machines.
   port: 5020
 
-# A Secret with credentials for upstreams. Its keys become files in /etc/p2pd/credentials, which config.upstreams can name.
+# Name of a Secret that contains upstream credentials. Its keys are mounted as files in /etc/p2pd/credentials, which you
+# can reference in config.upstreams.
 credentialsSecret: ""
-# A ConfigMap with CA certificates in PEM, trusted in addition to the public ones.
+# Name of a ConfigMap that contains PEM-encoded CA certificates to trust in addition to the public CAs.
 caBundleConfigMap: ""
-# For requests to upstreams.
+# HTTP proxy for requests to upstream registries.
 proxy:
   url: ""
   noProxy: ""
 
 monitoring:
-  # Both need the Prometheus Operator. podMonitor opens the metrics ports on the nodes.
+  # podMonitor and alerts require the Prometheus Operator. podMonitor also opens the metrics ports on the nodes.
   podMonitor: false
   alerts: false
-  # A ConfigMap with the Grafana dashboard, and the label grafana_dashboard: "1" that Grafana's sidecar looks for.
+  # Creates a ConfigMap that contains the Grafana dashboard. Grafana's sidecar discovers it by the label
+  # grafana_dashboard: "1".
   dashboard: false
-  # Labels by which your Prometheus and Grafana select these objects.
+  # Labels that your Prometheus and Grafana installations use to select these objects.
   labels: {}
 
 rbac:
-  # false: you create the roles and their bindings. helm template shows them.
+  # Set to false to manage roles and role bindings yourself. To see which are needed, run helm template with this value
+  # set to true.
   create: true
-# Overrides the defaults of all pods, for example with seLinuxOptions. The user and the group must stay 65532.
+# Overrides the default security context of all pods, for example to add seLinuxOptions. The user and group IDs must
+# remain 65532.
 podSecurityContext: {}
-# Overrides the defaults of all containers of the chart. Those that need root keep their user and capabilities.
+# Overrides the default security context of the chart's containers. Containers that require root keep their user and
+# capabilities.
 securityContext: {}
-# For the chart's init containers: prepare, setup and untaint.
+# Resources for the chart's init containers: prepare, setup and untaint.
 initResources:
   requests: {cpu: 5m, memory: 16Mi}
-# For the containers of the hooks, which make the tokens and clean up.
+# Resources for the hook containers, which generate the tokens and clean up after an uninstall.
 hookResources:
   requests: {cpu: 5m, memory: 16Mi}
 
-# For the pods of agents and servers. extraEnv and extraVolumeMounts go to the container p2pd.
+# Additional settings for agent and server pods. extraEnv and extraVolumeMounts apply to the p2pd container.
 podAnnotations: {}
 serviceAccountAnnotations: {}
 extraEnv: []

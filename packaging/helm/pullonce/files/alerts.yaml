@@ -1,4 +1,4 @@
-# Alerts for Pullonce. They expect one job for each farm, whose name begins with p2pd. See docs/monitoring.md.
+# Alerts for Pullonce. They expect one job per farm, with a job name that starts with p2pd. See docs/monitoring.md.
 groups:
   - name: pullonce
     rules:
@@ -7,14 +7,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not respond"
+          summary: "{{ $labels.instance }} is not responding"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#unreachable
       - alert: PullonceNodeIsolated
         expr: p2pd_farm_members{state="active"} <= 1 and ignoring (state) p2pd_farm_members{state="gone"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} reaches no other member"
+          summary: "{{ $labels.instance }} cannot reach any other farm member"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#network
       - alert: PullonceAlarm
         expr: p2pd_warnings{kind="alarm"} > 0
@@ -28,21 +28,21 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} reaches no quorum of the catalog, or its replica has failed"
+          summary: "{{ $labels.instance }} cannot reach a catalog quorum, or its catalog replica has failed"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#catalog
       - alert: PullonceQuorumAtRisk
         expr: p2pd_catalog_failure_tolerance == 0 and p2pd_catalog_voters >= 3 and p2pd_catalog_leader == 1
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} leads a catalog that cannot lose another voter"
+          summary: "{{ $labels.instance }} reports that the catalog will lose its quorum if another voting server fails"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#catalog
       - alert: PullonceReplicasEndangered
         expr: p2pd_hosted_underreplicated_blobs > 0
         for: 30m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} knows hosted blobs with too few replicas"
+          summary: "{{ $labels.instance }} reports hosted blobs with too few replicas"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#copies
       - alert: PullonceUpstreamUnreachable
         expr: p2pd_warnings{kind="upstream"} > 0
@@ -56,7 +56,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has another time than most hosts"
+          summary: "The clock on {{ $labels.instance }} differs from the farm's median by more than 60 seconds"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#clock
       - alert: PullonceCacheReduced
         expr: p2pd_warnings{kind="disk"} > 0
@@ -70,39 +70,39 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has nearly used the quota of {{ $labels.upstream }}"
+          summary: "{{ $labels.instance }} has less than 10% of its pull quota left for {{ $labels.upstream }}"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#quota
       - alert: PullonceEngineSilent
         expr: p2pd_warnings{kind="engine"} > 0
         for: 15m
         labels: {severity: info}
         annotations:
-          summary: "{{ $labels.instance }} has an engine that does not use it, or does not respond"
+          summary: "A container engine on {{ $labels.instance }} is bypassing the node or is not responding"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#engine
       - alert: PulloncePinEnds
         expr: bottomk by (job) (1, p2pd_pin_remaining_seconds < 3600)
         labels: {severity: warning}
         annotations:
-          summary: "A pin ends within an hour, and its tag can then move"
+          summary: "A pin expires within an hour, after which its tag may resolve to a different image"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#pin
       - alert: PullonceImageNotKept
         expr: p2pd_warnings{kind="kept"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has no space for a pinned or running image"
+          summary: "{{ $labels.instance }} does not have enough space for a pinned or running image"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#kept
       - alert: PullonceRingsDiffer
         expr: p2pd_warnings{kind="ring"} > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has another ring than its peers"
+          summary: "{{ $labels.instance }} disagrees with its peers about the hash ring that assigns blobs to nodes"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#ring
       - alert: PulloncePullsFail
         expr: sum by (job, instance) (rate(p2pd_pulls_total{result="failed"}[10m])) > sum by (job, instance) (rate(p2pd_pulls_total[10m])) / 10
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} fails more than a tenth of its pulls"
+          summary: "More than 10% of pulls on {{ $labels.instance }} are failing"
           runbook_url: https://github.com/pullonce/pullonce/blob/main/docs/runbook.md#pulls

@@ -1,24 +1,24 @@
-{{/* Templates whose comment names a role take (list $ ROLE). All others take the root context. */}}
+{{/* Templates that apply to a role take (list $ ROLE). Unless noted otherwise, the others take the root context. */}}
 
 {{- define "pullonce.name" -}}
 {{ .Values.nameOverride | default .Chart.Name | trunc 63 | trimSuffix "-" }}
 {{- end }}
 
-{{/* The first part of all names. With "-server" it must fit into the 52 characters of a StatefulSet's name. */}}
+{{/* The prefix for all object names. With "-server" appended, it must fit the 52-character limit for StatefulSets. */}}
 {{- define "pullonce.fullname" -}}
 {{- $name := include "pullonce.name" . }}
 {{- $usual := contains $name .Release.Name | ternary .Release.Name (printf "%s-%s" .Release.Name $name) }}
 {{- .Values.fullnameOverride | default $usual | trunc 45 | trimSuffix "-" }}
 {{- end }}
 
-{{/* The labels that select the pods of a role. Selectors are immutable, so no version belongs here. */}}
+{{/* The selector labels for a role's pods. Selectors are immutable, so they must not include a version. */}}
 {{- define "pullonce.selector" -}}
 app.kubernetes.io/name: {{ include "pullonce.name" (first .) | quote }}
 app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
-{{/* All labels of an object of a role. The operator's labels cannot override the selector. */}}
+{{/* The labels for a role's objects. User-supplied labels cannot override the selector labels. */}}
 {{- define "pullonce.labels" -}}
 {{- $ := first . }}
 {{- $version := $.Values.image.tag | default $.Chart.AppVersion | splitList "@" | first }}
@@ -30,13 +30,13 @@ app.kubernetes.io/component: {{ last . }}
 {{- mergeOverwrite $standard ($.Values.commonLabels | default dict) (include "pullonce.selector" . | fromYaml) | toYaml }}
 {{- end }}
 
-{{/* All labels of a pod of a role. */}}
+{{/* The labels for a role's pods. */}}
 {{- define "pullonce.podLabels" -}}
 {{- $labels := include "pullonce.labels" . | fromYaml }}
 {{- mergeOverwrite $labels ((first .).Values.podLabels | default dict) (include "pullonce.selector" . | fromYaml) | toYaml }}
 {{- end }}
 
-{{/* The name, namespace and labels of an object of a role. */}}
+{{/* The name, namespace and labels for a role's objects. */}}
 {{- define "pullonce.metadata" -}}
 name: {{ include "pullonce.fullname" (first .) }}-{{ last . }}
 namespace: {{ (first .).Release.Namespace | quote }}
@@ -48,15 +48,15 @@ labels:
 {{ dig "hosted" "prefix" "farm.internal" .Values.config }}
 {{- end }}
 
-{{/* The name of the Secret with the token of a role. */}}
+{{/* The name of the Secret that contains a role's token. */}}
 {{- define "pullonce.tokenSecret" -}}
 {{- $usual := printf "%s-%s-token" (include "pullonce.fullname" (first .)) (last .) }}
 {{- get (first .).Values.tokens (print (last .) "Secret") | default $usual }}
 {{- end }}
 
 {{/*
-The label of the Nodes that have the data of a server. It is "" with a storage class.
-No kubelet may set a label with this prefix, so a compromised node cannot attract a server and its token.
+The label that marks Nodes that store a server's data, or "" if a storage class is used.
+Kubelets cannot set labels with this prefix, so a compromised node cannot use it to attract a server pod and its token.
 */}}
 {{- define "pullonce.dataLabel" -}}
 {{- if not .Values.servers.storageClass }}
@@ -64,12 +64,12 @@ No kubelet may set a label with this prefix, so a compromised node cannot attrac
 {{- end }}
 {{- end }}
 
-{{/* What all containers have in common. */}}
+{{/* Settings shared by all containers. */}}
 {{- define "pullonce.container" -}}
 {{- $registry := .Values.image.repository | splitList "/" | first }}
 {{- $agentPort := toString .Values.agent.ports.registry }}
 {{- if has $registry (list (include "pullonce.hostedPrefix" .) (print "localhost:" $agentPort) (print "127.0.0.1:" $agentPort)) }}
-{{- fail "image.repository must not be in the farm: a new node needs the image before its agent runs" }}
+{{- fail "image.repository must not be in the farm, because a new node has to pull the image before its agent is running; use an external registry" }}
 {{- end }}
 {{- $tagged := printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) -}}
 image: {{ list $tagged .Values.image.digest | compact | join "@" | quote }}
@@ -82,7 +82,7 @@ terminationMessagePolicy: FallbackToLogsOnError
 securityContext: {{ include "pullonce.override" (list $defaults .Values.securityContext) }}
 {{- end }}
 
-{{/* Returns the first dict as JSON, with the top-level keys of the second. Unlike mergeOverwrite, it also copies false. */}}
+{{/* Overrides the first dict's top-level keys with the second's, and returns JSON. Unlike mergeOverwrite, it copies false. */}}
 {{- define "pullonce.override" -}}
 {{- $result := first . }}
 {{- range $key, $value := last . }}
@@ -91,7 +91,7 @@ securityContext: {{ include "pullonce.override" (list $defaults .Values.security
 {{- toJson $result }}
 {{- end }}
 
-{{/* For containers that write the node's files. It takes (list $ CAPABILITY...). */}}
+{{/* The security context for containers that write files on the node. Takes (list $ CAPABILITY...). */}}
 {{- define "pullonce.root" -}}
 {{- $context := (include "pullonce.unprivileged" (first .) | fromYaml).securityContext }}
 {{- $root := dict "runAsUser" 0 "runAsGroup" 0 "runAsNonRoot" false "capabilities" (dict "drop" (list "ALL") "add" (rest .)) -}}
@@ -102,7 +102,7 @@ securityContext: {{ include "pullonce.override" (list $context $root) }}
 resources: {{ toJson .Values.initResources }}
 {{- end }}
 
-{{/* What all pods have in common. On the host's network they work before the pod network does. */}}
+{{/* Settings shared by all pods. Host networking lets them run before the pod network is available. */}}
 {{- define "pullonce.pod" -}}
 hostNetwork: true
 enableServiceLinks: false
@@ -114,8 +114,8 @@ imagePullSecrets: {{ toJson . }}
 {{- end }}
 
 {{/*
-"true" if a node could make itself a server's node, else "". No kubelet may give its node a label in this domain
-(admission plugin NodeRestriction).
+Returns "true" if any node could make itself eligible to run a server, and "" otherwise. The NodeRestriction admission
+plugin prevents kubelets from setting labels in the domain that is checked here.
 */}}
 {{- define "pullonce.onAnyNode" -}}
 {{- $isSafe := false }}
@@ -125,7 +125,7 @@ imagePullSecrets: {{ toJson . }}
 {{- if not $isSafe }}true{{ end }}
 {{- end }}
 
-{{/* The nodes on which the pods of a role run. */}}
+{{/* The scheduling constraints for a role's pods. */}}
 {{- define "pullonce.placement" -}}
 {{- $ := first . }}
 {{- $values := eq (last .) "agent" | ternary $.Values.agent $.Values.servers }}
@@ -154,7 +154,7 @@ annotations:
   helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 {{- end }}
 
-{{/* A hook that runs p2pctl with rights of its own. It takes a dict of root, name, events, rules and args. */}}
+{{/* A hook that runs p2pctl under its own service account. Takes a dict of root, name, events, rules and args. */}}
 {{- define "pullonce.job" -}}
 {{- $metadata := include "pullonce.metadata" (list .root .name) }}
 {{- $account := printf "%s-%s" (include "pullonce.fullname" .root) .name -}}

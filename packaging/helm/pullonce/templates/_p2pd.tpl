@@ -1,4 +1,4 @@
-{{/* p2pd.yaml of a role. */}}
+{{/* The p2pd.yaml file for a role. */}}
 {{- define "pullonce.config" -}}
 {{- $ := first . }}
 {{- $server := eq (last .) "server" }}
@@ -39,7 +39,7 @@
 {{- toYaml $config }}
 {{- end }}
 
-{{/* The pod template of a role. */}}
+{{/* The pod template for a role. */}}
 {{- define "pullonce.template" -}}
 {{- $ := first . }}
 {{- $role := last . }}
@@ -52,7 +52,7 @@
 {{- $engine := and (not $server) $.Values.p2pengine.enabled (not $fastStart) }}
 {{- $exposed := and $server $.Values.registryService.enabled }}
 {{- $containerd := $.Values.containerd }}
-{{- /* containerd's default config_path continues with Docker's directory, whose certificates a new hosts.toml would hide. */}}
+{{- /* containerd's default config_path also includes Docker's directory, whose certificates a new hosts.toml would hide. */}}
 {{- $dockerCerts := and $setup (eq $containerd.hostsDir "/etc/containerd/certs.d") -}}
 metadata:
   labels:
@@ -83,7 +83,7 @@ spec:
   automountServiceAccountToken: false
   initContainers:
     {{- if and (not $server) $.Values.startupTaint.enabled }}
-    # This sidecar starts first, so that it frees the node also when a later container fails.
+    # This sidecar starts first, so that it removes the taint even if a later container fails.
     - name: untaint
       restartPolicy: Always
       {{- include "pullonce.container" $ | nindent 6 }}
@@ -168,7 +168,7 @@ spec:
       env:
         - {name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
         - {name: P2PD_CONFIG, value: /run/p2pd/p2pd.yaml}
-        # The name must follow the data: under another name, a data directory gets a new identity.
+        # Tie the name to the data directory, because the node gets a new identity if its name changes.
         {{- if $claim }}
         - {name: P2PD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         {{- else }}
@@ -194,10 +194,11 @@ spec:
         - {{ toJson . }}
         {{- end }}
         {{- if not $ownLimit }}
-        # Go counts p2pd's 48 MiB of ballast, which the kernel does not. That leaves a margin below the limit.
+        # p2pd's 48 MiB heap ballast counts toward GOMEMLIMIT but not toward the container's memory usage, which leaves
+        # some headroom.
         - {name: GOMEMLIMIT, valueFrom: {resourceFieldRef: {resource: limits.memory, divisor: "1"}}}
         {{- end }}
-      # These are ports of the node, so the scheduler puts at most one pod of a role there.
+      # These are host ports, so the scheduler places at most one pod of each role on a node.
       ports:
         - {name: registry, containerPort: {{ $values.ports.registry }}}
         - {name: admin, containerPort: {{ $values.ports.admin }}}
@@ -214,7 +215,7 @@ spec:
         periodSeconds: 2
         timeoutSeconds: 2
         failureThreshold: 300
-      # containerd waits for a mirror that is silent, but skips one that refuses connections.
+      # containerd waits for an unresponsive mirror, but skips a mirror that refuses connections.
       livenessProbe:
         httpGet: {host: 127.0.0.1, port: registry, path: /livez}
         periodSeconds: 5
@@ -256,10 +257,10 @@ spec:
       command: [p2pengine]
       args:
         - --node-user=65532
-        - --engine-socket=/run/containerd/{{ $containerd.socket | required "p2pengine needs containerd.socket" | base }}
+        - --engine-socket=/run/containerd/{{ $containerd.socket | required "p2pengine needs containerd.socket to be set to the path of containerd's socket" | base }}
         - --hosts-dir={{ $containerd.hostsDir }}
         - --storage-dir=/storage
-      # Without propagation, this container would hold on to the file systems of pods that have ended.
+      # Without mount propagation, this container would keep the file systems of terminated pods mounted.
       volumeMounts:
         - {name: run, mountPath: /run/p2pd, readOnly: true}
         - {name: containerd, mountPath: /run/containerd, readOnly: true, mountPropagation: HostToContainer}
@@ -302,7 +303,8 @@ spec:
     - {name: docker-certs, hostPath: {path: /etc/docker/certs.d, type: DirectoryOrCreate}}
     {{- end }}
     {{- if and (or $setup $engine) $containerd.socket }}
-    # With the socket itself as volume, a wrong path would stop all containers, also the one that removes the startup taint.
+    # Mount the directory instead of the socket. Otherwise, an incorrect path would block all containers, including the
+    # container that removes the startup taint.
     - {name: containerd, hostPath: {path: {{ dir $containerd.socket | quote }}, type: DirectoryOrCreate}}
     {{- end }}
     {{- with $.Values.credentialsSecret }}

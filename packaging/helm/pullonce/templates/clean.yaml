@@ -39,7 +39,7 @@ spec:
           {{- include "pullonce.unprivileged" $ | nindent 10 }}
           resources: {{ toJson .Values.hookResources }}
           command: [p2pctl, kube, idle]
-          # With the agent's port, the scheduler holds this pod back until the agent has ended.
+          # Requesting the agent's port prevents this pod from being scheduled until the agent has terminated.
           ports:
             - containerPort: {{ .Values.agent.ports.peer }}
       volumes:

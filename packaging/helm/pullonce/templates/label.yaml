@@ -1,6 +1,6 @@
 {{- with include "pullonce.dataLabel" . }}
 {{- $name := printf "%s-%s-label" $.Release.Namespace (include "pullonce.fullname" $) }}
-# RBAC can only allow a server to patch all of every Node. This policy leaves it one label.
+# RBAC cannot limit patches to individual Node fields. This policy restricts servers to changing a single label.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -25,7 +25,7 @@ spec:
       expression: >-
         [variables.oldLabels, variables.newLabels].all(labels,
           labels.all(key, key == {{ quote . }} || variables.oldLabels[?key] == variables.newLabels[?key]))
-    - message: a server may change nothing but labels
+    - message: a server may change only labels
       expression: >-
         ["metadata", "spec"].all(part,
           [variables.old[part], variables.new[part]].all(fields,

@@ -1,4 +1,4 @@
-{{/* Adds the port and the names of the Service to the section "registry" of p2pd.yaml. It takes (list $ SECTION). */}}
+{{/* Adds the Service's port and DNS names to the "registry" section of p2pd.yaml. Takes (list $ SECTION). */}}
 {{- define "pullonce.addMirrorKeys" }}
 {{- $ := first . }}
 {{- $registry := last . }}
@@ -21,7 +21,7 @@ kind: Service
 metadata:
   {{- include "pullonce.metadata" (list $ "mirror") | nindent 2 }}
 spec:
-  # An agent refuses the pods of other nodes.
+  # Agents reject requests from pods on other nodes.
   internalTrafficPolicy: Local
   selector:
     {{- include "pullonce.selector" (list $ "agent") | nindent 4 }}

@@ -12,7 +12,7 @@ spec:
       app.kubernetes.io/instance: {{ .Release.Name | quote }}
   podMetricsEndpoints:
     - port: metrics
-      # The alerts expect one job for each farm, whose name begins with p2pd.
+      # The alerts expect one job per farm, with a job name that starts with p2pd.
       relabelings:
         - {action: replace, targetLabel: job, replacement: p2pd-{{ include "pullonce.fullname" $ }}}
 {{- end }}

@@ -17,7 +17,7 @@ metadata:
   annotations: {{ toJson $.Values.serviceAccountAnnotations }}
 {{- if $.Values.rbac.create }}
 ---
-# The init container looks up the servers, so that a node joins before the cluster's DNS works.
+# The init container looks up the servers through the API, so that a node can join before cluster DNS is available.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -42,11 +42,11 @@ metadata:
 rules:
   - {apiGroups: [""], resources: [nodes], verbs: [get]}
   {{- if and (eq $role "agent") $.Values.startupTaint.enabled }}
-  # The policy in taint.yaml limits this right.
+  # The policy in taint.yaml restricts this permission.
   - {apiGroups: [""], resources: [nodes], verbs: [patch]}
   {{- end }}
   {{- if and (eq $role "server") (include "pullonce.dataLabel" $) }}
-  # The policy in label.yaml limits the right to patch.
+  # The policy in label.yaml restricts the patch permission.
   - {apiGroups: [""], resources: [nodes], verbs: [list, patch]}
   {{- end }}
 ---

@@ -1,7 +1,7 @@
 {{- if and (include "pullonce.onAnyNode" $) (not .Values.servers.anyNode) }}
-{{- fail "set servers.nodeSelector to a label under node-restriction.kubernetes.io/, because a kubelet can give its node other labels, and root on a server's node can take over the farm; to accept that, set servers.anyNode=true" }}
+{{- fail "set servers.nodeSelector to a label under node-restriction.kubernetes.io/. A compromised node can assign itself other labels to attract a server pod and take over the farm. To accept this risk, set servers.anyNode=true" }}
 {{- end }}
-{{- /* Somebody who repeats the guide's first command must not shrink a farm that has grown since. */}}
+{{- /* Rerunning the guide's single-server install command must not shrink a farm that was scaled up. */}}
 {{- $present := lookup "apps/v1" "StatefulSet" .Release.Namespace (print (include "pullonce.fullname" $) "-server") }}
 {{- $ready := dig "status" "readyReplicas" 0 $present | int }}
 {{- if le (mul 2 .Values.servers.replicas) $ready }}
@@ -14,7 +14,8 @@ metadata:
 spec:
   replicas: {{ .Values.servers.replicas }}
   serviceName: {{ include "pullonce.fullname" $ }}-server
-  # No server is ready before it has met the others. Updates still replace one at a time.
+  # Start the servers in parallel, because none becomes ready until it reaches the others. Updates still replace one pod
+  # at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -53,14 +54,14 @@ spec:
     matchLabels:
       {{- include "pullonce.selector" (list $ "server") | nindent 6 }}
 {{- if .Values.registryService.enabled }}
-{{- $_ := dig "hosted" "prefix" "" .Values.config | required "registryService needs config.hosted.prefix: the name by which pods reach the Service" }}
+{{- $_ := dig "hosted" "prefix" "" .Values.config | required "registryService needs config.hosted.prefix: set it to the host name that pods use to reach the Service" }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
   {{- include "pullonce.metadata" (list $ "registry") | nindent 2 }}
 spec:
-  # The requests of an upload then go to the server that has its first part.
+  # Route all requests for an upload to the server on which the upload started.
   sessionAffinity: ClientIP
   selector:
     {{- include "pullonce.selector" (list $ "server") | nindent 4 }}

@@ -1,6 +1,7 @@
 {{- if .Values.startupTaint.enabled }}
 {{- $name := printf "%s-%s-taint" .Release.Namespace (include "pullonce.fullname" $) }}
-# RBAC can only allow an agent to patch all of every Node. This policy leaves it one change of its own Node.
+# RBAC cannot limit patches to individual Node fields. This policy restricts each agent to removing the startup taint
+# from its own Node.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -26,7 +27,7 @@ spec:
       expression: >-
         variables.new.spec.?taints.orValue([]) ==
         variables.old.spec.?taints.orValue([]).filter(t, t.key != {{ quote .Values.startupTaint.key }})
-    - message: an agent may change nothing but taints
+    - message: an agent may change only taints
       expression: >-
         ["metadata", "spec"].all(part,
           [variables.old[part], variables.new[part]].all(fields,

@@ -1,53 +1,59 @@
-# The directory on the control node with the .deb or .rpm files. Each host gets the newest file for its architecture.
+# Directory on the control node that contains the .deb or .rpm files. Each host receives the most recently modified file
+# for its architecture.
 pullonce_package_dir: "{{ role_path }}/../../../../bin"
 
-# The directory on the control node with server.token and agent.token. The first run creates it.
+# Directory on the control node that contains server.token and agent.token. The first run creates it.
 pullonce_token_dir: "{{ inventory_dir }}/pullonce-tokens"
 
-# Further keys of p2pd.yaml. They override the keys that the role sets.
+# Additional p2pd.yaml settings. They override the settings that the role generates.
 pullonce_config: {}
 
-# Further keys for the servers. They are merged into pullonce_config; a list replaces a list.
+# Additional settings for servers only. They are merged into pullonce_config. Lists are replaced, not appended to.
 pullonce_server_config: {}
 
-# Images that stay in the caches of all present and future hosts, and follow their tags. See docs/rollouts.md.
+# Images to keep cached on all hosts, including hosts that join later. When a tag changes, the hosts download the new
+# image. See docs/rollouts.md.
 pullonce_warm_keep: []
 
 # The host's zone, such as a data center.
 pullonce_zone: ""
 
-# A list of docker, containerd, podman and crio. auto stands for Podman if it is installed, and the other engines if they run.
+# Container engines to configure: a list that contains any of docker, containerd, podman and crio. The value auto
+# selects Podman if it is installed, and the other engines if they are running.
 pullonce_engines: auto
 
 # Whether engines and builders inside the host's containers can pull through its node, on port 5020. See docs/ci.md.
 pullonce_containers: false
 
-# Whether Docker pulls through the registry proxy, which brings private images through the farm. A change restarts Docker.
-# See docs/docker-proxy.md. null leaves it as it is.
+# Whether Docker uses the registry proxy, which lets it pull private images through the farm. Changing this setting
+# restarts Docker. null keeps the host's current setting. See docs/docker-proxy.md.
 pullonce_docker_proxy: null
 
 # Whether the role may restart Docker 29.0 to 29.2 when it has containers or belongs to a swarm. These versions cannot reload
 # safely, so adding or removing the mirror requires a restart. See docs/docker.md.
 pullonce_allow_docker_restart: false
 
-# Whether p2pengine runs, which p2pctl warm --engine needs. It has the socket of the engine, and so the rights of root.
-# null leaves it as it is.
+# Whether to run p2pengine, which is required for p2pctl warm --engine. It has access to the container engine's socket,
+# which is equivalent to root access. null keeps the host's current setting.
 pullonce_p2pengine: null
 
-# Whether Docker or containerd mounts layers that the servers have unpacked. A change restarts the engine. See docs/fast-start.md.
-# null leaves it as it is.
+# Whether Docker or containerd mounts layers that the servers have already unpacked. Changing this setting restarts the
+# engine. null keeps the host's current setting. See docs/fast-start.md.
 pullonce_fast_start: null
-# With fast start: keep or skip. skip makes pulls faster, and breaks docker save and docker push. A change restarts the engine.
+# Whether fast start also downloads the original layers (keep or skip). skip makes pulls faster, but breaks docker save
+# and docker push. Changing this setting restarts the engine.
 pullonce_original_layers: null
 
-# Whether a reboot or a removal first drains the node. A server cannot drain in a farm with fewer than three servers.
+# Whether to drain the node before rebooting or removing it. A server cannot be drained in a farm with fewer than three
+# servers.
 pullonce_drain: true
 
-# Whether tokens.yml carries pushed images, pins and users over from the old catalog.
+# Whether tokens.yml restores pushed images, pins and users from the old catalog after rotating the tokens.
 pullonce_restore: true
 
-# The node's admin API, as the host itself reaches it.
+# URL of the node's admin API. The role connects to it from the managed host.
 pullonce_admin_url: http://127.0.0.1:5080
 
-# How often the role checks whether a node is ready, with pauses of 2 s. A new server first copies all pushed images.
+# Number of times to retry the readiness check, at 2-second intervals. A new server is not ready until it has replicated
+# all pushed images.
 pullonce_ready_retries: 150

@@ -2,7 +2,7 @@ galaxy_info:
   role_name: pullonce
   namespace: pullonce
   author: The Pullonce authors
-  description: Makes a host a member of a Pullonce farm, and makes its container engines pull through the farm.
+  description: Joins a host to a Pullonce farm and configures its container engines to pull through the farm.
   license: Apache-2.0
   min_ansible_version: "2.20"
 dependencies: []

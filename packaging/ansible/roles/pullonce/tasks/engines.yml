@@ -1,5 +1,5 @@
-# Docker runs a containerd that pulls nothing, so that one does not count.
-- name: Find the engines # noqa: command-instead-of-module
+# Skip containerd if Docker is running, because Docker's containerd instance does not pull images itself.
+- name: Detect the container engines # noqa: command-instead-of-module
   ansible.builtin.shell: |
     if systemctl --quiet is-active docker snap.docker.dockerd; then
       echo docker
@@ -13,7 +13,7 @@
   check_mode: false
   when: pullonce_engines == 'auto'
 
-- name: Make the engines pull through the node
+- name: Configure the engines to pull through the node
   ansible.builtin.command: p2pctl setup {{ item }} -o json {{ '--yes' if pullonce_allow_docker_restart | bool else '' }}
   loop: "{{ pullonce_host_engines }}"
   register: pullonce_setup

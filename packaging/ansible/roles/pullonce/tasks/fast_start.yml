@@ -1,11 +1,11 @@
-- name: Require an engine for fast start
+- name: Check that the host's engine supports fast start
   ansible.builtin.assert:
     that: pullonce_capable_engines | length == 1
-    fail_msg: Fast start needs either Docker or containerd.
+    fail_msg: Fast start requires either Docker or containerd, but not both. Check pullonce_engines.
     quiet: true
 
-# The first run restarts the engine. It refuses while Docker runs containers.
-- name: Turn fast start on
+# The first run restarts the engine, and fails if Docker has running containers.
+- name: Enable fast start
   ansible.builtin.command: >-
     p2pctl setup {{ pullonce_capable_engines | first }} --fast-start -o json
     {{ ('--original-layers=' ~ pullonce_original_layers) if pullonce_original_layers else '' }}

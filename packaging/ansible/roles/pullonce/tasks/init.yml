@@ -1,4 +1,5 @@
-# Writes two new tokens to pullonce_token_source. A server makes them, so the control node needs no p2pctl.
+# Writes two new tokens to pullonce_token_source. They are generated on a server, so the control node does not need
+# p2pctl.
 - name: Run p2pctl init
   ansible.builtin.command: p2pctl init -o json
   delegate_to: "{{ groups.pullonce_servers | first }}" # run_once alone could choose an agent
@@ -6,7 +7,7 @@
   changed_when: false
   no_log: true
 
-- name: Create the directory for the tokens
+- name: Create the token directory
   ansible.builtin.file:
     path: "{{ pullonce_token_source }}"
     state: directory
@@ -14,8 +15,8 @@
   delegate_to: localhost
   become: false
 
-# server.token comes last, because later runs take it as the sign that both exist.
-- name: Keep the tokens on the control node
+# Write server.token last, because later runs assume that both tokens exist if this file does.
+- name: Save the tokens on the control node
   ansible.builtin.copy:
     content: "{{ (pullonce_init.stdout | from_json)[item ~ '_token'] }}\n"
     dest: "{{ pullonce_token_source }}/{{ item }}.token"

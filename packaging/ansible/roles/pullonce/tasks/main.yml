@@ -1,16 +1,16 @@
 - name: Check Ansible's configuration
   ansible.builtin.import_tasks: guard.yml
 
-- name: Require servers
+- name: Check that the inventory contains servers
   ansible.builtin.assert:
     that: groups.pullonce_servers | default([]) | length > 0
-    fail_msg: The inventory needs the group pullonce_servers, best with three hosts.
+    fail_msg: Add at least one host to the pullonce_servers inventory group. Three hosts are recommended.
     quiet: true
 
 - name: Install the package
   ansible.builtin.import_tasks: package.yml
 
-- name: Make the tokens of a new farm
+- name: Generate tokens for a new farm
   when: (pullonce_token_dir ~ '/server.token') is not file
   run_once: true # noqa: run-once[task]
   block:
@@ -23,13 +23,13 @@
       register: pullonce_server_tokens
 
     # New tokens would split the farm.
-    - name: Require the tokens of an existing farm
+    - name: Check that the servers have no existing tokens
       ansible.builtin.assert:
         that: pullonce_server_tokens.results | map(attribute='stat.size', default=0) | sum == 0
-        fail_msg: The farm has tokens already. Put its server.token and agent.token into {{ pullonce_token_dir }}.
+        fail_msg: The farm already has tokens. Copy its server.token and agent.token to {{ pullonce_token_dir }}.
         quiet: true
 
-    - name: Make the tokens
+    - name: Generate the tokens
       ansible.builtin.import_tasks: init.yml
       vars:
         pullonce_token_source: "{{ pullonce_token_dir }}"
@@ -39,8 +39,8 @@
   vars:
     pullonce_token_source: "{{ pullonce_token_dir }}"
 
-# The package's file has only comments and the token's path.
-- name: Look for a hand-written configuration
+# The default configuration file contains only comments and the token path.
+- name: Check for a manually edited configuration
   ansible.builtin.shell: >-
     ! grep -qs '^# Ansible writes' /etc/p2pd/p2pd.yaml &&
     grep -qsv -e '^#' -e '^$' -e '^trust: {token_file: /etc/p2pd/token}$' /etc/p2pd/p2pd.yaml
@@ -60,20 +60,21 @@
     backup: "{{ pullonce_hand_written.rc == 0 }}"
   register: pullonce_config_file
 
-- name: Name the backup of the hand-written configuration
+- name: Report where the previous configuration was backed up
   ansible.builtin.debug:
-    msg: The earlier p2pd.yaml is now {{ pullonce_config_file.backup_file }}. Move the settings that you need to pullonce_config.
+    msg: The previous p2pd.yaml was saved as {{ pullonce_config_file.backup_file }}. Move any settings that you still need to pullonce_config.
   when: pullonce_config_file.backup_file is defined
 
-- name: Finish an upgrade that has rejected the old configuration
+- name: Complete any upgrade that failed on the old configuration
   ansible.builtin.shell: >-
     [ "$(dpkg-query --show --showformat '${db:Status-Status}' pullonce)" = installed ] || dpkg --configure pullonce
   when: pullonce_format == 'deb'
   register: pullonce_configured
   changed_when: pullonce_configured.stdout != ''
 
-# No handler: the node must have its configuration before the next task, and one task saves a new host a second start.
-- name: Run p2pd with this configuration
+# This is not a handler, because the node must load its configuration before the next task. Using a single task also
+# avoids starting p2pd twice on a new host.
+- name: Start or restart p2pd
   ansible.builtin.systemd_service:
     name: p2pd
     enabled: true
@@ -85,14 +86,14 @@
 - name: Set up the engines
   ansible.builtin.import_tasks: engines.yml
 
-# It restarts Docker the first time, and when the list of upstreams has changed.
-- name: Turn Docker's proxy on
+# This restarts Docker on the first run, and whenever the list of upstreams changes.
+- name: Enable the registry proxy for Docker
   ansible.builtin.command: p2pctl setup docker --proxy --yes -o json
   when: pullonce_docker_proxy is not none and pullonce_docker_proxy | bool and 'docker' in pullonce_host_engines
   register: pullonce_setup
   changed_when: pullonce_setup.rc == 0 and (pullonce_setup.stdout | from_json).changed
 
-- name: Undo Docker's proxy
+- name: Remove the registry proxy configuration
   ansible.builtin.import_tasks: undo_proxy.yml
   when: pullonce_docker_proxy is not none and not pullonce_docker_proxy | bool
 
@@ -104,16 +105,16 @@
   ansible.builtin.import_tasks: undo_fast_start.yml
   when: pullonce_fast_start is not none and not pullonce_fast_start | bool
 
-- name: Turn p2pengine on or off
+- name: Enable or disable p2pengine
   when: pullonce_p2pengine is not none
   block:
-    - name: Look for fast start
+    - name: Check whether fast start is enabled
       ansible.builtin.stat:
         path: /etc/systemd/system/containerd.service.d/pullonce.conf
         get_checksum: false
       register: pullonce_drop_in
 
-    # With fast start, containerd starts p2pengine, and needs it.
+    # With fast start, containerd depends on p2pengine and starts it automatically.
     - name: Set the state of p2pengine
       when: not pullonce_drop_in.stat.exists
       ansible.builtin.systemd_service:

@@ -1,10 +1,10 @@
 - name: Gather facts
   ansible.builtin.import_tasks: facts.yml
 
-- name: Require a known architecture
+- name: Check that the architecture is supported
   ansible.builtin.assert:
     that: ansible_facts.architecture in pullonce_package_patterns[pullonce_format]
-    fail_msg: Pullonce has packages only for x86_64 and aarch64.
+    fail_msg: Pullonce packages are available only for x86_64 and aarch64.
     quiet: true
 
 - name: Find the packages on the control node
@@ -15,10 +15,10 @@
   become: false
   register: pullonce_packages
 
-- name: Require a package
+- name: Check that a package was found
   ansible.builtin.assert:
     that: pullonce_packages.matched > 0
-    fail_msg: "{{ pullonce_package_dir | realpath }} has no {{ pullonce_package_pattern }}. Build the package, or set pullonce_package_dir."
+    fail_msg: "{{ pullonce_package_dir | realpath }} contains no file matching {{ pullonce_package_pattern }}. Build the package, or set pullonce_package_dir."
     quiet: true
 
 - name: Copy the newest package
@@ -27,7 +27,8 @@
     dest: "{{ pullonce_package_copy }}"
     mode: "0644"
 
-# An upgrade restarts p2pd. If the new release rejects the old configuration, main.yml finishes it with the new one.
+# An upgrade restarts p2pd. If the new release rejects the old configuration, main.yml completes the upgrade after
+# writing the new configuration.
 - name: Install the .deb
   ansible.builtin.apt:
     deb: "{{ pullonce_package_copy }}"

@@ -1,4 +1,5 @@
-# Sets pullonce_is_new. A node without a token is ready too, but as a farm of its own.
+# Sets pullonce_is_new. Readiness alone is not enough, because a node without a token becomes ready as a standalone
+# farm.
 - name: Check Ansible's configuration
   ansible.builtin.import_tasks: guard.yml
 
@@ -16,6 +17,6 @@
     get_checksum: false
   register: pullonce_old_token
 
-- name: Note whether the host is new
+- name: Record whether the host is new
   ansible.builtin.set_fact:
     pullonce_is_new: "{{ pullonce_probe.status != 200 or pullonce_old_token.stat.size | default(0) == 0 }}"

@@ -2,7 +2,7 @@
   ansible.builtin.uri:
     url: "{{ pullonce_admin_url }}/readyz"
     use_proxy: false
-    return_content: true # has the reason of a failure
+    return_content: true # the response explains why the node is not ready
   register: pullonce_ready
   until: pullonce_ready.status == 200
   retries: "{{ pullonce_ready_retries }}"

@@ -4,7 +4,7 @@
 - name: Take the node out of service
   ansible.builtin.import_tasks: drain.yml
   vars:
-    pullonce_drain_codes: [0, 4] # 4: p2pd does not run, so the farm does without it already
+    pullonce_drain_codes: [0, 4] # 4 means that p2pd is not running, so the node is already out of service
 
 - name: Reboot
   ansible.builtin.reboot:

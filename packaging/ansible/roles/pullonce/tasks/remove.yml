@@ -7,20 +7,22 @@
 - name: Undo fast start
   ansible.builtin.import_tasks: undo_fast_start.yml
 
-- name: Undo Docker's proxy
+- name: Remove the registry proxy configuration
   ansible.builtin.import_tasks: undo_proxy.yml
 
-- name: Look for the package
+- name: Check whether the package is installed
   ansible.builtin.stat:
     path: /usr/bin/p2pctl
     get_checksum: false
   register: pullonce_program
 
-# The package drains too, but goes on after a failure. Here the data is deleted, so a failure must end the run.
+# The package's removal script also drains the node, but ignores failures. These tasks delete the node's data, so they
+# must stop if draining fails.
 - name: Take the node out of service
   ansible.builtin.import_tasks: drain.yml
   vars:
-    # 4: p2pd does not run. A stopped server may have the only copy of a pushed image.
+    # Exit code 4 means that p2pd is not running. It is an error on a server, which may have the only copy of a pushed
+    # image.
     pullonce_drain_codes: "{{ [0] if inventory_hostname in groups.pullonce_servers else [0, 4] }}"
   when: pullonce_program.stat.exists
 
@@ -31,7 +33,7 @@
     removes: /etc/docker/pullonce-undo.json
   when: pullonce_program.stat.exists and pullonce_allow_docker_restart | bool
 
-# The package takes the mirror out of the engines.
+# The package's removal script removes the mirror from each engine's configuration.
 - name: Purge the .deb
   ansible.builtin.apt:
     name: pullonce

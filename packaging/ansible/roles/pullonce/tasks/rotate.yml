@@ -1,15 +1,15 @@
 - name: Check Ansible's configuration
   ansible.builtin.import_tasks: guard.yml
 
-# The new tokens stay in the directory "next" until all hosts have them, so that a second attempt uses the same ones.
-- name: Move the hosts to the new tokens
+# Keep the new tokens in the "next" directory until all hosts have them, so that a retry uses the same tokens.
+- name: Switch the hosts to the new tokens
   vars:
     pullonce_token_source: "{{ pullonce_token_dir }}/next"
   block:
-    - name: Require that all hosts respond
+    - name: Check that all hosts are reachable
       ansible.builtin.ping:
 
-    - name: Make the new tokens
+    - name: Generate the new tokens
       ansible.builtin.import_tasks: init.yml
       when: (pullonce_token_source ~ '/server.token') is not file
       run_once: true # noqa: run-once[task]
@@ -27,7 +27,7 @@
       retries: "{{ pullonce_ready_retries }}"
       delay: 2
 
-    # Nodes are not ready before the restore, unless the old catalog was empty.
+    # Nodes do not become ready until the catalog is restored, unless the old catalog was empty.
     - name: Wait until the new farm has formed
       ansible.builtin.uri:
         url: "{{ pullonce_admin_url }}/v1/node"
@@ -40,7 +40,7 @@
 - name: Finish the rotation
   run_once: true # noqa: run-once[task]
   block:
-    - name: Bring back pushed images, pins and users
+    - name: Restore pushed images, pins and users
       ansible.builtin.command: p2pctl catalog restore --set-aside
       delegate_to: "{{ groups.pullonce_servers | first }}"
       register: pullonce_restored

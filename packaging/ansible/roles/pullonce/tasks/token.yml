@@ -1,4 +1,4 @@
-# Gives the host its token from the directory pullonce_token_source.
+# Copies the host's token from the pullonce_token_source directory.
 - name: Copy the host's token
   ansible.builtin.copy:
     src: "{{ pullonce_token_source }}/{{ pullonce_token_name }}"

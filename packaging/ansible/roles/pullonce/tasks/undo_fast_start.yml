@@ -1,5 +1,6 @@
-# This deletes the containers of fast start, and restarts the engine. It refuses while a container uses fast start.
-- name: Turn fast start off
+# This deletes containers that were created with fast start, and restarts the engine. It fails if a container is still
+# using fast start.
+- name: Disable fast start
   ansible.builtin.command:
     cmd: p2pctl setup {{ item }} --fast-start --undo
     removes: /etc/{{ item }}/pullonce-fast-start-undo.json

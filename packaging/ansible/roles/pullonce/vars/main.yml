@@ -1,4 +1,5 @@
-# Because a host can lie, its results only select among the fixed values of this file, and never become part of a path.
+# A compromised host can return forged results. Results are therefore used only to select among the fixed values in this
+# file, and never become part of a path.
 
 pullonce_token_name: "{{ 'server' if inventory_hostname in groups.pullonce_servers else 'agent' }}.token"
 
@@ -12,5 +13,5 @@ pullonce_package_patterns:
   rpm: {x86_64: pullonce-*.x86_64.rpm, aarch64: pullonce-*.aarch64.rpm}
 pullonce_package_pattern: "{{ pullonce_package_patterns[pullonce_format][ansible_facts.architecture] }}"
 
-# The copy stays on the host, so that the next run need not send it again.
+# The package file is left on the host, so that the next run does not have to upload it again.
 pullonce_package_copy: /var/cache/pullonce.{{ pullonce_format }}
