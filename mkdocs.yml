@@ -1,7 +1,8 @@
-# The site of the documents; see "make docs".
+# Configuration for the documentation site. Build it with "make docs".
 site_name: Pullonce
 site_description: A peer-to-peer cache for container images
-# make copies the documents and the files that they link to into this directory. Paths stay as in the repository, so links work in both.
+# make copies the documents and the files they link to into this directory. It preserves their paths, so that links work
+# both on the site and in the repository.
 docs_dir: !ENV SITE_SOURCE
 use_directory_urls: false
 strict: true
@@ -28,7 +29,7 @@ markdown_extensions:
   - toc: {permalink: true}
 
 nav:
-  - Start:
+  - Getting started:
       - Overview: README.md
       - docs/how-it-works.md
       - docs/demo.md
@@ -47,10 +48,12 @@ nav:
       - docs/fast-start.md
       - docs/ci.md
       - Offline sites and backups: docs/offline.md
+  - Operations:
       - Upgrades and reboots: docs/upgrade.md
       - Monitoring: docs/monitoring.md
       - Dashboard: docs/dashboard.md
       - docs/security.md
+      - Failures: docs/failures.md
       - docs/troubleshooting.md
       - docs/runbook.md
   - Reference:
@@ -58,9 +61,9 @@ nav:
       - docs/commands.md
       - docs/metrics.md
       - Admin API: docs/admin-api.md
-      - Failures: docs/failures.md
       - docs/compatibility.md
       - docs/performance.md
+      - docs/glossary.md
       - CHANGELOG.md
   - Internals:
       - docs/architecture.md

@@ -106,8 +106,12 @@ func TestTheStartPageForDockerHosts(t *testing.T) {
 	agent.write("/root/agent.token", server.run("cat /root/tokens/agent.token"))
 	seeds := strings.NewReplacer("10.0.0.11 10.0.0.12 10.0.0.13", server.Addr().String(),
 		`"10.0.0.11", "10.0.0.12", "10.0.0.13"`, server.Addr().String())
-	testJoin(server, agent, strings.TrimSpace(seeds.Replace(page.Next("p2pctl join"))))
+	joinServer := strings.TrimSpace(seeds.Replace(page.Next("--token-file server.token --server")))
+	joinAgent := strings.TrimSpace(seeds.Replace(page.Next("--token-file agent.token")))
+	page.Next(" members. ") // sample output of join
+	testJoin(server, agent, joinServer, joinAgent)
 	look := page.Next("p2pctl doctor")
+	page.Next("√ docker ") // sample output of doctor
 	for _, h := range hosts {
 		h.until(": 2 members,", follow(look))
 	}
@@ -157,17 +161,16 @@ func (h *host) mustFailWith(text, command string) {
 	h.mustSay(follow("if "+command+" 2>&1; then exit 1; fi"), text)
 }
 
-// testJoin runs the guide's join on a server that has run alone, and on an agent that has never run.
-func testJoin(server, agent *host, join string) {
+// testJoin runs the guide's join commands on a server that has run alone, and on an agent that has never run.
+func testJoin(server, agent *host, joinServer, joinAgent string) {
 	const isUntouched = "! systemctl is-active p2pd && test ! -s /etc/p2pd/token && ! grep ^join /etc/p2pd/p2pd.yaml"
-	agent.mustFailWith("another farm", join) // the server is still a farm of its own
+	agent.mustFailWith("another farm", joinAgent) // the server is still a farm of its own
 	agent.run(isUntouched)
 
-	asServer := strings.Replace(join, "agent.token", "server.token", 1)
-	server.mustFailWith("add --server", asServer)
+	server.mustFailWith("add --server", strings.TrimSuffix(joinServer, " --server"))
 	server.until("", "p2pctl pin alpine:3")
-	server.until("add --force", follow(asServer+" --server --dry-run 2>&1 || true"))
-	server.run(follow(asServer + " --server --force --expect 1"))
+	server.until("add --force", follow(joinServer+" --dry-run 2>&1 || true"))
+	server.run(follow(joinServer + " --force --expect 1"))
 	server.until("", "p2pctl catalog restore --empty")
 
 	firewall := func(action string) {
@@ -177,15 +180,15 @@ func testJoin(server, agent *host, join string) {
 		}
 	}
 	firewall("add")
-	agent.mustFailWith("the peer port of", join)
+	agent.mustFailWith("the peer port of", joinAgent)
 	firewall("del")
-	agent.mustSay(follow(join+" --dry-run"), "+join: [", "docker is set up")
+	agent.mustSay(follow(joinAgent+" --dry-run"), "+join: [", "docker is set up")
 	agent.run(isUntouched)
 
-	agent.mustSay(follow(join), "2 members. ")
+	agent.mustSay(follow(joinAgent), "2 members. ")
 	agent.mustSay("stat -c '%U %G %a' /etc/p2pd/token; cat /etc/p2pd/p2pd.yaml", "root p2pd 640", "# Disk space")
 	pid := agent.pid()
-	agent.mustSay(follow(join+" 2>&1"), "0 files changed", "2 members. ")
+	agent.mustSay(follow(joinAgent+" 2>&1"), "0 files changed", "2 members. ")
 	if agent.pid() != pid {
 		agent.t.Error("a repeated join has restarted the node")
 	}
