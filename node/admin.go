@@ -75,7 +75,8 @@ func (n *Node) listenAdmin(ctx context.Context, server *http.Server, key, config
 		}
 		a := &adminServer{server: server, listener: l, address: address}
 		if errors.Is(err, syscall.EADDRINUSE) {
-			a.alarm = fmt.Sprintf("another program has %s, so the node cannot serve %s there: stop it, or change %s",
+			a.alarm = fmt.Sprintf("another program is using %s, so the node cannot serve %s there: "+
+				"stop that program, or change %s",
 				address, service, key)
 			a.waiting.Store(true)
 			n.log.Warn("address is in use by another program", slog.String("address", address),

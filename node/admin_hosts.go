@@ -27,7 +27,7 @@ func (o adminBackend) RemoveNode(ctx context.Context, id string) error {
 	err := o.n.hosts.Remove(ctx, id)
 	switch {
 	case errors.Is(err, hosts.ErrAlive):
-		return fmt.Errorf("%w: %w: drain it with p2pctl node drain and stop it; then it is forgotten",
+		return fmt.Errorf("%w: %w: drain it with p2pctl node drain and stop it; it is then removed automatically",
 			adminapi.ErrRefused, err)
 	case errors.Is(err, hosts.ErrUnknown):
 		return fmt.Errorf("%w: %w: see p2pctl node ls", adminapi.ErrUnknownID, err)
@@ -65,8 +65,8 @@ func (n *Node) drainAt(ctx context.Context, id string, action drain.Action) (dra
 		return drain.Progress{}, adminapi.ErrUnknownID
 	}
 	if !m.Alive() {
-		const advice = "if its host is gone for good, use p2pctl node rm"
-		return drain.Progress{}, fmt.Errorf("%w: node %s does not run: %s", adminapi.ErrRefused, m.Name, advice)
+		const advice = "if its host is permanently gone, use p2pctl node rm"
+		return drain.Progress{}, fmt.Errorf("%w: node %s is not running: %s", adminapi.ErrRefused, m.Name, advice)
 	}
 	conn, err := n.conn(m.PeerAddr)
 	if err != nil {

@@ -96,7 +96,7 @@ func (o adminBackend) probeMember(ctx context.Context, m member.Member) adminapi
 		p.ReachesBack, err = o.n.network.PingBack(ctx, m)
 	}
 	if errors.Is(err, context.DeadlineExceeded) {
-		err = errors.New("no response in time")
+		err = errors.New("timed out waiting for a response")
 	}
 	if err != nil {
 		p.Error = cmp.Or(shortError(ctx, o.n.cfg.Network, m.PeerAddr, err).Error(), "refused")

@@ -135,7 +135,8 @@ func (n *Node) hostedAlarms() []string {
 	}
 	if n.server && access.CheckRights(n.cfg.Hosted.Prefix, n.catalog.Local().Setting(access.RightsKey)) != nil {
 		alarms = append(alarms,
-			"hosted names are refused, because the stored rights are invalid: begin each match with "+
+			"requests for hosted images are denied because the stored permissions are invalid: "+
+				"start each match pattern with "+
 				n.cfg.Hosted.Prefix+"/, and run p2pctl user rights FILE")
 	}
 	return alarms
@@ -259,7 +260,7 @@ func shortError(ctx context.Context, host hostnet.Network, address string, err e
 	conn, err := host.Dial(ctx, "tcp", address, nil)
 	if err == nil {
 		_ = conn.Close()
-		return errors.New("something listens there, but no node responds")
+		return errors.New("the port accepts connections, but no node responds")
 	}
 	if errno, ok := errors.AsType[syscall.Errno](err); ok {
 		return errno

@@ -37,7 +37,7 @@ func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte) error {
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
 	}
 	if len(users) == 0 {
-		return fmt.Errorf("%w: no users", adminapi.ErrInvalid)
+		return fmt.Errorf("%w: the request contains no users", adminapi.ErrInvalid)
 	}
 	// The rights come first: without them no login is needed.
 	err = o.apply(ctx, catalog.SwapSetting{Key: access.RightsKey, Value: []byte(access.DefaultRights)})

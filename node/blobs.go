@@ -18,7 +18,7 @@ import (
 // openDataDir creates the data directory and records which directory it is, before anything is read from it.
 func (n *Node) openDataDir() (err error) {
 	if err := os.MkdirAll(n.cfg.DataDir, 0o750); err != nil {
-		return fmt.Errorf("make data directory: %w", err)
+		return fmt.Errorf("create data directory: %w", err)
 	}
 	n.dirGuard, err = dirguard.New(n.cfg.DataDir)
 	n.cfg.Gossip.DirGuard = n.dirGuard

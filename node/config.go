@@ -137,13 +137,13 @@ func (c Config) Validate() error {
 	var errs []error
 	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf("node: "+format, args...)) }
 	if c.DataDir == "" {
-		bad("no data directory")
+		bad("no data directory is configured")
 	}
 	if len(c.Registry.Listen) == 0 {
-		bad("no address for the registry")
+		bad("no listen address is configured for the registry")
 	}
 	if c.Partitions < 1 {
-		bad("%d partitions", c.Partitions)
+		bad("partitions must be at least 1, got %d", c.Partitions)
 	}
 	for name, a := range map[string]string{
 		"peer": c.PeerListen, "peer advertise": cmp.Or(c.PeerAdvertise, c.PeerListen),
@@ -153,13 +153,14 @@ func (c Config) Validate() error {
 		}
 	}
 	if _, ok := c.Mirror.Upstreams[c.Registry.Names.Default]; !ok {
-		bad("default upstream %q is not among the upstreams", c.Registry.Names.Default)
+		bad("default upstream %q is not a configured upstream", c.Registry.Names.Default)
 	}
 	if _, ok := c.Mirror.Upstreams[c.Hosted.Prefix]; ok {
-		bad("hosted prefix %q is an upstream", c.Hosted.Prefix)
+		bad("hosted prefix %q conflicts with an upstream of the same name", c.Hosted.Prefix)
 	}
 	if c.Hosted.CollectEvery < 0 || c.Hosted.Grace < 0 {
-		bad("garbage collection every %v, grace %v: must not be negative", c.Hosted.CollectEvery, c.Hosted.Grace)
+		bad("garbage collection interval (%v) and grace period (%v) must not be negative",
+			c.Hosted.CollectEvery, c.Hosted.Grace)
 	}
 	return errors.Join(errs...)
 }

@@ -185,7 +185,7 @@ func (d *directory) Snapshot() []byte { return d.gossip.Snapshot() }
 // Merge adds the members of another node's Snapshot. It logs an invalid snapshot and ignores it.
 func (d *directory) Merge(snapshot []byte) {
 	if err := d.gossip.Merge(snapshot); err != nil {
-		d.log.Debug("cannot merge the membership of a peer", slog.Any("error", err))
+		d.log.Debug("cannot merge a peer's member list", slog.Any("error", err))
 	}
 }
 

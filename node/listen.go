@@ -132,7 +132,7 @@ func beyondLoopback(listeners ...net.Listener) []string {
 // process that has ended, but not that of a running node.
 func listenUnix(ctx context.Context, host hostnet.Network, path string) (net.Listener, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
-		return nil, fmt.Errorf("make directory of admin.socket: %w", err)
+		return nil, fmt.Errorf("create directory for admin.socket: %w", err)
 	}
 	// This node has locked its data directory, so a socket that accepts connections belongs to a node with another
 	// directory. A cancelled probe would look like a dead socket.

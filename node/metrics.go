@@ -53,27 +53,28 @@ func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 			"Blob bytes received from peers in other zones.")
 		counter(out, "p2pd_transfer_sent_pieces_total", s.PiecesSent, "Pieces sent to peers.")
 		counter(out, "p2pd_transfer_received_pieces_total", s.PiecesReceived, "Pieces received from peers.")
-		counter(out, "p2pd_transfer_pushed_pieces_total", s.Scatters, "Pieces scattered to peers without a request.")
+		counter(out, "p2pd_transfer_pushed_pieces_total", s.Scatters, "Pieces pushed to peers without a request.")
 		counter(out, "p2pd_transfer_busy_answers_total", s.Busy, "Requests from peers that were rejected as busy.")
 		counter(out, "p2pd_transfer_duplicate_pieces_total", s.Duplicates,
 			"Pieces that arrived twice, or whose second transfer was cancelled.")
 		counter(out, "p2pd_transfer_mismatched_pieces_total", s.Mismatches,
-			"Pieces of peers that did not match their list.")
-		counter(out, "p2pd_transfer_false_lists_total", s.FalseLists, "Piece lists that did not lead to the digest.")
+			"Pieces received from peers that failed verification against the piece list.")
+		counter(out, "p2pd_transfer_false_lists_total", s.FalseLists,
+			"Piece lists rejected because the assembled blob did not match its digest.")
 		counter(out, "p2pd_transfer_takeover_fetches_total", s.Takeovers,
-			"Fetches taken over from a lost or impaired owner.")
+			"Downloads taken over because the node that owns the blob was unreachable or could not store it.")
 		counter(out, "p2pd_transfer_fallback_fetches_total", s.Fallbacks,
-			"Fetches from the upstream because no owner was reachable.")
+			"Direct upstream downloads made because no node that owns the blob was reachable.")
 		counter(out, "p2pd_transfer_trial_fetches_total", s.Trials,
-			"Times that the upstream was tried beside a slow peer.")
+			"Speculative upstream downloads started in parallel with a slow peer transfer.")
 		counter(out, "p2pd_transfer_passed_through_blobs_total", s.PassedThrough,
 			"Blobs passed to a client without caching, because they could not be written to disk.")
 		counter(out, "p2pd_uncached_range_bytes_total", s.ColdRangeBytes,
-			"Bytes of ranges passed from the upstream to a client without caching, because no node had the blob.")
-		counter(out, "p2pd_transfer_lost_peers_total", s.Lost, "Times that a node could not be reached.")
+			"Bytes proxied from the upstream for range requests without caching, because no node had the blob.")
+		counter(out, "p2pd_transfer_lost_peers_total", s.Lost, "Number of times a peer was unreachable.")
 		counter(out, "p2pd_transfer_refused_connections_total", s.RefusedConnections,
-			"Connections to the peer port that were refused because they are not from members.")
-		gauge(out, "p2pd_transfer_swarms", s.Swarms, "Swarms that this node takes part in.")
+			"Connections to the peer port that were rejected because they did not come from farm members.")
+		gauge(out, "p2pd_transfer_swarms", s.Swarms, "Swarms (peer-to-peer blob transfers) that this node is part of.")
 		gauge(out, "p2pd_transfer_fetching_blobs", s.Fetching, "Blobs that this node is fetching.")
 	}
 }
@@ -85,20 +86,20 @@ func replicasCollector(r *replicas.Replicator) prometheus.CollectorFunc {
 		gauge(out, "p2pd_replicas_hosted_blobs", s.Hosted, "Hosted blobs on this server.")
 		gauge(out, "p2pd_replicas_hosted_bytes", s.HostedBytes, "Size of the hosted blobs on this server.")
 		gauge(out, "p2pd_hosted_underreplicated_blobs", s.BelowCopies,
-			"The farm's hosted blobs that are on too few live servers. Each server reports all of them.")
+			"Hosted blobs with too few replicas on running servers. Each server reports the farm-wide total.")
 		gauge(out, "p2pd_replicas_last_copy_blobs", s.LastCopy,
-			"The farm's hosted blobs that the loss of one more server would destroy.")
-		gauge(out, "p2pd_replicas_lost_blobs", s.Lost, "The farm's hosted blobs that no live server has.")
+			"Hosted blobs in the farm that could be lost if one more server fails.")
+		gauge(out, "p2pd_replicas_lost_blobs", s.Lost, "Hosted blobs in the farm with no replica on a running server.")
 		gauge(out, "p2pd_replicas_misplaced_blobs", s.Misplaced,
-			"Hosted blobs that stay on this server until the servers that they belong on have them.")
+			"Hosted blobs kept on this server until they are replicated to their assigned servers.")
 		gauge(out, "p2pd_replicas_repairing_blobs", s.Repairing, "Hosted blobs that this server still has to fetch.")
 		counter(out, "p2pd_replicas_repaired_total", s.Repaired, "Missing replicas that this server has fetched.")
 		counter(out, "p2pd_replicas_repaired_bytes_total", s.RepairedBytes,
-			"Bytes of the missing replicas that this server has fetched.")
+			"Bytes that this server has downloaded to restore missing replicas.")
 		counter(out, "p2pd_replicas_sent_total", s.Sent,
-			"Replicas that other servers have confirmed for pushes and drains.")
+			"Replicas sent to and confirmed by other servers during pushes and drains.")
 		counter(out, "p2pd_replicas_sent_bytes_total", s.SentBytes,
-			"Bytes of the replicas that other servers have confirmed.")
+			"Replica bytes sent to and confirmed by other servers.")
 		counter(out, "p2pd_replicas_failed_total", s.Failed, "Replicas that other servers could not store.")
 	}
 }
@@ -108,12 +109,13 @@ func upstreamCollector(u *mirror.Upstreams) prometheus.CollectorFunc {
 	return func(ch chan<- prometheus.Metric) {
 		for name, s := range u.Stats() {
 			out := sampleSink{ch, prometheus.Labels{"upstream": name}}
-			counter(out, "p2pd_upstream_bytes_total", s.Bytes, "Bytes read from response bodies.")
-			counter(out, "p2pd_upstream_requests_total", s.Requests, "Requests sent, retries and redirects included.")
+			counter(out, "p2pd_upstream_bytes_total", s.Bytes, "Response body bytes received from the upstream.")
+			counter(out, "p2pd_upstream_requests_total", s.Requests,
+				"Requests sent to the upstream, including retries and redirects.")
 			counter(out, "p2pd_upstream_failures_total", s.Failures,
-				"Calls and bodies that ended because the upstream could not be reached or failed.")
+				"Requests and downloads that failed because the upstream was unreachable or malfunctioning.")
 			counter(out, "p2pd_upstream_reread_bytes_total", s.Reread,
-				"Bytes that an upstream without ranges sent again.")
+				"Bytes downloaded again because the upstream does not support range requests.")
 			counter(out, "p2pd_upstream_too_many_requests_total", s.TooManyRequests,
 				"Responses with status 429 (rate limit reached).")
 		}

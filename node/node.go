@@ -230,7 +230,8 @@ func (n *Node) Close() error {
 // keeps the old value. It also renews the registry's certificate for the addresses that the host has now.
 func (n *Node) Reload() {
 	if err := n.upstreams.Reload(); err != nil {
-		n.log.Error("cannot reload the certificates of an upstream, using the old ones", slog.Any("error", err))
+		n.log.Error("cannot reload an upstream's certificates, keeping the previous certificates",
+			slog.Any("error", err))
 	}
 	if n.registry.certificate != nil {
 		if err := n.registry.certificate.Reload(); err != nil {

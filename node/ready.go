@@ -8,9 +8,9 @@ import (
 
 var (
 	errStarting  = errors.New("the node is starting")
-	errNoPins    = errors.New("this node has not got the pins of its farm")
-	errNoRecords = errors.New("this server is copying the cached tags of the others")
-	errAlone     = errors.New("this node has not joined its farm: no host in join responds")
+	errNoPins    = errors.New("this node has not received the farm's pins yet")
+	errNoRecords = errors.New("this server is still copying cached tags from the other servers")
+	errAlone     = errors.New("this node has not joined its farm: no host listed in the join setting responds")
 )
 
 // Ready implements adminserver.Backend. It returns nil when the node is in service. Because a tool that replaces hosts

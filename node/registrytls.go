@@ -45,12 +45,12 @@ func (n *Node) updateRegistryNames() error {
 		var err error
 		own, err = hostAddresses(n.cfg.Network)
 		if err != nil {
-			return fmt.Errorf("addresses of this host: %w", err)
+			return fmt.Errorf("list this host's addresses: %w", err)
 		}
 	}
 	names, omitted := registryNames(n.cfg, n.registry.listeners, own)
 	if len(omitted) > 0 {
-		n.log.Warn("the registry's certificate does not have all addresses of this host",
+		n.log.Warn("the registry's certificate does not cover all of this host's addresses",
 			slog.Any("addresses", omitted), slog.String("change", "registry.listen"))
 	}
 	if names == nil {

@@ -17,7 +17,7 @@ import (
 
 var (
 	// ErrRestart is returned by Run when the node has another token or address. The caller opens the node again.
-	ErrRestart = errors.New("the node has another token or address, and is to start again")
+	ErrRestart = errors.New("the node must restart because its token or address has changed")
 	// ErrTrustSetup means that a setting or a file of trust is wrong. Starting the node again does not help.
 	ErrTrustSetup = trust.ErrSetup
 )
@@ -56,7 +56,7 @@ func (n *Node) adoptDataDir() error {
 	}
 	if n.trust.ChangedFarm() {
 		if err := n.forgetFarm(); err != nil {
-			return fmt.Errorf("forget the old farm: %w", err)
+			return fmt.Errorf("remove the previous farm's state: %w", err)
 		}
 	}
 	return n.trust.Save()

@@ -104,7 +104,7 @@ func (c Config) Validate() error {
 		{"idle timeout", c.IdleTimeout},
 	} {
 		if d.value <= 0 {
-			problems = append(problems, fmt.Errorf("%s is %v, must be above 0", d.name, d.value))
+			problems = append(problems, fmt.Errorf("%s is %v, must be positive", d.name, d.value))
 		}
 	}
 	if c.MaxHeaderBytes < 4096 {
@@ -114,7 +114,7 @@ func (c Config) Validate() error {
 		problems = append(problems, fmt.Errorf("connection limit is %d, must be at least 1", c.MaxConnections))
 	}
 	if c.Names.Default == "" {
-		problems = append(problems, errors.New("no default upstream"))
+		problems = append(problems, errors.New("no default upstream is configured"))
 	}
 	_, err := newHostFilter(c.Listen, c.Hosts)
 	return errors.Join(append(problems, err)...)

@@ -41,7 +41,7 @@ func (l *containerListener) Accept() (net.Conn, error) {
 		}
 		_ = conn.Close()
 		if l.logLimit.Allow() {
-			l.log.Warn("client is not a container of this host",
+			l.log.Warn("connection rejected: client is not a container on this host",
 				slog.String("client", client.String()), slog.Any("error", refusal))
 		}
 	}

@@ -85,9 +85,9 @@ func TestTheErrorNamesAnUpstreamThatIsNotConfigured(t *testing.T) {
 	for path, name := range map[string]string{
 		"/v2/nowhere.example/org/app/manifests/1":                        "nowhere.example",
 		"/v2/org/app/manifests/1?ns=nowhere.example:5000":                "nowhere.example:5000",
-		"/v2/org/app/blobs/" + registrytest.Unknown + "?ns=%22quoted%22": "the registry of that name",
-		"/v2/a/tags/list?ns=" + strings.Repeat("long", 30):               "the registry of that name",
-		"/v2/org/app/manifests/1?ns=%3Cscript%3Enowhere.local":           "the registry of that name",
+		"/v2/org/app/blobs/" + registrytest.Unknown + "?ns=%22quoted%22": "the requested registry",
+		"/v2/a/tags/list?ns=" + strings.Repeat("long", 30):               "the requested registry",
+		"/v2/org/app/manifests/1?ns=%3Cscript%3Enowhere.local":           "the requested registry",
 	} {
 		r := httptest.NewRequest("GET", "http://localhost"+path, nil)
 		w := httptest.NewRecorder()
@@ -98,7 +98,7 @@ func TestTheErrorNamesAnUpstreamThatIsNotConfigured(t *testing.T) {
 		if err := json.Unmarshal(w.Body.Bytes(), &got); err != nil || len(got.Errors) != 1 {
 			t.Fatalf("GET %s = %d %q: %v", path, w.Code, w.Body, err)
 		}
-		if e, want := got.Errors[0], name+" is not among this node's upstreams"; w.Code != 404 ||
+		if e, want := got.Errors[0], name+" is not configured as an upstream on this node"; w.Code != 404 ||
 			e.Code != "NAME_UNKNOWN" || e.Message != want {
 			t.Errorf("GET %s = %d %+v; want 404, NAME_UNKNOWN and %q", path, w.Code, e, want)
 		}

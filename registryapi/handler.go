@@ -50,7 +50,7 @@ func New(cfg Config, registry Registry, log *slog.Logger, reg prometheus.Registe
 	}
 	m, err := newMetrics(reg)
 	if err != nil {
-		return nil, fmt.Errorf("register metrics of the registry API: %w", err)
+		return nil, fmt.Errorf("register registry API metrics: %w", err)
 	}
 	return &Handler{
 		cfg: cfg, registry: registry, hosts: hosts, metrics: m, log: log,
@@ -105,7 +105,7 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	if browser.IsCrossOrigin(r) || browser.HidesOrigin(r) {
 		wire.LimitBody(w, r, h.cfg.ReadHeaderTimeout)
 		return wire.NewError(http.StatusForbidden, wire.CodeDenied,
-			"web pages of other sites may not use this registry; browsers can open it by the name localhost")
+			"cross-origin browser requests are not allowed; to open this registry in a browser, use localhost")
 	}
 	r, err := h.withCaller(r)
 	if err != nil {
@@ -120,7 +120,7 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	if !pull {
 		w.Header().Set("Allow", "GET, HEAD")
 		return wire.NewError(http.StatusMethodNotAllowed, wire.CodeUnsupported,
-			"this registry is a mirror that can only be pulled from")
+			"this registry is a read-only mirror")
 	}
 	if h.claimsGrant(r) {
 		return h.serveGranted(w, r)

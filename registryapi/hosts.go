@@ -30,7 +30,7 @@ func newHostFilter(listen, names []string) (hostFilter, error) {
 	var problems []error
 	for _, name := range names {
 		if name == "" || strings.ContainsAny(name, ":/ ") {
-			problems = append(problems, fmt.Errorf("host name %q must have no port, path or space", name))
+			problems = append(problems, fmt.Errorf("host name %q must not contain a port, a path or spaces", name))
 		}
 		h.names[strings.ToLower(name)] = true
 	}

@@ -44,7 +44,7 @@ func (h *Handler) referrers(w *response, r *http.Request, q wire.Request) error 
 		return wire.ContextError(ctx, err)
 	}
 	if page.LinkHeader != "" {
-		return fmt.Errorf("%w: referrers on several pages", oci.ErrUnsupported)
+		return fmt.Errorf("%w: paginated referrers list", oci.ErrUnsupported)
 	}
 	if page.Filtered && q.Query.ArtifactType != "" {
 		w.Header().Set("OCI-Filters-Applied", "artifactType")

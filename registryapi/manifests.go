@@ -32,7 +32,7 @@ func (h *Handler) manifest(w *response, r *http.Request, q wire.Request) error {
 		return fmt.Errorf("%w: Docker schema 1", oci.ErrUnsupported)
 	}
 	if !head && int64(len(m.Raw)) != m.Size {
-		return fmt.Errorf("manifest %s has %d bytes of %d", m.Digest, len(m.Raw), m.Size)
+		return fmt.Errorf("manifest %s has %d bytes, expected %d", m.Digest, len(m.Raw), m.Size)
 	}
 	h.reportLogin(r, q.Repo)
 	h.recordManifest(w, recorder.Response{Result: pulls.OK, Digest: m.Digest, Manifest: m.Raw})

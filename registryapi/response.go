@@ -107,12 +107,12 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 	m := &metrics{
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "p2pd_registry_requests_total",
-			Help: "Completed client requests, by kind and status code (aborted: body cut off; gone: " +
-				"the client left first).",
+			Help: "Completed client requests, by kind and status code (aborted: response truncated; gone: " +
+				"client disconnected).",
 		}, []string{"kind", "code"}),
 		bytes: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "p2pd_registry_bytes_total",
-			Help: "Bytes of bodies sent to clients, by kind.",
+			Help: "Response body bytes sent to clients, by request kind.",
 		}, []string{"kind"}),
 		inFlight: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "p2pd_registry_in_flight_requests",
@@ -120,7 +120,7 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 		}),
 		firstByte: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name:    "p2pd_registry_first_byte_seconds",
-			Help:    "Time from a request's header to the header of its response, by kind.",
+			Help:    "Time from receiving the request headers to sending the response headers, by request kind.",
 			Buckets: []float64{.0001, .0005, .001, .005, .01, .05, .1, .5, 1, 2.5, 5, 10},
 		}, []string{"kind"}),
 	}

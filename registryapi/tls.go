@@ -61,7 +61,7 @@ func (c *Certificate) Reload() error {
 	files := filesum.Of(c.certFile, c.keyFile)
 	pair, err := tls.LoadX509KeyPair(c.certFile, c.keyFile)
 	if err != nil {
-		return fmt.Errorf("read certificate of the registry API: %w", err)
+		return fmt.Errorf("read the registry API certificate: %w", err)
 	}
 	if end := pair.Leaf.NotAfter; time.Now().After(end) {
 		c.log.Warn("certificate has expired", slog.String("file", c.certFile), slog.Time("expired", end))
@@ -79,12 +79,12 @@ func (c *Certificate) GetCertificate(*tls.ClientHelloInfo) (*tls.Certificate, er
 	if last := c.lastCheck.Load(); at-last >= int64(checkInterval) &&
 		c.lastCheck.CompareAndSwap(last, at) && c.filesChanged() {
 		if err := c.Reload(); err != nil {
-			c.log.Warn("changed certificate is invalid, the old one stays in use", slog.Any("error", err))
+			c.log.Warn("new certificate is invalid, continuing to use the previous certificate", slog.Any("error", err))
 		}
 	}
 	pair := c.current.Load()
 	if pair == nil {
-		return nil, errors.New("no certificate")
+		return nil, errors.New("no TLS certificate is loaded")
 	}
 	return pair, nil
 }

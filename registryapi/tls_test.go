@@ -199,7 +199,7 @@ func TestAChangedCertificateIsReloaded(t *testing.T) {
 		if got := name(); got != "another.example" {
 			t.Errorf("while the files are bad: %s; want the old one", got)
 		}
-		if err := c.Reload(); err == nil || !strings.Contains(err.Error(), "certificate of the registry") {
+		if err := c.Reload(); err == nil || !strings.Contains(err.Error(), "registry API certificate") {
 			t.Errorf("Reload of bad files: %v; want an error", err)
 		}
 		if err := os.Remove(certFile); err != nil {

@@ -54,7 +54,7 @@ type Builder struct {
 // NewBuilder returns a Builder without members. It panics when partitions is below 1.
 func NewBuilder(partitions int) *Builder {
 	if partitions < 1 {
-		panic(fmt.Sprintf("ring: %d partitions", partitions))
+		panic(fmt.Sprintf("ring: invalid partition count %d", partitions))
 	}
 	b := &Builder{partitions: partitions}
 	b.view.Store(b.newView(nil, 0))

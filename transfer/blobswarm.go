@@ -155,7 +155,7 @@ func (s *blobSwarm) open(ctx context.Context, previous <-chan struct{}) error {
 		return err
 	}
 	if s.local.pieceCount() == 0 && s.demand.closeUnlessStarted() {
-		return fmt.Errorf("%s is not on this node any more: %w", s.digest, oci.ErrUnavailable)
+		return fmt.Errorf("%s is no longer stored on this node: %w", s.digest, oci.ErrUnavailable)
 	}
 	return context.Cause(ctx)
 }
@@ -278,7 +278,7 @@ func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 	switch {
 	case time.Now().After(report.Deadline(timing.Silence)):
 		root, _ := s.members.Lookup(delay.Node)
-		delay.Stalled = oci.FarmError("the node " + root.Label() + " sends nothing")
+		delay.Stalled = oci.FarmError("the node " + root.Label() + " is not sending any data")
 	case p.slowDownload:
 		delay.Rate, delay.InDownload = float64(p.downloadRate), true
 	case x == nil || hasLimit || s.demand.IsHosted(), s.exchanges.IsBacklogged():

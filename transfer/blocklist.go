@@ -68,7 +68,7 @@ func (b *localBlob) ReceivedWrongPiece(list *piece.List, i int, node string) {
 		b.piecesDoNotLeadToDigest(list)
 		return
 	}
-	if b.rootPath.leave(node, fmt.Errorf("%w: it sends pieces that do not match", search.ErrDeclined)) {
+	if b.rootPath.leave(node, fmt.Errorf("%w: the peer sent corrupt pieces", search.ErrDeclined)) {
 		b.blocklist.addParent(b.digest, node)
 	}
 }
@@ -115,6 +115,7 @@ func (b *localBlob) parentCallsListFalse(parent string) {
 	if from == parent {
 		b.blocklist.addParent(b.digest, parent)
 	}
-	b.log.Warn("parent reported a false piece list", slog.String("peer", parent), slog.String("sender", from))
+	b.log.Warn("parent node reported that the piece list does not match the digest",
+		slog.String("peer", parent), slog.String("sender", from))
 	b.life.end(&search.CorruptPeerDataError{Node: from, Err: &oci.MismatchError{Digest: b.digest, Piece: -1}})
 }

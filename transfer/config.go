@@ -36,7 +36,7 @@ func Default() Config {
 func (c Config) Validate() error {
 	var errs []error
 	if c.Self.ID == "" || c.Self.PeerAddr == "" {
-		errs = append(errs, errors.New("transfer: this node has no id or no address"))
+		errs = append(errs, errors.New("transfer: node id and address are required"))
 	}
 	for name, n := range map[string]int64{
 		"Outstanding": int64(c.Outstanding), "UploadSlots": int64(c.UploadSlots), "Budget": c.Budget,

@@ -109,7 +109,8 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 		return fmt.Errorf("%w: %v", search.ErrDeclined, err) //nolint:errorlint // it is not the upstream's response
 	}
 	if _, blamed := errors.AsType[*search.CorruptPeerDataError](err); oci.IsMismatch(err) && !blamed {
-		return fmt.Errorf("%s says: %w: %w", m.Label(), oci.ErrUnavailable, err) // another node may get the right bytes
+		return fmt.Errorf("%s reported: %w: %w",
+			m.Label(), oci.ErrUnavailable, err) // another node may get the right bytes
 	}
 	return err
 }
@@ -157,7 +158,7 @@ func (s *blobSwarm) readUpstream(ctx context.Context, claim *tracker.Claim, read
 		s.fromUpstream.Store(false)
 	}
 	if errors.Is(err, oci.ErrUnavailable) && !s.demand.IsHosted() { // other nodes learn only the kind of the error
-		s.log.Warn("cannot read a blob from the upstream", slog.Any("error", err))
+		s.log.Warn("cannot download a blob from the upstream", slog.Any("error", err))
 	}
 	s.readers <- nil
 	claim.Release(err == nil)

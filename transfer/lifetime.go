@@ -14,12 +14,12 @@ import (
 
 var (
 	// errAbandoned ends a swarm that nobody uses.
-	errAbandoned = errors.New("nobody waits for the blob any more")
+	errAbandoned = errors.New("no client is waiting for the blob any longer")
 	// errEnded is returned to clients when this node ends their fetch.
-	errEnded = oci.FarmError("this node has ended the download")
+	errEnded = oci.FarmError("this node stopped the download")
 	// errPieceLost ends a swarm whose partial file has lost a piece after the digest was proven. Its clients go on with
 	// a new swarm.
-	errPieceLost = fmt.Errorf("%w: a piece on its disk is damaged", errEnded)
+	errPieceLost = fmt.Errorf("%w: a piece on disk is corrupt", errEnded)
 )
 
 // A lifetime is the context of one swarm, together with the error that has ended it. Any part of the swarm may end it.

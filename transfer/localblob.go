@@ -193,7 +193,7 @@ func (b *localBlob) useList(list *piece.List, from string) error {
 func (b *localBlob) openWhole() error {
 	blob, err := b.store.Open(b.digest)
 	if err != nil {
-		return fmt.Errorf("open %s, which is whole: %w: %w", b.digest, oci.ErrUnavailable, err)
+		return fmt.Errorf("open completed blob %s: %w: %w", b.digest, oci.ErrUnavailable, err)
 	}
 	return b.useWhole(blob)
 }
@@ -284,7 +284,8 @@ func (b *localBlob) put(data []byte) error {
 	}
 	x := b.current()
 	if x.List.Count() != 1 || x.List.Size() != int64(len(data)) {
-		return fmt.Errorf("%w: it sends a blob of %d pieces in one message", search.ErrDeclined, x.List.Count())
+		return fmt.Errorf("%w: the peer sent a blob of %d pieces in a single message",
+			search.ErrDeclined, x.List.Count())
 	}
 	return x.StorePiece(0, data)
 }

@@ -77,7 +77,7 @@ func (p *passThrough) writeSome(ctx context.Context, w io.Writer, off, end int64
 	}
 	start, n := p.list.Bounds(p.index)
 	if off >= start+n {
-		return off, fmt.Errorf("read blob %s: byte %d of %d", p.want.Digest, off, p.list.Size())
+		return off, fmt.Errorf("read blob %s: offset %d is out of range for size %d", p.want.Digest, off, p.list.Size())
 	}
 	written, err := w.Write(p.data[off-start : min(n, end-start)])
 	return off + int64(written), err
@@ -164,7 +164,7 @@ func (p *passThrough) issueList(ctx context.Context, first chunk) (err error) {
 		}
 	}
 	if size < 0 || size > piece.MaxBlobSize {
-		return p.blame(fmt.Errorf("%s cannot have %d bytes: %w", p.want.Digest, size, oci.ErrUnavailable))
+		return p.blame(fmt.Errorf("%s has an invalid size of %d bytes: %w", p.want.Digest, size, oci.ErrUnavailable))
 	}
 	p.list = piece.Issue(p.want.Digest, size, blockSize, p.manager.cfg.Self.ID)
 	return nil

@@ -93,7 +93,7 @@ func (mgr *Manager) handleRange(ctx context.Context, q *transferpb.RangeRequest)
 	return reply, nil
 }
 
-var errInvalidRange = errors.New("invalid request for a range")
+var errInvalidRange = errors.New("invalid range request")
 
 // readRange validates a Range request and reads its bytes in the requested mode.
 func (mgr *Manager) readRange(ctx context.Context, q *transferpb.RangeRequest) (chunk, error) {

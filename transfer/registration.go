@@ -40,11 +40,11 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	}
 	d, repo, err := mgr.parseTarget(q.GetDigest(), q.GetUpstream(), q.GetRepository())
 	if err != nil || q.GetNode().GetId() == "" {
-		return status.Error(codes.InvalidArgument, "no digest, repository or node")
+		return status.Error(codes.InvalidArgument, "request is missing a digest, repository or node")
 	}
 	done, err := mgr.enter()
 	if err != nil {
-		return status.Error(codes.Unavailable, "not running")
+		return status.Error(codes.Unavailable, "the transfer service is not running")
 	}
 	defer done()
 	mgr.registrations.Add(1)

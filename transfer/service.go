@@ -106,12 +106,12 @@ func (mgr *Manager) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	}
 	done, err := mgr.enter()
 	if err != nil {
-		return status.Error(codes.Unavailable, "not running")
+		return status.Error(codes.Unavailable, "the transfer service is not running")
 	}
 	defer done()
 	s := mgr.servingSwarm(stream.Context(), first.GetDigest())
 	if s == nil || first.GetNode().GetId() == "" {
-		return status.Error(codes.NotFound, "not in this swarm")
+		return status.Error(codes.NotFound, "this node is not transferring the blob")
 	}
 	return s.local.current().Accept(stream, first)
 }

@@ -37,7 +37,7 @@ func (b *localBlob) continueWith(found []tracker.Holding) error {
 			return false
 		}
 		// If this node's list is the false one, the upstream's bytes show that.
-		b.log.Warn("part of a blob ignored: its midstates differ", slog.String("peer", h.Node.ID))
+		b.log.Warn("ignoring a peer's partial blob because its piece checksums differ", slog.String("peer", h.Node.ID))
 		return true
 	})
 	if len(found) == 0 {
@@ -52,7 +52,7 @@ func (b *localBlob) continueWith(found []tracker.Holding) error {
 			b.content.restored.Store(best)
 		}
 		if err := b.useList(best, most.Node.ID); err != nil {
-			return fmt.Errorf("continue with the piece list that %s has: %w", most.Node.Label(), err)
+			return fmt.Errorf("resume with the piece list from %s: %w", most.Node.Label(), err)
 		}
 	}
 	x := b.current()
@@ -68,7 +68,8 @@ func (b *localBlob) continueWith(found []tracker.Holding) error {
 		}
 	}
 	x.SetElsewhere(elsewhere)
-	b.log.Info("taking over a swarm", slog.Int("midstates", best.Known()), slog.Int("nodes", len(nodes)))
+	b.log.Info("taking over a download from another node",
+		slog.Int("midstates", best.Known()), slog.Int("nodes", len(nodes)))
 	x.Connect(nodes)
 	return nil
 }
@@ -145,7 +146,7 @@ func (mgr *Manager) TakeOver(ctx context.Context, q *transferpb.TakeOverRequest)
 		}
 	}
 	if q.GetOutrun() {
-		mgr.log.Warn("another node has taken over a download, because it was much faster",
+		mgr.log.Warn("a much faster node has taken over a download",
 			slog.String("digest", d.String()), slog.String("peer", q.GetNode()))
 	}
 	return &transferpb.TakeOverReply{}, nil

@@ -32,7 +32,7 @@ const (
 	maxWriteTime = time.Second * blockSize / crawlRate
 )
 
-var errTrialLost = errors.New("the upstream is not clearly faster than the swarm")
+var errTrialLost = errors.New("the upstream is not significantly faster than peers")
 
 // tryUpstream runs a trial, or returns search.ErrNoTrial. If the upstream is clearly faster than the swarm, this node
 // takes over and the slow nodes stop. Otherwise the read ends with errTrialLost.
@@ -170,7 +170,8 @@ func (s *blobSwarm) judgeTrial(ctx context.Context, delay search.Delay, reader *
 			continue
 		}
 		won = isPromising && stored > trialGain*delivered
-		s.log.Info("upstream tried beside a slow swarm", slog.String("peer", delay.Node), slog.Bool("faster", won),
+		s.log.Info("tried the upstream in parallel with a slow download from peers",
+			slog.String("peer", delay.Node), slog.Bool("faster", won),
 			slog.Int64("swarm_bytes", delivered), slog.Int64("upstream_bytes", stored))
 		return won
 	}

@@ -88,7 +88,7 @@ func usageError(format string, args ...any) error {
 // prepare checks the global flags and sets a.client. It does not connect to the node.
 func (a *app) prepare() error {
 	if a.output != "table" && a.output != "json" {
-		return fmt.Errorf("unknown output format %q: want table or json", a.output)
+		return fmt.Errorf("unknown output format %q: expected table or json", a.output)
 	}
 	if a.timeout < 0 {
 		return fmt.Errorf("timeout is %v, but must not be negative", a.timeout)

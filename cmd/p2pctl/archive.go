@@ -20,7 +20,7 @@ func newExport(a *app) *cobra.Command {
 	var q imageapi.Export
 	var file string
 	cmd := &cobra.Command{
-		Use: "export [IMAGE...]", Short: "Write images to an archive, for another site or as a backup",
+		Use: "export [IMAGE...]", Short: "Export images to an archive for backup or transfer to another site",
 		Example: "  p2pctl image export nginx:1 team/web:stable --file images.tar\n" +
 			"  p2pctl image export --hosted --imported --file backup.tar",
 		Long: `p2pctl image export writes images, with their signatures and other referrers, to a tar
@@ -34,11 +34,11 @@ read it. The exit code is 3 if a broken image or a referrer was skipped.`,
 			return a.export(ctx, q, file)
 		}),
 	}
-	cmd.Flags().StringVarP(&file, "file", "f", "-", "the archive; - is stdout")
+	cmd.Flags().StringVarP(&file, "file", "f", "-", "path of the archive to write, or - for stdout")
 	cmd.Flags().StringSliceVar(&q.Platforms, "platform", nil,
-		"only these platforms, such as linux/amd64 (default: all)")
-	cmd.Flags().BoolVar(&q.Hosted, "hosted", false, "all hosted images")
-	cmd.Flags().BoolVar(&q.Imported, "imported", false, "all imported images")
+		"export only these platforms, such as linux/amd64 (default: all)")
+	cmd.Flags().BoolVar(&q.Hosted, "hosted", false, "export all hosted images")
+	cmd.Flags().BoolVar(&q.Imported, "imported", false, "export all imported images")
 	return cmd
 }
 
@@ -80,13 +80,14 @@ func (a *app) export(ctx context.Context, q imageapi.Export, file string) (err e
 func newImport(a *app) *cobra.Command {
 	var options imageapi.Import
 	cmd := &cobra.Command{
-		Use: "import FILE", Short: "Add the images in an archive to the farm", Args: cobra.ExactArgs(1),
+		Use: "import FILE", Short: "Import images from an archive into the farm", Args: cobra.ExactArgs(1),
 		Example: "  p2pctl image import images.tar\n  p2pctl image import layout --name docker.io/library/nginx:1",
 		Long: `p2pctl image import reads an OCI image layout from a tar file (plain, gzip or zstd), a directory,
 or stdin if FILE is -. Run it as root on a server. A damaged or incomplete archive changes no tags.
 
-An upstream's image is replicated and pinned indefinitely. Every client of the farm can then
-pull it without logging in, and the upstream is never contacted. p2pctl image rm removes it.
+Images from upstream registries are replicated and pinned indefinitely. Any client of the farm can
+then pull them without logging in, and the upstream is never contacted. To remove an imported
+image, use p2pctl image rm.
 
 A hosted image is restored as if it had been pushed.
 
@@ -97,7 +98,7 @@ is imported unless you pass --replace.`,
 		}),
 	}
 	cmd.Flags().StringVar(&options.Name, "name", "",
-		"repository, or repository and tag, instead of the names in the archive")
+		"import under this repository or repository:tag instead of the names in the archive")
 	cmd.Flags().BoolVar(&options.Partial, "partial", false,
 		"accept images even if some of their platforms are missing from the archive")
 	cmd.Flags().BoolVar(&options.Replace, "replace", false, "move pinned and hosted tags to the digests in the archive")
@@ -162,10 +163,10 @@ func importText(r adminapi.ImageResult) string {
 		fmt.Fprintf(&out, "replaced %s, which was %s at %s\n", tag.Name.ByTag(), tag.State(), tag.Old)
 	}
 	if r.Truncated {
-		out.WriteString("and more\n")
+		out.WriteString("(list truncated)\n")
 	}
 	if hasImports {
-		out.WriteString("Every client of the farm may pull the imported images, until p2pctl image rm.\n")
+		out.WriteString("Every client of the farm may pull the imported images. To remove them, use p2pctl image rm.\n")
 	}
 	return out.String()
 }

@@ -23,10 +23,11 @@ func newBackup(a *app) *cobra.Command {
 		Short: "Back up the catalog to FILE, or to stdout if FILE is -",
 		Long: `p2pctl catalog backup saves the whole catalog: hosted repositories with their tags
 and manifests, pins, users with their password hashes, and revocations. It does not
-save the tokens. For the blobs, use p2pctl image export --hosted. Run it on a server.
+save the tokens. Run it on a server. To back up the image layers, use
+p2pctl image export --hosted.
 
 FILE is replaced atomically when the backup is complete, and only its owner can
-read it. On stdout, the backup is complete if the exit code is 0.`,
+read it. A backup written to stdout is complete only if the exit code is 0.`,
 		Args: cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.backUp(ctx, args[0]) }),
 	}

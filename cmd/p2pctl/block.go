@@ -21,16 +21,19 @@ func newBlock(a *app) *cobra.Command {
 	var to string
 	var noRollback bool
 	cmd := &cobra.Command{
-		Use: "block IMAGE|DIGEST", Short: "Make all hosts refuse an image", Args: cobra.ExactArgs(1),
+		Use: "block IMAGE|DIGEST", Short: "Block an image on all hosts", Args: cobra.ExactArgs(1),
 		Example: "  p2pctl image block team/web:stable --reason backdoor --no-rollback",
-		Long: `p2pctl image block makes every node refuse a digest, under any name. A tag stands for the digest
-that hosts last received, and blocking an index also blocks its platforms in that repository. The
-image is no longer warmed. The exit code is 3 if some members could not be reached.
+		Long: `p2pctl image block makes every node reject requests for a digest, regardless of the image name.
+If you specify a tag, it blocks the digest that hosts last received for that tag. Blocking a
+multi-platform index also blocks its platform images in that repository. A blocked image is no
+longer warmed. The exit code is 3 if some members could not be reached.
 
-For a pinned image, the command shows the history of the tag, and needs --to or --no-rollback.
+If the image is pinned, you must specify --to or --no-rollback. Otherwise, the command only shows
+the tag's history.
 
-When a node refuses the image, its engine falls back to the upstream, unless a setting or a firewall
-prevents that. Running containers are not stopped: p2pctl image inspect lists their hosts.`,
+When a node rejects a request, the container engine falls back to the upstream, unless a setting or
+a firewall prevents it. Running containers are not stopped. To find the hosts that run them, use
+p2pctl image inspect.`,
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			q.Images, q.KeepPins = args, !noRollback
 			return a.block(ctx, q, to)
@@ -38,13 +41,13 @@ prevents that. Running containers are not stopped: p2pctl image inspect lists th
 	}
 	cmd.Flags().StringVar(&q.Reason, "reason", "", "why the image is blocked; shown to every client that requests it")
 	cmd.Flags().StringVar(&to, "to", "", "first roll the pinned tags back to this `digest`, as p2pctl rollback does")
-	cmd.Flags().BoolVar(&noRollback, "no-rollback", false, "end the pins of the image, so that its tags can move")
+	cmd.Flags().BoolVar(&noRollback, "no-rollback", false, "unpin the image's tags instead of rolling them back")
 	cmd.MarkFlagsMutuallyExclusive("to", "no-rollback")
 	_ = cmd.MarkFlagRequired("reason")
 	return cmd
 }
 
-var errSameDigest = errors.New("--to names the image that would be blocked")
+var errSameDigest = errors.New("--to specifies the image that would be blocked; choose a different digest")
 
 // block blocks an image. If that would end pins, it first moves them to the digest to. It never chooses one itself,
 // because earlier versions may be bad too.
@@ -55,7 +58,7 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 	}
 	var late error
 	if len(r.Blocks) > 0 && to != "" {
-		a.inform("no tag was pinned at the image, so --to has no effect: use p2pctl warm --pin")
+		a.inform("no tag was pinned at the image, so --to has no effect; to pin a tag, use p2pctl warm --pin")
 	}
 	if len(r.Blocks) == 0 {
 		if to == "" {
@@ -65,7 +68,7 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 			if errors.Is(late, errSameDigest) {
 				return fmt.Errorf("nothing is blocked: %w", late)
 			}
-			return fmt.Errorf("nothing is blocked: %w; to block at once, run p2pctl image block %s --no-rollback",
+			return fmt.Errorf("nothing is blocked: %w; to block immediately, run p2pctl image block %s --no-rollback",
 				late, r.Pins[0].Name.ByDigest())
 		}
 		if image := r.Images[0].Name; image.Tag != "" {
@@ -90,7 +93,7 @@ func (a *app) refuseBlock(ctx context.Context, pins []imageapi.Pin) error {
 		}
 	}
 	return usageError("nothing is blocked, because %s is pinned at the image: "+
-		"add --to DIGEST to switch to a good version, or --no-rollback to end the pin", pins[0].Name.ByTag())
+		"add --to DIGEST to switch to a good version, or --no-rollback to remove the pin", pins[0].Name.ByTag())
 }
 
 // rollBackAll moves the pins to a digest. It returns errDegraded if they have moved, but not on all hosts.
@@ -126,14 +129,15 @@ func blockedText(r imageapi.Result) string {
 	var out strings.Builder
 	fmt.Fprintf(&out, "blocked %s\n", b.Digest)
 	for _, d := range b.Manifests {
-		fmt.Fprintf(&out, "blocked %s, which the index lists, in %s\n", d, strings.Join(b.Repositories, ", "))
+		fmt.Fprintf(&out, "blocked %s (listed in the index) in %s\n", d, strings.Join(b.Repositories, ", "))
 	}
 	if b.Incomplete {
-		out.WriteString("The farm could not read the whole manifest. If it is an index, block its platforms too.\n")
+		out.WriteString("The farm could not read the whole manifest. " +
+			"If this is a multi-platform image, also block each platform's digest.\n")
 	}
 	for _, pin := range r.Unpinned {
-		fmt.Fprintf(&out, "%s is no longer pinned, so the tag can move. Engines that have it still start the blocked "+
-			"image, and others can pull it from the upstream.\n", pin.ByTag())
+		fmt.Fprintf(&out, "%s is no longer pinned, so the tag can move. Engines that already have the blocked "+
+			"image can still run it, and other engines can pull it from the upstream.\n", pin.ByTag())
 	}
 	if len(r.Failed) > 0 {
 		fmt.Fprintf(&out, "The block is not yet in effect on %s; see the warnings.\n", plural(len(r.Failed), "member"))
@@ -149,9 +153,9 @@ func newUnblock(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use: "unblock IMAGE|DIGEST", Short: "Unblock an image", Args: cobra.ExactArgs(1),
 		Example: "  p2pctl image unblock team/web:stable",
-		Long: `p2pctl image unblock removes a block. A tag stands for the digest that was blocked under that tag.
-A platform of a blocked index can be unblocked alone, by its digest. The image is not pinned or
-warmed again. p2pctl image ls lists the blocks.`,
+		Long: `p2pctl image unblock removes a block. If you specify a tag, it unblocks the digest that was blocked
+under that tag. To unblock a single platform of a multi-platform image, specify that platform's
+digest. Unblocking does not pin or warm the image again. To list blocks, use p2pctl image ls.`,
 		RunE: a.runForImage(imageapi.Unblock, func(r imageapi.Result) string {
 			return fmt.Sprintf("unblocked %s\n", r.Blocks[0].Digest)
 		}),
@@ -194,7 +198,7 @@ func (a *app) inspectedBlockText(r imageapi.Result) string {
 	}
 	slices.Sort(hosts)
 	if len(hosts) == 0 {
-		return out.String() + "runs   on no host that has p2pengine\n"
+		return out.String() + "runs   on no host (only hosts with p2pengine are checked)\n"
 	}
 	return out.String() + "runs   on " + strings.Join(hosts, ", ") + "\n"
 }

@@ -19,7 +19,7 @@ content: repositories, tags and manifests. It also stores pins and users. Every 
 has a replica, and up to five servers vote. Without a quorum of voters, clients cannot
 push, and hosted tags resolve to their last known digest. All other pulls continue.
 
-If the quorum is lost permanently, p2pctl catalog restore makes pushes work again.`,
+If the quorum is lost permanently, use p2pctl catalog restore to recover the catalog.`,
 		&cobra.Command{
 			Use: "status", Short: "Show the state of the catalog and its voters", Args: cobra.NoArgs,
 			RunE: a.command(a.catalogStatus),
@@ -43,7 +43,7 @@ func (a *app) catalogStatus(ctx context.Context, _ []string) error {
 func catalogText(s adminapi.CatalogStatus, named func(id string) string, colour bool) string {
 	var out strings.Builder
 	out.WriteString(printable(named(catalogLine(s))) + "\n")
-	out.WriteString(printable(fmt.Sprintf("node %s: %s, %d applied", named(s.Self), s.State, s.Applied)) + "\n")
+	out.WriteString(printable(fmt.Sprintf("node %s: %s, applied index %d", named(s.Self), s.State, s.Applied)) + "\n")
 	if len(s.Voters) > 0 {
 		out.WriteString("\n" + voterTable(s).String())
 	}
@@ -72,9 +72,9 @@ func catalogLine(s adminapi.CatalogStatus) string {
 	case s.Leader == "" || len(s.Voters) == 0:
 		return line
 	case s.Tolerance == 0:
-		return line + ", no voter may fail"
+		return line + ", tolerates no voter failures"
 	}
-	return fmt.Sprintf("%s, %s may fail", line, plural(s.Tolerance, "voter"))
+	return fmt.Sprintf("%s, tolerates %s", line, plural(s.Tolerance, "voter failure"))
 }
 
 // voterTable returns a table with one row for each voter.

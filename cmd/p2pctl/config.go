@@ -19,7 +19,7 @@ import (
 )
 
 func newConfig(a *app) *cobra.Command {
-	return newGroup("config", "Check the configuration of p2pd", "", newConfigCheck(a))
+	return newGroup("config", "Check the p2pd configuration", "", newConfigCheck(a))
 }
 
 // configCheck is the result of config check.
@@ -48,7 +48,7 @@ needs the p2pd binary but no running node, and it changes nothing.
 Without FILE, it checks the file that p2pd would read if started from this shell: P2PD_CONFIG,
 or /etc/p2pd/p2pd.yaml. Environment variables such as P2PD_ZONE always apply.
 
-The exit code is 1 if there are errors. A retired key is only a warning.`,
+The exit code is 1 if there are errors. Retired configuration keys only cause a warning.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			if asService {
@@ -57,7 +57,7 @@ The exit code is 1 if there are errors. A retired key is only a warning.`,
 			return a.checkConfig(ctx, args)
 		}),
 	}
-	cmd.Flags().BoolVar(&asService, "service", false, "check what would keep p2pd.service from starting")
+	cmd.Flags().BoolVar(&asService, "service", false, "check for problems that prevent p2pd.service from starting")
 	_ = cmd.Flags().MarkHidden("service") // for the package's scripts
 	return cmd
 }

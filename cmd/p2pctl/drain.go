@@ -27,9 +27,10 @@ func newNodeDrain(a *app) *cobra.Command {
 		Long: `p2pctl node drain takes a node out of service. NAME defaults to this host's node. Exit
 code 0 means that the host can be shut down safely.
 
-An agent only finishes its transfers. A server first hands over its vote and its hosted
-images to the other live servers. If there are too few of them, the command fails with the
-reason, and the node stays in service. A drain never waits for a missing host.
+An agent only needs to finish its transfers. A server first hands over its catalog vote and
+its hosted images to the other live servers. If too few servers are available, the command
+fails with an explanation, and the node stays in service. A drain never waits for a missing
+host.
 
 A drained node still serves its own host's container engine. It returns to service when
 p2pd restarts, or when you use --cancel. To update the kernel on all hosts, run this on one
@@ -51,7 +52,7 @@ to finish.`,
 			return a.drainNode(ctx, id, !detach)
 		}),
 	}
-	cmd.Flags().BoolVar(&detach, "detach", false, "only start the drain, and do not wait for it to finish")
+	cmd.Flags().BoolVar(&detach, "detach", false, "start the drain without waiting for it to finish")
 	cmd.Flags().BoolVar(&cancel, "cancel", false, "put the node back into service")
 	return cmd
 }

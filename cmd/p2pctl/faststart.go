@@ -14,7 +14,7 @@ func (a *app) fastStartSetup(ctx context.Context, e engineconfig.Engine, given e
 ) (setupPlan, error) {
 	f, ok := e.FastStart()
 	if !ok {
-		return setupPlan{}, usageError("--fast-start is only for docker and containerd, and not with --hosts-dir")
+		return setupPlan{}, usageError("--fast-start requires docker or containerd and cannot be used with --hosts-dir")
 	}
 	f.OriginalLayers = originals
 	if reload != "" {

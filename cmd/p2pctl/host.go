@@ -31,34 +31,37 @@ func engineNames() (names []string) {
 	return names
 }
 
-const setupHelp = `p2pctl setup configures an engine to use this host's node as its first mirror. It lists the
-files, keeps all other settings, and reloads the engine. A test pull from each mirrored
-registry must then reach the node, or setup restores the files. One line for each registry
-says which pulls use the farm. The command is idempotent. Run it as root, and run it again
-after you add an upstream or a registry's certificate, or upgrade Docker.
+const setupHelp = `p2pctl setup configures a container engine to use this host's node as its first mirror,
+preserves all other settings, and reloads the engine. It then tests each mirrored registry
+and reports which pulls use the farm. If a test pull does not reach the node, setup restores
+the original files. Run it as root. The command is safe to repeat; run it again after you
+add an upstream or a registry certificate, or upgrade Docker.
 
-If the engine reaches a registry with a proxy, mirror or CA that the farm lacks, setup leaves
-that registry alone, prints the setting for the node, and fails.
+If the engine has an existing mirror that the farm would bypass, setup skips that registry
+and stops with an error. It prints the url settings to add to p2pd.yaml to either keep or
+bypass that mirror. Likewise, if the node lacks a proxy, mirror or CA certificate that it
+needs to reach a registry, setup skips the registry, prints the missing setting, and fails.
+Skipping a built-in upstream is not an error.
 
 containerd is restarted if its config_path was empty; containers keep running.
 Docker 29.0 to 29.2 is restarted because it cannot reload safely. If it has containers or
-belongs to a swarm, setup asks first.
+belongs to a swarm, setup asks for confirmation first.
 
---proxy also makes a local process Docker's HTTPS proxy, so that private images and all
+--proxy also configures Docker to use a local HTTPS proxy, so that private images and all
 mirrored registries use the farm. It asks for confirmation, then restarts Docker.
 
 --fast-start makes Docker or containerd mount layers that the servers have unpacked. It
 restarts the engine, after which Docker no longer sees its existing images and containers.
-Set up Docker's mirror first, and read the output of --dry-run.
+Set up Docker's mirror first, and review the output of --dry-run.
 
 --containers also lets engines and builders inside containers pull through the node, on
 port 5020. It adds a line to p2pd.yaml and restarts p2pd.
 
-With one of these three options, --undo turns only that one off, and the mirror stays.
+To disable one of these three features but keep the mirror, combine its flag with --undo.
 
 In a pod, set --hosts-dir to the directory in containerd's config_path. setup then changes
-only the files in that directory, and restarts nothing. Further directories, separated by
-colons, are only read.`
+only the files in that directory and does not restart anything. If you list several
+directories separated by colons, setup reads all of them but modifies only the first.`
 
 // setupOptions are the flags of setup.
 type setupOptions struct {
@@ -73,21 +76,22 @@ type setupOptions struct {
 // addFlags adds the flags that setup and join share.
 func (o *setupOptions) addFlags(flags *pflag.FlagSet) {
 	flags.BoolVar(&o.proxy, "proxy", false,
-		"also turn on Docker's proxy, for private images and all registries (experimental)")
-	flags.BoolVarP(&o.yes, "yes", "y", false, "restart the engine without asking")
-	flags.BoolVar(&o.fastStart, "fast-start", false, "turn on fast start (experimental)")
-	flags.Var(&o.originals, "original-layers", "with --fast-start: skip makes pulls faster but breaks save and push")
-	flags.BoolVar(&o.containers, "containers", false, "also open the node to containers")
-	flags.BoolVar(&o.dryRun, "dry-run", false, "only show the change")
+		"also enable the Docker proxy, so that private images and all mirrored registries use the farm (experimental)")
+	flags.BoolVarP(&o.yes, "yes", "y", false, "restart the engine without asking for confirmation")
+	flags.BoolVar(&o.fastStart, "fast-start", false, "mount layers that the servers have unpacked (experimental)")
+	flags.Var(&o.originals, "original-layers",
+		"with --fast-start: keep or skip the original layers; skip makes pulls faster but breaks image save and push")
+	flags.BoolVar(&o.containers, "containers", false, "also allow containers on this host to pull through the node")
+	flags.BoolVar(&o.dryRun, "dry-run", false, "show the changes without applying them")
 	flags.StringVar(&o.reload, "reload", "", "shell `command` that reloads the engine, instead of systemctl")
-	flags.DurationVar(&o.wait, "reload-timeout", 30*time.Second, "how long the engine may take to use the change")
+	flags.DurationVar(&o.wait, "reload-timeout", 30*time.Second, "how long to wait for the engine to apply the changes")
 }
 
 func newSetup(a *app) *cobra.Command {
 	var o setupOptions
 	cmd := &cobra.Command{
 		Use:       "setup " + strings.Join(engineNames(), "|"),
-		Short:     "Make a container engine pull through this host's node",
+		Short:     "Configure a container engine to pull through this host's node",
 		Long:      setupHelp,
 		ValidArgs: engineNames(), Args: cobra.MatchAll(cobra.ExactArgs(1), cobra.OnlyValidArgs),
 		RunE: a.command(func(ctx context.Context, args []string) error {
@@ -112,10 +116,10 @@ func newSetup(a *app) *cobra.Command {
 	cmd.Flags().StringVar(&o.socket, "containerd-socket", "",
 		"with --hosts-dir: use this `socket` to verify that containerd reads the directory")
 	cmd.Flags().StringVar(&o.given.Address, "mirror", "",
-		"`address` in registry.listen of a node that is not running yet")
-	cmd.Flags().StringSliceVar(&o.given.Upstreams, "upstreams", nil, "with --mirror: the upstreams of that node")
+		"mirror `address` (registry.listen) to use if the node is not running yet")
+	cmd.Flags().StringSliceVar(&o.given.Upstreams, "upstreams", nil, "with --mirror: the node's upstream registries")
 	cmd.Flags().StringSliceVar(&o.given.Builtin, "builtin-upstreams", oci.BuiltinUpstreams(),
-		"with --mirror: builtin_upstreams of that node")
+		"with --mirror: the node's builtin_upstreams setting")
 	cmd.MarkFlagsRequiredTogether("mirror", "upstreams")
 	for _, other := range []string{"fast-start", "hosts-dir", "mirror"} {
 		cmd.MarkFlagsMutuallyExclusive("containers", other)
@@ -131,7 +135,7 @@ func (a *app) planSetup(ctx context.Context, name string, o setupOptions) (setup
 	e := engineconfig.Engines()[slices.Index(engineNames(), name)]
 	if o.hostsDir != "" {
 		if e.Name != "containerd" {
-			return setupPlan{}, usageError("--hosts-dir is only for containerd")
+			return setupPlan{}, usageError("--hosts-dir is supported only for containerd")
 		}
 		e = engineconfig.HostsDir(o.hostsDir, o.socket)
 	}
@@ -143,7 +147,7 @@ func (a *app) planSetup(ctx context.Context, name string, o setupOptions) (setup
 	case o.fastStart:
 		return a.fastStartSetup(ctx, e, o.given, o.reload, o.originals, o.undo)
 	case o.originals != "":
-		return setupPlan{}, usageError("--original-layers needs --fast-start")
+		return setupPlan{}, usageError("--original-layers requires --fast-start")
 	case o.proxy:
 		return a.proxySetup(ctx, e, o.undo, o.yes)
 	case o.containers:
@@ -189,7 +193,7 @@ func (a *app) mirrorSetup(
 			return setupPlan{}, err
 		}
 		e, restart, err := e.PlanUndoRestart(ctx, changes)
-		plan := setupPlan{changes: changes, apply: e.Undo, done: e.Name + " has no mirror from setup."}
+		plan := setupPlan{changes: changes, apply: e.Undo, done: e.Name + " has no mirror configured by p2pctl."}
 		return a.withRestart(plan, restart, yes), err
 	}
 	m, err := a.mirror(ctx, given)
@@ -247,10 +251,10 @@ func (a *app) checkUpstreams(
 		if u.Fix == "" || !slices.Contains(m.Upstreams, u.Registry) {
 			continue
 		}
-		err := fmt.Errorf("%s reaches %s, but the node does not (%s). On all hosts, %s. Then restart p2pd, "+
+		err := fmt.Errorf("%s can reach %s, but the node cannot (%s). On all hosts, %s. Then restart p2pd, "+
 			"and repeat this command", e.Name, u.Registry, u.Cause, u.Fix)
 		if u.IsMirrored {
-			err = fmt.Errorf("%w. Until then, the mirror makes pulls slower: setup --undo removes it", err)
+			err = fmt.Errorf("%w. Until then, the mirror makes pulls slower; to remove it, use setup --undo", err)
 		}
 		plan.failure = cmp.Or(plan.failure, err)
 	}
@@ -273,7 +277,7 @@ func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 		if u.Fix == "" {
 			routes[at].Unchecked = u.Cause
 		} else {
-			routes[at].Reach, routes[at].Reason = engineconfig.NotAtAll, "the node does not reach it: "+u.Fix
+			routes[at].Reach, routes[at].Reason = engineconfig.NotAtAll, "the node cannot reach it: "+u.Fix
 		}
 	}
 	return routes
@@ -352,8 +356,8 @@ func newDoctor(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "doctor",
 		Short: "Check this host and its connections, and suggest fixes",
-		Long: `p2pctl doctor makes each engine pull a name that cannot exist from each mirrored registry,
-and reports which pulls use the farm. It also checks a test pull through the mirror, the
+		Long: `p2pctl doctor reports which pulls use the farm, by having each engine request a nonexistent
+image from each mirrored registry. It also runs a test pull through the mirror and checks the
 node's ports, connectivity to and from each member, gossip over UDP, clocks, the quorum,
 disk space, upstreams and their rate limits, the node's certificate, and whether a server
 can reach the internet. It reports whether fast start works, or would work if enabled.
@@ -371,7 +375,7 @@ and 3 if there are only warnings.`,
 		}),
 	}
 	cmd.Flags().StringSliceVar(&names, "engines", nil,
-		"engines to check (default: all installed ones, except containerd if docker is installed)")
+		"engines to check (default: all installed engines, except containerd if docker is installed)")
 	cmd.Flags().StringVar(&image, "image", image, `public image for the test pull; "" skips the pull`)
 	_ = cmd.RegisterFlagCompletionFunc("engines",
 		cobra.FixedCompletions(engineNames(), cobra.ShellCompDirectiveNoFileComp))
@@ -383,7 +387,7 @@ and 3 if there are only warnings.`,
 func selectEngines(names []string) ([]engineconfig.Engine, error) {
 	for _, name := range names {
 		if !slices.Contains(engineNames(), name) {
-			return nil, usageError("unknown engine %q: want %s", name, strings.Join(engineNames(), ", "))
+			return nil, usageError("unknown engine %q: expected one of %s", name, strings.Join(engineNames(), ", "))
 		}
 	}
 	if dir := os.Getenv(engineconfig.HostsDirEnv); dir != "" {

@@ -21,7 +21,7 @@ func newNode(a *app) *cobra.Command {
 func newNodeList(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use: "ls", Aliases: []string{"list"},
-		Short: "List the hosts of the farm, including missing ones",
+		Short: "List the farm's hosts, including missing hosts",
 		Args:  cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
 			list, err := a.client.Hosts(ctx, a.queryTimeout())
@@ -50,13 +50,13 @@ func compareHosts(a, b member.Member) int {
 func newNodeRemove(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use:   "rm NAME|ID",
-		Short: "Forget a host that is gone permanently",
-		Long: `p2pctl node rm forgets a missing host, so that status stops warning about it, and removes
-it from the ring. This also happens automatically after gossip.forget_after, or when a new
-host takes its name. Run the command on a server.
+		Short: "Remove a host that is permanently offline",
+		Long: `p2pctl node rm removes a missing host from the member list and the hash ring, so that
+p2pctl status stops warning about it. This also happens automatically after
+gossip.forget_after, or when a new host joins with the same name. Run it on a server.
 
-Removal is not revocation: if the host starts again, it rejoins the farm. For a stolen or
-compromised host, use p2pctl node revoke.`,
+A removed host rejoins the farm if it starts again. To ban a compromised host, use
+p2pctl node revoke.`,
 		Args: cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			id, err := a.resolveNode(ctx, args[0])
@@ -100,7 +100,7 @@ func (a *app) resolveNode(ctx context.Context, text string) (string, error) {
 		}
 	}
 	if len(matches) > 1 {
-		return "", fmt.Errorf("%s is ambiguous; use one of the ids %s", text, strings.Join(matches, ", "))
+		return "", fmt.Errorf("%s is ambiguous; use one of these IDs: %s", text, strings.Join(matches, ", "))
 	}
 	return cmp.Or(id, text), nil
 }

@@ -17,16 +17,16 @@ import (
 )
 
 func newImage(a *app) *cobra.Command {
-	cmd := newGroup("image", "List, inspect, block and remove the images of the farm",
-		`p2pctl image manages the farm's images: hosted ones, and those cached from upstreams.
-It does not touch the image stores of container engines.
+	cmd := newGroup("image", "List, inspect, block and remove the farm's images",
+		`p2pctl image manages images that were pushed to the farm (hosted images) or cached from
+upstreams. It does not modify the container engines' local image stores.
 
-IMAGE is a name as for docker pull, such as team/web:stable, ghcr.io/org/app@sha256:4f2a…,
-farm.internal/team/api:v2 or localhost:5000/farm.internal/team/api:v2. The first six hex
-digits of a digest are enough.`,
+IMAGE has the same format as in docker pull, such as team/web:stable, ghcr.io/org/app@sha256:4f2a…,
+farm.internal/team/api:v2 or localhost:5000/farm.internal/team/api:v2. You can abbreviate a
+digest to its first six hex digits.`,
 		newImageList(a), newImageInspect(a), newImageHistory(a), newRetag(a), newImageRemove(a), newPrune(a),
 		newBlock(a), newUnblock(a), newExport(a), newImport(a))
-	cmd.PersistentFlags().BoolVar(&a.wide, "wide", false, "show whole digests in tables")
+	cmd.PersistentFlags().BoolVar(&a.wide, "wide", false, "show full digests in tables")
 	return cmd
 }
 
@@ -43,8 +43,8 @@ func newImageList(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "ls", Short: "List images, with their pins and blocks", Example: "  p2pctl image ls --hosted",
 		Args: cobra.NoArgs,
-		Long: `p2pctl image ls lists the images of the farm. HOSTS counts the hosts that have all layers of a
-platform. The exit code is 3 if a member does not respond.`,
+		Long: `p2pctl image ls lists the farm's images. The HOSTS column shows how many hosts have all layers for
+at least one platform. The exit code is 3 if a member does not respond.`,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
 			var q imageapi.Request
 			if hosted {
@@ -55,8 +55,8 @@ platform. The exit code is 3 if a member does not respond.`,
 			return a.showImageCommand(ctx, imageapi.List, q, a.imagesText)
 		}),
 	}
-	cmd.Flags().BoolVar(&hosted, "hosted", false, "only images that were pushed to the farm")
-	cmd.Flags().BoolVar(&cached, "cached", false, "only images cached from upstreams")
+	cmd.Flags().BoolVar(&hosted, "hosted", false, "list only images that were pushed to the farm")
+	cmd.Flags().BoolVar(&cached, "cached", false, "list only images cached from upstreams")
 	cmd.MarkFlagsMutuallyExclusive("hosted", "cached")
 	return cmd
 }
@@ -95,14 +95,14 @@ func (a *app) imagesText(r imageapi.Result) string {
 	}
 	text := t.String()
 	if r.Truncated {
-		text += fmt.Sprintf("and more: each node lists at most %d images\n", imageapi.MaxListed)
+		text += fmt.Sprintf("list truncated: each node lists at most %d images\n", imageapi.MaxListed)
 	}
 	return text + keepsText(r.Keeps) + a.blocksText(r.Blocks)
 }
 
 func newImageInspect(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "inspect IMAGE|DIGEST", Short: "Show the size and the pins of an image, and which hosts have and run it",
+		Use: "inspect IMAGE|DIGEST", Short: "Show an image's size and pins, and the hosts that cache or run it",
 		Args:    cobra.ExactArgs(1),
 		Example: "  p2pctl image inspect team/web:stable",
 		RunE: a.runForImage(imageapi.Inspect, func(r imageapi.Result) string {
@@ -120,13 +120,13 @@ func newImageInspect(a *app) *cobra.Command {
 			}
 			hosts := strings.Join(i.Hosts, ", ")
 			if len(i.Hosts) > maxNamedHosts {
-				hosts = fmt.Sprintf("%d have all layers; -o json lists them", len(i.Hosts))
+				hosts = fmt.Sprintf("%d have all layers; use -o json to list them", len(i.Hosts))
 			}
 			text := fmt.Sprintf(
-				"image  %s\nkind   %s\ntags   %s\nsize   %s: %s shared with other images, %s its own\nhosts  %s\n",
+				"image  %s\nkind   %s\ntags   %s\nsize   %s: %s shared with other images, %s unique\nhosts  %s\n",
 				i.Name.ByDigest(), i.Kind, strings.Join(tags, ", "), formatSize(i.Bytes), formatSize(i.SharedBytes),
 				formatSize(i.Bytes-i.SharedBytes),
-				cmp.Or(printable(a.named(hosts)), "none has all layers"))
+				cmp.Or(printable(a.named(hosts)), "no host has all layers"))
 			if i.Kept {
 				text += "warm   indefinitely\n"
 			} else if !i.WarmUntil.IsZero() {
@@ -181,7 +181,7 @@ func runningText(e imageapi.Engine) string {
 
 func newImageHistory(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "history IMAGE", Short: "Show the last 20 pins of a tag, and the pushes of a hosted one",
+		Use: "history IMAGE", Short: "Show a tag's last 20 pins and, for a hosted tag, its pushes",
 		Args:    cobra.ExactArgs(1),
 		Example: "  p2pctl image history team/web:stable",
 		RunE:    a.runForImage(imageapi.History, a.historyText),
@@ -221,7 +221,7 @@ func newRetag(a *app) *cobra.Command {
 				imageapi.Request{Images: []string{withDigest(args[0], args[1])}}, func(r imageapi.Result) string {
 					name := r.Images[0].Name
 					return fmt.Sprintf(
-						"%s is now %s\n%s\nRunning containers do not change. Pull the image and restart them:\n%s",
+						"%s is now %s\n%s\nRunning containers are not updated. Pull the image and restart them:\n%s",
 						name.ByTag(), name.Digest, pinLines(r.Pins), pullLines(r, "docker pull "))
 				})
 		}),
@@ -238,8 +238,8 @@ A cached image is deleted from all hosts, and the next pull fetches it from the 
 
 An imported image is removed together with its pin, and its tag follows the upstream again.
 
-A hosted image is deleted permanently. If you give a tag and another tag has the same digest, only
-the tag is removed. If you give a digest, all its tags are removed.`,
+A hosted image is deleted permanently. If you specify a tag and another tag has the same digest,
+only the tag is removed. If you specify a digest, all its tags are removed.`,
 		RunE: a.runForImage(imageapi.Remove, func(r imageapi.Result) string {
 			var out strings.Builder
 			for _, i := range r.Images {
@@ -249,7 +249,7 @@ the tag is removed. If you give a digest, all its tags are removed.`,
 			case last.Kind == imageapi.Cached:
 				return out.String() + "The next pull goes to the upstream, unless the image is blocked.\n"
 			case last.Name.Tag != "":
-				return out.String() + "Only the tag was removed: another tag, index or pin needs the digest.\n"
+				return out.String() + "Only the tag was removed: another tag, index or pin still uses the digest.\n"
 			}
 			return out.String() + "Garbage collection frees the space after hosted.gc_grace.\n"
 		}),
@@ -272,13 +272,13 @@ func retentionText(r imageapi.Retention, dryRun bool) string {
 				map[bool]string{true: "remove", false: "keep"}[d.Remove], d.Reason)
 		}
 	}
-	text := fmt.Sprintf("%s %s and %s (hosted.retention); their layers stay for hosted.gc_grace\n\n",
+	text := fmt.Sprintf("%s %s and %s (hosted.retention); their layers are kept for hosted.gc_grace\n\n",
 		action, plural(r.Tags, "tag"), plural(r.Manifests, "manifest"))
 	if len(t.rows) > 1 {
 		text += t.String() + "\n"
 	}
 	if len(t.rows) > imageapi.MaxListed {
-		text += "The list is not complete.\n\n"
+		text += "The list is truncated.\n\n"
 	}
 	return text
 }

@@ -52,7 +52,7 @@ Existing files are kept, so it is safe to run the command repeatedly from a scri
 			return a.printTokens(secret.ServerToken(), secret.NewAgentToken(time.Time{}), "")
 		}),
 	}
-	cmd.Flags().StringVar(&dir, "dir", "", "write the tokens to files in this directory, unless they exist")
+	cmd.Flags().StringVar(&dir, "dir", "", "write the tokens to files in this directory, keeping any existing files")
 	return cmd
 }
 
@@ -72,14 +72,14 @@ func (a *app) initDirectory(dir string) error {
 		return err
 	}
 	if !server.IsServer() {
-		return fmt.Errorf("%s has no server token", serverPath)
+		return fmt.Errorf("%s does not contain a server token", serverPath)
 	}
 	agent, err := keepToken(agentPath, server.Secret().NewAgentToken(time.Time{}))
 	if err != nil {
 		return err
 	}
 	if agent.IsServer() || agent.Farm() != server.Farm() {
-		return fmt.Errorf("%s is not an agent token of the farm in %s: delete it to get a new one",
+		return fmt.Errorf("%s is not an agent token for the same farm as %s: delete it and run the command again",
 			agentPath, serverPath)
 	}
 	return a.printTokens(server, agent, dir)
@@ -126,7 +126,7 @@ func keepToken(path string, fresh token.Token) (token.Token, error) {
 func readOwnFile(path string) ([]byte, error) {
 	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NOFOLLOW|syscall.O_NONBLOCK, 0)
 	if errors.Is(err, syscall.ELOOP) {
-		return nil, fmt.Errorf("%s is a symbolic link, which another user may have planted", path)
+		return nil, fmt.Errorf("%s is a symbolic link, which another user may have planted: use a regular file", path)
 	}
 	if err != nil {
 		return nil, err
@@ -138,7 +138,7 @@ func readOwnFile(path string) ([]byte, error) {
 	}
 	owner := int(info.Sys().(*syscall.Stat_t).Uid)
 	if owner != 0 && owner != os.Geteuid() && strconv.Itoa(owner) != os.Getenv("SUDO_UID") {
-		return nil, fmt.Errorf("%s belongs to another user, who would own the farm: use a directory of your own", path)
+		return nil, fmt.Errorf("%s belongs to another user, who could control the farm: use your own directory", path)
 	}
 	return io.ReadAll(f)
 }

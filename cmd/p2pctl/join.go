@@ -42,20 +42,22 @@ func newJoin(a *app) *cobra.Command {
 	var o joinOptions
 	cmd := &cobra.Command{
 		Use:   "join SEED... --token-file FILE",
-		Short: "Make this host a member of a farm, and set up its engines",
-		Long: `p2pctl join tests the token at the seeds, writes both to /etc/p2pd, starts p2pd, and runs
-p2pctl setup for each installed engine. The seeds are some hosts of the farm, usually its
-servers. Run it as root, after you have installed the package. It is safe to repeat.
+		Short: "Join this host to a farm and set up its container engines",
+		Long: `p2pctl join adds this host to a farm. Each SEED is the address of a host in the farm, usually
+a server. The command verifies the token with the seeds, saves the token and the seeds in
+/etc/p2pd, starts p2pd, and runs p2pctl setup for each installed engine. Other settings and
+comments in p2pd.yaml are preserved. Run it as root after installing the package. It is safe
+to repeat.
 
-Nothing changes if another program uses one of the node's ports.
+The command fails without making changes if another program is using a port that the node
+needs. With an agent token, it also fails without making changes if the seeds reject the token
+or a seed's peer port is closed. If no seed responds, the node starts and keeps trying.
 
-With an agent token, nothing changes if the seeds refuse the token, or if the peer port of a
-seed is closed. If no seed responds, the node waits for one. All other settings and comments
-in p2pd.yaml are kept. join asks before restarting an engine, except for Docker 29.0 to 29.2
-when it has no containers and is not in a swarm.
+join asks for confirmation before restarting an engine, except for Docker 29.0 to 29.2 when it
+has no containers and is not in a swarm.
 
-The exit code is 3 if the host is set up, but has not met the farm or has a closed port. The
-first server of a new farm gets 0 if its own address is among the seeds.`,
+The exit code is 3 if the host is set up but has not reached another member or has a closed
+port. On the first server of a new farm, the exit code is 0 if its own address is a seed.`,
 		Example: "  p2pctl join 10.0.0.11 10.0.0.12 10.0.0.13 --token-file agent.token",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: a.command(func(ctx context.Context, seeds []string) error {
@@ -69,12 +71,13 @@ first server of a new farm gets 0 if its own address is among the seeds.`,
 	}
 	flags := cmd.Flags()
 	o.addFlags(flags)
-	flags.StringVar(&o.tokenFile, "token-file", "", "`file` with the token; - is stdin")
-	flags.BoolVar(&o.server, "server", false, "confirm that this host is to be a server")
+	flags.StringVar(&o.tokenFile, "token-file", "", "read the token from this `file`, or - for stdin")
+	flags.BoolVar(&o.server, "server", false, "join as a server (requires the server token)")
 	flags.IntVar(&o.expect, "expect", 0, "with --server: the `number` of servers, if the farm has only one or two")
-	flags.BoolVar(&o.force, "force", false, "leave a farm that has other members or data, or stop being its server")
-	flags.BoolVar(&o.p2pengine, "p2pengine", false, "also turn on p2pengine, for p2pctl warm --engine")
-	flags.StringSliceVar(&o.engines, "engines", nil, "engines to set up (default: the installed ones)")
+	flags.BoolVar(&o.force, "force", false,
+		"allow leaving a farm that has other members or data, or changing a server into an agent")
+	flags.BoolVar(&o.p2pengine, "p2pengine", false, "also enable p2pengine, which p2pctl warm --engine requires")
+	flags.StringSliceVar(&o.engines, "engines", nil, "engines to set up (default: the installed engines)")
 	_ = cmd.MarkFlagRequired("token-file")
 	return cmd
 }
@@ -86,7 +89,7 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 		return err
 	}
 	if o.expect < 0 || (o.expect > 0 && !o.server) {
-		return usageError("--expect takes the number of servers, and needs --server")
+		return usageError("--expect must be a positive number of servers and requires --server")
 	}
 	engines, err := selectEngines(o.engines)
 	if err != nil {
@@ -166,10 +169,10 @@ func (a *app) reportJoin(ctx context.Context, isFirstServer bool, expect int) er
 }
 
 func firstServerSummary(expect int) string {
-	const waits = "This is the first server of its farm. It serves pulls, and waits for the others."
+	const waits = "This is the first server of its farm. It serves pulls while it waits for the other servers."
 	switch expect {
 	case 0:
-		return waits + " A farm with only one or two servers needs --expect."
+		return waits + " If the farm will have only one or two servers, run join again with --expect."
 	case 1:
 		return "This is the only server of its farm. Agents can join now."
 	}
@@ -211,7 +214,7 @@ func (a *app) checkPorts(ctx context.Context) error {
 		return errors.New("no member can connect to " + n.Addresses.Peer + ": open that TCP port on all hosts")
 	}
 	if !slices.ContainsFunc(probes.Members, func(m adminapi.MemberProbe) bool { return m.UDP }) {
-		return errors.New("no gossip arrives at " + n.Addresses.Gossip + " over UDP: open that port on all hosts")
+		return errors.New("no gossip received on " + n.Addresses.Gossip + " over UDP: open that port on all hosts")
 	}
 	return nil
 }
@@ -222,7 +225,7 @@ func nodeConfigFile() string { return cmp.Or(os.Getenv("P2PD_CONFIG"), "/etc/p2p
 // readToken returns the token in the file, if it has the role that the flags expect.
 func (o joinOptions) readToken() (token.Token, error) {
 	if token.Resembles(o.tokenFile) {
-		return token.Token{}, usageError("--token-file takes the name of a file with the token, or - for stdin")
+		return token.Token{}, usageError("--token-file takes the name of a file, or - for stdin, not the token itself")
 	}
 	text, err := readInput(o.tokenFile)
 	if err != nil {
@@ -295,7 +298,8 @@ func (a *app) checkMayLeave(ctx context.Context, tok token.Token, dataDir string
 		return fmt.Errorf("this host belongs to another farm, with %d members: add --force to leave it",
 			len(list.Hosts))
 	case slices.ContainsFunc(list.Hosts, func(m member.Member) bool { return m.WrittenCatalog != "" }):
-		return errors.New("this host has pushed images, pins or users, which it would leave behind: add --force")
+		return errors.New("this host has pushed images, pins or users that the new farm will not have: " +
+			"add --force to join anyway")
 	}
 	return nil
 }
@@ -321,8 +325,8 @@ func (a *app) checkSeeds(
 		return check, err
 	}
 	if expect == 1 && check.Other != "" { // two servers could each found a catalog
-		return check, usageError("--expect 1 is for a farm's only server, but the seed %s is another host: "+
-			"name only an address of this host's interfaces, or count all servers", check.Other)
+		return check, usageError("--expect 1 is for a single-server farm, but the seed %s is another host: "+
+			"list only this host's interface addresses as seeds, or set --expect to the number of servers", check.Other)
 	}
 	problem := check.Closed
 	if !check.Accepted {
@@ -334,35 +338,35 @@ func (a *app) checkSeeds(
 	case problem != nil:
 		a.inform("warning: %v", problem)
 	case !check.Accepted && (!check.HasSelf || len(addresses) > 1):
-		a.inform("no other seed responds yet, so the node will wait for one of %s", strings.Join(addresses, ", "))
+		a.inform("no other seed has responded yet, so the node will wait for one of %s", strings.Join(addresses, ", "))
 	}
 	return check, nil
 }
 
 func (a *app) printJoinPlan(plan engineconfig.Join, engines []engineconfig.Engine, o joinOptions) error {
 	result := setupResult{Document: header, Diff: plan.Config.Diff()}
-	result.Effects = []string{"The token goes to " + plan.TokenFile + ", and p2pd starts with it."}
+	result.Effects = []string{"The token would be saved to " + plan.TokenFile + ", and p2pd would start with it."}
 	for _, e := range engines {
-		result.Effects = append(result.Effects, e.Name+" is set up, as by p2pctl setup "+e.Name+".")
+		result.Effects = append(result.Effects, e.Name+" would be configured with p2pctl setup "+e.Name+".")
 		for _, step := range o.stepsFor(e) {
 			switch {
 			case step.containers:
-				result.Effects = append(result.Effects, "Containers may pull from the node.")
+				result.Effects = append(result.Effects, "Containers would be allowed to pull through the node.")
 			case step.proxy:
-				result.Effects = append(result.Effects, e.Name+" gets the proxy, and restarts after a question.")
+				result.Effects = append(result.Effects, e.Name+" would restart after confirmation to use the proxy.")
 			case step.fastStart:
-				result.Effects = append(result.Effects, e.Name+" gets fast start, and restarts after a question.")
+				result.Effects = append(result.Effects, e.Name+" would restart after confirmation to use fast start.")
 			}
 		}
 	}
 	if o.p2pengine {
-		result.Effects = append(result.Effects, "p2pengine starts.")
+		result.Effects = append(result.Effects, "p2pengine would be started.")
 	}
 	return a.print(result, result.Diff+"* "+strings.Join(result.Effects, "\n* ")+"\nNothing has changed.\n")
 }
 
-var errAlone = errors.New("its node has met no other member yet: check the seeds, and that their port " +
-	strconv.Itoa(gossip.DefaultPort) + " is open. The node keeps trying")
+var errAlone = errors.New("its node has not reached another member yet: check the seed addresses and that port " +
+	strconv.Itoa(gossip.DefaultPort) + " is open on the seeds. The node keeps trying")
 
 // checkJoined returns nil when the node has met another member.
 func (a *app) checkJoined(ctx context.Context) error {
@@ -379,7 +383,7 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 	steps := *a
 	steps.stdout, steps.output = a.stderr, "table"
 	if len(engines) == 0 {
-		a.inform("no container engine is installed: run p2pctl setup when there is one")
+		a.inform("no container engine is installed: run p2pctl setup after you install one")
 	}
 	var failures []error // one engine's failure must not leave the others without the mirror
 	for _, e := range engines {

@@ -29,7 +29,7 @@ const (
 // newKube returns the hidden commands that the Helm chart's pods run. They are part of p2pctl because the image has no
 // shell.
 func newKube(a *app) *cobra.Command {
-	group := newGroup("kube", "Steps of the Helm chart", "The pods of the Helm chart run these commands.",
+	group := newGroup("kube", "Internal commands for the Helm chart", "The Helm chart's pods run these commands.",
 		newKubePrepare(a), newKubeUntaint(a),
 		&cobra.Command{
 			Use: "tokens SERVER-SECRET AGENT-SECRET", Short: "Generate the tokens, unless their Secrets exist",
@@ -39,11 +39,11 @@ func newKube(a *app) *cobra.Command {
 			}),
 		},
 		&cobra.Command{
-			Use: "clean DIR", Short: "Delete the data directory of an agent", Args: cobra.ExactArgs(1),
+			Use: "clean DIR", Short: "Delete an agent's data directory", Args: cobra.ExactArgs(1),
 			RunE: a.command(func(_ context.Context, args []string) error { return os.RemoveAll(args[0]) }),
 		},
 		&cobra.Command{
-			Use: "idle", Short: "Wait for a signal; the pods of a DaemonSet must not exit", Args: cobra.NoArgs,
+			Use: "idle", Short: "Keep a DaemonSet pod running until it receives a signal", Args: cobra.NoArgs,
 			Run: func(cmd *cobra.Command, _ []string) { <-cmd.Context().Done() },
 		},
 		&cobra.Command{
@@ -91,14 +91,14 @@ func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) err
 		return err
 	}
 	if !server.IsServer() {
-		return fmt.Errorf("the Secret %s has no server token", serverSecret)
+		return fmt.Errorf("the Secret %s does not contain a server token", serverSecret)
 	}
 	agent, err := keepTokenSecret(ctx, client, agentSecret, server.Secret().NewAgentToken(time.Time{}))
 	if err != nil {
 		return err
 	}
 	if agent.IsServer() || agent.Farm() != server.Farm() {
-		return fmt.Errorf("the Secret %s has no agent token of the farm in %s: delete it to get a new one",
+		return fmt.Errorf("the Secret %s has no agent token for the same farm as %s: delete it to generate a new one",
 			agentSecret, serverSecret)
 	}
 	return nil
@@ -115,7 +115,7 @@ func keepTokenSecret(ctx context.Context, client *kube.Client, secret string, fr
 	}
 	kept, err := token.Parse(text)
 	if err != nil {
-		return token.Token{}, fmt.Errorf("key token of the Secret %s: %w", secret, err)
+		return token.Token{}, fmt.Errorf(`read the "token" key in the Secret %s: %w`, secret, err)
 	}
 	return kept, nil
 }
@@ -140,7 +140,7 @@ func newKubeUntaint(a *app) *cobra.Command {
 			}); err != nil {
 				return err
 			}
-			a.inform("node %s is free of the taint %s", node, key)
+			a.inform("node %s no longer has the taint %s", node, key)
 			<-ctx.Done()
 			return nil
 		}),
@@ -178,7 +178,7 @@ func (a *app) awaitDaemonSet(ctx context.Context, name string) error {
 	if err := retryFor(ctx, cleanWait, func(ctx context.Context) error {
 		return client.CheckDaemonSet(ctx, name)
 	}); err != nil {
-		a.inform("some nodes are not clean: %v", err)
+		a.inform("cleanup did not finish on some nodes: %v", err)
 	}
 	return nil
 }

@@ -21,7 +21,7 @@ const serversWait = 10 * time.Second
 func newKubePrepare(a *app) *cobra.Command {
 	var node, label, dataDir, runDir, dataLabel, service string
 	cmd := &cobra.Command{
-		Use: "prepare FROM TO", Short: "Copy the configuration, and add what only the cluster knows",
+		Use: "prepare FROM TO", Short: "Copy the configuration and add settings discovered from the cluster",
 		Args: cobra.ExactArgs(2),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			// This container writes to runDir through its group, because it may not override permissions.
@@ -33,14 +33,14 @@ func newKubePrepare(a *app) *cobra.Command {
 				return err
 			}
 			if err := moveLabel(ctx, node, dataLabel); err != nil {
-				a.inform("after a restart, this server may not return to its data: %v", err)
+				a.inform("cannot label the Node, so this server may be rescheduled to a Node without its data: %v", err)
 			}
 			var facts clusterFacts
 			if facts.zone, err = zoneOf(ctx, node, label); err != nil {
 				a.inform("starting without a zone: %v", err)
 			}
 			if facts.servers, err = endpointsOf(ctx, service); err != nil {
-				a.inform("p2pd needs the cluster's DNS to find the servers: %v", err)
+				a.inform("cannot look up the server addresses, so p2pd will rely on the cluster's DNS: %v", err)
 			}
 			if facts.resolvConf, err = os.ReadFile("/etc/resolv.conf"); err != nil {
 				a.inform("starting without the cluster's DNS: %v", err)
@@ -51,12 +51,12 @@ func newKubePrepare(a *app) *cobra.Command {
 			return os.WriteFile(args[1], config, 0o644)
 		}),
 	}
-	cmd.Flags().StringVar(&node, "node", "", "name of the Node")
-	cmd.Flags().StringVar(&label, "zone-label", "", "label of the Node that has its zone")
-	cmd.Flags().StringVar(&dataDir, "own", "", "`directory` to give to the user of p2pd")
-	cmd.Flags().StringVar(&runDir, "share", "", "`directory` to give to the user and the group of p2pd")
-	cmd.Flags().StringVar(&dataLabel, "move-label", "", "`KEY=VALUE` to set on the Node, and to remove from all others")
-	cmd.Flags().StringVar(&service, "join", "", "`Service` whose current endpoints are added to join")
+	cmd.Flags().StringVar(&node, "node", "", "name of the Kubernetes Node")
+	cmd.Flags().StringVar(&label, "zone-label", "", "Node label to read the zone from")
+	cmd.Flags().StringVar(&dataDir, "own", "", "`directory` to make accessible only to the p2pd user")
+	cmd.Flags().StringVar(&runDir, "share", "", "`directory` to make accessible to the p2pd user and group")
+	cmd.Flags().StringVar(&dataLabel, "move-label", "", "`KEY=VALUE` label to set on this Node and remove from others")
+	cmd.Flags().StringVar(&service, "join", "", "`Service` whose current endpoints are added to the join setting")
 	return cmd
 }
 

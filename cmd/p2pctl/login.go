@@ -33,7 +33,7 @@ func clientFor(address string) (*adminclient.Client, error) {
 	}
 	caFile := os.Getenv(caFileEnv)
 	if caFile == "" || login.User == "" || login.Password == "" {
-		return nil, fmt.Errorf("an https address needs %s, %s, and %s or %s in the environment",
+		return nil, fmt.Errorf("an https address requires %s, %s, and %s or %s in the environment",
 			caFileEnv, userEnv, passwordEnv, passwordFileEnv)
 	}
 	ca, err := os.ReadFile(caFile)

@@ -28,8 +28,8 @@ Without --digest, it pins the digest that hosts last received. A pinned hosted t
 be pushed. p2pctl image ls lists the pins.
 
 The command returns when all members have stored the pin and the manifests. The exit code
-is 3 if some members were unreachable, in which case they get the pin when they return, or
-if an engine does not pull through Pullonce.`,
+is 3 if some members were unreachable or if an engine does not pull through Pullonce.
+Unreachable members receive the pin when they reconnect.`,
 		Example: "  p2pctl pin team/web:stable\n  p2pctl pin team/web:stable --digest 4f2a9c --until 8h",
 		Args:    cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error {
@@ -40,7 +40,7 @@ if an engine does not pull through Pullonce.`,
 				a.pinnedText)
 		}),
 	}
-	cmd.Flags().StringVar(&digest, "digest", "", "digest for the tag; six hex digits are enough")
+	cmd.Flags().StringVar(&digest, "digest", "", "digest to pin the tag to (at least the first six hex digits)")
 	cmd.Flags().DurationVar(&until, "until", 0, "time after which the pin expires (default: never)")
 	return cmd
 }
@@ -56,12 +56,13 @@ func withDigest(image, digest string) string {
 // pinnedText formats the result of p2pctl pin.
 func (a *app) pinnedText(r imageapi.Result) string {
 	return pinLines(r.Pins) + missedPinLine(r) +
-		"\n" + pinLimits + "This name is safe in all cases:\n" + pullLines(r, "") + a.privateWarnings(r)
+		"\n" + pinLimits + "To always get this exact image, pull it by digest:\n" +
+		pullLines(r, "") + a.privateWarnings(r)
 }
 
 // pinLimits says where a pin has no effect.
 const pinLimits = "A pin applies only to pulls of the tag through Pullonce. " +
-	"Engines that pull by digest, or fall back to the upstream, do not see it.\n"
+	"It does not affect engines that pull by digest or fall back to the upstream.\n"
 
 // missedPinLine returns a line about the members that have not stored a pin, or "" when all have.
 func missedPinLine(r imageapi.Result) string {
@@ -69,7 +70,7 @@ func missedPinLine(r imageapi.Result) string {
 		return ""
 	}
 	return fmt.Sprintf("The pin is not yet in effect on %s; see the warnings. "+
-		"Unreachable members get it when they return.\n", plural(len(r.Failed), "member"))
+		"Unreachable members receive it when they reconnect.\n", plural(len(r.Failed), "member"))
 }
 
 // pinLines returns a line for each pin.
@@ -87,7 +88,7 @@ func untilText(pin imageapi.Pin) string {
 		return "while a deployment runs"
 	}
 	if pin.Until.IsZero() {
-		return "until p2pctl unpin"
+		return "until you run p2pctl unpin"
 	}
 	return "until " + formatTime(pin.Until)
 }
@@ -187,7 +188,7 @@ func (a *app) hostWarnings(hosts []imageapi.Host) string {
 	if len(groups) > maxNamedHosts {
 		slices.SortStableFunc(groups, func(a, b []imageapi.Host) int { return strings.Compare(b[0].Error, a[0].Error) })
 		unnamed := len(slices.Concat(groups[maxNamedHosts:]...))
-		more = warningText(fmt.Sprintf("and %d more hosts; -o json lists them", unnamed), useColour(a.stdout))
+		more = warningText(fmt.Sprintf("and %d more hosts; use -o json to list them", unnamed), useColour(a.stdout))
 		groups = groups[:maxNamedHosts]
 	}
 	var out strings.Builder

@@ -31,7 +31,7 @@ func privateWarning(image oci.Image) string {
 	if upstream == oci.DockerHub { // the classic image store has no mirror for other registries
 		forDocker += ", or set mirror_auth: bearer if it uses the classic image store"
 	}
-	return fmt.Sprintf("%s is private. Docker and Podman send no login to a mirror, so they bypass the pin and pull "+
-		"from the upstream. For Docker, %s. For any engine, add the repository to upstreams.%s.shared, "+
+	return fmt.Sprintf("%s is private. Docker and Podman do not send credentials to mirrors, so they bypass the pin "+
+		"and pull from the upstream. For Docker, %s. For any engine, add the repository to upstreams.%s.shared, "+
 		"or use p2pctl warm --pin --engine.", image.ByTag(), forDocker, upstream)
 }

@@ -18,7 +18,7 @@ import (
 // proxy and keeps the mirror. yes permits a restart of Docker without a question.
 func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes bool) (setupPlan, error) {
 	if e.Name != "docker" {
-		return setupPlan{}, usageError("--proxy is only for docker")
+		return setupPlan{}, usageError("--proxy is supported only for docker")
 	}
 	mayRestart := func(ctx context.Context, proxy engineconfig.ProxyPlan) error {
 		if yes || !proxy.RestartsDocker {
@@ -58,7 +58,9 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 	}
 	e, restart, err := e.PlanRestart(ctx, m, mirror)
 	if proxy.RestartsDocker && len(restart.Effects) > 0 { // One confirmation covers both restarts.
-		restart = engineconfig.Restart{Effects: []string{"This Docker cannot reload safely, so it restarts twice."}}
+		restart = engineconfig.Restart{
+			Effects: []string{"This Docker version cannot reload safely, so it restarts twice."},
+		}
 	}
 	var routes []engineconfig.Route
 	plan.changes, plan.effects = slices.Concat(proxy.Changes, mirror), proxy.Effects
@@ -83,7 +85,7 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 // confirm asks a question on the terminal, and returns an error unless the user answers yes.
 func (a *app) confirm(ctx context.Context, question string) error {
 	if !term.IsTerminal(int(os.Stdin.Fd())) {
-		return fmt.Errorf("nothing has changed: there is no terminal to ask %q; add --yes", question)
+		return fmt.Errorf("nothing has changed: cannot ask %q without a terminal; add --yes to confirm", question)
 	}
 	_, _ = fmt.Fprintf(a.stderr, "%s [y/N] ", question)
 	answers := make(chan string, 1)
@@ -98,5 +100,5 @@ func (a *app) confirm(ctx context.Context, question string) error {
 		}
 	case <-ctx.Done():
 	}
-	return errors.New("nothing has changed")
+	return errors.New("cancelled; nothing has changed")
 }

@@ -16,14 +16,14 @@ func newPrune(a *app) *cobra.Command {
 	dryRun := false
 	cmd := &cobra.Command{
 		Use:     "prune",
-		Short:   "Remove old hosted images, and hosted blobs that no manifest needs",
+		Short:   "Remove old hosted images and unreferenced hosted blobs",
 		Example: "  p2pctl image prune --dry-run",
 		Long: `p2pctl image prune removes the hosted tags and digests that hosted.retention does not keep.
-It then removes hosted blobs that no manifest needs from all servers. It does not touch
-content that is cached from upstreams.
+It then removes unreferenced hosted blobs from all servers. Content that is cached from
+upstreams is not affected.
 
-It is safe to push meanwhile, because blobs that were pushed or used within the last
-hosted.gc_grace are kept. The farm also prunes automatically, every hosted.gc_interval.`,
+It is safe to push while the command runs, because blobs that were pushed or used within the
+last hosted.gc_grace are kept. The farm also prunes automatically every hosted.gc_interval.`,
 		Args: cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error { return a.collectGarbage(ctx, dryRun) }),
 	}
@@ -64,8 +64,8 @@ func (a *app) garbageText(r adminapi.GarbageReport) string {
 	if r.DryRun {
 		action = "would remove"
 	}
-	fmt.Fprintf(&out, "%s %s of blobs (%s) and %s from repositories to blobs\n\n",
-		action, plural(r.Blobs, "replica"), formatSize(r.Bytes), plural(r.Unused, "link"))
+	fmt.Fprintf(&out, "%s %s (%s) and %s\n\n",
+		action, plural(r.Blobs, "blob replica"), formatSize(r.Bytes), plural(r.Unused, "unused repository link"))
 	out.WriteString(garbageTable(r, named).String())
 	if len(r.RepoLinks) > 0 {
 		t := newTable("REPOSITORY", "DIGEST", ">BYTES")

@@ -23,10 +23,10 @@ func newPulls(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "pulls [IMAGE|ID]",
 		Short: "Show where a host's recent pulls came from, and what they waited for",
-		Long: `p2pctl pulls lists this host's last 100 pulls since its node started. IMAGE filters them by a part of
-the image name. With an ID, it shows each layer of that pull and what it mostly waited for:
+		Long: `p2pctl pulls lists this host's last 100 pulls since its node started. Specify all or part of an
+image name to filter the list. Specify a pull ID to show each layer and its main source of delay:
 
-  upstream    this node was reading the layer from the upstream
+  upstream    this node was downloading the layer from the upstream
   peers       the layer was arriving from other nodes, which may have waited for the upstream
   lookup      the node was checking permissions and locating the layer
   next piece  the layer stopped arriving
@@ -52,20 +52,20 @@ The names of private images are shown only over the unix socket.`,
 			case q.ID == "":
 				return a.print(list, pullsText(list.Pulls))
 			case len(list.Pulls) == 0:
-				return fmt.Errorf("%s is not among the last pulls of %s; its log has older ones",
+				return fmt.Errorf("%s is not among the recent pulls on %s; see the node's log for older pulls",
 					q.ID, cmp.Or(node, "this host"))
 			}
 			return a.print(list, a.named(pullText(list.Pulls[0])))
 		}),
 	}
-	cmd.Flags().StringVar(&node, "node", "", "show the pulls of the host with this name or id")
+	cmd.Flags().StringVar(&node, "node", "", "show pulls on the host with this name or ID")
 	return cmd
 }
 
 // pullsText returns a table with one row for each pull.
 func pullsText(list []pulls.Pull) string {
 	if len(list) == 0 {
-		return "no pulls; if you expect some, run `p2pctl doctor` on the host\n"
+		return "no pulls recorded; if you expect some, run `p2pctl doctor` on the host\n"
 	}
 	t := newTable("ID", "STARTED (UTC)", "RESULT", ">SECONDS", ">DISK", ">PEERS", ">UPSTREAM", "IMAGE")
 	for _, p := range list {

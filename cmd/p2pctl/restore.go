@@ -29,14 +29,14 @@ written to that catalog, it uses the one that the servers set aside when their t
 changed. With FILE (- for stdin), it restores from a backup, and later changes are lost.
 With --empty, it discards all users, pins and pushed images.
 
-It lists the new catalog's users and pins. Review them if a server was compromised.`,
+The command lists the new catalog's users and pins. Review them if a server was compromised.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.restore(ctx, args, how) }),
 	}
 	cmd.Flags().BoolVar(&how.Force, "force", false, "replace the catalog even if it works and users have written to it")
 	cmd.Flags().BoolVar(&how.SetAside, "set-aside", false,
 		"restore the catalog that the servers had before their token changed")
-	cmd.Flags().BoolVar(&how.Empty, "empty", false, "start without users, pins and pushed images")
+	cmd.Flags().BoolVar(&how.Empty, "empty", false, "start with an empty catalog: no users, pins or pushed images")
 	return cmd
 }
 
@@ -75,17 +75,17 @@ func restoreText(r adminapi.RestoreReport) string {
 	fmt.Fprintf(&out, "restored %s and %s from %s\n",
 		plural(r.Manifests, "manifest"), plural(r.Tags, "tag"), printable(r.Source))
 	if !r.LastChange.IsZero() {
-		fmt.Fprintf(&out, "its last change was at %s\n", r.LastChange.Format(time.RFC3339))
+		fmt.Fprintf(&out, "the restored catalog was last changed at %s\n", r.LastChange.Format(time.RFC3339))
 	}
 	if r.Damage != "" {
 		fmt.Fprintf(&out, "warning: %s\n", printable(r.Damage))
 		fmt.Fprintf(&out, "unreadable log entries skipped: %d\n", r.Skipped)
-		out.WriteString("Changes may be missing, so check the users, their rights and the pins.\n")
+		out.WriteString("Changes may be missing, so check the users, their permissions and the pins.\n")
 	}
 	if len(r.Users)+len(r.Pins) == 0 {
-		return out.String() + "it has no users and no pins\n"
+		return out.String() + "the restored catalog has no users and no pins\n"
 	}
-	out.WriteString("\nReview its users and pins:\n")
+	out.WriteString("\nReview the restored users and pins:\n")
 	for _, user := range r.Users {
 		fmt.Fprintf(&out, "  user %s\n", printable(user))
 	}

@@ -12,23 +12,23 @@ func newNodeRevoke(a *app) *cobra.Command {
 	force := false
 	cmd := &cobra.Command{
 		Use:   "revoke NODE",
-		Short: "Revoke a stolen or compromised agent",
-		Long: `p2pctl node revoke permanently bans an agent from the farm. NODE is its name or id. Run the
-command on a server; it needs no quorum. When it returns, all reachable members have closed
-their connections to the agent. The others catch up automatically.
+		Short: "Revoke a compromised agent",
+		Long: `p2pctl node revoke permanently bans an agent from the farm. NODE is its name or ID. Run the
+command on a server; it does not require a quorum. When it returns, all reachable members have
+closed their connections to the agent. Other members apply the revocation when they reconnect.
 
-An attacker who also has the agent's token can rejoin under a new id. To prevent that, give
+An attacker who also has the agent's token can rejoin under a new ID. To prevent that, give
 all hosts a new agent token and remove the old one with p2pctl token rm.
 
 A server cannot be revoked, because it has the farm's secret. If one is compromised, generate
 new tokens with p2pctl init and give them to all hosts.
 
-For a host that is simply gone, use p2pctl node rm.`,
+To remove a host that is permanently offline but not compromised, use p2pctl node rm.`,
 		Args: cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.revokeNode(ctx, args[0], force) }),
 	}
 	cmd.Flags().BoolVar(&force, "force", false,
-		"revoke an id that the farm has forgotten, or an agent that poses as a server")
+		"revoke an ID that the farm no longer lists, or an agent that claims to be a server")
 	return cmd
 }
 
@@ -52,8 +52,8 @@ func (a *app) revokeNode(ctx context.Context, node string, force bool) error {
 		return err
 	}
 	if r.OpenToken != "" {
-		a.inform("its token lets an attacker rejoin: give the hosts a new one from p2pctl token create, "+
-			"then run p2pctl token rm %s", r.OpenToken)
+		a.inform("an attacker can still rejoin with this node's token: give the hosts a new one from "+
+			"p2pctl token create, then run p2pctl token rm %s", r.OpenToken)
 	}
 	a.explainUsers(ctx, r.ID)
 	a.explainMissed(r.Missed)
@@ -62,7 +62,7 @@ func (a *app) revokeNode(ctx context.Context, node string, force bool) error {
 
 func (a *app) explainMissed(members int) {
 	if members > 0 {
-		a.inform("%s did not respond, and will catch up from the others", plural(members, "member"))
+		a.inform("%s did not respond and will receive the change later from other members", plural(members, "member"))
 	}
 }
 
@@ -72,8 +72,10 @@ func (a *app) explainUsers(ctx context.Context, id string) {
 	list, err := a.client.UsersThrough(ctx, id, a.queryTimeout())
 	switch {
 	case err != nil: // the catalog has no quorum, which the revocation does not need
-		a.inform("cannot tell which users have logged in through it: %v; p2pctl user ls --node %s tries again", err, id)
+		a.inform("cannot list the users who have logged in through the revoked node: %v; "+
+			"to retry, run p2pctl user ls --node %s", err, id)
 	case len(list.Users) > 0:
-		a.inform("change the passwords of the users who have logged in through it: %s", strings.Join(list.Users, ", "))
+		a.inform("change the passwords of the users who have logged in through the revoked node: %s",
+			strings.Join(list.Users, ", "))
 	}
 }

@@ -17,9 +17,10 @@ func newRollback(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "rollback IMAGE",
 		Short: "Pin a tag at its previous digest",
-		Long: `p2pctl rollback works like p2pctl warm --pin, for the digest before the current one in
-p2pctl image history. A second rollback undoes the first. If the last switch used --engine,
-so does the rollback, on the same hosts. Running containers are not affected: redeploy them.
+		Long: `p2pctl rollback preloads the previous image in p2pctl image history and pins the tag to its
+digest, like p2pctl warm --pin. A second rollback undoes the first. If the last deployment used
+--engine, the rollback also updates the container engines on the same hosts. Running containers
+are not affected, so you must redeploy them.
 
 The exit codes are the same as for p2pctl warm.`,
 		Example: "  p2pctl rollback team/web:stable\n  p2pctl rollback team/web:stable --to 4f2a9c",
@@ -32,7 +33,7 @@ The exit codes are the same as for p2pctl warm.`,
 		return a.rollBack(ctx, args[0], o, cmd.Flags().Changed)
 	})
 	o.addFlags(cmd.Flags())
-	cmd.Flags().StringVar(&to, "to", "", "digest to roll back to; six hex digits are enough")
+	cmd.Flags().StringVar(&to, "to", "", "digest to roll back to (at least the first six hex digits)")
 	return cmd
 }
 
@@ -40,14 +41,14 @@ The exit codes are the same as for p2pctl warm.`,
 // last switch; isSet reports whether the operator has set a flag.
 func (a *app) rollBack(ctx context.Context, image string, o warmOptions, isSet func(flag string) bool) error {
 	if o.timeout <= 0 {
-		return usageError("--timeout must be above 0")
+		return usageError("--timeout must be greater than 0")
 	}
 	deadline := time.Now().Add(o.timeout)
 	limited, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	r, err := a.imageCommand(limited, imageapi.Previous, imageapi.Request{Images: []string{image}})
 	if !time.Now().Before(deadline) {
-		return fmt.Errorf("timed out after %v; no tag has switched", o.timeout)
+		return fmt.Errorf("timed out after %v; no tags were changed", o.timeout)
 	}
 	if err != nil {
 		return err

@@ -25,8 +25,9 @@ By default, p2pctl uses the first of these addresses where a node is listening:
 Over HTTP, p2pctl is read-only, because any local user can listen on a free port. On a
 socket, the node must run as root, as you, or as the owner of /run/p2pd or /var/lib/p2pd.
 
-From outside the farm, a user with the deploy right lists servers as https://host:port,
-separated by commas, and sets `+caFileEnv+`, `+userEnv+`, and `+passwordEnv+` or
+To connect from outside the farm, you need the deploy permission. Set --address to a
+comma-separated list of servers in the form https://host:port, and set the environment
+variables `+caFileEnv+`, `+userEnv+`, and `+passwordEnv+` or
 `+passwordFileEnv+`. See `+docsDir+`/ci.md.
 
 Exit codes: 0 success, 1 failure, 2 usage error, 3 success but the farm has a

@@ -62,8 +62,8 @@ The exit code is 3 if there is a problem that needs attention.`,
 		}),
 	}
 	cmd.Flags().BoolVar(&wide, "wide", false, "show all counters, the ring, the trust state and the catalog")
-	cmd.Flags().BoolVar(&all, "all", false, "show every host and every warning of a large farm")
-	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "show the status every 2 s, with rates, until interrupted")
+	cmd.Flags().BoolVar(&all, "all", false, "show all hosts and warnings, even in a large farm")
+	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "refresh the status every 2 seconds and show transfer rates")
 	return cmd
 }
 
@@ -129,12 +129,12 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 	}
 	out.WriteString(v.memberTable(s, members, shows(adminapi.WarnRing)).String())
 	if isBrief {
-		line(fmt.Sprintf("and %d more hosts; --all shows them", s.Totals.Members-len(members)), false)
+		line(fmt.Sprintf("and %d more hosts; use --all to show them", s.Totals.Members-len(members)), false)
 	}
 	line("", false)
 	out.WriteString(pinLines(s.Pins))
 	if s.HiddenPins > 0 {
-		line(plural(s.HiddenPins, "pin")+" not shown: names that may be private need the unix socket", false)
+		line(plural(s.HiddenPins, "pin")+" not shown: connect through the unix socket to see private names", false)
 	}
 	line(farmLine(s), false)
 	line(savingsLine(s), false)
@@ -181,7 +181,7 @@ func foldWarnings(warnings []adminapi.Warning) (folded []adminapi.Warning) {
 			kept++
 		}
 		if omitted > 0 {
-			text := fmt.Sprintf("and %d more of the kind %q", omitted, first.Kind)
+			text := fmt.Sprintf("and %d more of type %q", omitted, first.Kind)
 			folded = append(folded, adminapi.Warning{Kind: first.Kind, Advice: first.Advice, Text: text})
 		}
 	}

@@ -68,7 +68,7 @@ func TestTheStatusOfALargeFarmFitsOnAScreen(t *testing.T) {
 	if len(lines) > 40 || !strings.HasPrefix(lines[1], "host-500") {
 		t.Errorf("status is\n%s\nwant at most 40 lines, and host-500 first", text)
 	}
-	for _, want := range []string{"and 980 more hosts", "broken", `and 297 more of the kind "disk"`, "free it"} {
+	for _, want := range []string{"and 980 more hosts", "broken", `and 297 more of type "disk"`, "free it"} {
 		if !strings.Contains(text, want) {
 			t.Errorf("status is\n%s\nwant %q in it", text, want)
 		}

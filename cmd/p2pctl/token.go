@@ -12,10 +12,10 @@ import (
 )
 
 func newToken(a *app) *cobra.Command {
-	return newGroup("token", "Create and remove the tokens of a running farm",
+	return newGroup("token", "Create and remove tokens for a running farm",
 		`A host's token makes it a server or an agent of the farm. Run these commands on a server.
-They need no quorum. The farm keeps no list of tokens: p2pctl node ls -o json shows which
-one each agent has joined with.`,
+They do not require a quorum. The farm does not keep a list of tokens. To see which token
+each agent joined with, run p2pctl node ls -o json.`,
 		newTokenCreate(a), newTokenRemove(a))
 }
 
@@ -25,7 +25,7 @@ func newTokenCreate(a *app) *cobra.Command {
 		Use:   "create",
 		Short: "Print a new agent token, or the server token",
 		Long: `p2pctl token create prints a new agent token on stdout. Any number of hosts can join with it.
-After --expires, no more hosts can join, but those that already have remain members.
+When the token expires (see --expires), no new hosts can join, but existing members remain.
 
 With --server, it prints the server token, which never changes. Anyone with that token
 controls the farm.`,
@@ -54,7 +54,7 @@ func (a *app) createToken(ctx context.Context, server bool, expires time.Duratio
 	case expires > 0:
 		a.inform("agent token %s lets hosts join until %s", t.ID, formatTime(t.Expires))
 	default:
-		a.inform("agent token %s lets hosts join until p2pctl token rm removes it", t.ID)
+		a.inform("agent token %s lets hosts join until you remove it with p2pctl token rm", t.ID)
 	}
 	address := "HOST"
 	if node, err := a.client.Node(ctx, a.queryTimeout()); err == nil && node.Addresses.Gossip != "" {
@@ -64,7 +64,7 @@ func (a *app) createToken(ctx context.Context, server bool, expires time.Duratio
 	if server {
 		command += " --server"
 	}
-	a.inform("on each new host, write it to a file and run: %s", command)
+	a.inform("on each new host, save the token to a file and run: %s", command)
 	return nil
 }
 
@@ -75,13 +75,13 @@ func newTokenRemove(a *app) *cobra.Command {
 		Short: "Revoke an agent token and all agents that joined with it",
 		Long: `p2pctl token rm permanently revokes an agent token and all certificates issued for it.
 First run p2pctl join with a new token on the hosts that you want to keep. If agents still
-use the token, the command asks first.
+use the token, the command asks for confirmation.
 
-The id is the second part of the token, between the first two dots. The whole token works, too.`,
+ID is the part of the token between the first two dots. You can also pass the whole token.`,
 		Args: cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.removeToken(ctx, args[0], yes) }),
 	}
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "do not ask before agents are locked out")
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "lock out agents without asking for confirmation")
 	return cmd
 }
 
@@ -95,7 +95,7 @@ func (a *app) removeToken(ctx context.Context, id string, yes bool) error {
 		id = whole.ID()
 	}
 	if !token.IsID(id) { // it may be part of a secret, so it appears in no message
-		return usageError("the argument is neither an agent token nor a token id")
+		return usageError("the argument is neither an agent token nor a token ID")
 	}
 	if !yes {
 		if err := a.confirmLockout(ctx, id); err != nil {
@@ -110,10 +110,10 @@ func (a *app) removeToken(ctx context.Context, id string, yes bool) error {
 		return err
 	}
 	if len(r.Nodes) > 0 {
-		a.inform("these agents joined with it, and are locked out until they get a new token: %s",
+		a.inform("these agents joined with the removed token and are locked out until they get a new token: %s",
 			strings.Join(r.Nodes, ", "))
 	} else {
-		a.inform("the farm keeps no list of tokens, so check that this is the id of the token you meant")
+		a.inform("check that the token ID is correct: the farm keeps no list of tokens and cannot detect a typo")
 	}
 	a.explainMissed(r.Missed)
 	return nil
@@ -137,14 +137,14 @@ func (a *app) confirmLockout(ctx context.Context, id string) error {
 func newCA(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use:   "ca",
-		Short: "Print the certificate of the farm's CA as PEM",
-		Long: `p2pctl ca prints the certificate of the farm's CA. If registry.tls.mode is farm, engines
-on hosts without a node need it to trust the registries of the servers:
+		Short: "Print the farm's CA certificate in PEM format",
+		Long: `p2pctl ca prints the farm's CA certificate. If registry.tls.mode is farm, engines
+on hosts without a node need it to trust the servers' registry endpoints:
 
   p2pctl ca > /etc/docker/certs.d/registry.lan:5000/ca.crt
 
-Install it for the names of these registries only, and not as a CA of the whole host:
-every server of the farm can sign a certificate for any name.`,
+Install it only for these registry hostnames. Do not add it to the system trust store,
+because every server in the farm can sign a certificate for any name.`,
 		Args: cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
 			ca, err := a.client.FarmCA(ctx, a.queryTimeout())

@@ -21,10 +21,11 @@ import (
 )
 
 func newUser(a *app) *cobra.Command {
-	return newGroup("user", "Manage the users who may push to the farm, and their rights",
-		`Everybody can read hosted images, but only users can write and delete them. Without users,
-only a single node, or a farm with hosted.anonymous_writes, takes pushes. Use
-p2pctl user rights to change that. Users and rights apply to the whole farm.
+	return newGroup("user", "Manage the farm's users and their permissions",
+		`By default, any client can pull hosted images, but only users can push and delete them. To
+change these permissions, use p2pctl user rights. If no users exist, pushes are accepted only
+on a single node or if hosted.anonymous_writes is set. Users and permissions apply to the
+whole farm.
 
 Run these commands on a server.`,
 		newUserAdd(a), newUserPasswd(a), newUserRemove(a), newUserList(a), newUserImport(a), newUserRights(a))
@@ -43,8 +44,8 @@ func newUserAdd(a *app) *cobra.Command {
 
 func newUserPasswd(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "passwd NAME", Short: "Change the password of a user",
-		Long: "p2pctl user passwd changes the password of a user.\n\n" + passwordHelp,
+		Use: "passwd NAME", Short: "Change a user's password",
+		Long: "p2pctl user passwd changes a user's password.\n\n" + passwordHelp,
 		Args: cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.setPassword(ctx, args[0], false) }),
 	}
@@ -61,7 +62,7 @@ func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
 	case exists && isNew:
 		return fmt.Errorf("user %s already exists: use p2pctl user passwd to change the password", name)
 	case !exists && !isNew:
-		return fmt.Errorf("there is no user %s: p2pctl user ls shows all users", name)
+		return fmt.Errorf("there is no user %s: run p2pctl user ls to list all users", name)
 	}
 	password, err := a.readPassword(os.Stdin)
 	if err != nil {
@@ -75,7 +76,7 @@ func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
 		return err
 	}
 	if len(list.Users) == 1 && isNew {
-		a.inform("from now on, only users may push to the farm; p2pctl user rights shows the rights")
+		a.inform("from now on, only users may push to the farm; run p2pctl user rights to see their permissions")
 	}
 	return a.printUsers(list, nil)
 }
@@ -95,7 +96,7 @@ func (a *app) readPassword(in *os.File) (string, error) {
 		return text, nil
 	}
 	var entries [2]string
-	for i, prompt := range []string{"Password: ", "Again: "} {
+	for i, prompt := range []string{"Password: ", "Confirm password: "} {
 		_, _ = io.WriteString(a.stderr, prompt)
 		entry, err := term.ReadPassword(int(in.Fd()))
 		_, _ = io.WriteString(a.stderr, "\n")
@@ -113,10 +114,10 @@ func (a *app) readPassword(in *os.File) (string, error) {
 func newUserRemove(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use: "rm NAME", Short: "Remove a user", Args: cobra.ExactArgs(1),
-		Long: `p2pctl user rm removes a user. Nodes may accept the user's login for two more minutes
-for reading, but not for writing.
+		Long: `p2pctl user rm removes a user. The user loses write access immediately, but nodes may accept
+the credentials for pulls for up to two more minutes.
 
-If you remove the last user, nobody can push until you add another.`,
+If you remove the last user, no client can push until you add another.`,
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			return a.printUsers(a.client.RemoveUser(ctx, args[0]))
 		}),
@@ -132,7 +133,7 @@ through that node in the last 30 days. An attacker who has compromised that host
 their passwords. Users of a token service are not listed.`,
 		RunE: a.command(func(ctx context.Context, _ []string) error { return a.printUsers(a.listUsers(ctx, node)) }),
 	}
-	cmd.Flags().StringVar(&node, "node", "", "only users who have logged in through the node with this id")
+	cmd.Flags().StringVar(&node, "node", "", "list only users who have logged in through the node with this name or ID")
 	return cmd
 }
 
@@ -153,14 +154,14 @@ func (a *app) listUsers(ctx context.Context, node string) (adminapi.UserList, er
 	hosts, err := a.client.Hosts(ctx, a.queryTimeout())
 	listed := slices.ContainsFunc(hosts.Hosts, func(m member.Member) bool { return m.ID == id })
 	if err == nil && !listed {
-		return list, fmt.Errorf("no host is called %s: see p2pctl node ls", node)
+		return list, fmt.Errorf("unknown host %s: run p2pctl node ls to list all hosts", node)
 	}
 	return list, err
 }
 
 func newUserImport(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "import FILE", Short: "Add the users of a htpasswd file, or of stdin if FILE is -",
+		Use: "import FILE", Short: "Import users from an htpasswd file, or from stdin if FILE is -",
 		Args: cobra.ExactArgs(1),
 		Long: `p2pctl user import adds all users in a file written by htpasswd -B. It replaces the
 passwords of existing users, and keeps users who are not in the file.`,
@@ -177,14 +178,14 @@ passwords of existing users, and keeps users who are not in the file.`,
 func newUserRights(a *app) *cobra.Command {
 	remove := false
 	cmd := &cobra.Command{
-		Use: "rights [FILE]", Short: "Show what users may do, or set it from FILE, or from stdin if FILE is -",
-		Long: `p2pctl user rights prints the document that says what users may do.
+		Use: "rights [FILE]", Short: "Show user permissions, or set them from FILE (- for stdin)",
+		Long: `p2pctl user rights prints the YAML document that defines user permissions.
 With FILE, it replaces that document:
 
   rules:                                  # match begins with the registry
   - {match: farm.internal/team/*, who: [alice, ci], allow: [read, write]}
   - {match: farm.internal/team/*, who: "*", allow: read}           # all users
-  - {match: farm.internal/public/*, who: anonymous, allow: read}   # everybody
+  - {match: farm.internal/public/*, who: anonymous, allow: read}   # any client
   - {match: docker.io/team/*, who: ci, allow: deploy}              # warm and pin
   token:                                  # optional: an external token service
     realm: https://auth.example.com/token
@@ -193,13 +194,14 @@ With FILE, it replaces that document:
     keys: |                               # public keys or certificates in PEM form, or a JWKS
       -----BEGIN PUBLIC KEY-----
 
-If any rule matches a repository, only the users in its rules have access. Everybody may
-read all other repositories, and users may write and delete there. Rules that only allow deploy
-do not restrict access.`,
+If any rule matches a repository, only the users listed in the matching rules have access. In
+all other repositories, any client can read, and all users can write and delete. Rules that
+only allow deploy do not restrict access.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.userRights(ctx, args, remove) }),
 	}
-	cmd.Flags().BoolVar(&remove, "remove", false, "turn off logins; see hosted.anonymous_writes")
+	cmd.Flags().BoolVar(&remove, "remove", false,
+		"turn off access control; hosted.anonymous_writes then determines who can push")
 	return cmd
 }
 
@@ -210,7 +212,7 @@ func (a *app) userRights(ctx context.Context, args []string, remove bool) error 
 	var err error
 	switch {
 	case remove && len(args) > 0:
-		return usageError("want a file or --remove, not both")
+		return usageError("specify a file or --remove, not both")
 	case remove:
 		rights, err = a.client.SetRights(ctx, nil)
 	case len(args) > 0:

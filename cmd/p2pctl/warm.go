@@ -36,9 +36,9 @@ type warmOptions struct {
 // addFlags adds the flags that warm and rollback share.
 func (o *warmOptions) addFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&o.hosts, "hosts", "all",
-		"all, a percentage such as 50%, zone=NAME, role=agent, or comma-separated host or node names")
+		"target hosts: all, a percentage such as 50%, zone=NAME, role=agent, or comma-separated host or node names")
 	flags.BoolVar(&o.engine, "engine", false,
-		"also pull the images into the container engines; needs p2pengine on the hosts")
+		"also pull the images into the container engines; requires p2pengine on the hosts")
 	flags.StringVar(&o.parallel, "parallel", "25%",
 		"with --engine: number or percentage of hosts that unpack at the same time")
 	flags.DurationVar(&o.until, "until", 0,
@@ -53,19 +53,22 @@ func newWarm(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "warm IMAGE...",
 		Short: "Preload images on the hosts before a deployment",
-		Long: `p2pctl warm fills Pullonce's cache on the hosts, each for its own platform. With --engine, the
-container engines then pull and unpack the images. No containers are started. Tags are resolved
-at the upstream immediately, regardless of tag_ttl. Hosts that join later are warmed too.
+		Long: `p2pctl warm downloads images into Pullonce's cache on each host, for that host's platform. With
+--engine, the container engines then pull and unpack the images. No containers are started. Tags
+are resolved at the upstream immediately, regardless of tag_ttl. Hosts that join later are also
+warmed.
 
-With --pin, the tag stays at its old digest until enough hosts have the new image. All hosts then
-switch at the same moment, and with --engine so do the tags in their engines. A failure, a timeout
-or Ctrl-C leaves the pins as they were. If p2pctl is killed, they revert after a minute.
+With --pin, the tag keeps its old digest until enough hosts have the new image (see --wait). All
+hosts then switch at the same time. With --engine, the tags in their engines are also updated.
+A failure, a timeout or Ctrl-C leaves the pins unchanged. If p2pctl is killed, the pins revert
+after a minute.
 
 With --keep, the images stay warm on current and future hosts until you run p2pctl unkeep. A tag
 follows its pin if it has one, and otherwise its upstream. p2pctl image ls lists these images.
 
-Exit codes: 0 enough hosts have the images; 1 they do not; 3 they do, but the pin is not in effect
-on all hosts. Hosts that are gone do not count towards --wait, unless --hosts names them.`,
+The exit code is 0 if enough hosts have the images, and 1 if too few do. It is 3 if enough hosts
+have the images but the pin is not in effect on all hosts. Hosts in the "gone" state do not count
+towards --wait unless you list them in --hosts.`,
 		Example: "  p2pctl warm team/web:stable --engine --pin\n" +
 			"  p2pctl warm farm.internal/team/api:v2 --hosts zone=a --wait 100%",
 		Args: cobra.MinimumNArgs(1),
@@ -75,7 +78,7 @@ on all hosts. Hosts that are gone do not count towards --wait, unless --hosts na
 	cmd.Flags().StringSliceVar(&o.platforms, "platform", nil,
 		"platforms to fetch instead of each host's own, such as linux/arm64")
 	cmd.Flags().BoolVar(&o.pin, "pin", false, "pin the tags when enough hosts have the images")
-	cmd.Flags().BoolVar(&o.keep, "keep", false, "keep the images warm until p2pctl unkeep, and follow their tags")
+	cmd.Flags().BoolVar(&o.keep, "keep", false, "keep the images warm and up to date until you run p2pctl unkeep")
 	cmd.MarkFlagsMutuallyExclusive("keep", "until")
 	return cmd
 }
@@ -93,10 +96,10 @@ func (o warmOptions) request(images []string) (imageapi.Request, error) {
 	lacksUnit := !isShare && percent != 0
 	inRange := percent >= 0 && percent <= 100
 	if err != nil || lacksUnit || !inRange {
-		return q, usageError("--wait %s: want a percentage from 0%% to 100%%", o.wait)
+		return q, usageError("--wait %s: expected a percentage from 0%% to 100%%", o.wait)
 	}
 	if o.until < 0 || o.timeout <= 0 {
-		return q, usageError("--until and --timeout must be above 0")
+		return q, usageError("--until and --timeout must be greater than 0")
 	}
 	return q, nil
 }
@@ -114,7 +117,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	defer cancel()
 	started, err := a.imageCommand(waiting, imageapi.Warm, q)
 	if errors.Is(err, context.DeadlineExceeded) {
-		return fmt.Errorf("the hosts did not start within %v; no tag has switched", o.timeout.Round(time.Second/10))
+		return fmt.Errorf("warming did not start within %v; no tags were changed", o.timeout.Round(time.Second/10))
 	} else if err != nil {
 		return err
 	}
@@ -138,7 +141,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 			return a.refusedWarm(r, q.Percent)
 		}
 		if waiting.Err() != nil {
-			err = fmt.Errorf("fewer than %s of the hosts are ready, and no tag has switched", o.wait)
+			err = fmt.Errorf("fewer than %s of the hosts are ready; no tags were changed", o.wait)
 		}
 		return cmp.Or(a.print(r,
 			readyLine(r.Result)+"\n"+pinLines(r.Pins)+a.hostWarnings(slices.Concat(r.Hosts, r.Failed))), err)
@@ -176,9 +179,9 @@ func (a *app) refusedWarm(r adminapi.ImageResult, percent float64) error {
 	}
 	hasNoError := func(h imageapi.Host) bool { return h.Error == "" }
 	unable := slices.DeleteFunc(slices.Clone(r.Hosts), hasNoError)
-	err := fmt.Errorf("fewer than %v%% of the hosts can take the images", percent)
+	err := fmt.Errorf("fewer than %v%% of the hosts can preload the images", percent)
 	if len(unable) < len(r.Hosts) {
-		err = fmt.Errorf("%w; --hosts and --wait change that", err)
+		err = fmt.Errorf("%w; select other hosts with --hosts, or lower --wait", err)
 	}
 	warnings := a.hostWarnings(slices.Concat(unable, slices.DeleteFunc(slices.Clone(r.Failed), hasNoError)))
 	return cmp.Or(a.print(r, strings.TrimPrefix(warnings, "\n")), err)
@@ -197,7 +200,7 @@ func (a *app) release(ctx context.Context, q imageapi.Request, pins []imageapi.P
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseTimeout)
 	defer cancel()
 	if _, err := a.imageCommand(ctx, imageapi.Release, imageapi.Request{Images: q.Images}); err != nil {
-		a.inform("the tags stay at their old digests for up to a minute: %v", err)
+		a.inform("cannot release the temporary pins, so the tags stay at their old digests for up to a minute: %v", err)
 		return pins
 	}
 	return slices.DeleteFunc(slices.Clone(pins), isHeld)
@@ -284,7 +287,7 @@ func warmedText(r imageapi.Result, inEngines bool) string {
 	out.WriteString(readyLine(r) + "\n" + pinLines(r.Pins) + "\n")
 	if inEngines {
 		return out.String() +
-			"The engines on the ready hosts have unpacked the images. Running containers do not change:\n" +
+			"Running containers are not updated. The engines on the ready hosts have unpacked the images:\n" +
 			pullLines(r, "")
 	}
 	if len(r.Pins) > 0 {

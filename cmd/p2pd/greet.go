@@ -29,18 +29,18 @@ const serviceVariable = "INVOCATION_ID"
 // address is where clients on this host reach the registry.
 func greeting(name, address string, cfg node.Config) string {
 	defaultUpstream := cfg.Registry.Names.Default
-	text := fmt.Sprintf("Pullonce node %s mirrors %s on http://%s, data under %s.\n\n",
+	text := fmt.Sprintf("Pullonce node %s is mirroring %s at http://%s (data directory: %s).\n\n",
 		name, defaultUpstream, address, cfg.DataDir)
 	if defaultUpstream == oci.DockerHub {
 		text += fmt.Sprintf(`To try it without changing Docker:
 
   docker pull %s/library/alpine
 
-To let this host's Docker pull through it, in /etc/docker/daemon.json:
+To use it as Docker's registry mirror, add this to /etc/docker/daemon.json:
 
   { "registry-mirrors": ["http://%s"] }
 
-then reload Docker (systemctl reload docker) and pull as before.
+Then reload Docker (systemctl reload docker) and pull images as usual.
 On Docker 29.0 to 29.2, restart it instead: a reload breaks new containers.
 
 `, address, address)
@@ -48,12 +48,12 @@ On Docker 29.0 to 29.2, restart it instead: a reload breaks new containers.
 	others := slices.Sorted(maps.Keys(cfg.Mirror.Upstreams))
 	others = slices.DeleteFunc(others, func(name string) bool { return name == defaultUpstream })
 	if len(others) > 0 {
-		text += fmt.Sprintf("Other registries are pulled by name, as %s/REGISTRY/…:\n\n  %s\n\n",
+		text += fmt.Sprintf("Other registries are available as %s/REGISTRY/…:\n\n  %s\n\n",
 			address, strings.Join(others, "\n  "))
 	}
-	text += "To add one, start it with P2PD_UPSTREAMS=registry.example.com, or use upstreams: " +
+	text += "To mirror another registry, set P2PD_UPSTREAMS=registry.example.com\nor add it to upstreams " +
 		"in the configuration file.\n"
-	return text + "\nStop with Ctrl-C.\n\n"
+	return text + "\nPress Ctrl-C to stop.\n\n"
 }
 
 // clientAddress returns the address at which clients on this host reach a listener. It replaces 0.0.0.0 and [::] by

@@ -76,21 +76,21 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 var errUsage = errors.New("see p2pd --help")
 
 // errFirstStart keeps systemd from restarting a new node, which would take the port when its owner restarts.
-var errFirstStart = errors.New("p2pd does not try again until it is started")
+var errFirstStart = errors.New("p2pd will not retry automatically: resolve the port conflict, then start it again")
 
 const examples = `  p2pd --data-dir ./.p2pd
   p2pd --join 10.0.0.11:5946 --token-file /etc/p2pd/token
 
-  # Mirror a local registry under the name own.example, for docker pull 127.0.0.1:5000/own.example/team/app
+  # Mirror a local registry as own.example, then pull images as 127.0.0.1:5000/own.example/team/app
   P2PD_UPSTREAMS_OWN_EXAMPLE_URL=http://127.0.0.1:5001 p2pd`
 
 // newCommand returns the command p2pd with its flags and subcommands.
 func newCommand(stdout, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "p2pd",
-		Short: "A node of a peer-to-peer image layer cache",
+		Short: "Run a node of the Pullonce peer-to-peer image cache",
 		Long: "p2pd serves the Registry v2 API to this host's container engine and shares layers with the other " +
-			"nodes of its farm.\n\nconfiguration.md in the documentation describes all settings in full.",
+			"nodes in its farm.\n\nFor a full description of all settings, see configuration.md in the documentation.",
 		Args: func(cmd *cobra.Command, args []string) error {
 			if err := cobra.NoArgs(cmd, args); err != nil {
 				return fmt.Errorf("%w: %w", err, errUsage)
@@ -124,7 +124,8 @@ func runNode(
 ) error {
 	log := newLogger(cfg.Log, stderr)
 	for _, w := range cfg.Warnings {
-		log.LogAttrs(ctx, slog.LevelWarn, "configuration has a retired key", slog.String("problem", w.String()))
+		log.LogAttrs(ctx, slog.LevelWarn, "ignoring a configuration key that is no longer supported",
+			slog.String("problem", w.String()))
 	}
 	manager := newServiceManager(log)
 	defer context.AfterFunc(ctx, manager.stopping)()
@@ -184,7 +185,8 @@ func serve(
 	defer runtime.KeepAlive(make([]byte, ballastBytes))
 	log := newLogger(cfg.Log, stderr)
 	if err := requestShortTimeSlices(); err != nil {
-		log.LogAttrs(ctx, slog.LevelWarn, "node may respond slowly while this host is busy", slog.Any("error", err))
+		log.LogAttrs(ctx, slog.LevelWarn, "cannot tune CPU scheduling; the node may respond slowly under high load",
+			slog.Any("error", err))
 	}
 	n, err := node.Open(ctx, cfg.Node, log)
 	if err != nil {
@@ -208,7 +210,7 @@ func serve(
 // closed.
 func explain(ctx context.Context, cfg config.Config, err error) error {
 	if locked, ok := errors.AsType[*blobstore.LockedError](err); ok {
-		return fmt.Errorf("another p2pd (pid %d) uses the data directory %s", locked.PID, locked.Dir)
+		return fmt.Errorf("another p2pd (pid %d) is already using the data directory %s", locked.PID, locked.Dir)
 	}
 	if _, ok := errors.AsType[*node.AddressError](err); ok {
 		if all := cfg.Node.Busy(ctx); all != nil {

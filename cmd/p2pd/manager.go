@@ -149,7 +149,7 @@ func (m *serviceManager) follow(ctx context.Context, n *node.Node) {
 	m.ready(append(n.RegistryAddresses(), n.ContainerAddress()))
 	limit, err := daemon.SdWatchdogEnabled(false)
 	if err != nil {
-		m.log.Warn("no watchdog", slog.Any("error", err))
+		m.log.Warn("cannot enable the systemd watchdog", slog.Any("error", err))
 	}
 	if limit == 0 {
 		return

@@ -94,12 +94,13 @@ func (s foreignSockets) conflicts(cfg node.Config) (problems []config.Problem) {
 		{"metrics.listen", hostnet.WithLocalhost(cfg.MetricsListen), s.listening, true},
 	} {
 		if port := takenPort(c.addresses, c.taken); port != 0 {
-			text := fmt.Sprintf("another program uses port %d: stop it, or choose another port with %s", port, c.key)
+			text := fmt.Sprintf("another program is using port %d: stop it, or choose another port with %s",
+				port, c.key)
 			problems = append(problems, config.Problem{Source: "ports", Text: text, IsWarning: c.isOptional})
 		}
 	}
 	if port := takenPort(registry, s.blocked); port != 0 && takenPort(registry, s.listening) == 0 {
-		text := fmt.Sprintf("another program holds port %d: wait a minute if it has just stopped, "+
+		text := fmt.Sprintf("port %d is still held by another program: wait a minute if it has just stopped, "+
 			"or choose another port with registry.listen", port)
 		problems = append(problems, config.Problem{Source: "ports", Text: text})
 	}

@@ -21,7 +21,7 @@ import (
 func newProxy(stderr io.Writer) *cobra.Command {
 	return &cobra.Command{
 		Use:    "proxy",
-		Short:  "Serve as the HTTPS proxy of dockerd, on a socket from systemd",
+		Short:  "Run the HTTPS proxy for dockerd (requires systemd socket activation)",
 		Args:   cobra.NoArgs,
 		Hidden: true,
 		RunE:   func(cmd *cobra.Command, _ []string) error { return runProxy(cmd.Context(), stderr) },
@@ -45,5 +45,5 @@ func runProxy(ctx context.Context, stderr io.Writer) error {
 			return dockerproxy.New(dockerproxy.Dir, *httpproxy.FromEnvironment(), log).Serve(ctx, socket, root, hangups)
 		}
 	}
-	return errors.New("the proxy has no socket: run p2pctl setup docker --proxy")
+	return errors.New("the proxy did not receive a socket from systemd: run p2pctl setup docker --proxy")
 }

@@ -90,7 +90,7 @@ func reportChanges(log *slog.Logger, running config.Config, reread func() (confi
 		return
 	}
 	if keys := running.ChangedKeys(now); len(keys) > 0 {
-		log.Warn("changed keys need a restart", slog.Any("keys", keys))
+		log.Warn("configuration changes were not applied because they need a restart", slog.Any("keys", keys))
 	}
 }
 
@@ -127,7 +127,7 @@ func (r *reloader) watch(ctx context.Context) (changes <-chan fsnotify.Event, st
 
 // warn logs that changes in dir will not be noticed; "" stands for all directories.
 func (r *reloader) warn(ctx context.Context, dir string, err error) {
-	r.log.LogAttrs(ctx, slog.LevelWarn, "changed credentials are not detected, send SIGHUP after a change",
+	r.log.LogAttrs(ctx, slog.LevelWarn, "cannot watch credential files; send SIGHUP to reload them after a change",
 		slog.String("directory", dir), slog.Any("error", err))
 }
 

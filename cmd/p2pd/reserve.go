@@ -16,7 +16,7 @@ import (
 func newReserve() *cobra.Command {
 	return &cobra.Command{
 		Use:    "reserve",
-		Short:  "Keep other users from listening on the addresses of the registry",
+		Short:  "Reserve the registry's ports so that other users cannot listen on them",
 		Args:   cobra.NoArgs,
 		Hidden: true,
 		RunE:   func(*cobra.Command, []string) error { return reserve(os.Getenv("NOTIFY_SOCKET")) },

@@ -68,7 +68,7 @@ func connectEngine(ctx context.Context, socket, hostsDir string) (driver, error)
 	if socket == "" {
 		i := slices.IndexFunc(usualSockets, exists)
 		if i < 0 {
-			return nil, fmt.Errorf("no engine has a socket at %s: start the engine, or set --engine-socket",
+			return nil, fmt.Errorf("no container engine socket found at %s: start the engine, or set --engine-socket",
 				strings.Join(usualSockets, ", "))
 		}
 		socket = usualSockets[i]
@@ -79,7 +79,7 @@ func connectEngine(ctx context.Context, socket, hostsDir string) (driver, error)
 	}
 	d, criErr := connectContainerd(ctx, socket, hostsDir)
 	if criErr != nil {
-		return nil, fmt.Errorf("no engine responds at %s: as Docker or Podman: %w; as containerd with CRI: %w",
+		return nil, fmt.Errorf("cannot connect to an engine at %s: Docker or Podman API: %w; containerd CRI API: %w",
 			socket, httpErr, criErr)
 	}
 	return d, nil

@@ -69,32 +69,35 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		SilenceErrors: true,
 	}
 	flags := cmd.Flags()
-	flags.StringVar(&o.socket, "socket", adminclient.RunDir+"/p2pd.sock", "the node's unix socket")
+	flags.StringVar(&o.socket, "socket", adminclient.RunDir+"/p2pd.sock", "path to the node's Unix socket")
 	flags.IntSliceVar(&o.nodeUsers, "node-user", nil,
-		"UID that the node runs as (default: root, or the owner of /run/p2pd)")
+		"additional UIDs that the node may run as; "+
+			"root, the current user and the owners of /run/p2pd and /var/lib/p2pd are always trusted")
 	flags.StringVar(&o.snapshotter.NodeDir, "node-dir", adminclient.StateDir,
 		"the node's data_dir, from which the snapshotter hard-links layers")
 	flags.StringVar(&o.engineSocket, "engine-socket", "",
-		"the socket of Docker, containerd or Podman (default: the first of their default sockets that exists)")
+		"path to the Docker, containerd or Podman socket (default: the first standard socket that exists)")
 	flags.StringVar(&o.hostsDir, "hosts-dir", "",
 		"containerd's directory of hosts.toml files (default: from /etc/containerd/config.toml)")
 	flags.StringVar(&o.space.dir, "storage-dir", "",
-		"a directory on the file system with the engine's images (default: as reported by the engine)")
+		"directory used to check the free space for the engine's images (default: as reported by the engine)")
 	flags.Float64Var(&o.space.factor, "space-factor", 4,
-		"free space that a pull needs, as a multiple of its compressed layers; 0: no check")
+		"free space required for a pull, as a multiple of the compressed image size; 0 disables the check")
 	flags.BoolVar(&o.fastStart, "fast-start", false, "run a containerd snapshotter that mounts unpacked layers")
 	flags.StringVar(&o.snapshotter.Socket, "snapshotter-socket", engineconfig.SnapshotterSocket,
 		"the socket that the snapshotter listens on")
 	flags.StringVar(&o.snapshotter.Dir, "snapshotter-dir", engineconfig.SnapshotterDir,
-		"where the snapshotter keeps layers and containers")
+		"directory where the snapshotter stores layers and containers")
 	flags.StringVar(&o.snapshotter.ContainerdSocket, "containerd-socket", "/run/containerd/containerd.sock",
-		"the socket of the containerd that uses the snapshotter")
+		"socket of the containerd instance that uses the snapshotter")
 	flags.Var(&o.snapshotter.OriginalLayers, "original-layers",
-		"whether a pull also fetches the layers that save and push need (default: skip under CRI, otherwise keep)")
+		"whether pulls also download the original layers, which docker save and docker push need "+
+			"(default: skip under CRI, otherwise keep)")
 	flags.StringVar(&o.snapshotter.InodeNumbers, "inode-numbers", os.Getenv("P2PENGINE_INODE_NUMBERS"),
-		"stable or small, also as P2PENGINE_INODE_NUMBERS (default: stable under CRI, otherwise small)")
+		"inode numbering in containers: stable (64-bit) or small; can also be set with P2PENGINE_INODE_NUMBERS "+
+			"(default: stable under CRI, otherwise small)")
 	flags.BoolVar(&o.purge, "purge", false,
-		"delete all fast start containers and layers, and exit; p2pctl setup --undo runs this")
+		"delete all fast start containers and layers, then exit (used by p2pctl setup --undo --fast-start)")
 	cmd.SetArgs(args)
 	cmd.SetOut(stdout)
 	cmd.SetErr(stderr)
@@ -111,7 +114,7 @@ func serve(ctx context.Context, o options, log *slog.Logger) error {
 		return purge(ctx, o)
 	}
 	if n := o.snapshotter.InodeNumbers; n != "" && n != snapshotter.StableInodes && n != snapshotter.SmallInodes {
-		return fmt.Errorf("--inode-numbers is %q: want stable or small", n)
+		return fmt.Errorf("invalid --inode-numbers value %q: must be stable or small", n)
 	}
 	socket, err := filepath.Abs(o.socket)
 	if err != nil {

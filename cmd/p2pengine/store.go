@@ -34,7 +34,7 @@ func (s store) pull(ctx context.Context, wanted oci.Image, grant string) error {
 	}
 	found, err := s.find(ctx, wanted)
 	if err == nil && found.id == "" {
-		return errors.New("the engine has pulled the image, but does not find it by its digest")
+		return errors.New("the engine pulled the image but cannot find it by digest")
 	}
 	return err
 }

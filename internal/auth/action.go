@@ -32,7 +32,7 @@ func ParseAction(text string) (Action, error) {
 	case "deploy":
 		return Deploy, nil
 	}
-	return 0, fmt.Errorf("%.40q: want read, write, delete or deploy", text)
+	return 0, fmt.Errorf("unknown permission %.40q: expected read, write, delete or deploy", text)
 }
 
 // String returns the names of all actions in a, separated by commas, such as "read, list". It returns "" for none.

@@ -17,9 +17,9 @@ type Credential string
 // The errors of ParseCredential. Neither includes the credential.
 var (
 	// ErrMalformed reports that the credential violates the syntax of its scheme.
-	ErrMalformed = errors.New("malformed Authorization")
+	ErrMalformed = errors.New("malformed Authorization header")
 	// ErrScheme reports that the scheme is neither Basic nor Bearer.
-	ErrScheme = errors.New("neither Basic nor Bearer authorization")
+	ErrScheme = errors.New("unsupported authorization scheme: expected Basic or Bearer")
 )
 
 // ParseCredential parses the value of an Authorization header, strictly by RFC 7617 (Basic) and RFC 6750 (Bearer). It

@@ -23,7 +23,7 @@ func ParsePattern(text string) (Pattern, error) {
 	path, below := strings.CutSuffix(text, "/*")
 	if err := oci.CheckPath(path); err != nil {
 		return Pattern{}, fmt.Errorf(
-			"pattern %.100q: want a repository, such as team/app, or all below one, such as team/*, or *", text)
+			"invalid pattern %.100q: expected a repository (team/app), a prefix (team/*) or *", text)
 	}
 	if below {
 		return Pattern{prefix: path + "/"}, nil

@@ -58,7 +58,7 @@ func (b *Blob) ReadPiece(ctx context.Context, i int, buf []byte) (int, error) {
 	}
 	off, n := l.Bounds(i)
 	if i < 0 || i >= l.Count() || int64(len(buf)) < n {
-		return 0, fmt.Errorf("read piece %d of %s into %d bytes", i, b.Digest(), len(buf))
+		return 0, fmt.Errorf("read piece %d of %s: invalid index or buffer size (%d bytes)", i, b.Digest(), len(buf))
 	}
 	if !b.Checked() {
 		if err := b.blobs.checker.verificationOf(b.entry).check(ctx, b.file, i); err != nil {

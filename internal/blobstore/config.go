@@ -107,14 +107,15 @@ func (c Config) Validate() error {
 			errs = append(errs, fmt.Errorf("blob store: "+format, args...))
 		}
 	}
-	check(c.Dir != "", "no directory")
+	check(c.Dir != "", "directory is required")
 	check(c.MaxBytes >= 0, "size limit %d is negative", c.MaxBytes)
-	check(c.MaxHosted >= 0, "size limit %d of hosted blobs is negative", c.MaxHosted)
-	check(c.MinFreeBytes >= 0 && c.MinFreeHosted >= 0, "minimum free space %d, %d is negative",
+	check(c.MaxHosted >= 0, "size limit %d for hosted blobs is negative", c.MaxHosted)
+	check(c.MinFreeBytes >= 0 && c.MinFreeHosted >= 0, "minimum free space must not be negative, got %d and %d",
 		c.MinFreeBytes, c.MinFreeHosted)
-	check(c.Floor >= 0 && c.MinFreeFloor >= 0, "minimum cache %d, %d is negative", c.Floor, c.MinFreeFloor)
-	check(f.HighMark > 0 && f.HighMark <= 1, "high mark %v is not within 0 to 1", f.HighMark)
-	check(f.LowMark > 0 && f.LowMark <= f.HighMark, "low mark %v is not within 0 to the high mark %v",
+	check(c.Floor >= 0 && c.MinFreeFloor >= 0, "cache floor limits must not be negative, got %d and %d",
+		c.Floor, c.MinFreeFloor)
+	check(f.HighMark > 0 && f.HighMark <= 1, "high mark %v must be greater than 0 and at most 1", f.HighMark)
+	check(f.LowMark > 0 && f.LowMark <= f.HighMark, "low mark %v must be greater than 0 and at most the high mark %v",
 		f.LowMark, f.HighMark)
 	check(c.ScrubRate >= 0, "scrub rate %d is negative", c.ScrubRate)
 	for name, v := range map[string]time.Duration{
@@ -122,9 +123,9 @@ func (c Config) Validate() error {
 		"time to keep partial blobs": f.PartialTTL,
 		"time to keep uploads":       f.UploadExpiry, "hang timeout": f.HangTimeout, "freeze timeout": f.FreezeTimeout,
 	} {
-		check(v > 0, "%s %v is negative", name, v)
+		check(v > 0, "%s must be positive, got %v", name, v)
 	}
-	check(f.ManifestCache > 0 && f.MaxRecords > 0 && f.MaxRecordBytes > 0, "a limit of the caches is negative")
-	check(c.MaxUpload >= 0 && f.MaxUploads > 0, "a limit of uploads is negative")
+	check(f.ManifestCache > 0 && f.MaxRecords > 0 && f.MaxRecordBytes > 0, "cache limits must be positive")
+	check(c.MaxUpload >= 0 && f.MaxUploads > 0, "upload limits must not be negative")
 	return errors.Join(errs...)
 }

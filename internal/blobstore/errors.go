@@ -10,9 +10,9 @@ import (
 // Errors that callers distinguish with errors.Is.
 var (
 	// ErrWhole reports that the blob is already whole: open it with Store.Open.
-	ErrWhole = errors.New("blob is whole")
+	ErrWhole = errors.New("blob is already complete")
 	// ErrOtherList reports that the partial blob is open with another piece list. Drop or Fail that one first.
-	ErrOtherList = errors.New("partial blob is open with another piece list")
+	ErrOtherList = errors.New("partial blob is already open with a different piece list")
 	// ErrNotStored reports that the bytes were valid but not stored: the disk is full, broken or read-only, or the
 	// budget is too small.
 	ErrNotStored = disk.ErrNotStored

@@ -57,7 +57,7 @@ func TestOnlyPartialBlobsWaitForADiskThatHangs(t *testing.T) {
 		if time.Sleep(time.Second); !s.IsFrozen() {
 			t.Error("after 30 s: IsFrozen = false; want true")
 		}
-		if alarm := s.Usage().Alarm; !strings.Contains(alarm, "hangs") {
+		if alarm := s.Usage().Alarm; !strings.Contains(alarm, "is unresponsive") {
 			t.Errorf("alarm = %q; want that the disk hangs", alarm)
 		}
 

@@ -47,7 +47,7 @@ type metadata struct {
 func (m metadata) marshal() []byte {
 	raw, err := json.Marshal(m)
 	if err != nil {
-		panic(fmt.Sprintf("blobstore: metadata not encoded: %v", err)) // strings and numbers always can be
+		panic(fmt.Sprintf("blobstore: cannot encode metadata: %v", err)) // strings and numbers always can be
 	}
 	if m.unknown != "" {
 		raw = fmt.Appendf(raw[:len(raw)-1], ",%s}", m.unknown)
@@ -73,13 +73,13 @@ func unknownFields(raw []byte) string {
 func parseMetadata(raw []byte) (metadata, error) {
 	var m metadata
 	if len(raw) > maxMetadataBytes {
-		return metadata{}, fmt.Errorf("metadata of %d bytes", len(raw))
+		return metadata{}, fmt.Errorf("metadata is too large (%d bytes)", len(raw))
 	}
 	if err := json.Unmarshal(raw, &m); err != nil {
 		return metadata{}, fmt.Errorf("metadata: %w", err)
 	}
 	if m.Size < 0 {
-		return metadata{}, fmt.Errorf("metadata with size %d", m.Size)
+		return metadata{}, fmt.Errorf("metadata specifies an invalid blob size of %d", m.Size)
 	}
 	if !bytes.Equal(raw, m.marshal()) { // cheaper than decoding every file twice
 		m.unknown = unknownFields(raw)

@@ -116,7 +116,7 @@ func (p *Partial) notify() {
 func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	off, n := p.list.Bounds(i)
 	if got := disk.TotalSize(parts); i < 0 || i >= p.list.Count() || got != n {
-		return fmt.Errorf("write piece %d of %s: %d bytes", i, p.list.Digest(), got)
+		return fmt.Errorf("write piece %d of %s: invalid index or length (%d bytes)", i, p.list.Digest(), got)
 	}
 	p.writing.RLock()
 	defer p.writing.RUnlock()
@@ -163,7 +163,8 @@ func (p *Partial) recordVerified(i int) {
 func (p *Partial) ReadPiece(i int, buf []byte) (int, error) {
 	off, n := p.list.Bounds(i)
 	if i < 0 || i >= p.list.Count() || int64(len(buf)) < n {
-		return 0, fmt.Errorf("read piece %d of %s into %d bytes", i, p.list.Digest(), len(buf))
+		return 0, fmt.Errorf("read piece %d of %s: invalid index or buffer size (%d bytes)",
+			i, p.list.Digest(), len(buf))
 	}
 	p.mu.Lock()
 	verified, canVerify := p.set.verified.Has(i), p.set.canVerify(i)
@@ -271,7 +272,8 @@ func (p *Partial) losePiece(i int, cause error) {
 // that of ctx, or of Fail or Drop.
 func (p *Partial) Readable(ctx context.Context, off int64) (int64, error) {
 	if off < 0 || off >= max(1, p.list.Size()) { // an empty blob has one empty piece
-		return 0, fmt.Errorf("read partial blob %s: offset %d of %d", p.list.Digest(), off, p.list.Size())
+		return 0, fmt.Errorf("read partial blob %s: offset %d is out of range for size %d",
+			p.list.Digest(), off, p.list.Size())
 	}
 	for {
 		grown := p.list.Grown() // before readableNow, so that no new midstate is missed

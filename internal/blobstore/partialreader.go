@@ -44,7 +44,8 @@ func (r *PartialReader) Offset() int64 { return r.next }
 func (r *PartialReader) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	p := r.partial
 	if off < 0 || n < 0 || off+n > r.Size() {
-		return fmt.Errorf("read partial blob %s: %d bytes at %d of %d", p.list.Digest(), n, off, r.Size())
+		return fmt.Errorf("read partial blob %s: %d bytes at offset %d are out of range for size %d",
+			p.list.Digest(), n, off, r.Size())
 	}
 	r.next = off
 	if n == 0 && r.Size() > 0 {

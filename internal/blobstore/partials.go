@@ -216,7 +216,7 @@ func (ps *partials) adopt(l *piece.List, bad int, m metadata, file string) error
 	isOpen := ps.open[d] != nil
 	ps.mu.RUnlock()
 	if isOpen {
-		return errors.New("the partial blob is open")
+		return errors.New("the partial blob is in use")
 	}
 	st := partialState{list: l, has: piece.FullBitmap(l.Count()), metadata: m}
 	st.has.Clear(bad)

@@ -28,7 +28,7 @@ type partialState struct {
 func (st partialState) marshal() []byte {
 	list, err := st.list.MarshalBinary()
 	if err != nil {
-		panic(fmt.Sprintf("blobstore: piece list not encoded: %v", err)) // memory only
+		panic(fmt.Sprintf("blobstore: cannot encode piece list: %v", err)) // memory only
 	}
 	body := disk.AppendPart(nil, list)
 	body = disk.AppendPart(body, st.has.Bytes())
@@ -36,17 +36,17 @@ func (st partialState) marshal() []byte {
 	return append([]byte(partialMagic), disk.AddChecksum(body)...)
 }
 
-var errStateShort = errors.New("state of a partial blob is truncated")
+var errStateShort = errors.New("partial blob state is truncated")
 
 // parsePartialState decodes the state file of a partial blob. A crash or a bad disk may have left any bytes.
 func parsePartialState(raw []byte) (partialState, error) {
 	raw, ok := bytes.CutPrefix(raw, []byte(partialMagic))
 	if !ok {
-		return partialState{}, fmt.Errorf("state of a partial blob has an unknown format")
+		return partialState{}, fmt.Errorf("partial blob state has an unknown format")
 	}
 	raw, ok = disk.VerifyChecksum(raw)
 	if !ok {
-		return partialState{}, fmt.Errorf("state of a partial blob has a wrong checksum")
+		return partialState{}, fmt.Errorf("partial blob state has an invalid checksum")
 	}
 	rawList, raw, ok1 := disk.CutPart(raw)
 	rawBits, raw, ok2 := disk.CutPart(raw)

@@ -57,7 +57,8 @@ func (r *Reader) verification() *verification {
 // sent. The blob is then deleted.
 func (r *Reader) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	if off < 0 || n < 0 || off+n > r.blob.size {
-		return fmt.Errorf("read blob %s: %d bytes at %d of %d", r.blob.Digest(), n, off, r.blob.size)
+		return fmt.Errorf("read blob %s: %d bytes at offset %d are out of range for size %d",
+			r.blob.Digest(), n, off, r.blob.size)
 	}
 	var err error
 	if r.blob.Checked() {
@@ -132,7 +133,7 @@ func copyRange(ctx context.Context, w io.Writer, f *os.File, off, n int64) error
 		step := min(n, copyStep)
 		copied, err := io.CopyN(w, f, step)
 		if err == io.EOF {
-			err = fmt.Errorf("%d bytes missing at %d: %w", n-copied, off+copied, io.ErrUnexpectedEOF)
+			err = fmt.Errorf("%d bytes missing at offset %d: %w", n-copied, off+copied, io.ErrUnexpectedEOF)
 		}
 		if err != nil {
 			return err

@@ -38,7 +38,8 @@ func (s *scrubber) run(ctx context.Context) error {
 				return ctx.Err()
 			}
 			if _, corrupt := errors.AsType[*oci.MismatchError](err); err != nil && !corrupt {
-				s.log.Debug("cannot scrub a blob", slog.String("digest", e.digest.String()), slog.Any("error", err))
+				s.log.Debug("cannot check the integrity of a stored blob",
+					slog.String("digest", e.digest.String()), slog.Any("error", err))
 			}
 		}
 		if err := sleep.For(ctx, pause); err != nil {

@@ -28,7 +28,7 @@ type Usage struct {
 func (s *Store) Usage() Usage {
 	u := Usage{MaxBytes: s.cfg.MaxBytes, Oversize: s.space.LastOversize(), Alarm: s.alarm.message()}
 	if s.Hangs() {
-		u.Alarm = "the disk of " + s.cfg.Dir + " hangs: this node stores nothing"
+		u.Alarm = "the disk that holds " + s.cfg.Dir + " is unresponsive, so this node cannot store blobs"
 	}
 	s.blobs.mu.RLock()
 	u.Blobs, u.Bytes = len(s.blobs.entries), s.blobs.bytes

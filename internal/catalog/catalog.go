@@ -51,7 +51,8 @@ var (
 	// ErrTwoCatalogs means that users have written to two catalogs of this farm. Neither can then report content as
 	// unused, because the other may need it.
 	ErrTwoCatalogs = errors.New(
-		"the farm has two catalogs: run `p2pctl catalog restore --force` on a server of the one to keep")
+		"the farm has two catalogs: " +
+			"run `p2pctl catalog restore --force` on a server that has the catalog you want to keep")
 
 	errAgent   = fmt.Errorf("%w: this node is an agent: run the command on a server", oci.ErrDenied)
 	errStopped = errors.New("the catalog is closed")

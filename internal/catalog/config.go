@@ -102,11 +102,12 @@ func (c Config) Validate() error {
 		"snapshot every": c.SnapshotEvery,
 	} {
 		if d < 5*time.Millisecond {
-			errs = append(errs, fmt.Errorf("catalog %s %v: want 5ms or more", name, d))
+			errs = append(errs, fmt.Errorf("catalog %s is %v, but must be at least 5ms", name, d))
 		}
 	}
 	if c.Lease > c.Heartbeat {
-		errs = append(errs, fmt.Errorf("catalog lease %v: want at most the heartbeat %v", c.Lease, c.Heartbeat))
+		errs = append(errs, fmt.Errorf("catalog lease %v must not exceed the heartbeat timeout %v",
+			c.Lease, c.Heartbeat))
 	}
 	return errors.Join(errs...)
 }

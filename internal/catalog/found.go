@@ -134,21 +134,21 @@ func (c *Catalog) mayFound() error {
 	}
 	others := c.members.liveServers()
 	if len(others)+1 < c.cfg.Expect {
-		return fmt.Errorf("%d of %d servers are here: start the others, or "+
+		return fmt.Errorf("%d of %d servers are online: start the others, or "+
 			"lower catalog.expect with p2pctl join --expect or P2PD_CATALOG_EXPECT", len(others)+1, c.cfg.Expect)
 	}
 	foundsAlone := c.cfg.Expect <= 1
 	if founder := c.founder(); founder != c.cfg.Node && !foundsAlone {
-		return fmt.Errorf("server %s is expected to found it", c.members.nameOf(founder))
+		return fmt.Errorf("server %s is expected to bootstrap the catalog", c.members.nameOf(founder))
 	}
 	replies := c.members.recentReplies()
 	for _, id := range others {
 		reply := replies[id]
 		if reply == nil {
-			return fmt.Errorf("server %s is not responding, and may have one", c.members.nameOf(id))
+			return fmt.Errorf("server %s is not responding and may already have a catalog", c.members.nameOf(id))
 		}
 		if reply.GetProblem() != "" {
-			return fmt.Errorf("server %s has a replica that does not work", c.members.nameOf(id))
+			return fmt.Errorf("server %s has a failed catalog replica", c.members.nameOf(id))
 		}
 		if reply.GetFounder() != c.cfg.Node && !foundsAlone {
 			return fmt.Errorf("server %s sees a different set of servers", c.members.nameOf(id))
@@ -172,12 +172,12 @@ func (c *Catalog) found(ctx context.Context, content state.View) error {
 	}
 	id := identity{Raft: newName(), Catalog: newCatalogID()}
 	if err := writeFirstSnapshot(c.cfg, id, content); err != nil {
-		return fmt.Errorf("found catalog: %w", err)
+		return fmt.Errorf("bootstrap catalog: %w", err)
 	}
 	// Write the identity last. After an earlier crash the node has no catalog, and reset deletes the snapshot.
 	if err := c.local.join(ctx, id); err != nil {
-		return fmt.Errorf("found catalog: %w", err)
+		return fmt.Errorf("bootstrap catalog: %w", err)
 	}
-	c.log.LogAttrs(ctx, slog.LevelInfo, "catalog founded", slog.String("catalog", id.Catalog))
+	c.log.LogAttrs(ctx, slog.LevelInfo, "catalog bootstrapped", slog.String("catalog", id.Catalog))
 	return nil
 }

@@ -50,7 +50,7 @@ func (c *Catalog) supervise(ctx context.Context) error {
 			err = c.replaceFailed(ctx)
 		}
 		if err != nil && ctx.Err() == nil {
-			c.log.LogAttrs(ctx, slog.LevelError, "cannot repair the catalog's replica", slog.Any("error", err))
+			c.log.LogAttrs(ctx, slog.LevelError, "cannot repair the catalog replica", slog.Any("error", err))
 			_ = sleep.For(ctx, pauses.NextBackOff())
 		}
 	}
@@ -148,12 +148,12 @@ func quorumHasApplied(leader *catalogpb.HelloReply, replies map[string]*catalogp
 
 // failureTrouble returns Status.Trouble for the state Failed: the server, the file and the next step.
 func (c *Catalog) failureTrouble(f *failure, hasLeader bool) string {
-	next := "Start any missing servers. If none can come back, run `p2pctl catalog restore`"
+	next := "Start any missing servers. If none can be recovered, run `p2pctl catalog restore`"
 	switch {
 	case !f.isDamage():
-		next = "Remove the cause: the server retries every minute"
+		next = "Fix this error; the server retries every minute"
 	case hasLeader:
-		next = "It gets a new replica when the other voters have caught up"
+		next = "The server will receive a new replica when the other voters have caught up"
 	}
 	return fmt.Sprintf("%s on server %s: %v. %s", Failed, c.members.nameOf(c.cfg.Node), f.err, next)
 }

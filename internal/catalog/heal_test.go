@@ -207,7 +207,7 @@ func TestAServerWhoseLogIsLockedReadsFromTheOthersAndKeepsItsReplica(t *testing.
 		all[0].fill()
 		time.Sleep(time.Minute)
 		n.reads("r", "t", "x")
-		b.reports("raft.db", "Remove the cause")
+		b.reports("raft.db", "Fix this error")
 
 		must(t, lock.Close())
 		n.votersAre(2*time.Minute, 3)

@@ -83,9 +83,9 @@ func readIdentity(path string) (id identity, err error) {
 	case id.Checksum == id.checksum():
 		return id, nil
 	case id.Checksum != "":
-		return id, errors.New("wrong checksum")
+		return id, errors.New("checksum mismatch")
 	case id.Raft == "":
-		return id, errors.New("it names no replica")
+		return id, errors.New("the replica ID is missing")
 	}
 	strict := json.NewDecoder(bytes.NewReader(raw))
 	strict.DisallowUnknownFields() // without a checksum, an unknown key is a damaged one

@@ -125,7 +125,7 @@ func (in *inspection) readEntries(bucket *bolt.Bucket, from uint64) error {
 		}
 	}
 	if lastErr == nil && in.end != max(last, in.snapshots.last.index) {
-		return errors.New("its last entry is missing")
+		return errors.New("the last log entry is missing")
 	}
 	return lastErr
 }
@@ -160,10 +160,10 @@ func (in *inspection) checkComplete() error {
 		return cmp.Or(in.snapshots.damage, classify(filepath.Join(in.dir, snapshotDir), syscall.ENOENT))
 	}
 	if in.applied() > in.end {
-		return classify(logPath, fmt.Errorf("it ends before the applied entry %d", in.applied()))
+		return classify(logPath, fmt.Errorf("the log ends before entry %d, which was already applied", in.applied()))
 	}
 	if len(in.entries) > 0 && keyIndex(in.stable[termKey]) < in.lastTerm() {
-		return classify(logPath, errors.New("its term is older than its last entry"))
+		return classify(logPath, errors.New("the stored Raft term is older than the term of the last log entry"))
 	}
 	return nil
 }

@@ -116,9 +116,9 @@ func (l *localReplica) resume(ctx context.Context) {
 	l.replica, l.failed = r, failed
 	l.mu.Unlock()
 	if failed != nil {
-		l.log.LogAttrs(ctx, slog.LevelError, "catalog's replica cannot start", slog.Any("error", failed.err))
+		l.log.LogAttrs(ctx, slog.LevelError, "cannot start the catalog replica", slog.Any("error", failed.err))
 	} else if previous != nil {
-		l.log.LogAttrs(ctx, slog.LevelInfo, "catalog's replica runs again")
+		l.log.LogAttrs(ctx, slog.LevelInfo, "catalog replica is running again")
 	}
 }
 
@@ -162,7 +162,7 @@ func (l *localReplica) dropCoveredDamage(ctx context.Context, in *inspection) er
 	if in.badEntries == nil {
 		return nil
 	}
-	l.log.LogAttrs(ctx, slog.LevelWarn, "dropping damaged log entries that a snapshot covers",
+	l.log.LogAttrs(ctx, slog.LevelWarn, "discarding damaged log entries that are already in a snapshot",
 		slog.Any("error", in.badEntries))
 	if err := l.cfg.DirGuard.Check(); err != nil {
 		return err
@@ -176,7 +176,7 @@ func (l *localReplica) restart(ctx context.Context, r *replica, cause error) err
 	if l.current() != r {
 		return nil
 	}
-	l.log.LogAttrs(ctx, slog.LevelWarn, "restarting the catalog's replica", slog.Any("error", cause))
+	l.log.LogAttrs(ctx, slog.LevelWarn, "restarting the catalog replica", slog.Any("error", cause))
 	if errors.Is(cause, errDamaged) {
 		r.trySnapshot(ctx)
 	}
@@ -255,7 +255,7 @@ func (l *localReplica) keepBackup(ctx context.Context, view state.View) error {
 	if err := writeBackup(path, view.BackupOf(catalog, nil)); err != nil {
 		return fmt.Errorf("back up the replaced catalog: %w", err)
 	}
-	l.log.LogAttrs(ctx, slog.LevelWarn, "catalog is replaced by an operator, its last state is kept in a backup",
+	l.log.LogAttrs(ctx, slog.LevelWarn, "an operator replaced the catalog; the previous catalog was backed up",
 		slog.String("file", path))
 	return nil
 }
@@ -300,7 +300,8 @@ func (l *localReplica) moveAside(ctx context.Context, paths []string) error {
 			return err
 		}
 	}
-	l.log.LogAttrs(ctx, slog.LevelWarn, "damaged files of the catalog moved aside", slog.String("directory", aside))
+	l.log.LogAttrs(ctx, slog.LevelWarn, "moved damaged catalog files to a separate directory",
+		slog.String("directory", aside))
 	return errors.Join(atomicfile.SyncDir(aside), atomicfile.SyncDir(l.cfg.Dir))
 }
 

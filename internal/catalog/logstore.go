@@ -199,7 +199,7 @@ func spans(bucket *bolt.Bucket, index uint64) bool {
 	return keyIndex(first) < index && index < keyIndex(last)
 }
 
-var errBadEntry = errors.New("bad entry")
+var errBadEntry = errors.New("invalid log entry")
 
 // checksumFieldSize is the encoded size of LogEntry.checksum, in bytes.
 const checksumFieldSize = 5
@@ -228,7 +228,7 @@ func decodeEntry(index uint64, raw []byte) (*raft.Log, error) {
 		return nil, fmt.Errorf("%w %d: unknown field", errBadEntry, index)
 	}
 	if e.Checksum != nil && e.GetChecksum() != entryChecksum(index, raw[checksumFieldSize:]) {
-		return nil, fmt.Errorf("%w %d: wrong checksum", errBadEntry, index)
+		return nil, fmt.Errorf("%w %d: checksum mismatch", errBadEntry, index)
 	}
 	return &raft.Log{
 		Index: index, Term: e.GetTerm(), Type: raft.LogType(e.GetType()), Data: e.GetData(),
@@ -340,7 +340,7 @@ func (s *logStore) deleteSome(low, high uint64) (more bool, err error) {
 func (s *logStore) Set(name, value []byte) error {
 	err := s.update(func(tx *bolt.Tx) error { return tx.Bucket(stableBucket).Put(name, value) })
 	if err != nil {
-		return fmt.Errorf("store %s of raft: %w", name, err)
+		return fmt.Errorf("store raft key %s: %w", name, err)
 	}
 	return nil
 }

@@ -22,7 +22,8 @@ var ErrLost error = lostError{}
 type lostError struct{}
 
 func (lostError) Error() string {
-	return string(Lost) + ": no server has the farm's users, pins and pushed images, so hosted names get 503"
+	return string(Lost) + ": no server has the farm's users, pins and pushed images, " +
+		"so requests for hosted images fail with status 503"
 }
 
 func (lostError) Is(target error) bool { return target == oci.ErrCatalogLost || target == ErrNoQuorum }
@@ -98,8 +99,9 @@ func (c *Catalog) lostTrouble() string {
 	if len(names) == 0 || !c.seesWrittenCatalog() {
 		return ErrLost.Error()
 	}
-	return fmt.Sprintf("%s: %s remembers a catalog other than the one in use, so hosted names get 503. "+
-		"To keep the one in use, run `p2pctl catalog restore --force`. Any other restore needs --force too", Lost,
+	return fmt.Sprintf("%s: %s remembers a different catalog, so requests for hosted images fail with status 503. "+
+		"To keep the current catalog, run `p2pctl catalog restore --force`. "+
+		"Restoring from any other source also requires --force", Lost,
 		names[0])
 }
 

@@ -31,7 +31,7 @@ func newMeters() meters {
 		}, []string{"kind"}),
 		timeouts: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "p2pd_catalog_unanswered_total",
-			Help: "Requests of this node to which no leader responded in time, by kind.",
+			Help: "Number of catalog requests from this node that timed out waiting for a leader, by kind.",
 		}, []string{"kind"}),
 	}
 	for _, kind := range []string{kindWrite, kindRead} {
@@ -84,7 +84,7 @@ func (m collector) Collect(ch chan<- prometheus.Metric) {
 
 func stateDesc() *prometheus.Desc {
 	return prometheus.NewDesc("p2pd_catalog_state",
-		"1 for the state of this node in the catalog, 0 for all other states.", []string{"state"}, nil)
+		"Catalog state of this node: 1 for the current state, 0 for all other states.", []string{"state"}, nil)
 }
 
 // stateNames returns the values of the metric's label state.
@@ -108,17 +108,30 @@ func (m collector) gauges(s Status) []gauge {
 	tags, manifests, digests := m.catalog.Local().Counts()
 	isLeader := s.Leader == m.catalog.cfg.Node
 	return []gauge{
-		{"p2pd_catalog_leader", "1 while this node leads the catalog.", uint64(b2i(isLeader))},
-		{"p2pd_catalog_commit_index", "Index of the last command that a majority is known to have.", s.Commit},
+		{"p2pd_catalog_leader", "1 if this node is the catalog leader, otherwise 0.", uint64(b2i(isLeader))},
+		{"p2pd_catalog_commit_index", "Index of the last Raft log entry known to be committed.", s.Commit},
 		{
 			"p2pd_catalog_applied_index",
-			"Index of the last command that this node's replica has applied; 0 without one.", s.Applied,
+			"Index of the last Raft log entry applied to this node's catalog replica, or 0 if it has no replica.",
+			s.Applied,
 		},
-		{"p2pd_catalog_term", "Raft's term.", s.Term},
-		{"p2pd_catalog_voters", "Voters of the catalog.", uint64(len(s.Voters))},
-		{"p2pd_catalog_failure_tolerance", "Voters that may still fail without a loss of quorum.", uint64(s.Tolerance)},
-		{"p2pd_catalog_tags", "Tags in this node's replica.", uint64(tags)},
-		{"p2pd_catalog_manifests", "Manifests in this node's replica, counted once per repository.", uint64(manifests)},
-		{"p2pd_catalog_digests", "Blobs and manifests that this node's replica names.", uint64(digests)},
+		{"p2pd_catalog_term", "Current Raft term of the catalog.", s.Term},
+		{"p2pd_catalog_voters", "Number of voting servers in the catalog.", uint64(len(s.Voters))},
+		{
+			"p2pd_catalog_failure_tolerance",
+			"Number of voters that can fail without losing quorum.",
+			uint64(s.Tolerance),
+		},
+		{"p2pd_catalog_tags", "Number of tags in this node's catalog replica.", uint64(tags)},
+		{
+			"p2pd_catalog_manifests",
+			"Number of manifests in this node's catalog replica, counted once per repository.",
+			uint64(manifests),
+		},
+		{
+			"p2pd_catalog_digests",
+			"Number of blobs and manifests referenced by this node's catalog replica.",
+			uint64(digests),
+		},
 	}
 }

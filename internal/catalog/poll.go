@@ -32,7 +32,8 @@ func (c *Catalog) poll(ctx context.Context) error {
 			return err // The node must restart to read the new directory.
 		}
 		if err != nil && ctx.Err() == nil {
-			c.log.LogAttrs(ctx, slog.LevelError, "cannot change the catalog", slog.Any("error", err))
+			c.log.LogAttrs(ctx, slog.LevelError, "cannot join, bootstrap or switch to a catalog",
+				slog.Any("error", err))
 		}
 		rt := c.route()
 		c.lastRoute.Store(&rt)

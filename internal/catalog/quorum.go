@@ -10,7 +10,7 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-var errCatchingUp = errors.New("this server does not have the whole catalog yet")
+var errCatchingUp = errors.New("this server has not finished replicating the catalog")
 
 // Ready returns nil once the next server may be stopped: this replica has caught up, and the catalog would keep its
 // quorum without any one server, or has too few servers for that. From then on the result stays nil, so that a rolling
@@ -77,7 +77,7 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 		// A voter that has missed the latest change would refuse its vote to the new voter.
 		isInStep := reply.GetLeader() == leader && configurationOf(reply.GetServers()) == configurationOf(servers)
 		if s.GetVoter() && !isInStep {
-			return errors.New("the voters of the catalog are changing")
+			return errors.New("a change of catalog voters is in progress")
 		}
 	}
 	spare := workingVoters - quorumOf(voters)
@@ -85,9 +85,10 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 	case spare < 0:
 		return ErrNoQuorum
 	case spare == 0 && working >= 3:
-		return errors.New("the catalog would lose its quorum with one more server: a voter is about to be replaced")
+		return errors.New("the catalog would lose its quorum if another server stopped: " +
+			"a voter is about to be replaced")
 	case workingVoters < min(working, 3): // a farm that grows to two servers
-		return errors.New("this server has no vote in the catalog yet")
+		return errors.New("this server is not a catalog voter yet")
 	}
 	return nil
 }

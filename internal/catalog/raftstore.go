@@ -30,7 +30,8 @@ func (s retryingStable) SetUint64(key []byte, value uint64) error {
 		if err == nil {
 			return nil
 		}
-		s.log.LogAttrs(context.Background(), slog.LevelError, "catalog cannot write its term", slog.Any("error", err))
+		s.log.LogAttrs(context.Background(), slog.LevelError, "cannot write the catalog's Raft term to disk",
+			slog.Any("error", err))
 		select {
 		case <-s.closed:
 			return nil // no vote of this term leaves the node, so nobody relies on it

@@ -420,7 +420,7 @@ func (r *replica) awaitIndex(ctx context.Context, index uint64) error {
 		select {
 		case <-time.After(step):
 		case <-ctx.Done():
-			return fmt.Errorf("%w: this replica lags", ErrNoQuorum)
+			return fmt.Errorf("%w: this replica is lagging behind the leader", ErrNoQuorum)
 		case <-r.layer.closed:
 			return fmt.Errorf("%w: the replica is closed", ErrNoQuorum)
 		}

@@ -18,7 +18,7 @@ import (
 var (
 	// ErrQuorum means that the catalog works and that users have written to it, so only RestoreOptions.Force replaces
 	// it.
-	ErrQuorum = errors.New("the catalog has a quorum, so it is not replaced")
+	ErrQuorum = errors.New("the catalog has a quorum, so it was not replaced")
 	// ErrSilentHolder means that the catalog may still work, with only this server cut off from it.
 	ErrSilentHolder = errors.New(
 		"has the catalog, but is unreachable from this server: check the network, or use --force")

@@ -85,7 +85,7 @@ func (r *replica) wireServers() []*catalogpb.Server {
 func (s *server) Confirm(_ context.Context, p *catalogpb.ConfirmRequest) (*catalogpb.ConfirmReply, error) {
 	r := s.catalog.local.current()
 	if r == nil || r.catalog != p.GetCatalog() || r.name != p.GetRaft() {
-		return &catalogpb.ConfirmReply{Refusal: "no such replica here"}, nil
+		return &catalogpb.ConfirmReply{Refusal: "this server does not have the requested replica"}, nil
 	}
 	return &catalogpb.ConfirmReply{Term: r.raft.CurrentTerm()}, nil
 }

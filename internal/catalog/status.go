@@ -40,7 +40,7 @@ type Status struct {
 // NoQuorumWarning returns the text for an operator in the state NoQuorum: what stops working, which voters are missing,
 // and what to do. staleTags says that hosted tags still resolve.
 func (s Status) NoQuorumWarning(staleTags bool) string {
-	effect, todo := "pushes fail, and so do pulls of hosted tags", "see"
+	effect, todo := "all pushes fail, and pulls of hosted tags fail too", "see"
 	if staleTags {
 		effect = "pushes fail, and hosted tags may be out of date"
 	}
@@ -177,10 +177,10 @@ func (c *Catalog) waitingFor() string {
 		return "no server with a catalog is reachable"
 	}
 	if len(c.sightings()) > 0 {
-		return "the leader has not sent it yet"
+		return "the leader has not sent the catalog to this server yet"
 	}
 	if err := c.mayFound(); err != nil {
 		return err.Error()
 	}
-	return "this server is about to found it"
+	return "this server is about to bootstrap the catalog"
 }

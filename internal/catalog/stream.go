@@ -65,7 +65,7 @@ type trackedConn struct {
 	layer *layer
 }
 
-var errDiskHangs = errors.New("the disk of this server hangs")
+var errDiskHangs = errors.New("this server's disk is unresponsive")
 
 // Write fails while the disk hangs. Otherwise a leader that cannot write would stay leader, because heartbeats need no
 // disk.
@@ -187,7 +187,7 @@ func (l *layer) handshake(c net.Conn, name, node string, timeout time.Duration) 
 		return err
 	}
 	if reply.GetRefusal() != "" {
-		return fmt.Errorf("refused: %.200s", reply.GetRefusal())
+		return fmt.Errorf("the peer rejected the stream: %.200s", reply.GetRefusal())
 	}
 	return c.SetDeadline(time.Time{})
 }
@@ -201,9 +201,9 @@ func (l *layer) refusal(p *catalogpb.Preface) string {
 	case l == nil:
 		return "this node has no replica"
 	case p.GetCatalog() != l.catalog:
-		return "replica of another catalog"
+		return "this node's replica belongs to another catalog"
 	case p.GetToNode() != l.node || p.GetToRaft() != l.name:
-		return "another replica took its place"
+		return "the requested replica has been replaced"
 	}
 	return ""
 }
@@ -221,13 +221,13 @@ func receive(ctx context.Context, c net.Conn, timeout time.Duration, find func()
 	l := find()
 	refusal := l.refusal(preface)
 	if caller, ok := c.(peerid.Holder); ok && caller.PeerID() != preface.GetFromNode() {
-		refusal = fmt.Sprintf("%.64q is another node", preface.GetFromNode())
+		refusal = fmt.Sprintf("node ID %.64q does not match the caller's identity", preface.GetFromNode())
 	}
 	if err := writeFrame(c, &catalogpb.PrefaceReply{Refusal: refusal}); err != nil {
 		return err
 	}
 	if refusal != "" {
-		return fmt.Errorf("stream of %.64s: %s", preface.GetFromNode(), refusal)
+		return fmt.Errorf("stream from %.64s: %s", preface.GetFromNode(), refusal)
 	}
 	if err := c.SetDeadline(time.Time{}); err != nil {
 		return err
@@ -263,7 +263,7 @@ func (c *Catalog) serveStreams(ctx context.Context) error {
 		}
 		handshakes.Go(func() {
 			if err := receive(ctx, conn, c.cfg.RPC, c.local.layer); err != nil {
-				c.log.LogAttrs(ctx, slog.LevelDebug, "raft stream refused", slog.Any("error", err))
+				c.log.LogAttrs(ctx, slog.LevelDebug, "raft stream rejected", slog.Any("error", err))
 				_ = conn.Close()
 			}
 		})
@@ -277,7 +277,7 @@ func writeFrame(w io.Writer, m proto.Message) error {
 		return err
 	}
 	if len(raw) > maxPrefaceBytes {
-		return fmt.Errorf("preface of %d bytes", len(raw))
+		return fmt.Errorf("stream handshake message is too large (%d bytes)", len(raw))
 	}
 	_, err = w.Write(append(binary.BigEndian.AppendUint16(nil, uint16(len(raw))), raw...))
 	return err
@@ -291,7 +291,7 @@ func readFrame(r io.Reader, m proto.Message) error {
 	}
 	n := binary.BigEndian.Uint16(size[:])
 	if n > maxPrefaceBytes {
-		return fmt.Errorf("preface of %d bytes", n)
+		return fmt.Errorf("stream handshake message is too large (%d bytes)", n)
 	}
 	raw := make([]byte, n)
 	if _, err := io.ReadFull(r, raw); err != nil {

@@ -22,8 +22,8 @@ func TestStreamsOfOtherReplicasAreRefused(t *testing.T) {
 		"right":               {func(*catalogpb.Preface) {}, ""},
 		"later protocol":      {func(p *catalogpb.Preface) { p.Protocol = 2 }, "protocol 2"},
 		"another catalog":     {func(p *catalogpb.Preface) { p.Catalog = "d" }, "another catalog"},
-		"another node":        {func(p *catalogpb.Preface) { p.ToNode = "c" }, "took its place"},
-		"an emptied replica":  {func(p *catalogpb.Preface) { p.ToRaft = "older" }, "took its place"},
+		"another node":        {func(p *catalogpb.Preface) { p.ToNode = "c" }, "has been replaced"},
+		"an emptied replica":  {func(p *catalogpb.Preface) { p.ToRaft = "older" }, "has been replaced"},
 		"without any address": {func(p *catalogpb.Preface) { p.Reset() }, "protocol 0"},
 	} {
 		t.Run(name, func(t *testing.T) {

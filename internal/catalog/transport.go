@@ -112,7 +112,7 @@ func (t trimmingTransport) forward(ctx context.Context, rpc raft.RPC) (response 
 
 // errLogTruncated means that raft has deleted conflicting entries, and then failed to store the leader's. It still
 // counts the deleted ones, so it would acknowledge entries that follow a gap.
-var errLogTruncated = errors.New("a write to this server's raft log has failed after a truncation")
+var errLogTruncated = errors.New("a write to this server's raft log failed after the log was truncated")
 
 // compactedIndex returns the index of the last entry that is in the snapshot but not in the log, or 0.
 func (t trimmingTransport) compactedIndex(r *raft.Raft) (uint64, error) {

@@ -77,7 +77,7 @@ func (vm *voterManager) run(ctx context.Context) error {
 			continue
 		}
 		if r.hasWrongClock() {
-			vm.log.LogAttrs(ctx, slog.LevelWarn, "handing over the leadership", slog.Any("error", ErrWrongClock))
+			vm.log.LogAttrs(ctx, slog.LevelWarn, "transferring catalog leadership", slog.Any("error", ErrWrongClock))
 			r.stepDown()
 			continue
 		}
@@ -89,7 +89,7 @@ func (vm *voterManager) run(ctx context.Context) error {
 			again = time.After(changePause)
 		}
 		if err != nil && ctx.Err() == nil {
-			vm.log.LogAttrs(ctx, slog.LevelWarn, "cannot change the voters", slog.Any("error", err))
+			vm.log.LogAttrs(ctx, slog.LevelWarn, "cannot change the catalog voters", slog.Any("error", err))
 		}
 	}
 }
@@ -240,7 +240,7 @@ func (vm *voterManager) repeatConfiguration(ctx context.Context, t *tenure) erro
 	case time.Since(t.differsSince) >= repeatAfter:
 		t.differsSince = time.Time{}
 		if err := r.reconfigure(ctx, move{promote, r.name, vm.cfg.Node}); err != nil {
-			return fmt.Errorf("append the configuration again: %w", err)
+			return fmt.Errorf("reapply the raft configuration: %w", err)
 		}
 	}
 	return nil

@@ -87,14 +87,14 @@ func TestARegistryForOtherHostsNeedsATLSMode(t *testing.T) {
 func TestContradictionsInCertificatesAndTokensAreReported(t *testing.T) {
 	dir := secretFiles(t)
 	for text, want := range map[string]string{
-		"registry: {tls: {cert_file: DIR/crt}}": "registry.tls.key_file: is missing",
-		"registry: {tls: {mode: files}}":        "registry.tls.cert_file: is missing",
+		"registry: {tls: {cert_file: DIR/crt}}": "registry.tls.key_file: is required",
+		"registry: {tls: {mode: files}}":        "registry.tls.cert_file: is required",
 		"registry: {tls: {mode: off, cert_file: DIR/crt, key_file: DIR/key}}": "registry.tls.cert_file: " +
-			"applies only to registry.tls.mode files",
+			"requires registry.tls.mode to be files",
 		"registry: {tls: {cert_file: DIR/crt, key_file: DIR/admin}}": "registry.tls.cert_file: tls: ",
 		"registry: {tls: {cert_file: DIR/none, key_file: DIR/key}}":  "no such file",
-		"registry: {tls: {mode: on}}":                                "want off, files or farm",
-		"registry: {tls: on}": "registry.tls: want nested keys, " +
+		"registry: {tls: {mode: on}}":                                "expected off, files or farm",
+		"registry: {tls: on}": "registry.tls: expected nested keys, " +
 			"such as mode",
 		"admin: {token_file: DIR/none}":  "admin.token_file: open ",
 		"admin: {token_file: DIR/short}": "could be guessed",

@@ -45,7 +45,7 @@ type setting struct{ path, value string }
 // checkReadable returns an error if the file cannot be read.
 func checkReadable(path string) error {
 	if path == "" {
-		return errors.New("is empty")
+		return errors.New("must not be empty")
 	}
 	_, err := os.ReadFile(path)
 	return err
@@ -56,7 +56,7 @@ func checkReadable(path string) error {
 func (l *loader) checkPaths() {
 	n := l.settings.Node
 	if strings.TrimSpace(n.DataDir) == "" {
-		l.wrong("data_dir", "is empty")
+		l.wrong("data_dir", "must not be empty")
 	}
 	if len(n.AdminSocket) > maxSocketPath {
 		l.wrong("admin.socket", "%s is %d bytes long: the limit for a socket path is %d",
@@ -68,7 +68,7 @@ func (l *loader) checkPaths() {
 	if raw, err := os.ReadFile(n.AdminTokenFile); err != nil {
 		l.wrong("admin.token_file", "%v", err)
 	} else if len(bytes.TrimSpace(raw)) < minAdminToken {
-		l.wrong("admin.token_file", "%s has fewer than %d characters, so it could be guessed",
+		l.wrong("admin.token_file", "the token in %s could be guessed: use at least %d characters",
 			n.AdminTokenFile, minAdminToken)
 	}
 }
@@ -77,7 +77,7 @@ func (l *loader) checkPaths() {
 func (l *loader) checkTrust() {
 	t := l.settings.Node.Trust
 	if token.Resembles(t.TokenFile) {
-		l.wrong("trust.token_file", "this is a token: want the name of a file that contains it")
+		l.wrong("trust.token_file", "expected a file path, not a token: save the token to a file and use its path")
 	}
 	if t.Token != "" && t.TokenFile != "" {
 		l.wrong("trust.token_file", "trust.token is also set: use only one of them")
@@ -96,9 +96,9 @@ func (l *loader) checkTLS() {
 	for _, s := range []setting{{"registry.tls.cert_file", t.CertFile}, {"registry.tls.key_file", t.KeyFile}} {
 		switch {
 		case t.Mode == node.TLSFiles && s.value == "":
-			l.wrong(s.path, "is missing: registry.tls.mode files needs it")
+			l.wrong(s.path, "is required when registry.tls.mode is files")
 		case t.Mode != node.TLSFiles && s.value != "":
-			l.wrong(s.path, "applies only to registry.tls.mode files, but registry.tls.mode is %s", t.Mode)
+			l.wrong(s.path, "requires registry.tls.mode to be files, but it is %s", t.Mode)
 		}
 	}
 	if t.Mode == node.TLSFiles && t.CertFile != "" && t.KeyFile != "" {
@@ -112,7 +112,8 @@ func (l *loader) checkTLS() {
 	for _, text := range n.Registry.Listen {
 		if a, err := netip.ParseAddrPort(text); err == nil && !a.Addr().Unmap().IsLoopback() {
 			l.wrong("registry.listen",
-				"%s: other hosts could read and modify the traffic: set registry.tls.cert_file and key_file, "+
+				"%s is not a loopback address, so other hosts could read and modify unencrypted traffic: "+
+					"set registry.tls.cert_file and key_file, "+
 					"or registry.tls.mode: farm, or registry.tls.mode: off if the network is trusted", text)
 		}
 	}
@@ -123,7 +124,7 @@ func (l *loader) checkTLS() {
 func (l *loader) checkListeners() {
 	n := l.settings.Node
 	if len(n.Registry.Listen) == 0 {
-		l.wrong("registry.listen", "is empty: want at least one address")
+		l.wrong("registry.listen", "is empty: specify at least one address")
 	}
 	listeners := []setting{
 		{"peer.listen", n.PeerListen},
@@ -143,9 +144,9 @@ func (l *loader) checkListeners() {
 				continue
 			}
 			if l.isSet(earlier.path) && !l.isSet(later.path) { // report the key that the user has set
-				l.wrong(earlier.path, "%s is taken by %s (%s, by default)", a, later.path, b)
+				l.wrong(earlier.path, "%s conflicts with %s (%s, by default)", a, later.path, b)
 			} else {
-				l.wrong(later.path, "%s is taken by %s (%s)", b, earlier.path, a)
+				l.wrong(later.path, "%s conflicts with %s (%s)", b, earlier.path, a)
 			}
 		}
 	}
@@ -173,7 +174,7 @@ func (l *loader) checkUpstreams() {
 	n, upstreams := l.settings.Node, l.settings.upstreams
 	defaultUpstream := n.Registry.Names.Default
 	if upstreams[defaultUpstream] == nil {
-		l.wrong("default_upstream", "%s is not among the upstreams", defaultUpstream)
+		l.wrong("default_upstream", "%s is not a configured upstream: add it to upstreams", defaultUpstream)
 	} else if n.MirrorAuth == node.MirrorAuthBearer && upstreams[defaultUpstream].Client.AuthRealm == "" {
 		l.wrong("mirror_auth",
 			"upstreams.%s.auth_realm is missing: set it to the token service that clients should use",
@@ -182,20 +183,20 @@ func (l *loader) checkUpstreams() {
 	for _, name := range slices.Sorted(maps.Keys(upstreams)) {
 		u, prefix := upstreams[name], "upstreams."+name+"."
 		if u.username != "" && u.passwordFile == "" {
-			l.wrong(prefix+"username", "a password_file is missing")
+			l.wrong(prefix+"username", "password_file is required when username is set")
 		}
 		if u.passwordFile != "" {
 			if u.username == "" {
-				l.wrong(prefix+"password_file", "a username is missing")
+				l.wrong(prefix+"password_file", "username is required when password_file is set")
 			}
 			if err := checkReadable(u.passwordFile); err != nil {
 				l.wrong(prefix+"password_file", "%v", err)
 			}
 		}
 		if cert, key := u.Client.CertFile, u.Client.KeyFile; cert == "" && key != "" {
-			l.wrong(prefix+"key_file", "needs cert_file")
+			l.wrong(prefix+"key_file", "cert_file is required when key_file is set")
 		} else if cert != "" && key == "" {
-			l.wrong(prefix+"cert_file", "needs key_file")
+			l.wrong(prefix+"cert_file", "key_file is required when cert_file is set")
 		} else if _, err := tls.LoadX509KeyPair(cert, key); cert != "" && err != nil {
 			l.wrong(prefix+"cert_file", "%v", err)
 		}
@@ -205,7 +206,7 @@ func (l *loader) checkUpstreams() {
 		if raw, err := os.ReadFile(u.Client.CAFile); err != nil {
 			l.wrong(prefix+"ca_file", "%v", err)
 		} else if !x509.NewCertPool().AppendCertsFromPEM(raw) {
-			l.wrong(prefix+"ca_file", "%s has no certificate in PEM form", u.Client.CAFile)
+			l.wrong(prefix+"ca_file", "%s contains no PEM-encoded certificates", u.Client.CAFile)
 		}
 	}
 }
@@ -217,11 +218,14 @@ func (l *loader) checkHosted() {
 	switch prefix := n.Hosted.Prefix; {
 	case slices.Contains([]string{dockerHub, "registry-1.docker.io", "index.docker.io", "registry.hub.docker.com"},
 		prefix):
-		l.wrong("hosted.prefix", "%s belongs to Docker Hub: pushes would shadow its images", prefix)
+		l.wrong("hosted.prefix",
+			"%s belongs to Docker Hub: choose another prefix to avoid shadowing its images",
+			prefix)
 	case l.settings.upstreams[prefix] != nil:
-		l.wrong("hosted.prefix", "%s is an upstream: pushes would shadow its images", prefix)
+		l.wrong("hosted.prefix", "%s is an upstream: choose another prefix to avoid shadowing its images",
+			prefix)
 	}
 	if c := n.Replicas; c.MinCopies > c.Copies && !l.invalid["hosted.copies"] {
-		l.wrong("hosted.min_copies", "%d is more than hosted.copies, which is %d", c.MinCopies, c.Copies)
+		l.wrong("hosted.min_copies", "%d must not exceed hosted.copies, which is %d", c.MinCopies, c.Copies)
 	}
 }

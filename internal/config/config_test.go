@@ -231,7 +231,7 @@ func TestEveryKeyIsAVariableOfTheEnvironment(t *testing.T) {
 		s.Environ = []string{name + "=\x00"}
 		_, err := config.Load(s)
 		if err == nil ||
-			!strings.Contains(err.Error(), "environment "+name+": ") || strings.Contains(err.Error(), "no such key") {
+			!strings.Contains(err.Error(), "environment "+name+": ") || strings.Contains(err.Error(), "unknown key") {
 			t.Errorf("Load with a bad %s = %v; want an error about its value", name, err)
 		}
 	}
@@ -308,7 +308,7 @@ func TestListenersOnTheSameAddressAreReported(t *testing.T) {
 		"admin: {listen: ''}":                                             false,
 	} {
 		_, err := config.Load(config.Sources{File: file(t, text)})
-		if got := err != nil && strings.Contains(err.Error(), "is taken by"); got != clash || !clash && err != nil {
+		if got := err != nil && strings.Contains(err.Error(), "conflicts with"); got != clash || !clash && err != nil {
 			t.Errorf("Load(%q) = %v; want a clash: %v", text, err, clash)
 		}
 	}
@@ -317,17 +317,17 @@ func TestListenersOnTheSameAddressAreReported(t *testing.T) {
 func TestInvalidFilesAreReportedWithTheirLine(t *testing.T) {
 	for text, want := range map[string]string{
 		"zone: [":                  "p2pd.yaml:",
-		"- a\n- b\n":               "want keys and values",
-		"just text":                "want keys and values",
-		"zone: a\n---\nzone: b\n":  "several documents",
-		"zone: &z a\nfarm: *z\n":   "p2pd.yaml:2: farm: is an alias",
-		"? [a]\n: b\n":             "want a name as key",
-		"registry: 127.0.0.1:5000": "p2pd.yaml:1: registry: want nested keys, such as listen",
-		"\n\nzone: {a: b}":         "p2pd.yaml:3: zone: want a value",
+		"- a\n- b\n":               "expected key-value pairs",
+		"just text":                "expected key-value pairs",
+		"zone: a\n---\nzone: b\n":  "multiple documents",
+		"zone: &z a\nfarm: *z\n":   "p2pd.yaml:2: farm: YAML aliases are not supported",
+		"? [a]\n: b\n":             "keys must be plain strings",
+		"registry: 127.0.0.1:5000": "p2pd.yaml:1: registry: expected nested keys, such as listen",
+		"\n\nzone: {a: b}":         "p2pd.yaml:3: zone: expected a value",
 		"zone:":                    "p2pd.yaml:1: zone: has no value",
-		"zone: [a]":                "p2pd.yaml:1: zone: want one value, not a list",
-		"join: [[a]]":              "p2pd.yaml:1: join: want a list of values",
-		"registry: {lissten: a}":   "p2pd.yaml:1: registry.lissten: no such key",
+		"zone: [a]":                "p2pd.yaml:1: zone: expected a single value, not a list",
+		"join: [[a]]":              "p2pd.yaml:1: join: expected a list of values",
+		"registry: {lissten: a}":   "p2pd.yaml:1: registry.lissten: unknown key",
 		"registry: {listens: a}":   "did you mean registry.listen?",
 		"listen: a":                "did you mean registry.listen?",
 		"upstream: a":              "did you mean upstreams?",
@@ -335,7 +335,7 @@ func TestInvalidFilesAreReportedWithTheirLine(t *testing.T) {
 		"limits: {upstreams: 1MB}": "did you mean limits.upstream?",
 		"peer: {listens: a}":       "did you mean peer.listen?",
 		"registry: {listen: []}":   "p2pd.yaml:1: registry.listen: is empty",
-		"default_upstream: a.test": "p2pd.yaml:1: default_upstream: a.test is not among the upstreams",
+		"default_upstream: a.test": "p2pd.yaml:1: default_upstream: a.test is not a configured upstream",
 	} {
 		_, err := config.Load(config.Sources{File: file(t, text)})
 		if err == nil || !strings.Contains(err.Error(), want) {
@@ -401,18 +401,18 @@ func TestTheHostedPrefixIsNoUpstream(t *testing.T) {
 	for text, want := range map[string]string{
 		"hosted: {prefix: images.corp.example}":               "",
 		"warm: {keep: [nginx, 'example.com/a/b:1']}":          "",
-		"warm: {keep: ['nginx:a b']}":                         "is not an image name",
+		"warm: {keep: ['nginx:a b']}":                         "invalid image name",
 		"hosted: {prefix: farm}":                              `hosted.prefix: "farm" is not a valid prefix`,
 		"hosted: {prefix: Farm.internal}":                     "is not a valid prefix",
 		"hosted: {prefix: farm.internal/team}":                "is not a valid prefix",
 		"hosted: {prefix: 'farm.internal:5000'}":              "is not a valid prefix",
 		"hosted: {prefix: ''}":                                "",
-		"hosted: {prefix: 10.0.0.5}":                          "is an address",
+		"hosted: {prefix: 10.0.0.5}":                          "is an IP address",
 		"hosted: {prefix: docker.io}":                         "hosted.prefix: docker.io belongs to Docker Hub",
 		"hosted: {prefix: index.docker.io}":                   "belongs to Docker Hub",
 		"hosted: {prefix: ghcr.io}\nupstreams: {ghcr.io: {}}": "hosted.prefix: ghcr.io is an upstream",
 		"upstreams: {farm.internal: {}}":                      "hosted.prefix: farm.internal is an upstream",
-		"hosted: {prefix: " + strings.Repeat("a.b", 30) + "}": "90 bytes long: want at most 64",
+		"hosted: {prefix: " + strings.Repeat("a.b", 30) + "}": "90 bytes long: the limit is 64",
 	} {
 		_, err := config.Load(config.Sources{File: file(t, text)})
 		if want == "" && err != nil || want != "" && (err == nil || !strings.Contains(err.Error(), want)) {
@@ -434,9 +434,9 @@ func TestTheMinimumOfCopiesFollowsTheirNumber(t *testing.T) {
 		}
 	}
 	for text, want := range map[string]string{
-		"hosted: {copies: 2, min_copies: 3}": "hosted.min_copies: 3 is more than hosted.copies, which is 2",
-		"hosted: {copies: 0}":                "want a whole number from 1 to 16",
-		"hosted: {gc_interval: 5s}":          "5s is too short: want at least 1m0s, or 0 for never",
+		"hosted: {copies: 2, min_copies: 3}": "hosted.min_copies: 3 must not exceed hosted.copies, which is 2",
+		"hosted: {copies: 0}":                "expected a whole number from 1 to 16",
+		"hosted: {gc_interval: 5s}":          "5s is too short: must be at least 1m0s, or 0 to disable",
 		"hosted: {gc_interval: -1h}":         "too short",
 		"hosted: {gc_grace: 0s}":             "too short",
 	} {

@@ -103,7 +103,7 @@ func credentialSyntax() ruleSyntax[credential] {
 				if c.username == "" || strings.ContainsFunc(c.username, func(r rune) bool {
 					return r == ':' || r < ' '
 				}) {
-					return errors.New("is not a valid username: it must not be empty or contain a colon")
+					return errors.New("invalid username: must not be empty or contain a colon")
 				}
 				return nil
 			}},
@@ -119,14 +119,15 @@ func credentialSyntax() ruleSyntax[credential] {
 				c.helper = texts[0]
 				if !helperPattern.MatchString(c.helper) {
 					return errors.New(
-						"is not a valid helper: want the NAME of a program docker-credential-NAME in $PATH")
+						"invalid helper name: use only the part after docker-credential-, such as ecr-login; " +
+							"the program must be in $PATH")
 				}
 				return nil
 			}},
 			{name: "exec", isList: true, set: func(c *credential, texts []string) error {
 				c.exec = texts
 				if len(texts) == 0 || texts[0] == "" {
-					return errors.New("want a program and its arguments, as a list")
+					return errors.New("expected a list containing a program and its arguments")
 				}
 				return nil
 			}},
@@ -145,11 +146,11 @@ func checkCredential(c credential) (key string, err error) {
 	}
 	switch {
 	case sources != 1:
-		return "", fmt.Errorf("want one of password_file, docker_config, helper and exec; there are %d", sources)
+		return "", fmt.Errorf("set exactly one of password_file, docker_config, helper or exec; found %d", sources)
 	case c.passwordFile != "" && c.username == "":
-		return "", errors.New("a username is missing")
+		return "", errors.New("username is required when password_file is set")
 	case c.username != "" && c.passwordFile == "" && c.exec == nil:
-		return ".username", errors.New("is not allowed here, because this source provides its own username")
+		return ".username", errors.New("cannot be combined with docker_config or helper, which supply the username")
 	}
 	return "", nil
 }

@@ -104,7 +104,7 @@ func diskSize(dir string) (int64, error) {
 		}
 		parent := filepath.Dir(at)
 		if parent == at || !errors.Is(err, syscall.ENOENT) {
-			return 0, fmt.Errorf("size of the disk of %s: %w", dir, err)
+			return 0, fmt.Errorf("determine disk size for %s: %w", dir, err)
 		}
 		at = parent
 	}

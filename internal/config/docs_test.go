@@ -56,14 +56,14 @@ func tables() string {
 	}
 	out := new(strings.Builder)
 	for _, title := range titles {
-		fmt.Fprintf(out, "\n## %s\n\n| key | meaning | unit | default | flag | environment |\n"+
+		fmt.Fprintf(out, "\n## %s\n\n| Key | Description | Format | Default | Flag | Environment variable |\n"+
 			"| --- | --- | --- | --- | --- | --- |\n%s", title, rows[title])
 	}
 	if len(config.IgnoredKeys()) == 0 {
 		return out.String() + "\n"
 	}
-	out.WriteString("\n## Retired keys\n\nThey have no effect, and cause a warning.\n\n" +
-		"| key | environment |\n| --- | --- |\n")
+	out.WriteString("\n## Retired keys\n\n`p2pd` ignores these keys and logs a warning if they are set.\n\n" +
+		"| Key | Environment variable |\n| --- | --- |\n")
 	for _, k := range config.IgnoredKeys() {
 		fmt.Fprintf(out, "| `%s` | `%s` |\n", k.Path, k.Env)
 	}

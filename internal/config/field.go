@@ -28,7 +28,7 @@ func single[T any](target *T, unit string, parse parser[T]) field {
 		text: func() string { return format(*target) },
 		set: func(texts []string) error {
 			if len(texts) != 1 {
-				return errors.New("want one value, not a list")
+				return errors.New("expected a single value, not a list")
 			}
 			value, err := parse(texts[0])
 			if err == nil {
@@ -93,7 +93,7 @@ func textField(target *string) field { return single(target, "text", anyText) }
 func pathField(target *string) field { return single(target, "path", anyText) }
 
 func rateField(target *int64) field {
-	return single(target, "bytes per second, 0: no limit", parseBytes)
+	return single(target, "bytes per second, or 0 for no limit", parseBytes)
 }
 
 func shareField(target *diskShare) field {

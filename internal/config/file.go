@@ -35,7 +35,7 @@ func (l *loader) readFile(path, fromEnvironment string) {
 	}
 }
 
-const fileAdvice = "; correct the file, or restore it"
+const fileAdvice = "; fix or restore the file"
 
 // readLimited returns the content of a file of at most maxFileBytes.
 func readLimited(path string) ([]byte, error) {
@@ -46,7 +46,7 @@ func readLimited(path string) ([]byte, error) {
 	defer func() { _ = f.Close() }()
 	raw, err := io.ReadAll(io.LimitReader(f, maxFileBytes+1))
 	if err == nil && len(raw) > maxFileBytes {
-		err = fmt.Errorf("larger than %s", formatBytes(maxFileBytes))
+		err = fmt.Errorf("file is larger than %s", formatBytes(maxFileBytes))
 	}
 	return raw, err
 }
@@ -67,7 +67,7 @@ func (l *loader) parseFile(name string, raw []byte) {
 	}
 	if err == nil {
 		if more := dec.Load(&second); more == nil {
-			err = errors.New("several documents: want one")
+			err = errors.New("the file contains multiple documents, but only one is allowed")
 		} else if !errors.Is(more, io.EOF) {
 			err = more
 		}
@@ -102,10 +102,10 @@ func (l *loader) section(at origin, n *yaml.Node, prefix string) {
 	case isNull(n):
 		return
 	case n.Kind != yaml.MappingNode && prefix == "":
-		l.problems.add(at, "", "want keys and values")
+		l.problems.add(at, "", "expected key-value pairs")
 		return
 	case n.Kind != yaml.MappingNode:
-		l.problems.add(at, name, "want nested keys, such as "+l.example(prefix))
+		l.problems.add(at, name, "expected nested keys, such as "+l.example(prefix))
 		return
 	}
 	lines := make(map[string]int) // of the keys so far
@@ -115,11 +115,11 @@ func (l *loader) section(at origin, n *yaml.Node, prefix string) {
 		path := prefix + key.Value
 		switch before, isDuplicate := lines[key.Value]; {
 		case key.Kind != yaml.ScalarNode:
-			l.problems.add(at, name, "want a name as key")
+			l.problems.add(at, name, "keys must be plain strings")
 		case isDuplicate:
-			l.problems.add(at, path, fmt.Sprintf("is already set in line %d", before))
+			l.problems.add(at, path, fmt.Sprintf("is already set on line %d", before))
 		case value.Kind == yaml.AliasNode:
-			l.problems.add(at, path, "is an alias: write the value")
+			l.problems.add(at, path, "YAML aliases are not supported: specify the value directly")
 		default:
 			l.entry(at, prefix, key.Value, value)
 		}
@@ -148,7 +148,7 @@ func (l *loader) entry(at origin, prefix, name string, value *yaml.Node) {
 	case isSection:
 		l.section(at, value, path+".")
 	default:
-		l.reportUnknown(at, path, "no such key"+suggestion(path), func(retired string) bool { return retired == path })
+		l.reportUnknown(at, path, "unknown key"+suggestion(path), func(retired string) bool { return retired == path })
 	}
 }
 
@@ -166,7 +166,7 @@ func (l *loader) setNode(at origin, k *Key, value *yaml.Node) {
 	}
 	texts, err := scalars(value)
 	if err == nil && value.Kind == yaml.SequenceNode && !k.field.isList {
-		err = errors.New("want one value, not a list")
+		err = errors.New("expected a single value, not a list")
 	}
 	if err != nil {
 		l.problems.add(at, k.Path, err.Error())
@@ -183,12 +183,12 @@ func scalars(n *yaml.Node) ([]string, error) {
 	case n.Kind == yaml.ScalarNode:
 		return []string{n.Value}, nil
 	case n.Kind != yaml.SequenceNode:
-		return nil, errors.New("want a value, not nested keys")
+		return nil, errors.New("expected a value, not nested keys")
 	}
 	var texts []string
 	for _, item := range n.Content {
 		if item.Kind != yaml.ScalarNode || isNull(item) {
-			return nil, errors.New("want a list of values")
+			return nil, errors.New("expected a list of values")
 		}
 		texts = append(texts, item.Value)
 	}

@@ -20,7 +20,8 @@ func parsedKey[R, T any](name string, parse parser[T], target func(*R) *T) ruleK
 	}}
 }
 
-var errNoMatch = errors.New(`match is missing: want repositories without the prefix, such as team/*, or "*" for all`)
+var errNoMatch = errors.New(
+	`match is required: specify a repository pattern without the hosted prefix, such as team/*, or "*" for all`)
 
 // retentionSyntax describes the rules in hosted.retention.
 func retentionSyntax() ruleSyntax[hosted.Rule] {
@@ -45,9 +46,9 @@ func retentionSyntax() ruleSyntax[hosted.Rule] {
 			case r.Match == auth.Pattern{}:
 				return "", errNoMatch
 			case r.KeepTags == 0 && r.KeepPushed == 0:
-				return ".keep_tags", errors.New("0 would remove tags that were just pushed: add keep_pushed")
+				return ".keep_tags", errors.New("a value of 0 would delete newly pushed tags: also set keep_pushed")
 			case r.KeepPushed > 0 && r.KeepTags == hosted.KeepAll && r.KeepDigests == hosted.KeepAll:
-				return ".keep_pushed", errors.New("removes nothing on its own: add keep_tags or keep_digests")
+				return ".keep_pushed", errors.New("has no effect on its own: also set keep_tags or keep_digests")
 			}
 			return "", nil
 		},
@@ -57,7 +58,7 @@ func retentionSyntax() ruleSyntax[hosted.Rule] {
 // tagPattern checks that text is a pattern for path.Match, and returns it unchanged.
 func tagPattern(text string) (string, error) {
 	if _, err := path.Match(text, ""); err != nil || text == "" {
-		return "", errors.New("is not a valid pattern: want one such as pr-* or v[0-9]*")
+		return "", errors.New("invalid tag pattern: expected a glob such as pr-* or v[0-9]*")
 	}
 	return text, nil
 }
@@ -78,7 +79,7 @@ func onPushSyntax() ruleSyntax[rollout.PushRule] {
 			case r.Match == auth.Pattern{}:
 				return "", errNoMatch
 			case r.Warm == "" && r.Webhook == "":
-				return "", errors.New("want warm, webhook or both")
+				return "", errors.New("the rule has no action: set warm, webhook or both")
 			}
 			return "", nil
 		},
@@ -89,7 +90,7 @@ func onPushSyntax() ruleSyntax[rollout.PushRule] {
 // repeat text, which may contain a secret.
 func webhookURL(text string) (string, error) {
 	if u, err := url.Parse(text); err != nil || !isHTTP(u) {
-		return "", errors.New("want a URL that begins with http:// or https://")
+		return "", errors.New("expected a URL that begins with http:// or https://")
 	}
 	return text, nil
 }

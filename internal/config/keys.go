@@ -30,183 +30,191 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 	return complete([]Key{
 		{
 			Path: "data_dir", Flag: "data-dir", field: pathField(&n.DataDir),
-			Default: rootDataDir + " for root and for its owner, else " + userDataDir,
-			Help:    "Directory for blobs, the index and the node's identity. Two nodes cannot share it.",
+			Default: rootDataDir + " for root and the directory's owner, otherwise " + userDataDir,
+			Help: "Directory that stores blobs, the index and the node's identity. Each node needs its own " +
+				"directory.",
 		},
 		{
 			Path: "name", Flag: "name", field: single(&n.Name, "text", label(false)), Default: "the host name",
-			Help: "Display name of the node. If the name changes, the node gets a new identity and a server sets its " +
-				"catalog aside, which makes cloned machines work. Set it if the host name is not stable, as in a " +
-				"container.",
+			Help: "Display name of the node. If the name changes, the node assumes that it was cloned and creates a " +
+				"new identity; a server also backs up and resets its copy of the catalog. Set this key if the host " +
+				"name is not stable, for example in a container.",
 		},
 		{
 			Path: "zone", Flag: "zone", field: single(&n.Zone, "text", label(false)),
-			Help: "Location of the host, such as a data center. A layer enters each zone once and is shared within it.",
+			Help: "Location of the host, such as a rack or data center. Each layer is transferred into a zone once " +
+				"and then shared between the nodes in that zone.",
 		},
 		{
 			Path: "cluster_dns", field: single(&s.ClusterDNS.Server, "ip:port", optional(advertiseAddress)),
-			Help: "DNS server for Kubernetes Service names, which end in .svc, with or without cluster_domain. All " +
-				"other names use the host's resolver. The Helm chart sets it.",
+			Help: "DNS server that resolves Kubernetes Service names (names that end in .svc, optionally followed by " +
+				"cluster_domain). All other names use the host's resolver. The Helm chart sets this key.",
 		},
 		{
 			Path: "cluster_domain", field: single(&s.ClusterDNS.Domain, "domain", hostName),
-			Help: "Domain of the Kubernetes cluster, for cluster_dns.",
+			Help: "DNS domain of the Kubernetes cluster. Used together with cluster_dns.",
 		},
 
 		{
 			Path: "registry.listen", Flag: "registry-listen", field: list(&r.Listen, "ip:port", listenAddress),
-			Help: "Addresses of the registry that container engines pull from. " +
-				"A port on 127.0.0.1 or 0.0.0.0 is also " +
-				"opened on [::1], so that localhost cannot reach another program.",
+			Help: "Addresses on which the node serves the registry API to container engines. For 127.0.0.1 and " +
+				"0.0.0.0, the node also listens on [::1], so that another program cannot intercept requests to " +
+				"localhost.",
 		},
 		{
-			Path: "registry.hosts", field: list(&r.Hosts, "host name", hostName),
-			Help: "Additional host names that clients may use for the registry. localhost and the addresses in " +
-				"registry.listen are always allowed. Requests for other names get status 421, " +
-				"which protects against DNS rebinding by web pages.",
+			Path: "registry.hosts", field: list(&r.Hosts, "host names", hostName),
+			Help: "Additional host names that clients may use to reach the registry. localhost and the addresses in " +
+				"registry.listen are always allowed. Requests for other names are rejected with status 421 to " +
+				"prevent DNS rebinding attacks.",
 		},
 		{
 			Path: "registry.container_port", Flag: "registry-container-port",
 			field: intField(&r.ContainerPort, 0, 65535),
-			Help: "Port that engines and builders in this host's containers can pull from, on any of the host's " +
-				"addresses. It has no TLS, and rejects pushes and connections from other machines. 0: disabled.",
+			Help: "Registry port for engines and builders that run inside containers on this host. The port is open " +
+				"on all host addresses and does not use TLS. It rejects pushes, and connections from other " +
+				"machines. Set to 0 to disable it.",
 		},
 		{
 			Path: "registry.shutdown_grace", field: durationField(&n.StopGrace, 0),
-			Help: "How long in-flight responses have to finish when the node stops.",
+			Help: "How long the node waits for active transfers to finish when it shuts down.",
 		},
 		{
 			Path: "registry.tls.mode", field: wordField(&n.RegistryTLS.Mode, node.TLSOff, node.TLSFiles, node.TLSFarm),
 			Default: "none; files if registry.tls.cert_file is set",
-			Help: "TLS for the registry's non-loopback addresses; required if there are any. " +
-				"files: use the certificate " +
-				"in registry.tls.cert_file. farm: use a certificate from the farm's own CA, " +
-				"which clients must trust; " +
-				"only servers have one. off: no encryption, for trusted networks only.",
+			Help: "TLS mode for the registry's non-loopback addresses. Required if registry.listen includes such an " +
+				"address. `files` uses the certificate in registry.tls.cert_file. `farm` (servers only) uses a " +
+				"certificate from the farm's CA, which clients must trust. `off` disables encryption and is safe " +
+				"only on trusted networks.",
 		},
 		{
 			Path: "registry.tls.cert_file", field: pathField(&n.RegistryTLS.CertFile),
-			Help: "Certificate chain of the registry, PEM. It is reloaded when it changes.",
+			Help: "PEM file that contains the registry's certificate chain. The node reloads the file when it " +
+				"changes.",
 		},
 		{
 			Path: "registry.tls.key_file", field: pathField(&n.RegistryTLS.KeyFile),
-			Help: "Private key of the certificate, PEM.",
+			Help: "PEM file that contains the private key for registry.tls.cert_file.",
 		},
 
 		{
 			Path: "peer.listen", Flag: "peer-listen", field: single(&n.PeerListen, "ip:port", farmListenAddress),
-			Help: "Address for connections from other nodes. " +
-				"[::]:port or :port stands for all IPv4 and IPv6 addresses.",
+			Help: "Address to listen on for connections from other nodes. Use [::]:port or :port to listen on all " +
+				"IPv4 and IPv6 addresses.",
 		},
 		{
 			Path: "peer.advertise", Flag: "peer-advertise", field: single(&n.PeerAdvertise, "ip:port",
-				optional(advertiseAddress)), Default: "peer.listen, or the address of the route to the farm",
-			Help: "Address at which other nodes reach peer.listen.",
+				optional(advertiseAddress)), Default: "peer.listen, or the local address used to reach the farm",
+			Help: "Address that other nodes use to connect to this node's peer port.",
 		},
 		{
 			Path: "peer.encrypt_layers", field: single(&n.Peers.EncryptLayers, "true or false", parseBool),
-			Help: "Experimental. With false on both hosts, large layers travel between them unencrypted, " +
-				"which needs less CPU. Anybody on the path can then read them, including private ones.",
+			Help: "Experimental. Whether to encrypt layer transfers between nodes. If both nodes set this to false, " +
+				"they transfer large layers unencrypted. This saves CPU, but anyone on the network path can read " +
+				"the layers, including those of private images.",
 		},
 
 		{
 			Path: "gossip.listen", Flag: "gossip-listen", field: single(&n.Gossip.Listen, "ip:port", farmListenAddress),
-			Help: "Address for gossip over UDP and TCP, which nodes use to discover each other. " +
-				":port stands for all addresses.",
+			Help: "Address to listen on for gossip (UDP and TCP), which nodes use to discover each other. Use :port " +
+				"to listen on all addresses.",
 		},
 		{
 			Path: "gossip.advertise", Flag: "gossip-advertise", field: single(&n.Gossip.Advertise, "ip:port",
-				optional(advertiseAddress)), Default: "gossip.listen, or the address of the route to the farm",
-			Help: "Address at which other nodes reach gossip.listen.",
+				optional(advertiseAddress)), Default: "gossip.listen, or the local address used to reach the farm",
+			Help: "Address that other nodes use to connect to this node's gossip port.",
 		},
 		{
 			Path: "gossip.hold_down", field: durationField(&n.Gossip.HoldDown, time.Second),
-			Help: "How long an absent node keeps its partitions of the ring. " +
-				"A restart within this time moves no blobs.",
+			Help: "How long the farm waits before it reassigns an offline node's blobs to other nodes. If the node " +
+				"restarts within this time, no blobs are moved.",
 		},
 		{
 			Path: "gossip.forget_after", field: durationField(&n.Hosts.ForgetAfter, time.Second),
-			Help: "How long a missing host stays in the status. If hosts come and go often, " +
-				"set it to a few minutes on " +
-				"all hosts: below an hour, a missing host raises no alarm.",
+			Help: "How long `p2pctl status` continues to list a missing host. If you add and remove hosts " +
+				"frequently, set this to a few minutes on all hosts. With a value below one hour, missing hosts do " +
+				"not raise an alarm.",
 		},
 		{
 			Path: "join", Flag: "join", field: list(&n.Gossip.Seeds, "host:port", seedAddress),
-			Help: "Seed nodes of the farm to join, which are tried until one responds. " +
-				"The list may include this node. " +
-				"Without it, the node starts a farm of its own.",
+			Help: "Addresses of existing nodes to contact when joining the farm. The node retries until one of them " +
+				"responds. The list may include the node's own address. If the list is empty, the node starts a " +
+				"new farm.",
 		},
 
 		{
 			Path: "metrics.listen", Flag: "metrics-listen",
-			field: single(&n.MetricsListen, `ip:port, "": none`, optional(listenAddress)),
-			Help:  "Address of an HTTP server that serves only /metrics, for a Prometheus on another host.",
+			field: single(&n.MetricsListen, `ip:port, or "" to disable`, optional(listenAddress)),
+			Help:  "Address of an HTTP listener that serves only /metrics, for scraping from another host.",
 		},
 
 		{
 			Path: "admin.listen", Flag: "admin-listen",
-			field: single(&n.AdminListen, `ip:port, "": none`, optional(listenAddress)),
-			Help:  "Address of the HTTP server with /livez, /readyz, /metrics and the admin API.",
+			field: single(&n.AdminListen, `ip:port, or "" to disable`, optional(listenAddress)),
+			Help:  "Address of the HTTP listener that serves /livez, /readyz, /metrics and the admin API.",
 		},
 		{
-			Path: "admin.socket", Flag: "admin-socket", field: single(&n.AdminSocket, `path, "": none`, anyText),
-			Default: "<data_dir>/p2pd.sock; /run/p2pd/p2pd.sock under the package, " +
-				"and for data_dir /var/lib/p2pd where /run/p2pd exists",
-			Help: "Path of the unix socket with the admin API, which p2pctl uses.",
+			Path: "admin.socket", Flag: "admin-socket",
+			field: single(&n.AdminSocket, `path, or "" to disable`, anyText),
+			Default: "<data_dir>/p2pd.sock; /run/p2pd/p2pd.sock if /run/p2pd exists " +
+				"and p2pd runs as the service user or uses /var/lib/p2pd",
+			Help: "Path of the Unix socket that p2pctl uses to access the admin API.",
 		},
 		{
 			Path: "admin.token_file", field: pathField(&n.AdminTokenFile),
-			Help: "File with the token that authorizes changes over HTTP: `Authorization: Bearer TOKEN`. Without it, " +
-				"changes are possible only over the unix socket, which needs no token.",
+			Help: "File that contains the token for admin API changes over HTTP. Clients send it as `Authorization: " +
+				"Bearer TOKEN`. If unset, changes can be made only through the Unix socket, which requires no " +
+				"token.",
 		},
 
 		{
 			Path: "trust.token", Flag: "token", field: single(&n.Trust.Token, "token", anyText),
-			Help: "The token itself, instead of trust.token_file; on the command line, " +
-				"other users of the host can read it.",
+			Help: "Server or agent token (prefer a token file, because other users can see command-line arguments). " +
+				"Cannot be combined with trust.token_file.",
 		},
 		{
 			Path: "trust.token_file", Flag: "token-file", field: pathField(&n.Trust.TokenFile),
-			Help: "File with the server token or an agent token, from `p2pctl init` or `p2pctl token create`. The " +
-				"token decides the farm and the role of the node. A new token takes effect within seconds, " +
-				"if the node can read the file. A server " +
-				"needs the file at each start, and waits for it. An agent needs it only to join. " +
-				"Without a token and without join, the node is the only server of its own farm.",
+			Help: "File that contains a server or agent token from `p2pctl init` or `p2pctl token create`. The token " +
+				"determines which farm the node joins and in which role. A new token takes effect within seconds " +
+				"if the node can read the file. Servers need the file at every start and wait until it is " +
+				"available; agents need it only to join. If neither a token nor `join` is set, the node runs as a " +
+				"single-server farm.",
 		},
 
 		{
 			Path:  "hosted.prefix",
-			field: single(&n.Hosted.Prefix, `name with a dot, "": nothing can be pushed`, optional(hostedPrefix)),
-			Help: "First element of the names of hosted repositories, such as farm.internal/team/app. " +
-				"It must not be the name of an upstream, and must be the same on all nodes.",
+			field: single(&n.Hosted.Prefix, `name containing a dot, or "" to disable pushes`, optional(hostedPrefix)),
+			Help: "Name prefix for repositories that are pushed to the farm, such as farm.internal in " +
+				"farm.internal/team/app. Must differ from all upstream names and be the same on all nodes.",
 		},
 		{
 			Path: "hosted.anonymous_writes", field: single(&n.AnonymousWrites, "true or false", parseBool),
-			Help: "Lets every process on every host push and delete hosted images while the farm has no users. " +
-				"Set it on all servers. A single node without a token always allows this.",
+			Help: "Allows any process on any host to push and delete hosted images as long as the farm has no user " +
+				"accounts. Set this on all servers. A standalone node without a token behaves as if this were " +
+				"enabled.",
 		},
 		{
 			Path: "hosted.copies", field: intField(&n.Replicas.Copies, 1, 16),
-			Help: "Number of servers that keep each pushed blob. A farm with fewer servers keeps it on all of them. " +
-				"It must be the same on all nodes.",
+			Help: "Number of servers that store each pushed blob. If the farm has fewer servers, every server stores " +
+				"a copy. Must be the same on all nodes.",
 		},
 		{
 			Path: "hosted.min_copies", field: intField(&n.Replicas.MinCopies, 1, 16),
-			Help: "Number of servers that must have a blob before a push or a drain succeeds. In a farm with fewer " +
-				"servers, a push needs all of them. The default is 1 if hosted.copies is 1. It must be the same on " +
+			Help: "Number of servers that must store a blob before a push or drain succeeds. If the farm has fewer " +
+				"servers, a push requires all of them. Defaults to 1 if hosted.copies is 1. Must be the same on " +
 				"all servers.",
 		},
 		{
 			Path: "hosted.max_size", field: shareField(&s.hostedMax),
-			Help: "Maximum size of hosted blobs and uploads on this node, in addition to the cache. " +
-				"0: only hosted.min_free limits it. Hosted blobs are never evicted.",
+			Help: "Maximum disk space for hosted blobs and uploads on this node, in addition to the cache. If set to " +
+				"0, only hosted.min_free applies. Hosted blobs are never evicted.",
 		},
 		{
 			Path: "hosted.min_free", field: shareField(&s.hostedFree),
-			Help: "Free disk space below which pushes are rejected. Cached blobs are evicted first.",
+			Help: "Minimum free disk space required to accept pushes. The node evicts cached blobs to make room " +
+				"before it rejects a push.",
 		},
 		{
-			Path: "hosted.max_upload", field: single(&n.Store.MaxUpload, sizeUnit+", 0: no limit", parseBytes),
+			Path: "hosted.max_upload", field: single(&n.Store.MaxUpload, sizeUnit+", or 0 for no limit", parseBytes),
 			Help: "Maximum size of a pushed blob.",
 		},
 		{
@@ -215,132 +223,139 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path:  "catalog.expect",
-			field: single(&n.Catalog.Expect, "number, 0: 3 with join, 1 without", intFrom(0, 100)),
-			Help: "Number of servers that must see each other before they create the catalog. Set it if the farm has " +
-				"only one or two servers and uses join.",
+			field: single(&n.Catalog.Expect, "number", intFrom(0, 100)),
+			Help: "Number of servers that must be connected to each other before they bootstrap the catalog. If set " +
+				"to 0, the node expects three servers when `join` is set, and one otherwise. Set this key if you " +
+				"use `join` with only one or two servers.",
 		},
 		{
 			Path:  "hosted.stale_tags",
-			field: single(&n.Hosted.StaleTags, "duration, 0: never", zeroOrDurationFrom(time.Second)),
-			Help: "How long hosted tags resolve to their last known digest after the catalog loses its quorum. After " +
-				"that, requests get status 503.",
+			field: single(&n.Hosted.StaleTags, "duration, or 0 to disable", zeroOrDurationFrom(time.Second)),
+			Help: "How long hosted tags continue to resolve to their last known digest after the catalog loses " +
+				"quorum. After this period, requests for hosted tags fail with status 503.",
 		},
 		{
 			Path:  "hosted.retention",
-			field: rules(&n.Hosted.Retention, "list of rules; JSON in the environment", retentionSyntax()),
-			Help: "Rules for removing old hosted tags and digests, see [retention](hosted.md#retention). " +
-				"Without rules, everything is kept. It must be the same on all servers.",
+			field: rules(&n.Hosted.Retention, "list of rules (JSON in environment variables)", retentionSyntax()),
+			Help: "[Retention rules](hosted.md#retention) that remove old hosted tags and digests. If there are no " +
+				"rules, all tags and digests are kept. Must be the same on all servers.",
 		},
 		{
 			Path:  "hosted.on_push",
-			field: rules(&n.Rollout.OnPush, "list of rules; JSON in the environment", onPushSyntax()),
-			Help: "Hosts to warm and webhooks to call [after a push](hosted.md#after-a-push). " +
-				"It must be the same on all servers.",
+			field: rules(&n.Rollout.OnPush, "list of rules (JSON in environment variables)", onPushSyntax()),
+			Help: "Rules that preload an image on hosts or call a webhook [after a push](hosted.md#after-a-push). " +
+				"Must be the same on all servers.",
 		},
 		{
 			Path: "warm.keep", field: list(&n.Rollout.Keep, "images", imageName),
-			Help: "Images that [stay warm](rollouts.md#keep-images-warm) on all current and future hosts, " +
-				"and follow their tags. It must be the same on all servers. Agents ignore it.",
+			Help: "Images to [keep preloaded](rollouts.md#keep-images-warm) on all hosts, including hosts that join " +
+				"later. When a tag changes, the new image is preloaded. Must be the same on all servers. Agents " +
+				"ignore this key.",
 		},
 		{
 			Path: "fast_start.expected", field: switchField(&n.Rollout.ExpectFastStart, "yes", "no"),
-			Help: "Experimental. With `yes`, `p2pctl status` warns while this host lacks " +
-				"[fast start](fast-start.md). The chart sets it.",
+			Help: "Experimental. If set to `yes`, `p2pctl status` warns when [fast start](fast-start.md) is not " +
+				"active on this host. The Helm chart sets this key.",
 		},
 		{
 			Path: "fast_start.exclude", field: list(&n.FastStartExclude, "repositories", imageName),
-			Help: "Experimental. Repositories whose layers this host's engine unpacks itself. " +
-				"The chart lists the agent's own image.",
+			Help: "Experimental. Repositories to exclude from fast start on this host. The container engine unpacks " +
+				"their layers as usual. The Helm chart excludes the agent's own image.",
 		},
 		{
 			Path:  "hosted.gc_interval",
-			field: single(&n.Hosted.CollectEvery, "duration, 0: never", zeroOrDurationFrom(time.Minute)),
-			Help: "Interval between garbage collections, which remove blobs that no manifest needs. `p2pctl image " +
-				"prune` starts one immediately.",
+			field: single(&n.Hosted.CollectEvery, "duration, or 0 to disable", zeroOrDurationFrom(time.Minute)),
+			Help: "How often garbage collection removes hosted blobs that no manifest references. To run it " +
+				"immediately, use `p2pctl image prune`.",
 		},
 		{
 			Path: "hosted.gc_grace", field: durationField(&n.Hosted.Grace, 10*time.Minute),
-			Help: "How long garbage collection keeps a pushed blob that no manifest needs. " +
-				"It must be longer than the " +
-				"slowest push, from its first layer to its manifest. At least 10m.",
+			Help: "How long garbage collection keeps a pushed blob that no manifest references. Must be at least " +
+				"10m, and longer than your slowest image push.",
 		},
 
 		{
 			Path: "cache.max_size", Flag: "cache-max-size", field: shareField(&s.cacheMax),
-			Help: "Maximum size of the cache. Layers that are being downloaded may exceed it, " +
-				"as far as `cache.min_free` allows.",
+			Help: "Maximum size of the cache. Downloads in progress can temporarily exceed this limit, subject to " +
+				"`cache.min_free`.",
 		},
 		{
 			Path: "cache.min_free", field: shareField(&s.cacheFree),
-			Help: "Free disk space below which the cache shrinks to `cache.floor`.",
+			Help: "Amount of disk space to keep free. If free space falls below this value, the node evicts layers, " +
+				"shrinking the cache as far as `cache.floor`.",
 		},
 		{
 			Path: "cache.floor", field: shareField(&s.cacheFloor),
 			Help: mayChange +
-				"Size that the cache may keep even when less than `cache.min_free` is free, as long as 10% of the " +
-				"disk is free. Warm and pinned images do not count against it. " +
-				"0: layers then pass through without being cached.",
+				"Amount of data that can remain cached when free space is below `cache.min_free`, provided that " +
+				"10% of the disk is still free. Preloaded and pinned images do not count toward this amount. If " +
+				"set to 0, a node that is low on disk space serves layers without caching them.",
 		},
 
 		{
 			Path: "limits.upload", field: rateField(&n.Peers.Upload),
-			Help: "Maximum rate at which this node sends to peers.",
+			Help: "Maximum rate at which this node uploads to other nodes.",
 		},
 		{
 			Path: "limits.download", field: rateField(&n.Peers.Download),
-			Help: "Maximum rate at which this node receives from peers.",
+			Help: "Maximum rate at which this node downloads from other nodes.",
 		},
 		{
 			Path: "limits.upstream", field: rateField(&n.Mirror.UpstreamRate),
-			Help: "Maximum rate at which this node downloads from all upstreams together.",
+			Help: "Maximum combined rate at which this node downloads from all upstreams.",
 		},
 		{
 			Path: "limits.memory", field: single(&n.Transfer.Budget, sizeUnit, bytesAtLeast(16<<20)),
-			Help: "Maximum total size of the pieces that are being received. Outgoing pieces may use an additional " +
-				"half of this. Blobs that pass through without being cached have a separate limit of the same " +
-				"size. At least 16MiB.",
+			Help: "Maximum memory used to buffer incoming layer data. Outgoing data can use up to 50% of this amount " +
+				"in addition. Blobs that are served without being cached have a separate limit of the same size. " +
+				"Must be at least 16MiB.",
 		},
 
 		{
 			Path: "default_upstream", field: single(&r.Names.Default, "name of an upstream", upstreamName),
-			Help: "Upstream for image names without a registry. It must be docker.io or one of the upstreams.",
+			Help: "Upstream to use for image names that do not include a registry. Must be docker.io or another " +
+				"mirrored registry.",
 		},
 		{
 			Path: "builtin_upstreams", field: list(&s.builtinUpstreams, "registries", upstreamName),
-			Default: "see the notes",
-			Help: "Registries that are mirrored without an entry in upstreams. " +
-				"A list replaces the default; [] disables them.",
+			Default: "well-known registries",
+			Help: "Registries that are [mirrored](#which-registries-are-mirrored) without an entry in `upstreams`. " +
+				"Setting this key replaces the default list. Use `[]` to disable the built-in upstreams.",
 		},
 		{
 			Path: "egress", field: wordField(&n.Egress, node.EgressYes, node.EgressNo),
-			Help: "Whether this node may contact the upstreams. With no, other nodes download for it.",
+			Help: "Whether this node may connect to upstream registries. If set to `no`, other nodes download images " +
+				"on its behalf.",
 		},
 		{
 			Path: "upstream_fallback", field: switchField(&n.Tracker.UpstreamFallback, "direct", "never"),
-			Help: "What a node does when it cannot reach any other node. direct: download from the upstream itself. " +
-				"never: fail the pull, for hosts that must not use the internet. " +
-				"It also keeps the node from asking the upstream for ranges and stale tags.",
+			Help: "What the node does when it cannot reach any other node. With `direct`, it downloads from the " +
+				"upstream itself. With `never`, the pull fails; use this on hosts that must not access the " +
+				"internet. `never` also prevents the node from contacting the upstream directly to fetch byte " +
+				"ranges or refresh stale tags.",
 		},
 		{
 			Path: "prefetch", field: single(&n.Mirror.Prefetch, "true or false", parseBool),
 			Help: mayChange +
-				"When a client requests a layer, also fetch the image's next layers: the small layers (up to " +
-				"256 KiB) among the next 16, and up to seven larger layers unless the upstream or the network is slow.",
+				"Whether to prefetch an image's subsequent layers when a client requests a layer. The node " +
+				"prefetches any small layers (up to 256 KiB) among the next 16. It also prefetches up to seven " +
+				"larger layers, unless the upstream or the network is slow.",
 		},
 		{
 			Path: "mirror_auth", field: single(&n.MirrorAuth, "bearer or off", mirrorAuth),
 			Help: mayChange +
-				"bearer: challenge all clients for a token from the default upstream, so that Docker's classic " +
-				"image store can pull its private images through the farm. See the notes.",
+				"If set to `bearer`, the node asks all clients for a token from the default upstream. This lets " +
+				"Docker's classic image store pull that upstream's private images through the farm. See [Bearer " +
+				"authentication](#bearer-authentication).",
 		},
 
 		{
 			Path: "log.level", Flag: "log-level", field: single(&s.Log.Level, "debug, info, warn or error", parseLevel),
-			Help: "Lowest level that is logged.",
+			Help: "Minimum severity of messages to log.",
 		},
 		{
 			Path: "log.format", field: wordField(&s.Log.Format, "auto", "text", "json"),
-			Help: "Format of the log. auto: text on a terminal, JSON elsewhere.",
+			Help: "Log format. `auto` selects text when logging to a terminal, and JSON otherwise.",
 		},
 	})
 }

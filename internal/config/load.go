@@ -188,7 +188,7 @@ func (l *loader) readEnvironment(vars map[string]string) {
 		case k != nil:
 			l.setText(at, k, vars[name])
 		default:
-			l.reportUnknown(at, "", "no such key", func(retired string) bool { return envName(retired) == name })
+			l.reportUnknown(at, "", "unknown key", func(retired string) bool { return envName(retired) == name })
 		}
 	}
 }
@@ -220,7 +220,7 @@ func (l *loader) readFlags(flags map[string]string) {
 		if k != nil && name != "" {
 			l.setText(at, k, flags[name])
 		} else {
-			l.problems.add(at, "", "no such flag")
+			l.problems.add(at, "", "unknown flag")
 		}
 	}
 }

@@ -58,7 +58,7 @@ func parseBytes(text string) (int64, error) {
 			}
 		}
 	}
-	return 0, fmt.Errorf("%q is not a size: want a number with a unit, such as 64MiB or 100GB", text)
+	return 0, fmt.Errorf("%q is not a valid size: expected a number with a unit, such as 64MiB or 100GB", text)
 }
 
 // A diskShare is a number of bytes or a percentage of the disk. One of its fields is 0.
@@ -88,14 +88,16 @@ func parseShare(text string) (diskShare, error) {
 	if number, ok := strings.CutSuffix(text, "%"); ok {
 		percent, err := strconv.ParseFloat(strings.TrimSpace(number), 64)
 		if err != nil || !(percent > 0 && percent <= 100) {
-			return diskShare{}, fmt.Errorf("%q is not a valid percentage: want more than 0%% and at most 100%%", text)
+			return diskShare{}, fmt.Errorf(
+				"%q is not a valid percentage: must be greater than 0%% and at most 100%%", text)
 		}
 		return diskShare{percent: percent}, nil
 	}
 	n, err := parseBytes(text)
 	if err != nil {
 		return diskShare{}, fmt.Errorf(
-			"%q is not a size: want a percentage of the disk such as 20%%, or a number with a unit, such as 100GiB",
+			"%q is not a valid size: expected a percentage of the disk, such as 20%%, "+
+				"or a number with a unit, such as 100GiB",
 			text)
 	}
 	return diskShare{bytes: n}, nil
@@ -119,7 +121,7 @@ func bytesAtLeast(least int64) parser[int64] {
 	return func(text string) (int64, error) {
 		n, err := parseBytes(text)
 		if err == nil && n < least {
-			err = fmt.Errorf("%s is too small: want at least %s", text, formatBytes(least))
+			err = fmt.Errorf("%s is too small: must be at least %s", text, formatBytes(least))
 		}
 		return n, err
 	}
@@ -130,10 +132,10 @@ func durationFrom(least time.Duration) parser[time.Duration] {
 	return func(text string) (time.Duration, error) {
 		d, err := time.ParseDuration(text)
 		if err != nil {
-			return 0, fmt.Errorf("%q is not a duration: want one such as 500ms, 10s, 5m or 1h30m", text)
+			return 0, fmt.Errorf("%q is not a valid duration: expected a value such as 500ms, 10s, 5m or 1h30m", text)
 		}
 		if d < least {
-			return 0, fmt.Errorf("%s is too short: want at least %v", text, least)
+			return 0, fmt.Errorf("%s is too short: must be at least %v", text, least)
 		}
 		return d, nil
 	}
@@ -147,7 +149,7 @@ func zeroOrDurationFrom(least time.Duration) parser[time.Duration] {
 		}
 		d, err := durationFrom(least)(text)
 		if err != nil {
-			err = fmt.Errorf("%w, or 0 for never", err)
+			err = fmt.Errorf("%w, or 0 to disable", err)
 		}
 		return d, err
 	}
@@ -158,7 +160,7 @@ func intFrom(least, most int) parser[int] {
 	return func(text string) (int, error) {
 		n, err := strconv.Atoi(text)
 		if err != nil || n < least || n > most {
-			return 0, fmt.Errorf("%q: want a whole number from %d to %d", text, least, most)
+			return 0, fmt.Errorf("invalid value %q: expected a whole number from %d to %d", text, least, most)
 		}
 		return n, nil
 	}
@@ -178,7 +180,7 @@ func oneOf[T ~string](words ...T) parser[T] {
 				return synonym, nil
 			}
 		}
-		return "", fmt.Errorf("%q: want %s", text, alternatives(words))
+		return "", fmt.Errorf("invalid value %q: expected %s", text, alternatives(words))
 	}
 }
 
@@ -204,7 +206,7 @@ func parseBool(text string) (bool, error) {
 	case "false", "no", "off":
 		return false, nil
 	}
-	return false, fmt.Errorf("%q: want true or false", text)
+	return false, fmt.Errorf("invalid value %q: expected true or false", text)
 }
 
 // parseLevel accepts debug, info, warn and error.
@@ -222,11 +224,11 @@ func label(required bool) parser[string] {
 	return func(text string) (string, error) {
 		switch {
 		case required && text == "":
-			return "", errors.New("is empty")
+			return "", errors.New("must not be empty")
 		case len(text) > 64:
-			return "", fmt.Errorf("%.20q… is %d bytes long: want at most 64", text, len(text))
+			return "", fmt.Errorf("%.20q… is %d bytes long: the limit is 64", text, len(text))
 		case strings.ContainsFunc(text, func(r rune) bool { return r < ' ' || r == 0x7f || r == '\uFFFD' }):
-			return "", fmt.Errorf("%q: want printable text", text)
+			return "", fmt.Errorf("invalid value %q: expected printable text", text)
 		}
 		return text, nil
 	}
@@ -235,7 +237,7 @@ func label(required bool) parser[string] {
 // anyText accepts all text without a zero byte, which no file name can have.
 func anyText(text string) (string, error) {
 	if strings.ContainsRune(text, 0) {
-		return "", errors.New("contains a zero byte")
+		return "", errors.New("must not contain a null byte")
 	}
 	return text, nil
 }
@@ -248,7 +250,8 @@ func listenAddress(text string) (string, error) {
 	a, err := netip.ParseAddrPort(text)
 	if err != nil {
 		return "", fmt.Errorf(
-			"%q is not a listen address: want ip:port, such as 127.0.0.1:5000, 0.0.0.0:5946 or [::1]:5000", text)
+			"%q is not a valid listen address: expected ip:port, such as 127.0.0.1:5000, 0.0.0.0:5946 or [::1]:5000",
+			text)
 	}
 	return a.String(), nil
 }
@@ -266,7 +269,7 @@ func farmListenAddress(text string) (string, error) {
 func hostName(text string) (string, error) {
 	strange := func(r rune) bool { return r <= ' ' || r == ':' || r == '/' || r == 0x7f }
 	if text == "" || strings.ContainsFunc(text, strange) {
-		return "", fmt.Errorf("%q is not a host name: it must not contain a port, path or space", text)
+		return "", fmt.Errorf("%q is not a valid host name: it must not contain a port, path or space", text)
 	}
 	return strings.ToLower(text), nil
 }
@@ -285,7 +288,8 @@ func optional[T any](parse parser[T]) parser[T] {
 func advertiseAddress(text string) (string, error) {
 	a, err := netip.ParseAddrPort(text)
 	if err != nil || a.Addr().IsUnspecified() || a.Addr().IsMulticast() {
-		return "", fmt.Errorf("%q is not an address that other hosts can reach: want ip:port, such as 10.0.0.5:5947",
+		return "", fmt.Errorf(
+			"%q is not an address that other hosts can reach: expected ip:port, such as 10.0.0.5:5947",
 			text)
 	}
 	return a.String(), nil
@@ -304,7 +308,7 @@ func seedAddress(text string) (string, error) {
 	number, badPort := strconv.ParseUint(port, 10, 16)
 	if err != nil || badPort != nil || number == 0 || host == "" || strings.ContainsAny(host, "/\\@%") ||
 		strings.ContainsFunc(host, unicode.IsControl) || strings.ContainsFunc(host, unicode.IsSpace) {
-		return "", fmt.Errorf("%q is not a seed address: want host:port, such as 10.0.0.11:5946", text)
+		return "", fmt.Errorf("%q is not a valid node address: expected host:port, such as 10.0.0.11:5946", text)
 	}
 	return net.JoinHostPort(host, port), nil
 }
@@ -320,10 +324,11 @@ func upstreamURL(text string) (string, error) {
 	u, err := url.Parse(text)
 	if err != nil || !isHTTP(u) || u.User != nil || u.RawQuery != "" || u.Fragment != "" {
 		if strings.Contains(text, "@") {
-			text = "this" // it may hold a password
+			text = "[redacted]" // it may hold a password
 		}
 		return "", fmt.Errorf(
-			"%q is not an upstream URL: want one such as https://registry.example.com, without user or query", text)
+			"%q is not a valid upstream URL: use the form https://registry.example.com, without credentials or a query",
+			text)
 	}
 	return strings.TrimSuffix(u.String(), "/"), nil
 }
@@ -332,7 +337,7 @@ func upstreamURL(text string) (string, error) {
 func proxyURL(text string) (string, error) {
 	u, err := url.Parse(text)
 	if err != nil || !slices.Contains([]string{"http", "https", "socks5", "socks5h"}, u.Scheme) || u.Host == "" {
-		return "", errors.New("is not a proxy URL: want one such as http://proxy.example.com:3128")
+		return "", errors.New("invalid proxy URL: expected a URL such as http://proxy.example.com:3128")
 	}
 	return u.String(), nil
 }
@@ -342,7 +347,7 @@ func realmURL(text string) (string, error) {
 	u, err := url.Parse(text)
 	if err != nil || !isHTTP(u) || u.User != nil || u.Fragment != "" {
 		return "",
-			errors.New("is not a token service URL: want one such as https://auth.example.com/token, without user")
+			errors.New("invalid token service URL: use the form https://auth.example.com/token, without credentials")
 	}
 	return u.String(), nil
 }
@@ -350,11 +355,12 @@ func realmURL(text string) (string, error) {
 // upstreamName parses the name of an upstream: a host with an optional port. It rejects aliases of Docker Hub.
 func upstreamName(text string) (string, error) {
 	if strings.Contains(text, "*") {
-		return "", fmt.Errorf("%q is a pattern, and any host that matches it could read cached private images: "+
-			"list each registry that you trust by its full name", text)
+		return "", fmt.Errorf("wildcard %q is not allowed, because any matching host could read cached "+
+			"private images: list each registry that you trust by its full name", text)
 	}
 	if !hostPattern.MatchString(text) {
-		return "", fmt.Errorf("%q is not an upstream name: want a host such as ghcr.io or registry.example.com:5000",
+		return "", fmt.Errorf(
+			"%q is not a valid upstream name: expected a host such as ghcr.io or registry.example.com:5000",
 			text)
 	}
 	if text == "registry-1.docker.io" || text == "index.docker.io" {
@@ -376,15 +382,15 @@ const maxPrefix = 64
 // hostedPrefix checks a value of hosted.prefix, and returns it unchanged. The prefix must have a
 // dot, or clients would look for it on Docker Hub.
 func hostedPrefix(text string) (string, error) {
-	const want = "want lower case letters and digits with a dot among them, such as farm.internal"
+	const want = "expected a lowercase name that contains a dot, such as farm.internal"
 	switch {
 	case len(text) > maxPrefix:
-		return "", fmt.Errorf("%.20q… is %d bytes long: want at most %d", text, len(text), maxPrefix)
+		return "", fmt.Errorf("%.20q… is %d bytes long: the limit is %d", text, len(text), maxPrefix)
 	case !prefixPattern.MatchString(text) || !strings.Contains(text, "."):
 		return "", fmt.Errorf("%q is not a valid prefix: %s", text, want)
 	}
 	if _, err := netip.ParseAddr(text); err == nil {
-		return "", fmt.Errorf("%q is an address: %s", text, want)
+		return "", fmt.Errorf("%q is an IP address: %s", text, want)
 	}
 	return text, nil
 }
@@ -394,7 +400,7 @@ func hostedPrefix(text string) (string, error) {
 func imageName(text string) (string, error) {
 	anyRegistry := oci.Names{Default: dockerHub, IsSelf: func(string) bool { return true }}
 	if _, err := anyRegistry.Image(text); err != nil {
-		return "", errors.New("is not an image name: want one such as nginx:1 or ghcr.io/org/app:stable")
+		return "", errors.New("invalid image name: expected a name such as nginx:1 or ghcr.io/org/app:stable")
 	}
 	return text, nil
 }

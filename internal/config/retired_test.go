@@ -32,7 +32,7 @@ func TestARetiredKeyIsOnlyAWarning(t *testing.T) {
 }
 
 func TestUnknownKeysAndRetiredSecurityKeysAreErrors(t *testing.T) {
-	for text, want := range map[string]string{"old: {colour: red}": "no such key", "trust: {old: 1}": "use a token"} {
+	for text, want := range map[string]string{"old: {colour: red}": "unknown key", "trust: {old: 1}": "use a token"} {
 		if _, err := readWithRetired(t, text); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("read(%q) = %v; want an error with %q", text, err, want)
 		}

@@ -52,7 +52,7 @@ func rules[R any](target *[]R, unit string, s ruleSyntax[R]) field {
 		set: func(texts []string) error {
 			var doc yaml.Node // YAML includes JSON
 			if err := yaml.Unmarshal([]byte(strings.Join(texts, ",")), &doc); err != nil || len(doc.Content) != 1 {
-				return errors.New("is not valid JSON: want a list of rules such as " + s.jsonExample)
+				return errors.New("invalid JSON: expected a list of rules such as " + s.jsonExample)
 			}
 			var errs []error
 			for _, e := range assign(doc.Content[0]) {
@@ -69,7 +69,7 @@ func (s ruleSyntax[R]) parse(n *yaml.Node) (all []R, errs []ruleError) {
 	case isNull(n):
 		return nil, []ruleError{{n.Line, "", "has no value"}}
 	case n.Kind != yaml.SequenceNode:
-		return nil, []ruleError{{n.Line, "", "want a list of rules, such as - " + s.listExample}}
+		return nil, []ruleError{{n.Line, "", "expected a list of rules, such as - " + s.listExample}}
 	}
 	for i, item := range n.Content {
 		rule, wrong := s.parseRule(item)
@@ -85,7 +85,7 @@ func (s ruleSyntax[R]) parse(n *yaml.Node) (all []R, errs []ruleError) {
 // parseRule returns one rule, and all errors in it. The rule as a whole is checked only when each of its keys is valid.
 func (s ruleSyntax[R]) parseRule(n *yaml.Node) (rule R, errs []ruleError) {
 	if n.Kind != yaml.MappingNode {
-		return rule, []ruleError{{n.Line, "", "want keys and values, such as " + s.ruleExample}}
+		return rule, []ruleError{{n.Line, "", "expected key-value pairs, such as " + s.ruleExample}}
 	}
 	rule = s.defaults
 	var seen []string
@@ -119,14 +119,14 @@ func (s ruleSyntax[R]) setKey(rule *R, name string, value *yaml.Node) error {
 		}
 		texts, err := scalars(value)
 		if err == nil && !k.isList && value.Kind != yaml.ScalarNode {
-			err = errors.New("want one value, not a list")
+			err = errors.New("expected a single value, not a list")
 		}
 		if err != nil {
 			return err
 		}
 		return k.set(rule, texts)
 	}
-	return fmt.Errorf("no such key: want %s", alternatives(s.names()))
+	return fmt.Errorf("unknown key: expected %s", alternatives(s.names()))
 }
 
 func (s ruleSyntax[R]) names() []string {

@@ -13,21 +13,22 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 		{
 			Path: "url", field: single(&c.URL, "URL", upstreamURL),
 			Default: "https://<name>; https://registry-1.docker.io for docker.io",
-			Help: "URL of the registry. After `/v2/` it may name a project that all repositories belong to, " +
-				"such as `https://harbor.example.com/v2/proxy`.",
+			Help: "URL of the upstream registry. If all repositories are under one project, append `/v2/` and the " +
+				"project name, as in `https://harbor.example.com/v2/proxy`.",
 		},
 		{
 			Path: "tag_ttl", field: durationField(&u.TagTTL, 0),
-			Help: "How long the farm caches a tag's digest, and a list of tags or referrers. 0s: always query.",
+			Help: "How long the farm caches tag lookups, tag lists and referrer lists. Set to 0s to query the " +
+				"upstream every time.",
 		},
 		{
 			Path: "proxy", field: single(&c.Proxy, "URL", optional(proxyURL)),
-			Default: "the service's HTTPS_PROXY or HTTP_PROXY, without the hosts in NO_PROXY",
-			Help:    "Proxy for requests to the upstream: http, https or socks5.",
+			Default: "the service's HTTPS_PROXY or HTTP_PROXY, except for hosts in NO_PROXY",
+			Help:    "HTTP, HTTPS or SOCKS5 proxy to use for requests to the upstream.",
 		},
 		{
 			Path: "no_proxy", field: list(&c.NoProxy, "hosts", anyText),
-			Help: "Hosts, domains and networks that are reached without a proxy.",
+			Help: "Hosts, domains and networks to connect to directly, bypassing the proxy.",
 		},
 		{
 			Path: "private_redirects", field: switchField(&c.PrivateRedirects, "allow", "refuse"),
@@ -35,65 +36,68 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "ca_file", field: pathField(&c.CAFile),
-			Help: "CA certificates for this upstream, PEM, in addition to those of the host.",
+			Help: "PEM file with CA certificates to trust for this upstream, in addition to the system's CA " +
+				"certificates.",
 		},
 		{
 			Path: "cert_file", field: pathField(&c.CertFile),
-			Help: "Client certificate for this upstream, PEM. It is a credential of the farm, " +
-				"so what it opens is private unless it is shared.",
+			Help: "PEM file with a client certificate for this upstream. As with other farm credentials, images " +
+				"pulled with this certificate remain private unless they are listed in `shared`.",
 		},
-		{Path: "key_file", field: pathField(&c.KeyFile), Help: "Private key of that certificate, PEM."},
+		{Path: "key_file", field: pathField(&c.KeyFile), Help: "PEM file with the client certificate's private key."},
 		{
 			Path: "username", field: textField(&u.username),
-			Help: "User name that the farm uses to log in to the upstream. Without it, the farm pulls anonymously.",
+			Help: "Username that the farm uses to log in to the upstream. If no credentials are configured, the farm " +
+				"pulls anonymously.",
 		},
 		{
 			Path: "password_file", field: pathField(&u.passwordFile),
-			Help: "File with the password or access token of that user. " +
-				"It is used where no rule in credentials matches.",
+			Help: "File that contains the password or access token for `username`. Used for repositories that match " +
+				"no rule in `credentials`.",
 		},
 		{
 			Path:  "credentials",
-			field: rules(&u.credentials, "list of rules; JSON in the environment", credentialSyntax()),
-			Help:  "The farm's credentials, by repository. The first matching rule applies. See the notes.",
+			field: rules(&u.credentials, "list of rules (JSON in environment variables)", credentialSyntax()),
+			Help: "Rules that select the farm's credentials for each repository. The first matching rule applies. " +
+				"See [Credentials for upstreams](#credentials-for-upstreams).",
 		},
 		{
 			Path: "shared", field: shared(&u.Shared),
-			Help: "Private repositories that every client of the farm may read. " +
-				"true: all repositories that the farm's credentials can read.",
+			Help: "Private repositories that any client of the farm may pull. Set to `true` to share all " +
+				"repositories that the farm's credentials can access.",
 		},
 		{
 			Path: "auth_ttl", field: durationField(&u.AuthTTL, 0),
-			Help: "How long a client's permission to read a private repository is cached before the upstream is " +
-				"queried " +
-				"again.",
+			Help: "How long the node caches a client's authorization for a private repository before checking with " +
+				"the upstream again.",
 		},
 		{
 			Path: "auth_stale", field: durationField(&u.AuthStale, 0),
-			Help: "How much longer the cached permission is used while the upstream is unreachable. " +
-				"That helps only clients that send a password, because a token is new for each pull.",
+			Help: "How long a cached authorization remains valid beyond `auth_ttl` while the upstream is " +
+				"unavailable. The client must present the same password or token, so engines that request a new " +
+				"token for each pull do not benefit. Token authorizations are not extended if the upstream " +
+				"responds with status 429.",
 		},
 		{
 			Path: "auth_realm", field: single(&c.AuthRealm, "URL", optional(realmURL)),
 			Default: "from the upstream's challenge; " + dockerHubRealm + " for docker.io",
-			Help: "Token service of the upstream. Clients are sent to it, " +
-				"and it may receive the farm's credentials.",
+			Help: "URL of the upstream's token service. Clients are directed to this URL to authenticate, and the " +
+				"node may send the farm's credentials to it.",
 		},
 		{
 			Path: "auth_service", field: textField(&c.AuthService),
 			Default: "none; " + dockerHubService + " for docker.io",
-			Help:    "Name of the upstream at the token service.",
+			Help:    "Service name that identifies the upstream in requests to its token service.",
 		},
 		{
 			Path: "timeout", field: durationField(&c.Timeout, time.Second),
-			Help: "How long a request to the upstream may go without receiving a byte. Clients wait that long too. " +
-				"Raise it for a cache or virus scanner that sends nothing until it has the whole layer.",
+			Help: "How long the node, and therefore its clients, wait for an upstream that is sending no data. " +
+				"Increase this if a cache or virus scanner buffers entire layers before forwarding them.",
 		},
 		{
 			Path: "max_concurrent", field: intField(&c.MaxConcurrent, 1, 10000),
-			Help: "Maximum number of concurrent blob downloads from the upstream on this node. " +
-				"The same limit applies " +
-				"separately to other requests.",
+			Help: "Maximum number of blobs that this node downloads from the upstream concurrently. Other requests " +
+				"have a separate limit of the same size.",
 		},
 		{
 			Path: "rate", field: rateField(&c.BytesPerSecond),
@@ -102,8 +106,8 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 		{
 			Path: "connections", field: intField(&u.Connections, 1, 64),
 			Help: mayChange +
-				"Maximum number of connections that download parts of one blob at the same time. " +
-				"More than one is used when one does not saturate the network link.",
+				"Maximum number of parallel connections used to download a single blob. The node opens additional " +
+				"connections when one connection does not saturate the network link.",
 		},
 	}
 	for i := range keys {

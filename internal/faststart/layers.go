@@ -65,7 +65,7 @@ func (s *Sender) SendLayer(
 	ctx context.Context, q p2pengineapi.LayerQuery, begin func(p2pengineapi.Layer) io.Writer,
 ) error {
 	if !q.Original && s.excludes(q.Image) {
-		return fmt.Errorf("%w: the repository is in fast_start.exclude", oci.ErrNotFound)
+		return fmt.Errorf("%w: the repository is excluded by fast_start.exclude", oci.ErrNotFound)
 	}
 	image, err := s.parsePulled(q.Image)
 	if err != nil {

@@ -61,7 +61,7 @@ func (g *CatalogGuard) Check(current string) error {
 		return nil
 	}
 	return fmt.Errorf("the hosted blobs on this server belong to an earlier catalog: "+
-		"if that was this farm's, run `p2pctl catalog restore`; "+
+		"if that catalog was used by this farm, run `p2pctl catalog restore`; "+
 		"otherwise push the images again, write the word %s into %s and restart p2pd", anyCatalog, g.path)
 }
 
@@ -80,7 +80,7 @@ type GuardedCatalog interface {
 func (g *CatalogGuard) Run(ctx context.Context, c GuardedCatalog) error {
 	for {
 		if err := g.update(ctx, c); err != nil && ctx.Err() == nil {
-			g.log.Debug("catalog not accepted for the hosted blobs", slog.Any("error", err))
+			g.log.Debug("cannot confirm that the hosted blobs belong to the current catalog", slog.Any("error", err))
 		}
 		if err := sleep.For(ctx, guardInterval); err != nil {
 			return err
@@ -105,7 +105,7 @@ func (g *CatalogGuard) update(ctx context.Context, c GuardedCatalog) error {
 		return err
 	}
 	if err := atomicfile.WriteDurable(g.path, []byte(current+"\n"), 0o644); err != nil {
-		return fmt.Errorf("store which catalog the hosted blobs belong to: %w", err)
+		return fmt.Errorf("save the catalog ID for the hosted blobs: %w", err)
 	}
 	g.owner.Store(current)
 	return nil

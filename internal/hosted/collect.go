@@ -29,7 +29,8 @@ type Collection struct {
 // result.
 func (r *Registry) Collect(ctx context.Context, dryRun bool) (Collection, error) {
 	if !r.cfg.Server {
-		return Collection{}, fmt.Errorf("%w: only a server collects garbage: run the command on one", oci.ErrDenied)
+		return Collection{}, fmt.Errorf("%w: agents cannot run garbage collection: run the command on a server",
+			oci.ErrDenied)
 	}
 	return r.collect(ctx, dryRun, r.catalog.Status().Catalog)
 }
@@ -131,10 +132,10 @@ func (r *Registry) collectRegularly(ctx context.Context) {
 		r.retainOnSchedule(ctx)
 		c, err := r.collect(ctx, false, status.Catalog)
 		if err != nil {
-			r.log.Warn("garbage collection of hosted content ended early", slog.Any("error", err))
+			r.log.Warn("garbage collection of hosted content did not complete", slog.Any("error", err))
 			continue
 		}
-		r.log.Info("garbage collection of hosted content ended", slog.Int("links", len(c.RepoLinks)),
+		r.log.Info("garbage collection of hosted content completed", slog.Int("links", len(c.RepoLinks)),
 			slog.Int("servers", len(c.Servers)))
 	}
 }

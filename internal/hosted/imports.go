@@ -128,7 +128,7 @@ func (g *graph) selectImport(image oci.Image) (pins, tags []catalog.Tag, _ error
 			tags = append(tags, t)
 		} else if d, pinned := g.pins[t.Name]; pinned && isNamed(catalog.Tag{Name: t.Name, Digest: d}) {
 			// Without its pin, the tag would jump to the later import.
-			return nil, nil, fmt.Errorf("%w: %s:%s is pinned at this earlier import: run p2pctl unpin first",
+			return nil, nil, fmt.Errorf("%w: %s:%s is pinned to this previously imported image: run p2pctl unpin first",
 				imageapi.ErrRefused, image.Repository, t.Name)
 		}
 	}

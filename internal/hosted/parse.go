@@ -32,7 +32,8 @@ func ParsePushed(contentType string, raw []byte, ref oci.Reference) (PushedManif
 		}
 	}
 	if !boundedJSON(raw) {
-		return PushedManifest{}, fmt.Errorf("%w: too deep or too many values", oci.ErrManifestInvalid)
+		return PushedManifest{}, fmt.Errorf("%w: the JSON is nested too deeply or has too many values",
+			oci.ErrManifestInvalid)
 	}
 	mediaType, _, _ := strings.Cut(contentType, ";") // parameters are ignored
 	var err error
@@ -51,10 +52,10 @@ func ParsePushed(contentType string, raw []byte, ref oci.Reference) (PushedManif
 	// Nodes store one type for each digest. If the bytes allowed two types, a push could change the manifests of other
 	// repositories.
 	if more.MediaType == "" && (m.MediaType == oci.MediaTypeDockerManifest || m.MediaType == oci.MediaTypeDockerList) {
-		return PushedManifest{}, fmt.Errorf("%w: a Docker manifest without the field mediaType", oci.ErrManifestInvalid)
+		return PushedManifest{}, fmt.Errorf("%w: a Docker manifest must have a mediaType field", oci.ErrManifestInvalid)
 	}
 	if m.Manifest.Index() && oci.DetectManifestType(raw) != m.MediaType {
-		return PushedManifest{}, fmt.Errorf("%w: an index without the fields mediaType and manifests",
+		return PushedManifest{}, fmt.Errorf("%w: an index must have a mediaType or manifests field",
 			oci.ErrManifestInvalid)
 	}
 	return m, checkPushed(m, more.SchemaVersion)
@@ -67,21 +68,21 @@ func checkPushed(m PushedManifest, schemaVersion int) error {
 	bad := ""
 	switch {
 	case !slices.Contains(oci.ManifestTypes(), m.MediaType):
-		bad = fmt.Sprintf("media type %.100q", m.MediaType)
+		bad = fmt.Sprintf("unsupported media type %.100q", m.MediaType)
 	case schemaVersion != 2:
-		bad = fmt.Sprintf("schema version %d", schemaVersion)
+		bad = fmt.Sprintf("unsupported schema version %d", schemaVersion)
 	case len(m.Manifest.Layers)+len(m.Manifest.Manifests) > maxDescriptors:
-		bad = fmt.Sprintf("more than %d descriptors", maxDescriptors)
+		bad = fmt.Sprintf("the manifest has more than %d descriptors", maxDescriptors)
 	case countForeign(m.Manifest) > maxForeignLayers:
-		bad = fmt.Sprintf("more than %d layers with URLs", maxForeignLayers)
+		bad = fmt.Sprintf("the manifest has more than %d layers with external URLs", maxForeignLayers)
 	case len(m.Referrer().ArtifactType) > oci.MaxMediaTypeBytes:
-		bad = fmt.Sprintf("an artifact type of more than %d bytes", oci.MaxMediaTypeBytes)
+		bad = fmt.Sprintf("the artifact type is longer than %d bytes", oci.MaxMediaTypeBytes)
 	case m.Manifest.Index() && (m.Manifest.Config != nil || len(m.Manifest.Layers) > 0):
-		bad = "an index with a config or layers"
+		bad = "an index must not have a config or layers"
 	case !m.Manifest.Index() && len(m.Manifest.Manifests) > 0:
-		bad = "an image that lists manifests"
+		bad = "an image manifest must not list other manifests"
 	case !m.Manifest.Index() && m.Manifest.Config == nil:
-		bad = "an image without a config"
+		bad = "an image manifest must have a config"
 	}
 	if bad != "" {
 		return fmt.Errorf("%w: %s", oci.ErrManifestInvalid, bad)

@@ -93,9 +93,9 @@ func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retent
 // retainOnSchedule runs Retain and logs its result.
 func (r *Registry) retainOnSchedule(ctx context.Context) {
 	if done, err := r.Retain(ctx, false); err != nil {
-		r.log.Warn("retention ended early", slog.Any("error", err))
+		r.log.Warn("cannot finish applying the retention rules", slog.Any("error", err))
 	} else if done.Tags+done.Manifests > 0 {
-		r.log.Info("retention removed hosted images", slog.Int("tags", done.Tags),
+		r.log.Info("removed hosted images according to the retention rules", slog.Int("tags", done.Tags),
 			slog.Int("manifests", done.Manifests))
 	}
 }
@@ -186,7 +186,7 @@ func (s *selection) inUse(rule *Rule, d oci.Digest) string {
 	case slices.Contains(s.warm, d):
 		return "is warm or running"
 	case pushed.IsZero() && pulled.IsZero():
-		return "its age is not known, and counts from the first prune"
+		return "its age is not known and is measured from the first prune"
 	case s.now.Sub(cmp.Or(pushed, pulled)) < rule.KeepPushed:
 		return "pushed recently"
 	case rule.KeepPulled > 0 && s.now.Sub(pulled) < rule.KeepPulled+s.cfg.pullPrecision():
@@ -314,7 +314,7 @@ func (s *selection) explain() {
 func (s *selection) decide(tag string, d oci.Digest, reason string) {
 	s.decisions = append(s.decisions, imageapi.Decision{
 		Name: oci.Image{Repository: s.repo, Tag: tag, Digest: d}, Remove: reason == "",
-		Reason: cmp.Or(reason, "older than what the rule keeps"),
+		Reason: cmp.Or(reason, "older than the images that the rule keeps"),
 	})
 }
 

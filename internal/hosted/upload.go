@@ -119,7 +119,7 @@ func (u *receivedUpload) Offset() int64 { return u.size }
 func (u *receivedUpload) Append(_ context.Context, r io.Reader) (int64, error) {
 	n, err := io.Copy(io.Discard, io.LimitReader(r, u.size+1))
 	if err == nil && n > u.size {
-		err = fmt.Errorf("upload %s is complete: %w", u.id, oci.ErrTooLarge)
+		err = fmt.Errorf("upload %s is already complete: %w", u.id, oci.ErrTooLarge)
 	}
 	return n, err
 }

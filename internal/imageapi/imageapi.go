@@ -21,7 +21,7 @@ var (
 	// ErrNotServer means that the node is an agent.
 	ErrNotServer = errors.New("this host is an agent: run this on a server")
 	// ErrNoAnswer accompanies oci.ErrNotFound when an unreachable host may have the image.
-	ErrNoAnswer = errors.New("a host did not answer")
+	ErrNoAnswer = errors.New("a host did not respond")
 )
 
 // A Command is the last element of a path of the admin API. The method of rollout.Operator with the same name describes

@@ -174,7 +174,7 @@ func (a *accessControl) refuse(ctx context.Context, caller auth.Caller, k cacheK
 		return cause
 	case caller.OwnName: // this client's credential is meant for the farm itself, and must not reach an upstream
 		return &auth.DeniedError{
-			Message: "private images of " + k.repo.Upstream + " are not served under the farm's own name",
+			Message: "private images from " + k.repo.Upstream + " cannot be pulled through the farm's own host name",
 		}
 	}
 	return a.unauthorized(ctx, caller, k.repo)

@@ -153,7 +153,7 @@ func (c Images) Manifest(
 func (c Images) HeldManifest(ctx context.Context, d oci.Digest) (mediaType string, raw []byte, err error) {
 	raw, ok := c.m.names.findManifest(ctx, d, true)
 	if !ok {
-		return "", nil, fmt.Errorf("no node that can be reached has manifest %s: %w", d, oci.ErrUnavailable)
+		return "", nil, fmt.Errorf("no reachable node has manifest %s: %w", d, oci.ErrUnavailable)
 	}
 	return cmp.Or(oci.DetectManifestType(raw), oci.MediaTypeOCIManifest), raw, nil
 }
@@ -207,7 +207,8 @@ func (c Images) WriteBlob(ctx context.Context, w io.Writer, repo oci.Repository,
 	}
 	defer func() { _ = b.Close() }()
 	if b.Size() != blob.Size {
-		return fmt.Errorf("%w: it gives %d bytes for a blob of %d", oci.ErrManifestInvalid, blob.Size, b.Size())
+		return fmt.Errorf("%w: it specifies %d bytes for a blob of %d bytes",
+			oci.ErrManifestInvalid, blob.Size, b.Size())
 	}
 	if blob.Size == 0 {
 		return nil

@@ -65,7 +65,8 @@ func keyOf(q tracker.Query) (cacheKey, error) {
 		k.ref.Digest = q.Reference.Digest
 	}
 	if k.ref == (oci.Reference{}) {
-		return cacheKey{}, fmt.Errorf("%q in a query of kind %d: %w", q.Reference, q.Kind, oci.ErrNotFound)
+		return cacheKey{}, fmt.Errorf("invalid reference %q for a query of kind %d: %w",
+			q.Reference, q.Kind, oci.ErrNotFound)
 	}
 	return k, nil
 }

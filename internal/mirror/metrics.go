@@ -51,16 +51,16 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		staleResponses: counter("p2pd_mirror_stale_answers_total",
 			"Stale tags and lists served because the upstream did not respond."),
 		stalePermissions: counter("p2pd_mirror_stale_permissions_total",
-			"Private pulls that were allowed by an expired permission, "+
+			"Private image pulls allowed by an expired cached authorization "+
 				"because the upstream did not respond."),
 		proofs: counter("p2pd_mirror_proof_downloads_total",
-			"Downloads with which an upstream had to prove that it has hosted or private content."),
+			"Downloads made to verify that an upstream has content that is stored as hosted or private."),
 		repaired: counter("p2pd_mirror_repaired_answers_total",
-			"Responses from disk for which a damaged piece was fetched again."),
+			"Responses served from disk that required a corrupt piece to be downloaded again."),
 	}
 	served := prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "p2pd_served_bytes_total",
-		Help: "Blob bytes sent to this host's clients, by where they came from.",
+		Help: "Blob bytes sent to this host's clients, by source.",
 	}, []string{"source"})
 	reg.MustRegister(served)
 	for s, name := range sourceNames {

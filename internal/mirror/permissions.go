@@ -24,7 +24,7 @@ const (
 )
 
 var errPasswordWithoutEgress = oci.FarmError(
-	"this host has egress: no, so it cannot check a password; the repository must be shared")
+	"this host cannot verify a password because it has no upstream access (egress: no); the repository must be shared")
 
 // hasPermission reports whether the upstream accepted the caller's credential for repo at the last check.
 func (a *accessControl) hasPermission(caller auth.Caller, repo oci.Repository) bool {

@@ -49,7 +49,7 @@ func (b *rangeBlob) Size() int64 { return b.want.Size }
 func (b *rangeBlob) Ready(ctx context.Context, parts []Span) (err error) {
 	defer func() { b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
 	if b.want.Size > piece.MaxCount*piece.MaxSize { // the size may be false, and would overflow in coverage
-		return fmt.Errorf("%s has too many bytes (%d): %w", b.want.Digest, b.want.Size, oci.ErrUnavailable)
+		return fmt.Errorf("%s is too large (%d bytes): %w", b.want.Digest, b.want.Size, oci.ErrUnavailable)
 	}
 	if err := b.m.ring.await(ctx); err != nil {
 		return err
@@ -103,7 +103,7 @@ func (b *rangeBlob) joinSwarm(ctx context.Context, off int64) (err error) {
 		return err
 	}
 	if size != b.want.Size { // by a longer piece list, a response could be complete without the last piece
-		return fmt.Errorf("%s has %d bytes, its piece list says %d: %w",
+		return fmt.Errorf("%s has %d bytes, but its piece list specifies %d: %w",
 			b.want.Digest, b.want.Size, size, oci.ErrUnavailable)
 	}
 	return nil
@@ -124,7 +124,7 @@ func (b *rangeBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) (
 	written, err := io.CopyN(w, b.cold, n)
 	b.sent[transfer.FromUpstream] += written
 	if errors.Is(err, io.EOF) {
-		return fmt.Errorf("upstream ended within a range of %s: %w", b.want.Digest, oci.ErrUnavailable)
+		return fmt.Errorf("upstream response for a range of %s was truncated: %w", b.want.Digest, oci.ErrUnavailable)
 	}
 	return err
 }

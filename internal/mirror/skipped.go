@@ -132,7 +132,8 @@ func (s *skippedLayers) linkImage(ctx context.Context, repo oci.Repository, imag
 			continue
 		}
 		if err := s.queryOwner(ctx, k); err != nil {
-			s.names.log.Debug("cannot link a skipped layer", slog.String("repository", repo.String()),
+			s.names.log.Debug("cannot add a repository link for a layer that the client skipped",
+				slog.String("repository", repo.String()),
 				slog.String("digest", blob.Digest.String()), slog.Any("error", err))
 			return
 		}
@@ -146,7 +147,7 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 	reply, err := s.names.owners.QueryOwner(ctx, k.ownerKey(), q,
 		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			if !s.names.cfg.Server { // no other node would learn the result
-				return tracker.Response{}, oci.FarmError("no server responds")
+				return tracker.Response{}, oci.FarmError("no server is responding")
 			}
 			return s.resolve(ctx, k)
 		})

@@ -265,6 +265,6 @@ func explainRefusal(repo oci.Repository, err error) error {
 	if !isRefused(err) {
 		return err
 	}
-	return fmt.Errorf("%w: %s is private or does not exist, and upstreams.%s.credentials has no login that can read it",
+	return fmt.Errorf("%w: %s is private or does not exist, and no entry in upstreams.%s.credentials grants access",
 		oci.ErrDenied, repo, repo.Upstream)
 }

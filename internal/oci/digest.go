@@ -83,7 +83,7 @@ func ParseDigest(text string) (Digest, error) {
 		return Digest{}, fmt.Errorf("%w: algorithm %.40q is not supported", ErrDigestInvalid, algorithm)
 	}
 	if len(digits) != size || !isLowerHex(digits) {
-		return Digest{}, fmt.Errorf("%w: %s wants %d lower-case hex digits", ErrDigestInvalid, algorithm, size)
+		return Digest{}, fmt.Errorf("%w: %s requires %d lower-case hex digits", ErrDigestInvalid, algorithm, size)
 	}
 	return Digest{text}, nil
 }

@@ -15,7 +15,7 @@ func (e *TooManyRequestsError) Error() string {
 
 func (e *MismatchError) Error() string {
 	if e.Piece < 0 {
-		return fmt.Sprintf("bytes do not match %s", e.Digest)
+		return fmt.Sprintf("content does not match %s", e.Digest)
 	}
 	return fmt.Sprintf("piece %d does not match %s", e.Piece, e.Digest)
 }
@@ -79,9 +79,9 @@ func (FarmError) Unwrap() error { return ErrUnavailable }
 
 // The reasons for which a node does not follow the redirect of a blob. A client may still be able to.
 const (
-	ErrInternalAddress FarmError = "the node refuses to connect to an internal address: " +
-		"if you trust the registry, set its private_redirects"
-	ErrPlainStorage     FarmError = "the node refuses a redirect to a storage without TLS"
+	ErrInternalAddress FarmError = "the node blocked a connection to an internal address: " +
+		"if you trust the registry, enable its private_redirects setting"
+	ErrPlainStorage     FarmError = "the node blocked a redirect to a storage server without TLS"
 	ErrUntrustedStorage FarmError = "the node does not trust the certificate of the registry's storage: " +
 		"set the registry's ca_file"
 )
@@ -129,7 +129,7 @@ type StatusError struct {
 }
 
 func (e *StatusError) Error() string {
-	return fmt.Sprintf("the upstream responds with status %d", e.Status)
+	return fmt.Sprintf("the upstream responded with status %d", e.Status)
 }
 
 // IsPolicy reports whether the status says that the upstream forbids the content itself, as Harbor does with 412 for a

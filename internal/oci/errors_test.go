@@ -15,7 +15,9 @@ func TestErrorTypesAreFoundInWrappedErrors(t *testing.T) {
 		t.Errorf("AsType(%v) = %v, %v; want the wait", err, limit, ok)
 	}
 	d := oci.MustDigest(abc256)
-	for piece, want := range map[int]string{-1: "bytes do not match " + abc256, 3: "piece 3 does not match " + abc256} {
+	for piece, want := range map[int]string{
+		-1: "content does not match " + abc256, 3: "piece 3 does not match " + abc256,
+	} {
 		if got := (&oci.MismatchError{Digest: d, Piece: piece}).Error(); got != want {
 			t.Errorf("MismatchError of piece %d = %q; want %q", piece, got, want)
 		}

@@ -129,7 +129,7 @@ func (m Manifest) Blobs() []Descriptor {
 // ErrUnsupported (Docker schema 1) or ErrManifestInvalid.
 func ParseManifest(mediaType string, raw []byte) (Manifest, error) {
 	if len(raw) > MaxManifestBytes {
-		return Manifest{}, fmt.Errorf("%w: manifest of %d bytes, the limit is %d",
+		return Manifest{}, fmt.Errorf("%w: manifest is %d bytes, but the limit is %d",
 			ErrTooLarge, len(raw), MaxManifestBytes)
 	}
 	if IsSchema1(mediaType) {
@@ -161,7 +161,7 @@ type longEntry struct{}
 // UnmarshalJSON rejects an entry that is too short to contain a digest.
 func (*longEntry) UnmarshalJSON(raw []byte) error {
 	if len(raw) < hexSize(SHA256) {
-		return errors.New("descriptor without a valid digest")
+		return errors.New("descriptor has no valid digest")
 	}
 	return nil
 }
@@ -170,7 +170,7 @@ func (*longEntry) UnmarshalJSON(raw []byte) error {
 // negative size.
 func (m Manifest) check() error {
 	if len(m.Manifests) > 0 && (len(m.Layers) > 0 || m.Config != nil) {
-		return fmt.Errorf("%w: is both an index and an image", ErrManifestInvalid)
+		return fmt.Errorf("%w: it contains both index and image fields", ErrManifestInvalid)
 	}
 	all := append(m.Blobs(), m.Manifests...)
 	if m.Subject != nil {
@@ -178,7 +178,7 @@ func (m Manifest) check() error {
 	}
 	for _, d := range all {
 		if d.Digest.IsZero() || d.Size < 0 {
-			return fmt.Errorf("%w: descriptor without digest or with a negative size", ErrManifestInvalid)
+			return fmt.Errorf("%w: a descriptor has no digest or a negative size", ErrManifestInvalid)
 		}
 	}
 	return nil

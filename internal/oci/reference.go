@@ -36,7 +36,7 @@ func (r Reference) String() string {
 // specification).
 func CheckTag(tag string) error {
 	if tag == "" || len(tag) > 128 {
-		return fmt.Errorf("%w: length %d", ErrTagInvalid, len(tag))
+		return fmt.Errorf("%w: empty or too long (%d characters)", ErrTagInvalid, len(tag))
 	}
 	for i := range len(tag) {
 		c := tag[i]

@@ -157,7 +157,7 @@ func looksLikeHost(element string) bool {
 // an upstream. The name must have 1 to maxNameBytes bytes.
 func CheckPath(path string) error {
 	if path == "" || len(path) > maxNameBytes {
-		return fmt.Errorf("%w: length %d", ErrNameInvalid, len(path))
+		return fmt.Errorf("%w: empty or too long (%d characters)", ErrNameInvalid, len(path))
 	}
 	for i, element := range strings.Split(path, "/") {
 		if i == 0 {

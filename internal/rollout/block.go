@@ -83,7 +83,8 @@ func (o *Operator) repositoriesOf(ctx context.Context, p *imagePlan, image oci.I
 func checkReason(reason string) error {
 	isOneLine := !strings.ContainsFunc(reason, func(r rune) bool { return !unicode.IsPrint(r) })
 	if reason == "" || len(reason) > imageapi.MaxReasonBytes || !isOneLine {
-		return fmt.Errorf("%w reason: want one line of 1 to %d bytes", imageapi.ErrInvalid, imageapi.MaxReasonBytes)
+		return fmt.Errorf("%w reason: must be a single line of 1 to %d bytes",
+			imageapi.ErrInvalid, imageapi.MaxReasonBytes)
 	}
 	return nil
 }
@@ -112,7 +113,7 @@ func (o *Operator) resolveToBlock(ctx context.Context, p *imagePlan, image oci.I
 	}
 	image, err := o.resolve(ctx, image)
 	if errors.Is(err, oci.ErrNotFound) {
-		err = fmt.Errorf("%w; block its digest, which p2pctl image ls shows", err)
+		err = fmt.Errorf("%w; find the digest with p2pctl image ls and block the image by digest", err)
 	}
 	return image, err
 }
@@ -188,7 +189,8 @@ func (o *Operator) Unblock(ctx context.Context, q imageapi.Request) (out imageap
 		return b.Digest != image.Digest
 	})
 	if len(named) > 1 {
-		return out, fmt.Errorf("%w: %d digests of %s are blocked: name one", imageapi.ErrRefused, len(named), image)
+		return out, fmt.Errorf("%w: %d digests of %s are blocked: specify which digest to unblock",
+			imageapi.ErrRefused, len(named), image)
 	}
 	if len(named) == 1 {
 		out, err = o.publish(ctx, change{Kind: changeUnblock, Block: named[0]})
@@ -197,7 +199,8 @@ func (o *Operator) Unblock(ctx context.Context, q imageapi.Request) (out imageap
 	}
 	indexes := p.Blocks.covering(image)
 	if len(indexes) == 0 {
-		return out, fmt.Errorf("block of %s: %w; p2pctl image ls shows the blocks", q.Images[0], oci.ErrNotFound)
+		return out, fmt.Errorf("block for %s: %w; run p2pctl image ls to list blocked images",
+			q.Images[0], oci.ErrNotFound)
 	}
 	for _, b := range indexes {
 		b.Manifests = slices.DeleteFunc(slices.Clone(b.Manifests), func(d oci.Digest) bool { return d == image.Digest })

@@ -69,7 +69,7 @@ const (
 
 var (
 	errGone       = errors.New("is gone")
-	errNoResponse = errors.New("does not respond")
+	errNoResponse = errors.New("is not responding")
 )
 
 // A client makes calls to members, including this node. Use it through invoke, invokeAll and invokeLeader.
@@ -190,7 +190,7 @@ func invokeLeader[Q, R proto.Message](ctx context.Context, cl *client, c call[Q,
 			cancel()
 		}
 		if errors.Is(err, errGone) || errors.Is(err, errNoResponse) {
-			err = fmt.Errorf("%w: its leader %w", catalog.ErrNoQuorum, err)
+			err = fmt.Errorf("%w: the catalog leader %w", catalog.ErrNoQuorum, err)
 		}
 		if !errors.Is(err, catalog.ErrNoQuorum) || attempt == 3 || sleep.For(ctx, time.Second) != nil {
 			return r, err

@@ -20,7 +20,7 @@ const (
 )
 
 // errNoPlatform means that an image does not exist for a platform.
-var errNoPlatform = errors.New("the image has no platform")
+var errNoPlatform = errors.New("the image is not available for platform")
 
 // A content lists the manifests and blobs of an image, for some platforms.
 type content struct {
@@ -50,14 +50,14 @@ func readManifests(read manifestReader, queue []oci.Digest, platforms []string) 
 	var errs []error
 	for i := 0; i < len(queue); i++ {
 		if i == maxManifests {
-			return c, fmt.Errorf("%w: image with more than %d manifests", oci.ErrTooLarge, maxManifests)
+			return c, fmt.Errorf("%w: the image has more than %d manifests", oci.ErrTooLarge, maxManifests)
 		}
 		if _, seen := c.sizes[queue[i]]; seen {
 			continue
 		}
 		children, err := c.add(read, queue[i], platforms)
 		if c.listed > maxBlobs {
-			return c, fmt.Errorf("%w: image with more than %d layers", oci.ErrTooLarge, maxBlobs)
+			return c, fmt.Errorf("%w: the image has more than %d layers", oci.ErrTooLarge, maxBlobs)
 		}
 		errs = append(errs, err)
 		if len(queue) <= maxManifests {
@@ -179,7 +179,7 @@ func checkConfigPlatform(raw []byte, platforms []string) error {
 	}
 	for _, platform := range platforms {
 		if (indexEntry{Platform: &p}).fit(platform) == 0 {
-			return fmt.Errorf("%w %s: it is for %.60s",
+			return fmt.Errorf("%w %s: it was built for %.60s",
 				errNoPlatform, platform, path.Join(p.OS, p.Architecture, p.Variant))
 		}
 	}
@@ -191,7 +191,8 @@ func checkPlatforms(platforms []string) error {
 	for _, p := range platforms {
 		if parts := strings.Split(p, "/"); len(parts) < 2 ||
 			len(parts) > 3 || slices.Contains(parts, "") || strings.ContainsAny(p, ", ") {
-			return fmt.Errorf("%w platform %.80q: want one such as linux/arm64", imageapi.ErrInvalid, p)
+			return fmt.Errorf("%w platform %.80q: expected OS/ARCH[/VARIANT], such as linux/arm64",
+				imageapi.ErrInvalid, p)
 		}
 	}
 	return nil

@@ -217,8 +217,8 @@ func (d *Dispatcher) awaitEngineTags(ctx context.Context, images []oci.Image) er
 		mustMove := slices.ContainsFunc(jobs, func(w warmupJob) bool { return w.Image.ByDigest() == image.ByDigest() })
 		if mustMove && r.Tags[image.ByTag()] != image.Digest {
 			reason := cmp.Or(r.Error, r.Images[image.ByDigest()].Error,
-				"p2pengine moves it when the engine has the image")
-			errs = append(errs, fmt.Errorf("the engine's tag %s has not switched: %s", image.ByTag(), reason))
+				"p2pengine will update the tag once the engine has the image")
+			errs = append(errs, fmt.Errorf("the engine's tag %s has not been updated: %s", image.ByTag(), reason))
 		}
 	}
 	return errors.Join(errs...)

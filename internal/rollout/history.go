@@ -134,7 +134,7 @@ func (o *Operator) history(ctx context.Context, p *imagePlan, tag oci.Image) ([]
 		return nil, err
 	}
 	if len(history) == 0 {
-		return nil, fmt.Errorf("earlier pins of %s: %w", tag, oci.ErrNotFound)
+		return nil, fmt.Errorf("pin history for %s: %w", tag, oci.ErrNotFound)
 	}
 	latest := slices.IndexFunc(history, func(entry imageapi.Push) bool { return entry.Digest == current.Digest })
 	for i := range history {
@@ -173,7 +173,7 @@ func (o *Operator) Previous(ctx context.Context, q imageapi.Request) (out imagea
 		image.Digest = previousDigest(history)
 	}
 	if image.Digest.IsZero() {
-		return out, fmt.Errorf("%w: the farm knows no earlier digest of %s; name one with --to",
+		return out, fmt.Errorf("%w: no earlier digest of %s is known; specify one with --to",
 			imageapi.ErrRefused, image)
 	}
 	out = o.describe(imageapi.Image{Name: image})

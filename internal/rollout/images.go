@@ -211,7 +211,7 @@ func (o *Operator) Retag(ctx context.Context, q imageapi.Request) (imageapi.Resu
 		return imageapi.Result{}, err
 	}
 	if o.kindOf(images[0]) != imageapi.Hosted {
-		return imageapi.Result{}, fmt.Errorf("%w: %s belongs to an upstream: p2pctl rollback pins it at an "+
+		return imageapi.Result{}, fmt.Errorf("%w: %s belongs to an upstream: use p2pctl rollback to pin it to an "+
 			"earlier digest", imageapi.ErrRefused, images[0].ByTag())
 	}
 	if err := o.checkBlocked(ctx, images[0]); err != nil {
@@ -249,7 +249,7 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	// The owner of a layer may have it without the manifest, so this node sends all members the digests of the image.
 	c, _ := readContent(o.heldManifests(ctx), image.Digest, nil)
 	if len(c.sizes) == 0 && image.Tag == "" {
-		return out, fmt.Errorf("%s in the cache: %w", image, oci.ErrNotFound)
+		return out, fmt.Errorf("look up %s in the cache: %w", image, oci.ErrNotFound)
 	}
 	if _, err := o.commit(ctx, change{Kind: changeRemove, Images: []oci.Image{image}}); err != nil {
 		return out, err

@@ -19,10 +19,11 @@ const maxTagsAtOnce = 5000
 func (o *Operator) parseImported(text string) (oci.Image, error) {
 	image, short, err := o.parseName(text)
 	if errors.Is(err, oci.ErrNameUnknown) {
-		return image, fmt.Errorf("%w; add it to upstreams on all hosts, even if they cannot reach it", err)
+		return image, fmt.Errorf("%w; add the registry to upstreams on all hosts, even if they cannot reach it", err)
 	}
 	if short != "" {
-		return image, fmt.Errorf("%w name %.200q: the archive gives the digest", imageapi.ErrInvalid, text)
+		return image, fmt.Errorf("%w name %.200q: omit the digest, which is read from the archive",
+			imageapi.ErrInvalid, text)
 	}
 	return image, err
 }
@@ -37,7 +38,7 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 		return out, err
 	}
 	if o.parts.Hosted.Prefix() == "" {
-		return out, fmt.Errorf("%w: imports are stored as hosted content, and hosted.prefix is empty",
+		return out, fmt.Errorf("%w: importing images requires the hosted registry, but hosted.prefix is empty",
 			imageapi.ErrRefused)
 	}
 	if err := o.follower.fresh(ctx).err; err != nil { // fail before reading a large archive
@@ -164,7 +165,7 @@ func (o *Operator) Export(ctx context.Context, q imageapi.Export) (*archive.Expo
 // exportAll adds all hosted or all imported images to x.
 func (o *Operator) exportAll(ctx context.Context, x *archive.Export, q imageapi.Export) error {
 	if len(q.Images)+len(q.Platforms) > 0 {
-		return fmt.Errorf("%w: an export of all images takes no names and no platforms", imageapi.ErrInvalid)
+		return fmt.Errorf("%w: cannot specify image names or platforms when exporting all images", imageapi.ErrInvalid)
 	}
 	if err := o.checkServer(); err != nil {
 		return err

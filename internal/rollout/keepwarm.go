@@ -145,7 +145,7 @@ func (l *keepRuleSet) decide(v catalog.View, q change) (actions []catalog.Action
 			rules[name], digests[name] = keepRule{warmupJob: w}, image.Digest
 			actions = append(actions, w.store(state.KeepKeys+name))
 		case !exists:
-			return nil, fmt.Errorf("%s among the images that are kept warm: %w", name, oci.ErrNotFound)
+			return nil, fmt.Errorf("look up %s among the images that are kept warm: %w", name, oci.ErrNotFound)
 		case rules[name].configured:
 			return nil, fmt.Errorf("%w: %s is in warm.keep: remove it from the servers' configuration",
 				imageapi.ErrRefused, name)
@@ -189,7 +189,7 @@ func (l *keepRuleSet) alarms() []string {
 	l.mu.Unlock()
 	isCold := func(k *rolloutpb.ListHostedReply_Keep) bool { return k.GetError() != "" && k.GetDigest() == "" }
 	if hasErrors && slices.ContainsFunc(l.list(), isCold) {
-		return []string{"an image that should be kept warm is not: p2pctl image ls says why"}
+		return []string{"an image that should be kept warm could not be preloaded: run p2pctl image ls for details"}
 	}
 	return nil
 }
@@ -270,7 +270,8 @@ func (o *Operator) followKeepRules(ctx context.Context) {
 		before := o.keepRules.setErrors(failed)
 		for name, err := range failed {
 			if before[name] == nil && ctx.Err() == nil {
-				o.log.Warn("cannot update a kept image, retrying", slog.String("image", name), slog.Any("error", err))
+				o.log.Warn("cannot update an image that is kept warm, retrying",
+					slog.String("image", name), slog.Any("error", err))
 			}
 		}
 	}

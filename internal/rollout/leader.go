@@ -136,9 +136,10 @@ func (l *leader) decideImage(v catalog.View, q change, image oci.Image) ([]catal
 	case q.Kind == changeHold:
 		return holdActions(image, false), checkPinSpace(v, q.User)
 	case q.Kind != changePin:
-		return nil, fmt.Errorf("%w: the leader does not know the change %s", imageapi.ErrRefused, q.Kind)
+		return nil, fmt.Errorf("%w: the catalog leader does not support the operation %s", imageapi.ErrRefused, q.Kind)
 	case moved && old.Digest != image.Digest:
-		return nil, fmt.Errorf("%w: the pin of %s has changed or ended meanwhile", imageapi.ErrRefused, name)
+		return nil, fmt.Errorf("%w: the pin for %s expired or was changed or removed during this operation",
+			imageapi.ErrRefused, name)
 	case !pinned:
 		if err := checkPinSpace(v, q.User); err != nil {
 			return nil, err

@@ -34,7 +34,7 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 	}
 	if image, err = names.Image(whole); err != nil {
 		if _, digest, found := strings.Cut(whole, "@"); found && len(digest) < len("sha256:123456") {
-			err = errors.New("a digest needs six or more hex digits")
+			err = errors.New("a digest must have at least six hex digits")
 		}
 		return image, "", fmt.Errorf("%w image %.200q: %w", imageapi.ErrInvalid, text, err)
 	}
@@ -48,12 +48,13 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 // deployer may not, because its rights depend on the repository.
 func (o *Operator) parseOne(ctx context.Context, q imageapi.Request) (oci.Image, error) {
 	if len(q.Images) != 1 {
-		return oci.Image{}, fmt.Errorf("%w: want one image", imageapi.ErrInvalid)
+		return oci.Image{}, fmt.Errorf("%w: specify exactly one image", imageapi.ErrInvalid)
 	}
 	if text := q.Images[0]; bareDigest.MatchString(text) && q.User == "" {
 		d, err := oci.ParseDigest(text)
 		if err != nil {
-			err = fmt.Errorf("%w digest %.200q: without a repository, it must be complete", imageapi.ErrInvalid, text)
+			err = fmt.Errorf("%w digest %.200q: specify the full digest, or include the repository",
+				imageapi.ErrInvalid, text)
 		}
 		return oci.Image{Digest: d}, err
 	}
@@ -68,7 +69,7 @@ func (o *Operator) parseOne(ctx context.Context, q imageapi.Request) (oci.Image,
 // do, and looks nothing up.
 func (o *Operator) Repositories(q imageapi.Request) (repos []oci.Repository, _ error) {
 	if len(q.Images) == 0 {
-		return nil, fmt.Errorf("%w: the request names no image", imageapi.ErrInvalid)
+		return nil, fmt.Errorf("%w: the request does not specify an image", imageapi.ErrInvalid)
 	}
 	for _, text := range q.Images {
 		image, _, err := o.parseName(text)
@@ -94,12 +95,12 @@ func (o *Operator) resolveName(ctx context.Context, text string) (oci.Image, err
 	maps.DeleteFunc(known, func(d oci.Digest, _ bool) bool { return !strings.HasPrefix(d.Hex(), short) })
 	switch len(known) {
 	case 0:
-		return image, fmt.Errorf("a digest of %s that begins with %s: %w; give the complete digest",
+		return image, fmt.Errorf("look up a digest of %s that begins with %s: %w; specify the full digest",
 			image.Repository, short, oci.ErrNotFound)
 	case 1:
 		return image.At(slices.Collect(maps.Keys(known))[0]), nil
 	}
-	return image, fmt.Errorf("%w digest %s: %d digests of %s begin with it",
+	return image, fmt.Errorf("%w digest %s: this prefix matches %d digests of %s; specify more digits",
 		imageapi.ErrInvalid, short, len(known), image.Repository)
 }
 

@@ -133,14 +133,14 @@ func (o *Operator) checkParts(ctx context.Context, repo oci.Repository, d oci.Di
 			return err
 		}
 		if size += len(raw); size > maxPushBytes {
-			return fmt.Errorf("%w: image with more than %d bytes of manifests", oci.ErrTooLarge, maxPushBytes)
+			return fmt.Errorf("%w: the image's manifests exceed %d bytes", oci.ErrTooLarge, maxPushBytes)
 		}
 		m, err := oci.ParseManifest(mediaType, raw)
 		if err != nil {
 			return err
 		}
 		if parts += len(m.Manifests) + len(m.Layers) + 1; parts > maxPushParts {
-			return fmt.Errorf("%w: image with more than %d manifests and layers", oci.ErrTooLarge, maxPushParts)
+			return fmt.Errorf("%w: the image has more than %d manifests and layers", oci.ErrTooLarge, maxPushParts)
 		}
 		for _, child := range m.Manifests {
 			queue = append(queue, child.Digest)

@@ -44,7 +44,7 @@ func NewOperator(s *Service) *Operator {
 // parse checks the names and numbers in a request, and returns its images without duplicates.
 func (o *Operator) parse(ctx context.Context, q imageapi.Request) (images []oci.Image, _ error) {
 	if len(q.Images) == 0 || len(q.Images) > maxImages {
-		return nil, fmt.Errorf("%w: want 1 to %d images", imageapi.ErrInvalid, maxImages)
+		return nil, fmt.Errorf("%w: specify between 1 and %d images", imageapi.ErrInvalid, maxImages)
 	}
 	if min(q.Seconds, q.Percent) < 0 || q.Seconds > maxDuration.Seconds() || q.Percent > 100 {
 		return nil, fmt.Errorf("%w: a duration or a percentage is out of range", imageapi.ErrInvalid)
@@ -69,7 +69,7 @@ func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool)
 		return nil, nil, err
 	}
 	if i := slices.IndexFunc(images, func(i oci.Image) bool { return i.Tag == "" }); needTags && i >= 0 {
-		return nil, nil, fmt.Errorf("%w image %s: it has no tag", imageapi.ErrInvalid, images[i])
+		return nil, nil, fmt.Errorf("%w image %s: a tag is required", imageapi.ErrInvalid, images[i])
 	}
 	if err := o.checkServer(); err != nil {
 		return nil, nil, err
@@ -82,7 +82,7 @@ func (o *Operator) begin(ctx context.Context, q imageapi.Request, needTags bool)
 // calls anyway.
 func (o *Operator) checkServer() error {
 	if !o.parts.Members.Self().Server {
-		return fmt.Errorf("%w; p2pctl node ls shows the servers", imageapi.ErrNotServer)
+		return fmt.Errorf("%w; use p2pctl node ls to list the servers", imageapi.ErrNotServer)
 	}
 	return nil
 }
@@ -164,7 +164,7 @@ func (o *Operator) served(ctx context.Context, p *imagePlan, image oci.Image, fo
 		}
 	}
 	if image.Digest.IsZero() {
-		return image, fmt.Errorf("%s in the cache: %w", image, o.notFound(failures(outcomes)))
+		return image, fmt.Errorf("look up %s in the cache: %w", image, o.notFound(failures(outcomes)))
 	}
 	return image, nil
 }
@@ -179,7 +179,7 @@ func (o *Operator) notFound(failed []imageapi.Host) error {
 	if len(failed) > 1 {
 		hosts += fmt.Sprintf(" and %d more", len(failed)-1)
 	}
-	return fmt.Errorf("%w: %s; the image was %w on the others", imageapi.ErrNoAnswer, hosts, oci.ErrNotFound)
+	return fmt.Errorf("%w: %s; the image was %w on the other hosts", imageapi.ErrNoAnswer, hosts, oci.ErrNotFound)
 }
 
 // describe returns a result that lists the images and the pins of their tags and digests. It fills in the fields that

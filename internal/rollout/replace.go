@@ -64,6 +64,6 @@ func refuseReplacements(all []imageapi.Replacement) error {
 	if len(texts) > maxNamed {
 		texts = append(texts[:maxNamed], fmt.Sprintf("and %d more", len(texts)-maxNamed))
 	}
-	return fmt.Errorf("%w: only --replace moves a pinned or hosted tag, and the archive would replace %s",
+	return fmt.Errorf("%w: use --replace to overwrite pinned or hosted tags; the archive would replace %s",
 		imageapi.ErrRefused, strings.Join(texts, ", "))
 }

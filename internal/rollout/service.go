@@ -75,7 +75,7 @@ func (s *Service) Run(ctx context.Context) error {
 			return nil
 		}
 		if err := s.parts.Store.UnlessDiskHangs(s.follower.save); err != nil {
-			s.log.Warn("pins are only in memory", slog.Any("error", err))
+			s.log.Warn("cannot save pins to disk, keeping them in memory only", slog.Any("error", err))
 		}
 		for _, t := range s.Warmer.update() {
 			if t.start() {
@@ -109,7 +109,8 @@ func (s *Service) planChanged(old, now *imagePlan) {
 	}
 	for name, pin := range old.Pins {
 		if _, isPinned := now.Pins[name]; !isPinned && !pin.Held {
-			s.log.Warn("pin has ended, so the tag can move", slog.String("image", pin.Name.String()))
+			s.log.Warn("pin expired or was removed, the tag may now resolve to another digest",
+				slog.String("image", pin.Name.String()))
 		}
 	}
 	for name, pin := range now.Pins {

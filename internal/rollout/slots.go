@@ -122,7 +122,7 @@ func (s *scheduler) pull(ctx context.Context, w warmupJob) {
 	if w.Parallel > 0 {
 		release, err := s.acquireSlot(ctx, w.Parallel, isOver)
 		if err != nil {
-			s.log.Debug("no slot to unpack an image", slog.Any("error", err))
+			s.log.Debug("cannot acquire a slot to unpack an image", slog.Any("error", err))
 			return
 		}
 		defer release()

@@ -215,7 +215,7 @@ func (wr *Warmer) allow(ctx context.Context, g goal) error {
 	if images.WasServed(ctx, repo, d) || images.IsPublic(ctx, repo, d) {
 		return nil
 	}
-	return fmt.Errorf("%w: the image is not public, and has not come through the farm", oci.ErrDenied)
+	return fmt.Errorf("%w: the image is not public and has not been pulled through the farm", oci.ErrDenied)
 }
 
 // correctSizes replaces the blob sizes in c with those that the repository reports, because a manifest can declare any
@@ -289,7 +289,7 @@ func (wr *Warmer) checkKeptSpace(g goal, wanted map[oci.Digest]int64) error {
 			missing += size
 		}
 	}
-	return checkFits(missing, free, "hosted.max_size leaves %s for pinned and running images")
+	return checkFits(missing, free, "hosted.max_size leaves only %s for pinned and running images")
 }
 
 // checkSpace returns errNoSpace if the wanted blobs that are still missing do not fit into capacity bytes, together
@@ -315,7 +315,8 @@ func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64, capacity int64) error 
 			free -= info.Size // the size in a manifest may be false
 		}
 	}
-	return checkFits(missing, free, "the cache has %s beside pinned and warm images (cache.max_size, cache.min_free)")
+	return checkFits(missing, free,
+		"the cache has only %s left after counting pinned and warm images (see cache.max_size and cache.min_free)")
 }
 
 var errNoSpace = errors.New("not enough space")
@@ -324,7 +325,7 @@ var errNoSpace = errors.New("not enough space")
 // space.
 func checkFits(missing, free int64, limit string) error {
 	if free = max(0, free); missing > free {
-		return fmt.Errorf("%w: %s are needed, and "+limit, errNoSpace, humanize.IBytes(uint64(missing)),
+		return fmt.Errorf("%w: the image needs another %s, but "+limit, errNoSpace, humanize.IBytes(uint64(missing)),
 			humanize.IBytes(uint64(free)))
 	}
 	return nil

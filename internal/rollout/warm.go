@@ -96,7 +96,8 @@ func checkWarmupOptions(q imageapi.Request) error {
 
 func checkEngineOptions(q imageapi.Request) error {
 	if q.Engine && len(q.Platforms) > 0 {
-		return fmt.Errorf("%w: an engine pulls only the platform of its host", imageapi.ErrInvalid)
+		return fmt.Errorf("%w: cannot specify platforms when warming engines, "+
+			"because each engine pulls only its host's platform", imageapi.ErrInvalid)
 	}
 	_, err := parallelLimit(q.Parallel, 1)
 	return err
@@ -120,7 +121,7 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 			return o.invokeHosts(ctx, w.Hosts, callProgress, images, q.Platforms, q.Engine), nil
 		}
 	}
-	return out, fmt.Errorf("%s among the warm images: %w", images[0], oci.ErrNotFound)
+	return out, fmt.Errorf("look up %s among the warm images: %w", images[0], oci.ErrNotFound)
 }
 
 // invokeHosts sends Check or Progress to the selected hosts, and returns their replies as Result.Hosts. Two kinds of
@@ -137,7 +138,7 @@ func (o *Operator) invokeHosts(
 	for _, r := range outcomes {
 		h, isOptional := decodeHost(r), errors.Is(r.err, errGone)
 		if engine && r.err == nil && r.reply.GetEngine().GetName() == "" {
-			h.Ready, h.Error, h.Final = false, "has no p2pengine", false
+			h.Ready, h.Error, h.Final = false, "p2pengine is not connected", false
 			isOptional = r.member.Server && r.reply.GetNoEngine()
 			if !isOptional {
 				h.Error += "; run `sudo systemctl enable --now p2pengine` there, " +

@@ -220,7 +220,7 @@ func (wr *Warmer) tasksOf(ctx context.Context, images []oci.Image, platforms []s
 			t = wr.update()[g]
 		}
 		if t == nil {
-			return nil, errors.New("no longer warms the image")
+			return nil, errors.New("this host is no longer warming the image")
 		}
 		tasks = append(tasks, t)
 	}
@@ -280,7 +280,8 @@ func (wr *Warmer) FetchAlarms() (alarms []string) {
 		staysWarm := !g.pinned && !g.running && p.staysWarm(g.image)
 		if staysWarm && !errors.Is(err, errNoPlatform) { // a farm may have hosts of several platforms
 			alarms = append(alarms,
-				fmt.Sprintf("the kept image %s cannot be fetched or stored", imageapi.ShortDigest(g.image)))
+				fmt.Sprintf("the image %s should be kept warm, but cannot be fetched or stored",
+					imageapi.ShortDigest(g.image)))
 		}
 	}
 	slices.Sort(alarms)

@@ -26,10 +26,10 @@ func (o *Operator) Layers(ctx context.Context, image oci.Image) (imageapi.Swarm,
 		return parts.Images.HeldManifest(ctx, d)
 	}, image.Digest, nil)
 	if len(c.blobs) == 0 {
-		return s, fmt.Errorf("layers of %s: %w", image, oci.ErrNotFound)
+		return s, fmt.Errorf("list the layers of %s: %w", image, oci.ErrNotFound)
 	}
 	if len(c.blobs) > maxWatched {
-		return s, fmt.Errorf("layers of %s: %w", image, oci.ErrTooLarge)
+		return s, fmt.Errorf("list the layers of %s: %w", image, oci.ErrTooLarge)
 	}
 	indexes := map[oci.Digest]int{}
 	for i, b := range c.blobs {

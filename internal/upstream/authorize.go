@@ -137,10 +137,10 @@ func (a *authorizer) retryAfterChallenge(
 ) (string, error) {
 	ch, ok := a.learnChallenge(repository, headers)
 	if !ok {
-		return "", fmt.Errorf("%w: registry names no supported authentication scheme", oci.ErrUnauthorized)
+		return "", fmt.Errorf("%w: registry offers no supported authentication scheme", oci.ErrUnauthorized)
 	}
 	if a.clientToken != "" {
-		return "", fmt.Errorf("%w: registry refuses the client's token", oci.ErrUnauthorized)
+		return "", fmt.Errorf("%w: registry rejected the client's token", oci.ErrUnauthorized)
 	}
 	scope := ch.scope
 	if usual := a.defaultScope(repository); scope == "" {
@@ -181,7 +181,7 @@ func (a *authorizer) renew(ctx context.Context, ch challenge, scope, refused str
 	}
 	authorization, err := a.authorizationFor(ctx, ch, scope, creds)
 	if err == nil && authorization == refused {
-		return "", fmt.Errorf("%w: registry refuses the credentials", oci.ErrUnauthorized)
+		return "", fmt.Errorf("%w: registry rejected the credentials", oci.ErrUnauthorized)
 	}
 	return authorization, err
 }
@@ -233,7 +233,7 @@ func (a *authorizer) authorizationFor(
 		}
 		return "Bearer " + token, nil
 	case creds.Username == "" || creds.IdentityToken != "":
-		return "", fmt.Errorf("%w: registry wants Basic credentials and none are configured", oci.ErrUnauthorized)
+		return "", fmt.Errorf("%w: registry requires Basic credentials, but none are configured", oci.ErrUnauthorized)
 	}
 	return basicAuthorization(creds), nil
 }

@@ -111,7 +111,7 @@ func (c Config) Validate() error {
 		errs = append(errs, err)
 	}
 	if c.Username == "" && c.Password != "" {
-		bad("username: must be set when a password is")
+		bad("username: must be set when a password is set")
 	}
 	if (c.CertFile == "") != (c.KeyFile == "") {
 		bad("cert_file and key_file: must be set together")
@@ -125,14 +125,14 @@ func (c Config) Validate() error {
 		}
 	}
 	if c.MaxConcurrent < 1 {
-		bad("max_concurrent: is %d, must be at least 1", c.MaxConcurrent)
+		bad("max_concurrent: must be at least 1, got %d", c.MaxConcurrent)
 	}
 	for key, value := range map[string]int64{
 		"bytes_per_second": c.BytesPerSecond, "retries": int64(c.Retries), "resumes": int64(c.Resumes),
 		"redirect_ttl": int64(c.RedirectTTL),
 	} {
 		if value < 0 {
-			bad("%s: is %d, must not be negative", key, value)
+			bad("%s: must not be negative, got %d", key, value)
 		}
 	}
 	for key, value := range map[string]time.Duration{
@@ -140,7 +140,7 @@ func (c Config) Validate() error {
 		"retry_wait": c.RetryWait,
 	} {
 		if value <= 0 {
-			bad("%s: is %v, must be positive", key, value)
+			bad("%s: must be positive, got %v", key, value)
 		}
 	}
 	return errors.Join(errs...)
@@ -162,13 +162,13 @@ func parseBase(text string) (base *url.URL, prefix string, err error) {
 	u, err := url.Parse(text)
 	switch {
 	case err != nil:
-		return nil, "", errors.New("url: is not a URL")
+		return nil, "", errors.New("url: must be a valid URL")
 	case !isHTTP(u):
-		return nil, "", errors.New("url: must be http:// or https:// and a host")
+		return nil, "", errors.New("url: must start with http:// or https:// and include a host")
 	case u.User != nil:
-		return nil, "", errors.New("url: must not carry credentials, set username and password")
+		return nil, "", errors.New("url: must not contain credentials; set username and password instead")
 	case u.RawQuery != "" || u.Fragment != "":
-		return nil, "", errors.New("url: must have no query and no fragment")
+		return nil, "", errors.New("url: must not contain a query or fragment")
 	}
 	path, project, _ := strings.Cut(strings.TrimRight(u.Path, "/")+"/", "/v2/")
 	u.Path, u.RawPath = strings.TrimRight(path, "/"), ""
@@ -176,7 +176,7 @@ func parseBase(text string) (base *url.URL, prefix string, err error) {
 		return u, "", nil
 	}
 	if err := oci.CheckPath(strings.TrimSuffix(project, "/")); err != nil {
-		return nil, "", errors.New("url: what follows /v2/ is not the name of a project or repository")
+		return nil, "", errors.New("url: the path after /v2/ must be a valid project or repository name")
 	}
 	return u, project, nil
 }
@@ -191,7 +191,7 @@ func checkProxy(text string) error {
 	}
 	u, err := url.Parse(text)
 	if err != nil || u.Host == "" {
-		return errors.New("proxy: is not a URL with a host")
+		return errors.New("proxy: must be a URL that includes a host")
 	}
 	switch u.Scheme {
 	case "http", "https", "socks5", "socks5h":

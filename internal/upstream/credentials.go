@@ -64,7 +64,7 @@ func (c Credentials) String() string {
 	if c.isZero() {
 		return "anonymous"
 	}
-	return "credentials of " + c.Username
+	return "credentials for " + c.Username
 }
 
 func (c Credentials) isZero() bool { return c.Username == "" && c.IdentityToken == "" && c.Token == "" }
@@ -79,13 +79,13 @@ func (c Credentials) equalSecrets(d Credentials) bool {
 func (c Credentials) validate() error {
 	switch {
 	case strings.ContainsFunc(c.Username, func(r rune) bool { return r == ':' || r < ' ' || r == 0x7f }):
-		return errors.New("username has a colon or a control character")
+		return errors.New("username contains a colon or a control character")
 	case len(c.Username)+len(c.Password) > oci.MaxTokenBytes || len(c.IdentityToken) > oci.MaxTokenBytes:
-		return fmt.Errorf("credentials have more than %d bytes", oci.MaxTokenBytes)
+		return fmt.Errorf("credentials exceed the limit of %d bytes", oci.MaxTokenBytes)
 	case c.Token != "" && !validToken(string(c.Token)):
 		return errors.New("token contains a space or an unprintable character")
 	case c.Username == "" && c.Password != "":
-		return errors.New("password has no username")
+		return errors.New("password is set without a username")
 	}
 	return nil
 }
@@ -185,7 +185,7 @@ func (p passwordFileSource) Credentials(context.Context) (Credentials, error) {
 	}
 	password := strings.TrimSpace(string(raw))
 	if password == "" {
-		return Credentials{}, fmt.Errorf("password file %s: is empty", p.path)
+		return Credentials{}, fmt.Errorf("password file %s is empty", p.path)
 	}
 	return Credentials{Username: p.user, Password: Secret(password)}, nil
 }
@@ -198,7 +198,7 @@ func readCredentialFile(path string) ([]byte, error) {
 	defer func() { _ = f.Close() }()
 	raw, err := io.ReadAll(io.LimitReader(f, maxCredentialFile+1))
 	if err == nil && len(raw) > maxCredentialFile {
-		err = fmt.Errorf("%s: has more than %d bytes", path, maxCredentialFile)
+		err = fmt.Errorf("%s exceeds the limit of %d bytes", path, maxCredentialFile)
 	}
 	return raw, err
 }

@@ -63,7 +63,7 @@ func (d dockerConfigSource) Credentials(ctx context.Context) (Credentials, error
 	}
 	creds, err := auth.credentials()
 	if err != nil {
-		return Credentials{}, fmt.Errorf("docker configuration %s: entry of %s: %w", d.path, d.host, err)
+		return Credentials{}, fmt.Errorf("docker configuration %s: entry for %s: %w", d.path, d.host, err)
 	}
 	return creds, nil
 }
@@ -79,7 +79,7 @@ func (a dockerAuth) credentials() (Credentials, error) {
 		raw, err := base64.StdEncoding.DecodeString(a.Auth)
 		name, password, ok := strings.Cut(string(raw), ":")
 		if err != nil || !ok {
-			return Credentials{}, errors.New(`"auth" is not base64 of a name, a colon and a password`)
+			return Credentials{}, errors.New(`"auth" must be a base64-encoded username:password pair`)
 		}
 		creds.Username, creds.Password = name, Secret(strings.Trim(password, "\x00"))
 	}

@@ -12,29 +12,29 @@ import (
 )
 
 // ErrNoRange is returned when the blob does not have the requested range. It is also an oci.ErrUnavailable.
-var ErrNoRange = fmt.Errorf("upstream does not serve the range: %w", oci.ErrUnavailable)
+var ErrNoRange = fmt.Errorf("upstream did not serve the requested range: %w", oci.ErrUnavailable)
 
 var (
 	errNoFirstByte  = errors.New("no response within the timeout")
-	errNoConnection = errors.New("no connection in time")
+	errNoConnection = errors.New("no connection within the timeout")
 	errStalled      = errors.New("stalled")
-	errClosed       = errors.New("body closed")
+	errClosed       = errors.New("response body is closed")
 	errNoToken      = errors.New("get token")
 	errServer       = errors.New("status") // 408, or 500 and above
 	// errNotImplemented is the one errServer that is not worth a retry.
 	errNotImplemented = serverStatusError(http.StatusNotImplemented)
 	// errPage reports a response that is not from a registry, such as the login page of a proxy.
-	errPage = fmt.Errorf("%w: response is not from a registry, but perhaps a login page", oci.ErrUnavailable)
+	errPage = fmt.Errorf("%w: response is not from a registry and may be a login page", oci.ErrUnavailable)
 )
 
 // ErrStorage is returned with oci.ErrUnavailable when a redirect target refuses a request that the registry allowed.
-var ErrStorage = errors.New("redirect target refuses")
+var ErrStorage = errors.New("redirect target rejected the request")
 
 // ErrStorageDenied is an ErrStorage with status 403, which may concern only this host's address.
 var ErrStorageDenied = fmt.Errorf("%w", ErrStorage)
 
 // ErrLogin marks an error that is due to the farm's credential: the upstream refuses it, or it cannot be read.
-var ErrLogin = errors.New("the farm's credential does not work")
+var ErrLogin = errors.New("the farm's credentials are unusable")
 
 // A pathError is an oci.ErrUnavailable for a connection that has failed. Its cause names no repository, so the node's
 // status may show it.

@@ -219,9 +219,9 @@ func resultOf(kind requestKind, began time.Time, err error) result {
 	case errors.Is(err, errNoFirstByte):
 		return failed("get no response", CauseConnection)
 	case errors.Is(err, errServer):
-		return failed("get a server error", CauseOutage)
+		return failed("return a server error", CauseOutage)
 	case errors.Is(err, errPage):
-		return failed("get a web page", CauseUnknown)
+		return failed("return a web page instead of a registry response", CauseUnknown)
 	case isLimited && !kind.isForBlob(): // for blobs, status 429 is a queue
 		return failed("exceed its rate limit", CauseRateLimit)
 	case errors.Is(err, ErrNoRange), errors.Is(err, ErrLogin):

@@ -34,14 +34,14 @@ func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Re
 	}
 	if a.lacksCertificate && sent.wantsCertificate() {
 		sent.abandon()
-		return nil, fmt.Errorf("%w: registry wants a client certificate", oci.ErrUnauthorized)
+		return nil, fmt.Errorf("%w: registry requires a client certificate", oci.ErrUnauthorized)
 	}
 	if sent.err != nil {
 		return nil, sent.failure(ctx)
 	}
 	if sent.resp.StatusCode == http.StatusProxyAuthRequired {
 		discard(sent.resp)
-		return nil, &pathError{errors.New("the proxy wants a login")}
+		return nil, &pathError{errors.New("the proxy requires authentication")}
 	}
 	a.registry.counters.responses.Add(1)
 	if sent.resp.StatusCode == http.StatusTooManyRequests {

@@ -39,18 +39,18 @@ func (h helperSource) Credentials(ctx context.Context) (Credentials, error) {
 		if strings.Contains(strings.ToLower(string(out)), "credentials not found") {
 			err = errNoCredentials
 		}
-		return Credentials{}, fmt.Errorf("credential helper %s: of %s: %w", h.name, h.host, err)
+		return Credentials{}, fmt.Errorf("credential helper %s: look up %s: %w", h.name, h.host, err)
 	}
 	var output struct{ Username, Secret string }
 	if json.Unmarshal(out, &output) != nil {
-		return Credentials{}, fmt.Errorf("credential helper %s: of %s: invalid JSON", h.name, h.host)
+		return Credentials{}, fmt.Errorf("credential helper %s: look up %s: invalid JSON", h.name, h.host)
 	}
 	creds := Credentials{Username: output.Username, Password: Secret(output.Secret)}
 	if output.Username == tokenUser {
 		creds = Credentials{IdentityToken: Secret(output.Secret)}
 	}
 	if creds.isZero() {
-		return Credentials{}, fmt.Errorf("credential helper %s: of %s: %w", h.name, h.host, errNoCredentials)
+		return Credentials{}, fmt.Errorf("credential helper %s: look up %s: %w", h.name, h.host, errNoCredentials)
 	}
 	return creds, nil
 }
@@ -73,7 +73,7 @@ type execSource struct {
 
 func (p execSource) Credentials(ctx context.Context) (Credentials, error) {
 	if len(p.argv) == 0 {
-		return Credentials{}, fmt.Errorf("credential program: none is named")
+		return Credentials{}, fmt.Errorf("credential program: no command is configured")
 	}
 	out, err := runProgram(ctx, execTimeout, p.argv, "")
 	if err != nil {
@@ -137,7 +137,7 @@ func runProgram(ctx context.Context, timeout time.Duration, argv []string, input
 	err := cmd.Run()
 	switch {
 	case out.full:
-		return nil, fmt.Errorf("prints more than %d bytes", maxProgramOutput)
+		return nil, fmt.Errorf("output exceeds the limit of %d bytes", maxProgramOutput)
 	case err != nil && ctx.Err() != nil:
 		return nil, context.Cause(ctx)
 	case errors.Is(err, exec.ErrWaitDelay): // the program succeeded, but a child process keeps the output open
@@ -161,7 +161,7 @@ type limitedBuffer struct {
 func (w *limitedBuffer) Write(p []byte) (int, error) {
 	if w.buffer.Len()+len(p) > maxProgramOutput {
 		w.full = true
-		return 0, errors.New("too much")
+		return 0, errors.New("output limit exceeded")
 	}
 	return w.buffer.Write(p)
 }

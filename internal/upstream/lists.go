@@ -46,7 +46,7 @@ func (c *Client) Tags(ctx context.Context, path string, n int, last string) (raw
 		switch {
 		case err != nil || noList:
 			return nil, "", c.wrapError(ctx, "list tags of "+path,
-				fmt.Errorf("%w: response is no list of tags", oci.ErrUnavailable))
+				fmt.Errorf("%w: response is not a valid tag list", oci.ErrUnavailable))
 		case size == 0 && needsNoMerge:
 			return raw, linkHeader(next), nil
 		case n > 0 && n < minCursorPage:
@@ -240,7 +240,7 @@ func marshalIndex(manifests []json.RawMessage) ([]byte, error) {
 func nextQuery(next string) (url.Values, error) {
 	u, err := url.Parse(next)
 	if err != nil || u.RawQuery == "" {
-		return nil, fmt.Errorf("%w: the Link header leads to no next page", oci.ErrUnavailable)
+		return nil, fmt.Errorf("%w: the Link header does not point to a valid next page", oci.ErrUnavailable)
 	}
 	return u.Query(), nil
 }

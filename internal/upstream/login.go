@@ -118,15 +118,15 @@ func (c *Client) logIn(ctx context.Context, a *authorizer, ch challenge, creds C
 func (c *Client) loginProblem() string {
 	for _, rule := range c.authorizers.Load().rules {
 		if last := rule.authorizer.source.last.Load(); last != nil && last.err != nil {
-			return fmt.Sprintf("the farm's credential for %s cannot be read: %v", rule.match, last.cause)
+			return fmt.Sprintf("the farm's credentials for %s cannot be read: %v", rule.match, last.cause)
 		}
 		refused := rule.authorizer.refusedLogin.Load()
 		switch {
 		case refused == nil:
 		case refused.creds.Username != "":
-			return "it refuses the farm's credential of the user " + refused.creds.Username
+			return "the registry rejects the farm's credentials for user " + refused.creds.Username
 		default:
-			return fmt.Sprintf("it refuses the farm's credential for %s", rule.match)
+			return fmt.Sprintf("the registry rejects the farm's credentials for %s", rule.match)
 		}
 	}
 	return ""
@@ -178,7 +178,7 @@ func (c *Client) requestCanary(ctx context.Context) error {
 			cause = CauseAddress
 		}
 		c.health.noteRefusesAll()
-		c.health.noteProbeProblem("it refuses all requests, even for official images", cause)
+		c.health.noteProbeProblem("the registry denies all requests, even for official images", cause)
 	}
 	if err != nil {
 		return err

@@ -11,7 +11,7 @@ import (
 )
 
 // ErrNoPullToken is returned by Client.PullToken.
-var ErrNoPullToken = errors.New("upstream issues no token that is limited to pulls from one repository")
+var ErrNoPullToken = errors.New("upstream does not issue pull-only tokens for a single repository")
 
 // PullToken returns a token that allows nothing but pulls from the repository at path, with the permissions of c's
 // identity. Another node can use it, as ClientIdentity("Bearer "+token), without learning the identity's login. It is

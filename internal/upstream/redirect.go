@@ -149,7 +149,7 @@ func targetError(resp *http.Response) error {
 	if resp.StatusCode == http.StatusForbidden {
 		refusal = ErrStorageDenied
 	}
-	err := fmt.Errorf("%w: %w, %s returns status %d",
+	err := fmt.Errorf("%w: %w: %s returned status %d",
 		oci.ErrUnavailable, refusal, resp.Request.URL.Host, resp.StatusCode)
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes))
 	if bytes.Contains(bytes.ToLower(text), []byte("expired")) { // as S3 and CloudFront say of a signed URL
@@ -164,9 +164,9 @@ func redirectTarget(from *url.URL, resp *http.Response) (*url.URL, error) {
 	target, err := from.Parse(resp.Header.Get("Location"))
 	switch {
 	case err != nil || resp.Header.Get("Location") == "" || target.Host == "" || target.User != nil:
-		return nil, fmt.Errorf("%w: %s redirects to no usable URL", oci.ErrUnavailable, from.Host)
+		return nil, fmt.Errorf("%w: %s redirected to a missing or invalid URL", oci.ErrUnavailable, from.Host)
 	case target.Scheme != "https" && target.Scheme != "http":
-		return nil, fmt.Errorf("%w: %s redirects to a scheme that is not HTTP", oci.ErrUnavailable, from.Host)
+		return nil, fmt.Errorf("%w: %s redirected to a URL that is not HTTP or HTTPS", oci.ErrUnavailable, from.Host)
 	}
 	target.Fragment = ""
 	return target, nil

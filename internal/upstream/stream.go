@@ -47,7 +47,7 @@ func (c *Client) blobRequest(kind requestKind, path string, d oci.Digest) reques
 
 func (c *Client) stream(ctx context.Context, r request, off, n int64) (*Stream, error) {
 	if off < 0 || n == 0 || n > math.MaxInt64-off {
-		return nil, c.wrapError(ctx, r.operation, fmt.Errorf("invalid range: %d bytes at %d", n, off))
+		return nil, c.wrapError(ctx, r.operation, fmt.Errorf("invalid range: %d bytes at offset %d", n, off))
 	}
 	s := &Stream{client: c, request: r, offset: off, end: -1, size: -1}
 	if n > 0 {
@@ -98,7 +98,7 @@ func (s *Stream) open() error {
 // accept checks that a response fits the request and the earlier responses, and adapts the stream to it.
 func (s *Stream) accept(body *response) error {
 	if encoding := body.header.Get("Content-Encoding"); encoding != "" && encoding != "identity" {
-		return fmt.Errorf("%w: response is compressed although the request did not accept that", oci.ErrUnavailable)
+		return fmt.Errorf("%w: response is compressed, although compression was not requested", oci.ErrUnavailable)
 	}
 	if body.isPage(s.request.blob) {
 		return errPage
@@ -112,7 +112,7 @@ func (s *Stream) accept(body *response) error {
 		size, body.length = r.total, r.length
 	}
 	if size >= 0 && s.size >= 0 && size != s.size {
-		return fmt.Errorf("%w: size was %d and is %d", oci.ErrUnavailable, s.size, size)
+		return fmt.Errorf("%w: blob size changed from %d to %d bytes", oci.ErrUnavailable, s.size, size)
 	}
 	if !s.request.budget.streaming { // the caller has seen only the first response's size
 		s.size = size
@@ -144,7 +144,7 @@ func (s *Stream) checkRange(header string) (contentRange, error) {
 	case !ok:
 		return r, fmt.Errorf("%w: response has no valid Content-Range", oci.ErrUnavailable)
 	case r.first != s.offset || tooLong:
-		return r, fmt.Errorf("%w: response has %d bytes at %d for the range %s",
+		return r, fmt.Errorf("%w: response has %d bytes at offset %d, but the requested range was %s",
 			oci.ErrUnavailable, r.length, r.first, s.request.byteRange)
 	}
 	return r, nil
@@ -192,7 +192,7 @@ func (s *Stream) discardSkipped() error {
 	s.client.counters.discarded.Add(n)
 	s.skip -= n
 	if errors.Is(err, io.EOF) {
-		return s.wrapError(fmt.Errorf("%w: it ends at byte %d", oci.ErrUnavailable, n))
+		return s.wrapError(fmt.Errorf("%w: response was truncated after %d bytes", oci.ErrUnavailable, n))
 	}
 	return err
 }

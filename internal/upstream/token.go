@@ -113,7 +113,7 @@ func readTokenResponse(resp *http.Response) (token string, ttl time.Duration, er
 	defer discard(resp)
 	switch err := statusError(resp); {
 	case errors.Is(err, oci.ErrNotFound), errors.Is(err, oci.ErrNameUnknown), errors.Is(err, oci.ErrUnsupported):
-		return "", 0, fmt.Errorf("%w: token service returns status %d", oci.ErrUnavailable, resp.StatusCode)
+		return "", 0, fmt.Errorf("%w: token service returned status %d", oci.ErrUnavailable, resp.StatusCode)
 	case err != nil:
 		return "", 0, err
 	}
@@ -127,7 +127,7 @@ func (g *registry) tokenRequest(ch challenge, creds Credentials) (*http.Request,
 		return nil, err
 	}
 	if !creds.isZero() && !g.maySendCredentialsTo(realm) {
-		return nil, fmt.Errorf("%w: registry names a token service, %s, that its credentials may not go to",
+		return nil, fmt.Errorf("%w: the registry's token service %s is not trusted to receive its credentials",
 			oci.ErrUnauthorized, realm.Host)
 	}
 	realm.Fragment = ""
@@ -172,7 +172,7 @@ func readToken(body io.Reader) (token string, ttl time.Duration, err error) {
 		return "", 0, &transient{error: fmt.Errorf("%w: read token: %w", oci.ErrUnavailable, err)}
 	}
 	if len(raw) > maxTokenResponse {
-		return "", 0, fmt.Errorf("%w: token service returns more than %d bytes", oci.ErrUnavailable, maxTokenResponse)
+		return "", 0, fmt.Errorf("%w: token service returned more than %d bytes", oci.ErrUnavailable, maxTokenResponse)
 	}
 	var reply struct {
 		Token       string
@@ -180,11 +180,11 @@ func readToken(body io.Reader) (token string, ttl time.Duration, err error) {
 		ExpiresIn   float64 `json:"expires_in"`
 	}
 	if json.Unmarshal(raw, &reply) != nil {
-		return "", 0, fmt.Errorf("%w: token service returns invalid JSON", oci.ErrUnavailable)
+		return "", 0, fmt.Errorf("%w: token service returned invalid JSON", oci.ErrUnavailable)
 	}
 	token = cmp.Or(reply.Token, reply.AccessToken)
 	if !validToken(token) {
-		return "", 0, fmt.Errorf("%w: token service returns no token", oci.ErrUnavailable)
+		return "", 0, fmt.Errorf("%w: token service returned no token", oci.ErrUnavailable)
 	}
 	ttl = defaultTokenTTL
 	if reply.ExpiresIn > 0 {
@@ -207,10 +207,10 @@ func validToken(token string) bool {
 func (g *registry) tokenServiceURL(ch challenge) (*url.URL, error) {
 	realm, err := url.Parse(ch.realm)
 	if err != nil || !isHTTP(realm) || realm.User != nil {
-		return nil, fmt.Errorf("%w: registry names a token service that is no URL", oci.ErrUnavailable)
+		return nil, fmt.Errorf("%w: registry specified an invalid token service URL", oci.ErrUnavailable)
 	}
 	if realm.Scheme == "http" && g.base.Scheme == "https" {
-		return nil, fmt.Errorf("%w: registry names a token service without TLS, %s", oci.ErrUnauthorized, realm.Host)
+		return nil, fmt.Errorf("%w: the registry's token service %s does not use TLS", oci.ErrUnauthorized, realm.Host)
 	}
 	return realm, nil
 }

@@ -72,7 +72,7 @@ func (g *registry) refreshCAs(used *transports) *transports {
 	}
 	fresh, err := newTransports(g.cfg, g.guard, ReadHostCAs(g.cfg.HostCAFile))
 	if err != nil {
-		g.log.Warn("cannot read the certificate files again", slog.Any("error", err))
+		g.log.Warn("cannot reload the certificate files", slog.Any("error", err))
 		return current
 	}
 	if fresh.hasSameCAs(current) {
@@ -129,7 +129,7 @@ func withCAFile(hostCAs *x509.CertPool, file string) (*x509.CertPool, error) {
 		pool = hostCAs.Clone()
 	}
 	if !pool.AppendCertsFromPEM(pem) {
-		return nil, fmt.Errorf("read ca_file %s: holds no PEM certificate", file)
+		return nil, fmt.Errorf("read ca_file %s: file contains no PEM certificate", file)
 	}
 	return pool, nil
 }

@@ -103,11 +103,15 @@ func TestTheDocumentListsAllMetrics(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const file, command = "../../docs/metrics.md", "go test ./node/farmtest -run ListsAllMetrics -update-metrics"
 		_, scrape := testfarm.ScrapedFarm(t)
-		want := []byte("# Metrics\n\nEach node exports these metrics about itself, beside `go_*` and `process_*`. " +
-			"See [monitoring](monitoring.md).\n`" +
-			command + "` generates this file.\n\nA stable metric keeps its name, type and labels. The alerts, the " +
-			"Grafana dashboard and the guides use only those.\nAll others may change in any release.\n\n" +
-			"| name | type | labels | stable | meaning |\n| --- | --- | --- | --- | --- |\n")
+		want := []byte("# Metrics\n\n" +
+			"Each node exports the following Prometheus metrics, in addition to the standard `go_*` and `process_*`\n" +
+			"metrics. To set up scraping and alerts, see [Monitoring](monitoring.md). For terms such as *farm* and\n" +
+			"*catalog*, see the [glossary](glossary.md).\n\n" +
+			"Metrics marked as stable keep their name, type and labels across releases. Other metrics may change in\n" +
+			"any release. The bundled alerts, the Grafana dashboard and the guides use only stable metrics.\n\n" +
+			"<!-- Do not edit. To regenerate this file, run: " + command + " -->\n\n" +
+			"| Name | Type | Labels | Stable | Description |\n" +
+			"| --- | --- | --- | --- | --- |\n")
 		isStable := stableMetrics(t)
 		label := regexp.MustCompile(`(\w+)="`)
 		for _, m := range regexp.MustCompile(`# HELP (p2pd_\w+) (.*)\n# TYPE \w+ (\w+)\n(.*)`).FindAllStringSubmatch(

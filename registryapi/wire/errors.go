@@ -70,7 +70,7 @@ func NewError(status int, code, message string) *Error {
 func (f *Error) Error() string { return fmt.Sprintf("%s: %s %s", f.Code, f.Message, f.Detail) }
 
 // ErrNoFirstByte is the cause of contexts that end for lack of progress.
-var ErrNoFirstByte = fmt.Errorf("no progress in time: %w", oci.ErrUnavailable)
+var ErrNoFirstByte = fmt.Errorf("timed out waiting for data: %w", oci.ErrUnavailable)
 
 // ErrorFor converts an error into the response for the client. k is the kind of the request and selects the code of
 // a 404. An unknown error becomes status 500 without details. An error that wraps an *Error gets that response.
@@ -80,12 +80,12 @@ func ErrorFor(err error, k Kind) *Error {
 	}
 	if limit, ok := errors.AsType[*oci.TooManyRequestsError](err); ok {
 		return &Error{
-			Status: http.StatusTooManyRequests, Code: CodeTooMany, Message: "the upstream's rate limit is reached",
+			Status: http.StatusTooManyRequests, Code: CodeTooMany, Message: "upstream rate limit exceeded",
 			RetryAfter: max(limit.RetryAfter, time.Second),
 		}
 	}
 	if _, ok := errors.AsType[*oci.MismatchError](err); ok {
-		return NewError(http.StatusBadGateway, CodeUnknown, "the upstream's bytes do not match the digest")
+		return NewError(http.StatusBadGateway, CodeUnknown, "data from the upstream does not match the digest")
 	}
 	if refusal, ok := errors.AsType[*oci.StatusError](err); ok {
 		return NewError(refusal.Status, CodeDenied, cmp.Or(refusal.Message, refusal.Error()))
@@ -139,16 +139,16 @@ var errorTable = []struct {
 	{
 		oci.ErrUnauthorized,
 		NewError(http.StatusUnauthorized, CodeUnauthorized,
-			"the upstream requires authentication, pull from it directly"),
+			"the upstream requires authentication; pull from it directly"),
 	},
 	{oci.ErrDenied, NewError(http.StatusForbidden, CodeDenied, "access to the resource is denied")},
-	{oci.ErrTooLarge, NewError(http.StatusRequestEntityTooLarge, CodeSizeInvalid, "larger than the registry's limit")},
+	{oci.ErrTooLarge, NewError(http.StatusRequestEntityTooLarge, CodeSizeInvalid, "registry size limit exceeded")},
 	{
 		oci.ErrManifestInvalid,
 		NewError(http.StatusBadGateway, CodeManifestInvalid, "the upstream's manifest is invalid"),
 	},
 	// 404 instead of 5xx, so that the client falls back to the upstream immediately instead of retrying here.
-	{oci.ErrUnsupported, NewError(http.StatusNotFound, CodeUnsupported, "not served by this mirror")},
+	{oci.ErrUnsupported, NewError(http.StatusNotFound, CodeUnsupported, "not supported by this mirror")},
 	{oci.ErrCatalogLost, catalogLost},
 	{oci.ErrNoQuorum, noQuorum},
 	{ErrNoFirstByte, silent},
@@ -159,12 +159,12 @@ var errorTable = []struct {
 }
 
 // unavailable has no Retry-After, because some clients would wait for it instead of falling back to the upstream.
-var unavailable = NewError(http.StatusServiceUnavailable, CodeUnavailable, "the upstream cannot be reached now")
+var unavailable = NewError(http.StatusServiceUnavailable, CodeUnavailable, "the upstream cannot be reached")
 
 var failing = NewError(http.StatusServiceUnavailable, CodeUnavailable,
-	"the upstream fails the request or does not finish it")
+	"the upstream returned an error or did not complete the request")
 
-var silent = NewError(http.StatusServiceUnavailable, CodeUnavailable, "the upstream has sent nothing in time")
+var silent = NewError(http.StatusServiceUnavailable, CodeUnavailable, "the upstream did not send any data in time")
 
 // withCulprit returns a copy of f that names the party at fault, if f blames the upstream but err is an oci.FarmError.
 // Otherwise it returns f.
@@ -221,11 +221,11 @@ func unknownUpstreamResponse(name string) error {
 		return !letter && !digit && !strings.ContainsRune(".-_:[]", r)
 	}
 	if name == "" || len(name) > maxShownName || strings.ContainsFunc(name, strange) {
-		name = "the registry of that name"
+		name = "the requested registry"
 	}
 	return &Error{
 		Status: http.StatusNotFound, Code: CodeNameUnknown, UnknownUpstream: name,
-		Message: name + " is not among this node's upstreams",
+		Message: name + " is not configured as an upstream on this node",
 	}
 }
 
@@ -292,11 +292,12 @@ const RetryQuorum = 5 * time.Second
 // noQuorum is the response to pushes, and to reads of tags, while the catalog has no leader.
 var noQuorum = &Error{
 	Status: http.StatusServiceUnavailable, Code: CodeUnavailable,
-	Message:    "the farm's catalog has no quorum now, hosted names cannot be changed or resolved",
+	Message:    "the farm's catalog has no quorum, so hosted images cannot be changed or resolved",
 	RetryAfter: RetryQuorum,
 }
 
 var catalogLost = &Error{
 	Status: http.StatusServiceUnavailable, Code: CodeUnavailable, RetryAfter: RetryQuorum,
-	Message: "the farm has lost its catalog, and hosted names wait until an operator restores it: see p2pctl status",
+	Message: "the farm has lost its catalog; hosted images are unavailable until an operator restores it " +
+		"(see p2pctl status)",
 }

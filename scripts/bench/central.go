@@ -54,7 +54,7 @@ func measureCentral(ctx context.Context, b *bench, r *result) error {
 }
 
 func (c comparison) allAtOnce(ctx context.Context) error {
-	return c.pull(ctx, fmt.Sprintf("cold, %d hosts at once", siteHosts), c.hosts...)
+	return c.pull(ctx, fmt.Sprintf("cold, %d concurrent hosts", siteHosts), c.hosts...)
 }
 
 // oneFirst lets one host pull, then one that owns no layer, and then all others at once.
@@ -70,7 +70,7 @@ func (c comparison) oneFirst(ctx context.Context) error {
 		return err
 	}
 	rest := slices.DeleteFunc(slices.Clone(c.hosts[1:]), func(h *netfarm.Host) bool { return h == empty[0] })
-	return c.pull(ctx, fmt.Sprintf("warm, %d hosts at once", len(rest)), rest...)
+	return c.pull(ctx, fmt.Sprintf("warm, %d concurrent hosts", len(rest)), rest...)
 }
 
 // pull lets the hosts pull through the farm and through the cache, and adds the rows.
@@ -89,7 +89,7 @@ func (c comparison) pull(ctx context.Context, what string, hosts ...*netfarm.Hos
 	size := c.image.UniqueBytes()
 	copies := func(r rollout) float64 { return r.upstreamMB * 1e6 / float64(size) }
 	c.result.add("an image of "+megabytes(size)+": "+what, "s", farm.seconds).compare(withCentral, cache.seconds)
-	c.result.add("… from the upstream ("+what+")", "copies", copies(farm)).compare(withCentral, copies(cache))
+	c.result.add("… upstream downloads ("+what+")", "copies", copies(farm)).compare(withCentral, copies(cache))
 	return nil
 }
 

@@ -43,8 +43,8 @@ func measureCPU(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
-	r.add("CPU time of sender and receiver for each GiB, encrypted", "s", encrypted)
-	r.add("… unencrypted", "s", unencrypted)
+	r.add("CPU time per GiB transferred (sender plus receiver), encrypted", "s", encrypted)
+	r.add("… CPU time per GiB transferred, unencrypted", "s", unencrypted)
 	return nil
 }
 
@@ -108,8 +108,8 @@ func measureIdle(ctx context.Context, b *bench, r *result) error {
 				}
 			}
 			share := seconds / float64(len(agents)) / idleTime.Seconds()
-			r.add(fmt.Sprintf("CPU of an idle agent in a farm of %d", idleNodes), "% of a core", 100*share)
-			r.add("… its memory", "MiB", median(memory))
+			r.add(fmt.Sprintf("CPU usage of an idle agent in a farm of %d", idleNodes), "% of a core", 100*share)
+			r.add("… memory used by the node", "MiB", median(memory))
 			return nil
 		})
 	})
@@ -141,8 +141,8 @@ func measurePuppets(ctx context.Context, b *bench, r *result) error {
 		if err != nil {
 			return err
 		}
-		r.add(fmt.Sprintf("CPU time of a layer's owner while 1,000 puppets pull %d MiB", size/mib), "s", seconds)
-		r.add("… its peak memory", "MiB", peak)
+		r.add(fmt.Sprintf("CPU time of a layer's owner while 1,000 emulated nodes pull %d MiB", size/mib), "s", seconds)
+		r.add("… peak memory used by the owner", "MiB", peak)
 		return nil
 	})
 }

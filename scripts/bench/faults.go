@@ -77,7 +77,7 @@ func measureOwnerDies(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
-	what := fmt.Sprintf("%d hosts pull a layer of %s, and its owner dies halfway",
+	what := fmt.Sprintf("%d hosts pull a layer of %s, and the node downloading it fails halfway",
 		siteHosts, megabytes(image.UniqueBytes()))
 	return b.compareFault(r, what, func(withFault bool) (pulled rollout, err error) {
 		err = b.withSite(ctx, image, func(s *site) error {

@@ -19,7 +19,7 @@ const (
 	// rollingRate can be higher than hostRate, because only one host pulls at a time.
 	rollingRate  = 300e6
 	rollingBytes = 150e6
-	atLinkRate   = "at the rate of the link"
+	atLinkRate   = "at full link speed"
 	// settleTime follows a pull, so that bytes in flight arrive and caches store their blobs.
 	settleTime = 300 * time.Millisecond
 )
@@ -63,10 +63,11 @@ func measureRolling(ctx context.Context, b *bench, r *result) error {
 		bound := float64(8*image.UniqueBytes()) / rollingRate
 		what := "rolling deployment of " + megabytes(image.UniqueBytes())
 		r.add(what+": the first host (cold)", "s", cold.seconds).compare(atLinkRate, bound)
-		r.add("… bytes that it received ÷ bytes that it lacked", "%", 100*cold.receivedBytes/cold.lackedBytes)
+		r.add("… data received by the first host, relative to the data it needed", "%",
+			100*cold.receivedBytes/cold.lackedBytes)
 		r.add(what+": later hosts (warm)", "s", median(seconds)).compare(atLinkRate, bound)
-		r.add("… the slowest of them", "s", slowest)
-		r.add("… bytes that they received ÷ bytes that they lacked", "%", 100*received/lacked)
+		r.add("… pull time on the slowest of the later hosts", "s", slowest)
+		r.add("… data received by later hosts, relative to the data they needed", "%", 100*received/lacked)
 		return nil
 	})
 }

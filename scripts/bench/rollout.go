@@ -51,8 +51,8 @@ func measureRollout(ctx context.Context, b *bench, r *result) error {
 		if err != nil {
 			return err
 		}
-		what := fmt.Sprintf("%d hosts pull a cold image of %s", siteHosts, megabytes(image.UniqueBytes()))
-		r.add(what, "s", farm.seconds).compare("without a farm", direct.seconds).compare("at best (the bound)", bound)
+		what := fmt.Sprintf("%d hosts pull an uncached image of %s", siteHosts, megabytes(image.UniqueBytes()))
+		r.add(what, "s", farm.seconds).compare("without a farm", direct.seconds).compare("theoretical minimum", bound)
 		r.add(fromUpstream, "MB", farm.upstreamMB).compare("without a farm", direct.upstreamMB)
 		return nil
 	})
@@ -62,7 +62,7 @@ func measureRollout(ctx context.Context, b *bench, r *result) error {
 const nodeURL = "http://127.0.0.1:5000"
 
 // fromUpstream is the text of a row that continues the row above it.
-const fromUpstream = "… bytes from the upstream"
+const fromUpstream = "… data downloaded from the upstream"
 
 // A rollout is the result of one pull on all hosts.
 type rollout struct {

@@ -25,7 +25,7 @@ func (d *demo) run(ctx context.Context) (err error) {
 		return err
 	}
 	if _, err := os.Stat(d.p2pd); err != nil {
-		return fmt.Errorf("the node's program is missing (make build): %w", err)
+		return fmt.Errorf("cannot find the p2pd binary (run make build): %w", err)
 	}
 	removeAbandoned(os.TempDir())
 	dir, err := makeDirectory(d.keep)
@@ -34,7 +34,7 @@ func (d *demo) run(ctx context.Context) (err error) {
 	}
 	defer func() {
 		if d.keep {
-			d.say("Data and logs of the nodes are in %s", dir)
+			d.say("Node data and logs were kept in %s", dir)
 			return
 		}
 		err = errors.Join(err, os.RemoveAll(dir))
@@ -65,11 +65,11 @@ func (d *demo) run(ctx context.Context) (err error) {
 	}
 	h, err := hub.Start(hub.Config{Rate: d.rate})
 	if err != nil {
-		return fmt.Errorf("start the Docker Hub stand-in: %w", err)
+		return fmt.Errorf("start the mock registry: %w", err)
 	}
 	defer func() { _ = h.Close() }()
 	if err := image.AddTo(h, d.image.repository, d.image.reference); err != nil {
-		return fmt.Errorf("put the image into the stand-in: %w", err)
+		return fmt.Errorf("add the image to the mock registry: %w", err)
 	}
 	cfg.Upstream = h.URL()
 	if d.explore {
@@ -91,7 +91,7 @@ func (d *demo) makeImage(ctx context.Context, dir string) (*images.Image, error)
 	if err != nil {
 		return nil, err
 	}
-	d.say("Made %s out of files of this machine: %d layers, %s (%.1f s).",
+	d.say("Built %s from local files: %d layers, %s (%.1f s).",
 		d.image, len(made.Layers), size(made.UniqueBytes()), time.Since(start).Seconds())
 	return made, nil
 }
@@ -128,7 +128,7 @@ func (d *demo) onFarm(ctx context.Context, cfg procfarm.Config, show func(contex
 // pullTwice has all nodes pull the image at the same time, and then again. s is nil when the upstream is the real
 // Docker Hub.
 func (d *demo) pullTwice(ctx context.Context, f *farm, s *standIn) (*report, error) {
-	d.say("All of them pull %s at once:\n", d.image)
+	d.say("Pulling %s on all hosts concurrently:\n", d.image)
 	upstream := &upstreamLink{farm: f, standIn: s}
 	first := pull(ctx, f.Nodes, d.image, upstream, d.out)
 	r := newReport(d.options)
@@ -137,7 +137,7 @@ func (d *demo) pullTwice(ctx context.Context, f *farm, s *standIn) (*report, err
 	if first.err != nil || ctx.Err() != nil {
 		err := errors.Join(first.err, f.Ended(), ctx.Err())
 		if s == nil {
-			err = fmt.Errorf("%w\n(does this machine reach Docker Hub? without HUB=1 a stand-in takes its place)", err)
+			err = fmt.Errorf("%w\n(check that Docker Hub is reachable, or omit HUB=1 to use a mock registry)", err)
 		}
 		return r, r.fail(err)
 	}
@@ -146,14 +146,14 @@ func (d *demo) pullTwice(ctx context.Context, f *farm, s *standIn) (*report, err
 	}
 	second := pull(ctx, f.Nodes, d.image, upstream, io.Discard)
 	if second.err != nil {
-		return r, r.fail(fmt.Errorf("the second pull: %w", second.err))
+		return r, r.fail(fmt.Errorf("pull the image a second time: %w", second.err))
 	}
 	if err := r.addSecondPull(ctx, upstream, second); err != nil {
 		return r, r.fail(err)
 	}
 	if s != nil {
 		if err := d.addControl(ctx, r, s.image); err != nil {
-			return r, r.fail(fmt.Errorf("the pull without Pullonce: %w", err))
+			return r, r.fail(fmt.Errorf("pull the image without Pullonce: %w", err))
 		}
 	}
 	return r, r.fail(r.check())
@@ -169,7 +169,7 @@ func (d *demo) addControl(ctx context.Context, r *report, image *images.Image) e
 		return nil
 	}
 	if seconds := float64(r.PulledBytes) / float64(d.rate); seconds > maxControl.Seconds() {
-		d.say("The comparison without Pullonce is left out, because it would take at least %.0f s.\n", seconds)
+		d.say("Skipping the comparison, because pulling without Pullonce would take at least %.0f s.\n", seconds)
 		return nil
 	}
 	h, err := hub.Start(hub.Config{Rate: d.rate, AuthOff: true})
@@ -184,7 +184,7 @@ func (d *demo) addControl(ctx context.Context, r *report, image *images.Image) e
 	for _, host := range r.Hosts {
 		hosts = append(hosts, &procfarm.Node{Name: host.Host, Registry: h.URL()})
 	}
-	d.say("For comparison, the same hosts pull without Pullonce:\n")
+	d.say("Repeating the pulls without Pullonce for comparison:\n")
 	direct := pull(ctx, hosts, d.image, &upstreamLink{standIn: &standIn{h, image}}, d.out)
 	if direct.err == nil {
 		r.Without = &controlReport{Seconds: direct.took.Seconds(), UpstreamBytes: h.Stats().SocketBytes}
@@ -206,9 +206,9 @@ func (d *demo) introduce(f *farm, took time.Duration) string {
 	case d.hub:
 		return text + "\nUpstream: Docker Hub"
 	case d.rate == 0:
-		return text + "\nUpstream: a stand-in for Docker Hub"
+		return text + "\nUpstream: a mock registry"
 	}
-	return text + fmt.Sprintf("\nUpstream: a stand-in for Docker Hub behind a link of %s/s", size(d.rate))
+	return text + fmt.Sprintf("\nUpstream: a mock registry on a link limited to %s/s", size(d.rate))
 }
 
 // timeLimit bounds the time with the farm. The pulls may take four times as long as without a farm, when each node

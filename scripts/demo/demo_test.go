@@ -50,8 +50,8 @@ func TestHelpNamesTheFlags(t *testing.T) {
 
 func TestARateWithoutAUnitIsRefusedWithASuggestion(t *testing.T) {
 	for text, want := range map[string]string{
-		"100": "rate 100 is 100 B/s; did you mean 100MB?", "50B": "did you mean 50MB?",
-		"900kB": "rate 900kB is 900.0 kB/s; want 1MB or more",
+		"100": "rate 100 is only 100 B/s; did you mean 100MB?", "50B": "did you mean 50MB?",
+		"900kB": "rate 900kB is only 900.0 kB/s; the minimum is 1MB",
 		"0":     "", "1MB": "", "100MB/s": "", "6MiB": "",
 	} {
 		_, err := parseOptions([]string{"-rate", text}, io.Discard)

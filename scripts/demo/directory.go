@@ -41,11 +41,11 @@ func removeAbandoned(dir string) {
 func checkSpace(dir string, o options) error {
 	var s unix.Statfs_t
 	if err := unix.Statfs(dir, &s); err != nil {
-		return fmt.Errorf("free space of %s: %w", dir, err)
+		return fmt.Errorf("check free space in %s: %w", dir, err)
 	}
 	free := int64(s.Bavail) * int64(s.Bsize) //nolint:unconvert // the types differ between systems
 	if want := (int64(o.totalNodes())+2)*sum(o.layers) + 64<<20; free < want {
-		return fmt.Errorf("%s has %s free, the demo needs %s: set TMPDIR to a directory with more, or take fewer NODES",
+		return fmt.Errorf("%s has %s free, but the demo needs %s: set TMPDIR to a larger disk, or reduce NODES",
 			dir, size(free), size(want))
 	}
 	return nil

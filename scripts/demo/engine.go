@@ -117,7 +117,7 @@ func (e *engine) head(ctx context.Context) (oci.Digest, error) {
 	_ = r.Body.Close()
 	d, err := oci.ParseDigest(r.Header.Get("Docker-Content-Digest"))
 	if err != nil {
-		return oci.Digest{}, fmt.Errorf("digest of %s: %w", e.image, err)
+		return oci.Digest{}, fmt.Errorf("parse the digest of %s: %w", e.image, err)
 	}
 	return d, nil
 }
@@ -133,7 +133,7 @@ func (e *engine) manifest(ctx context.Context, d oci.Digest) (mediaType string, 
 		return "", nil, fmt.Errorf("read manifest %s: %w", d, err)
 	}
 	if got := oci.FromBytes(d.Algorithm(), raw); got != d {
-		return "", nil, fmt.Errorf("manifest %s has the bytes of %s", d, got)
+		return "", nil, fmt.Errorf("manifest %s is corrupt: its content has digest %s", d, got)
 	}
 	e.received.Add(int64(len(raw)))
 	return r.Header.Get("Content-Type"), raw, nil
@@ -150,7 +150,7 @@ func platform(raw []byte) (oci.Digest, error) {
 			return oci.ParseDigest(m.Digest.String())
 		}
 	}
-	return oci.Digest{}, fmt.Errorf("no image for linux/%s", runtime.GOARCH)
+	return oci.Digest{}, fmt.Errorf("the image is not available for linux/%s", runtime.GOARCH)
 }
 
 // blob reads one blob. It fails when size or digest are wrong.
@@ -167,7 +167,8 @@ func (e *engine) blob(ctx context.Context, want oci.Descriptor) error {
 		return fmt.Errorf("read blob %s at byte %d of %d: %w", want.Digest, n, want.Size, err)
 	}
 	if sum := fmt.Sprintf("%x", hash.Sum(nil)); sum != want.Digest.Hex() || n != want.Size {
-		return fmt.Errorf("blob %s has %d bytes with the hash %s; want %d bytes", want.Digest, n, sum, want.Size)
+		return fmt.Errorf("blob %s is corrupt: received %d bytes with hash %s (expected size: %d)",
+			want.Digest, n, sum, want.Size)
 	}
 	return nil
 }

@@ -39,7 +39,7 @@ func (d *demo) keepRunning(ctx context.Context, cfg procfarm.Config, s *standIn)
 func (d *demo) printCommands(f *farm, s *standIn) {
 	first, second, last := f.Nodes[0], f.Nodes[1], f.Nodes[len(f.Nodes)-1]
 
-	d.say("\nIn another terminal, look at the farm:")
+	d.say("\nIn another terminal, check the farm's status:")
 	d.say(`  export PATH=%s:"$PATH"`, shellQuote(filepath.Dir(d.p2pd)))
 	d.say("  export P2PCTL_ADDRESS=%s", first.Admin().Address())
 	d.say("  p2pctl status")
@@ -49,18 +49,18 @@ func (d *demo) printCommands(f *farm, s *standIn) {
 	if s != nil {
 		what, path = "a layer", "blobs/"+s.image.Layers[0].Digest.String()
 	}
-	d.say("\nPull %s of %s through two nodes. The upstream sends it once:", what, d.image)
+	d.say("\nPull %s of %s through two nodes. The upstream sends it only once:", what, d.image)
 	for _, n := range []*procfarm.Node{first, second} {
 		d.say("  curl -f -o /dev/null %s/v2/%s/%s", n.Registry, d.image.repository, path)
 	}
 
-	d.say("\nOr pull the whole image, if Docker Engine runs on this machine:")
+	d.say("\nOr pull the whole image, if Docker Engine is running on this machine:")
 	d.say("  docker pull %s/%s", strings.TrimPrefix(first.Registry, "http://"), d.image)
 
-	d.say("\nFill the caches of all nodes:")
+	d.say("\nPreload the image on all nodes:")
 	d.say("  p2pctl warm %s", d.image)
 
-	d.say("\nKill %s, and then repeat the status and the pulls:", last.HostName)
+	d.say("\nTo simulate a failure, kill %s, then check the status and pull again:", last.HostName)
 	d.say("  kill -9 %d", last.PID())
 }
 

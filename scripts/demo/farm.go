@@ -41,7 +41,7 @@ func (f *farm) statuses(ctx context.Context, nodes []*procfarm.Node, served int6
 	for i, n := range nodes {
 		err := f.Await(ctx, func(ctx context.Context) (err error) {
 			if out[i], err = n.Status(ctx); err == nil && out[i].Served.Bytes() < served {
-				err = fmt.Errorf("the node of %s has counted %d bytes of %d that it served",
+				err = fmt.Errorf("node %s reports %d bytes served, expected at least %d",
 					n.Name, out[i].Served.Bytes(), served)
 			}
 			return err
@@ -94,7 +94,7 @@ func (f *farm) awaitCatalog(ctx context.Context, voters int) (catalogReport, err
 	err := f.Await(ctx, func(ctx context.Context) (err error) {
 		c, err = f.catalog(ctx)
 		if err == nil && c.Voters < voters {
-			err = fmt.Errorf("the catalog has %d voters of %d", c.Voters, voters)
+			err = fmt.Errorf("the catalog has %d voters, expected at least %d", c.Voters, voters)
 		}
 		return err
 	})
@@ -116,20 +116,20 @@ func (f *farm) catalog(ctx context.Context) (catalogReport, error) {
 		}
 		switch {
 		case s.Catalog == nil:
-			return c, fmt.Errorf("the node of %s has no catalog", n.Name)
+			return c, fmt.Errorf("node %s did not report a catalog status", n.Name)
 		case s.Catalog.Leader == "":
-			return c, fmt.Errorf("the node of %s knows no leader: %s", n.Name, s.Catalog.State)
+			return c, fmt.Errorf("node %s reports no catalog leader: %s", n.Name, s.Catalog.State)
 		case leader != "" && s.Catalog.Leader != leader:
-			return c, errors.New("the nodes know different leaders")
+			return c, errors.New("the nodes report different catalog leaders")
 		case s.Catalog.State == adminapi.CatalogVoter:
 			c.Voters++
 		case !s.Catalog.Usable():
-			return c, fmt.Errorf("the node of %s: %s", n.Name, s.Catalog.State)
+			return c, fmt.Errorf("the catalog is unavailable on node %s: %s", n.Name, s.Catalog.State)
 		}
 		leader, names[s.ID] = s.Catalog.Leader, n.Name
 	}
 	if c.Leader = names[leader]; c.Leader == "" {
-		return c, errors.New("the leader is not running")
+		return c, errors.New("the catalog leader is not running")
 	}
 	return c, nil
 }

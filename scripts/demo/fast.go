@@ -22,13 +22,14 @@ const (
 // server has unpacked the layers. dir is for the image.
 func (d *demo) showFastStart(ctx context.Context, dir string) (err error) {
 	if err := firstrun.Missing(ctx); err != nil {
-		return fmt.Errorf("fast start cannot run here:\n  - %s", strings.ReplaceAll(err.Error(), "\n", "\n  - "))
+		return fmt.Errorf("cannot run the fast start demo here:\n  - %s",
+			strings.ReplaceAll(err.Error(), "\n", "\n  - "))
 	}
 	image, err := firstrun.OpenImage(ctx, dir, firstrun.Size{Files: fastFiles, Bytes: fastBytes})
 	if err != nil {
 		return err
 	}
-	d.say("Made an image out of files of this machine: %s.", image)
+	d.say("Built an image from local files: %s.", image)
 	farm, err := firstrun.Start(ctx, firstrun.Config{
 		Net: netfarm.Config{Keep: d.keep}, Image: image, P2pd: d.p2pd,
 		P2pengine: filepath.Join(filepath.Dir(d.p2pd), "p2pengine"),
@@ -37,15 +38,15 @@ func (d *demo) showFastStart(ctx context.Context, dir string) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, farm.Close()) }()
-	d.say("Started a server that has the image. Three new hosts with an empty Docker call docker run, " +
-		"one after the other:\n")
+	d.say("Started a server that has the image. Running a container on three new Docker hosts, " +
+		"one at a time:\n")
 
-	ordinary, err := d.runOnNewHost(ctx, farm, "", "ordinary: Docker unpacks the layers")
+	ordinary, err := d.runOnNewHost(ctx, farm, "", "ordinary pull: Docker unpacks the layers")
 	if err != nil {
 		return err
 	}
 	first, err := d.runOnNewHost(ctx, farm, engineconfig.SkipOriginals,
-		"first host with fast start: Docker unpacks them, and so does the server")
+		"first host with fast start: both Docker and the server unpack the layers")
 	if err != nil {
 		return err
 	}
@@ -53,13 +54,13 @@ func (d *demo) showFastStart(ctx context.Context, dir string) (err error) {
 		return err
 	}
 	fast, err := d.runOnNewHost(ctx, farm, engineconfig.SkipOriginals,
-		"fast start: the host mounts what the server has unpacked")
+		"fast start: the host mounts the layers that the server has unpacked")
 	if err != nil {
 		return err
 	}
 	d.printRuns(ordinary, first, fast)
 	if layers := len(image.Image.Layers); fast.MountedLayers != layers {
-		return fmt.Errorf("the last host has mounted %d of %d layers", fast.MountedLayers, layers)
+		return fmt.Errorf("the last host mounted only %d of %d layers", fast.MountedLayers, layers)
 	}
 	return nil
 }
@@ -87,10 +88,10 @@ func (d *demo) printRuns(ordinary, first, fast firstrun.Run) {
 		row("create and start", "%.1f s", func(r firstrun.Run) any { return r.Start }),
 		row("program", "%.1f s", func(r firstrun.Run) any { return r.Program }),
 		row("ready after", "%.1f s", func(r firstrun.Run) any { return r.Seconds() }),
-		row("CPU of the host", "%.1f s", func(r firstrun.Run) any { return r.CPU.Host() }),
+		row("host CPU time", "%.1f s", func(r firstrun.Run) any { return r.CPU.Host() }),
 	})
-	d.say("  (fast start runs with --original-layers=skip, for hosts that never save or push)")
-	d.say("  (all hosts share this machine's cores, so the server's unpacking slows the first host)\n")
-	d.say("Fast start      %.1f × as fast, with %.0f%% of the CPU",
+	d.say("  (fast start runs with --original-layers=skip, which suits hosts that never save or push images)")
+	d.say("  (all hosts share this machine's CPU, so unpacking on the server slows down the first host)\n")
+	d.say("Fast start      %.1f × as fast, using %.0f%% of the CPU time",
 		ordinary.Seconds()/fast.Seconds(), 100*fast.CPU.Host()/ordinary.CPU.Host())
 }

@@ -43,7 +43,7 @@ func makeImage(ctx context.Context, dir string, sizes []int64) (*images.Image, e
 	}
 	image, err := images.Build(ctx, dir, spec)
 	if err != nil {
-		return nil, fmt.Errorf("make an image of files of this machine: %w", err)
+		return nil, fmt.Errorf("build an image from local files: %w", err)
 	}
 	return image, nil
 }

@@ -88,7 +88,7 @@ func (d *demo) finish(ctx context.Context, r *report, err error) {
 	}
 	d.failed = true
 	if ctx.Err() != nil {
-		err = errors.New("stopped before the end")
+		err = errors.New("interrupted before completion")
 	}
 	_, _ = fmt.Fprintln(d.stderr, "demo:", err)
 }

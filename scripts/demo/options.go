@@ -63,21 +63,22 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	var nodes, rate, layers, name string
 	set := flag.NewFlagSet("demo", flag.ContinueOnError)
 	set.SetOutput(io.Discard) // an error is printed in one line, without all flags
-	set.StringVar(&o.p2pd, "p2pd", "bin/p2pd", "`path` of the node's program")
+	set.StringVar(&o.p2pd, "p2pd", "bin/p2pd", "`path` to the p2pd binary")
 	set.StringVar(&nodes, "nodes", "5", "`number` of hosts")
-	set.StringVar(&rate, "rate", "25MB", "`bytes` a second of the stand-in's link, such as 100MB; 0: no limit")
-	set.StringVar(&layers, "layers", standInLayers, "`sizes` of the layers of the stand-in's image")
+	set.StringVar(&rate, "rate", "25MB",
+		"mock registry bandwidth in `bytes` per second, such as 100MB (0 for no limit)")
+	set.StringVar(&layers, "layers", standInLayers, "comma-separated layer `sizes` for the generated image")
 	set.BoolVar(&o.hub, "hub", false, "pull from the real Docker Hub")
-	set.BoolVar(&o.push, "push", false, "push an image to the farm, and lose the host that it was pushed to")
+	set.BoolVar(&o.push, "push", false, "push an image to the farm, then kill the node that received it")
 	set.BoolVar(&o.fast, "fast", false,
-		"run an image with Docker, without fast start and with it; needs root, and p2pengine beside p2pd")
+		"compare docker run with and without fast start (requires root, and p2pengine in p2pd's directory)")
 	set.BoolVar(&o.explore, "explore", false,
-		"print commands to try, and keep the farm running until Ctrl-C; needs p2pctl beside p2pd")
-	set.StringVar(&name, "image", "", "`name` of the image at Docker Hub, with -hub (default "+hubImage+")")
-	set.StringVar(&o.jsonFile, "json", "", "`file` for the report as JSON")
-	set.BoolVar(&o.anyPorts, "any-ports", false, "free ports instead of 5000, 5080, 5946 and 5947")
+		"print commands to try, and keep the farm running until Ctrl-C (requires p2pctl in p2pd's directory)")
+	set.StringVar(&name, "image", "", "`name` of the Docker Hub image to pull with -hub (default "+hubImage+")")
+	set.StringVar(&o.jsonFile, "json", "", "write the report to this `file` as JSON")
+	set.BoolVar(&o.anyPorts, "any-ports", false, "use any free ports instead of 5000, 5080, 5946 and 5947")
 	set.BoolVar(&o.oneIP, "one-address", runtime.GOOS != "linux",
-		"all nodes on free ports of 127.0.0.1; macOS has no other loopback address")
+		"run all nodes on 127.0.0.1 with different ports (required on macOS)")
 	set.BoolVar(&o.keep, "keep", false, "keep the temporary directory with the nodes' data and logs")
 	if err := set.Parse(args); err != nil {
 		if errors.Is(err, flag.ErrHelp) {
@@ -91,11 +92,11 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	}
 	otherDemo := o.hub || o.push || o.jsonFile != ""
 	if o.fast && otherDemo {
-		return o, errors.New("-fast (make: FAST=1) does not go with -hub, -push or -json")
+		return o, errors.New("-fast (FAST=1) cannot be combined with -hub, -push or -json")
 	}
 	wantsReport := o.push || o.fast || o.jsonFile != ""
 	if o.explore && wantsReport {
-		return o, errors.New("-explore (make farm) does not go with -push, -fast or -json")
+		return o, errors.New("-explore (make farm) cannot be combined with -push, -fast or -json")
 	}
 	return o, errors.Join(o.setNodes(nodes), o.setRate(rate), o.setLayers(layers), o.setImage(name))
 }
@@ -103,11 +104,12 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 func (o *options) setNodes(text string) error {
 	n, err := strconv.Atoi(text)
 	if err != nil || n < 1 || n > maxNodes {
-		return fmt.Errorf("nodes %q: want a number from 1 to %d", text, maxNodes)
+		return fmt.Errorf("invalid node count %q: expected a number from 1 to %d", text, maxNodes)
 	}
 	losesNode := o.push || o.explore
 	if losesNode && n < minNodes {
-		return fmt.Errorf("nodes %d: want %d or more, so that one can be lost", n, minNodes)
+		return fmt.Errorf("invalid node count %d: this demo needs at least %d nodes to survive a node failure",
+			n, minNodes)
 	}
 	o.nodes = n
 	return nil
@@ -127,15 +129,15 @@ const minRate = 1e6
 func (o *options) setRate(text string) error {
 	n, err := humanize.ParseBytes(strings.TrimSuffix(text, "/s"))
 	if err != nil || n > 1<<50 {
-		return fmt.Errorf("rate %q: want bytes a second, such as 50MB or 6MiB, or 0 for no limit", text)
+		return fmt.Errorf("invalid rate %q: expected bytes per second, such as 50MB or 6MiB, or 0 for no limit", text)
 	}
 	if n > 0 && n < minRate {
-		meant := "want 1MB or more"
+		meant := "the minimum is 1MB"
 		if number := strings.TrimRight(strings.TrimSuffix(text, "/s"),
 			" Bb"); strings.Trim(number, "0123456789") == "" {
 			meant = "did you mean " + number + "MB?"
 		}
-		return fmt.Errorf("rate %s is %s/s; %s", text, size(int64(n)), meant)
+		return fmt.Errorf("rate %s is only %s/s; %s", text, size(int64(n)), meant)
 	}
 	o.rate = int64(n)
 	if o.hub || o.push {
@@ -151,7 +153,7 @@ func (o *options) setLayers(text string) error {
 	for part := range strings.SplitSeq(text, ",") {
 		n, err := humanize.ParseBytes(strings.TrimSpace(part))
 		if err != nil || n < minLayer || n > 1<<40 {
-			return fmt.Errorf("layer of size %q: want %d bytes or more, such as 48MiB", part, minLayer)
+			return fmt.Errorf("invalid layer size %q: expected at least %d bytes, such as 48MiB", part, minLayer)
 		}
 		o.layers = append(o.layers, int64(n))
 	}
@@ -161,10 +163,9 @@ func (o *options) setLayers(text string) error {
 func (o *options) setImage(name string) error {
 	switch {
 	case o.hub && o.push:
-		return errors.New(
-			"an image comes from Docker Hub (-hub, make: HUB=1) or is pushed (-push, make: PUSH=1), not both")
+		return errors.New("-hub (HUB=1) cannot be combined with -push (PUSH=1)")
 	case name != "" && !o.hub:
-		return errors.New("an image can be named with -hub (make: HUB=1) only: the stand-in's is made on the spot")
+		return errors.New("-image requires -hub (HUB=1); without it, the demo generates its own image")
 	case o.push:
 		repository, tag, _ := strings.Cut(pushedImage, ":")
 		o.image = image{repository, tag}
@@ -176,10 +177,10 @@ func (o *options) setImage(name string) error {
 	}
 	named, err := reference.ParseNormalizedNamed(name)
 	if err != nil {
-		return fmt.Errorf("image %q: %w", name, err)
+		return fmt.Errorf("invalid image name %q: %w", name, err)
 	}
 	if reference.Domain(named) != oci.DockerHub {
-		return fmt.Errorf("image %q: only images of %s", name, oci.DockerHub)
+		return fmt.Errorf("cannot use image %q: the demo supports only images from %s", name, oci.DockerHub)
 	}
 	o.image = image{repository: reference.Path(named), reference: "latest"}
 	if tagged, ok := named.(reference.Tagged); ok {

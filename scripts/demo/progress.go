@@ -200,7 +200,7 @@ func (p *progress) bar(part float64) string {
 // arrow returns the text in the upstream's line where hosts have a bar.
 func (p *progress) arrow() string {
 	n := p.barColumns()
-	return fmt.Sprintf("%*s", n, "crossed the link: ")[max(0, len("crossed the link: ")-n):]
+	return fmt.Sprintf("%*s", n, "total downloaded: ")[max(0, len("total downloaded: ")-n):]
 }
 
 func perSecond(speed float64) string { return size(int64(speed)) + "/s" }

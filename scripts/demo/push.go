@@ -43,7 +43,7 @@ func (p *pushDemo) awaitLeader(ctx context.Context) (err error) {
 	if *c, err = p.farm.awaitCatalog(ctx, minNodes); err != nil {
 		return err
 	}
-	p.say("The farm's catalog has a leader, %s, one of %d voters (%.1f s).", c.Leader, c.Voters, c.Seconds)
+	p.say("The catalog is ready, with leader %s and %d voters (%.1f s).", c.Leader, c.Voters, c.Seconds)
 	return nil
 }
 
@@ -83,7 +83,7 @@ func (p *pushDemo) pushTo(ctx context.Context, n *procfarm.Node, image *images.I
 
 // pullAll pulls the image through all nodes at the same time.
 func (p *pushDemo) pullAll(ctx context.Context) error {
-	p.say("All of them pull %s at once:\n", p.demo.image)
+	p.say("Pulling %s on all hosts concurrently:\n", p.demo.image)
 	upstream := &upstreamLink{farm: p.farm}
 	first := pull(ctx, p.farm.Nodes, p.demo.image, upstream, p.out)
 	p.r.addPulls(first)
@@ -105,14 +105,14 @@ func (p *pushDemo) killFirst(ctx context.Context) (err error) {
 	if r.Catalog, err = p.farm.awaitCatalog(ctx, minNodes-1); err != nil {
 		return err
 	}
-	p.say("Killed the node of %s, which was pushed to. The catalog has a leader, %s (%.1f s).",
+	p.say("Killed node %s, which received the push. The catalog leader is %s (%.1f s).",
 		r.Host, r.Catalog.Leader, r.Catalog.Seconds)
 	start := time.Now()
 	n, err := p.addNode(ctx)
 	if err != nil {
 		return err
 	}
-	p.say("%s has joined, with nothing on its disk (%.1f s). It pulls:\n", n.Name, time.Since(start).Seconds())
+	p.say("%s joined with an empty cache (%.1f s). Pulling the image on it:\n", n.Name, time.Since(start).Seconds())
 	pulled := pull(ctx, []*procfarm.Node{n}, p.demo.image, &upstreamLink{farm: p.farm}, p.out)
 	hosts := pulled.hostReports()
 	r.By = &hosts[0]
@@ -148,7 +148,7 @@ func (p *pushDemo) addNode(ctx context.Context) (*procfarm.Node, error) {
 func (p *pushDemo) moveTag(ctx context.Context) error {
 	other, err := images.Assemble(p.dir, images.Spec{Docker: true, Cmd: []string{"/bin/true"}}, p.image.Layers)
 	if err != nil {
-		return fmt.Errorf("make another image: %w", err)
+		return fmt.Errorf("build a second image: %w", err)
 	}
 	r := &movedReport{Host: p.farm.Nodes[0].Name, Digest: other.Digest.String()}
 	p.r.Push.Moved = r
@@ -165,11 +165,11 @@ func (p *pushDemo) moveTag(ctx context.Context) error {
 			r.Hosts++
 		}
 	}
-	p.say("Moved           %s to another manifest at %s in %.2f s", p.demo.image, r.Host, r.Seconds)
-	p.say("                %d of %d hosts, queried at once, named the new one within %.3f s",
+	p.say("Moved           %s to a new manifest on %s in %.2f s", p.demo.image, r.Host, r.Seconds)
+	p.say("                %d of %d hosts returned the new digest within %.3f s",
 		r.Hosts, len(p.farm.Nodes), r.QuerySeconds)
 	if err == nil && r.Hosts < len(p.farm.Nodes) {
-		err = errors.New("a host has named the old manifest after the tag was moved")
+		err = errors.New("a host returned the old digest after the tag was moved")
 	}
 	return err
 }
@@ -195,9 +195,9 @@ func (p *pushDemo) resolveTag(ctx context.Context) ([]oci.Digest, error) {
 // checkUpstream returns an error when a node has received bytes from an upstream.
 func (p *pushDemo) checkUpstream(ctx context.Context) error {
 	p.r.UpstreamBytes = max(p.r.UpstreamBytes, (&upstreamLink{farm: p.farm}).bytes(ctx))
-	p.say("Upstream        %s from first to last", size(p.r.UpstreamBytes))
+	p.say("Upstream        %s downloaded during the entire demo", size(p.r.UpstreamBytes))
 	if p.r.UpstreamBytes > 0 {
-		return fmt.Errorf("%s came from an upstream; want nothing", size(p.r.UpstreamBytes))
+		return fmt.Errorf("the nodes unexpectedly downloaded %s from an upstream", size(p.r.UpstreamBytes))
 	}
 	return nil
 }

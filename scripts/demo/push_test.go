@@ -29,7 +29,7 @@ func TestCopiesThatAreMissingAreTold(t *testing.T) {
      c             2          20 B             1
 
 Pushed          0 B in 0.00 s, 0 B/s, acknowledged when 3 hosts had each blob on disk
-Copies          6 of 2 blobs, 60 B; 1 blobs have fewer than 3
+Copies          6 copies of 2 blobs, 60 B; 1 blobs have fewer than 3 copies
 
 `
 	if out.String() != want {

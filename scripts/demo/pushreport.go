@@ -60,7 +60,7 @@ func (p *pushReport) updateCopies(ctx context.Context, nodes []*procfarm.Node) e
 			return err
 		}
 		if s.Hosted == nil {
-			return fmt.Errorf("the node of %s accepts no pushes", h.Name)
+			return fmt.Errorf("node %s does not accept pushes", h.Name)
 		}
 		p.Kept = append(p.Kept, keptReport{h.Name, s.Hosted.Blobs, s.Hosted.Bytes, s.Hosted.BelowCopies})
 		p.Copies = s.Hosted.Copies
@@ -81,7 +81,8 @@ func (p *pushReport) sum() (blobs int, bytes int64) {
 // checkCopies returns an error when the nodes have fewer copies than the farm promises.
 func (p *pushReport) checkCopies() error {
 	if have, _ := p.sum(); have < p.Copies*p.Blobs {
-		return fmt.Errorf("%d copies of %d blobs are kept; want %d", have, p.Blobs, p.Copies*p.Blobs)
+		return fmt.Errorf("the farm stores %d copies of %d blobs, expected at least %d",
+			have, p.Blobs, p.Copies*p.Blobs)
 	}
 	return nil
 }
@@ -89,7 +90,7 @@ func (p *pushReport) checkCopies() error {
 // checkBelowCopies returns an error when nodes report blobs with too few copies.
 func (p *pushReport) checkBelowCopies() error {
 	if p.BelowCopies > 0 {
-		return fmt.Errorf("nodes count %d blobs with fewer than %d copies", p.BelowCopies, p.Copies)
+		return fmt.Errorf("the nodes report %d blobs with fewer than %d copies", p.BelowCopies, p.Copies)
 	}
 	return nil
 }
@@ -104,6 +105,6 @@ func (p *pushReport) print(out io.Writer) {
 	blobs, bytes := p.sum()
 	_, _ = fmt.Fprintf(out, "\nPushed          %s in %.2f s, %s, acknowledged when %d hosts had each blob on disk\n",
 		size(p.Bytes), p.Seconds, perSecond(p.BytesPerSecond), p.Copies)
-	_, _ = fmt.Fprintf(out, "Copies          %d of %d blobs, %s; %d blobs have fewer than %d\n\n",
+	_, _ = fmt.Fprintf(out, "Copies          %d copies of %d blobs, %s; %d blobs have fewer than %d copies\n\n",
 		blobs, p.Blobs, size(bytes), p.BelowCopies, p.Copies)
 }

@@ -179,10 +179,10 @@ func (r *report) check() error {
 	}
 	isExplained := len(r.Exceptions) > 0 && r.UpstreamRatio > 1 && r.UpstreamRatio <= maxCopies
 	if !r.crossedOnce() && !isExplained {
-		return fmt.Errorf("the image crossed the upstream link %s times; want 1.00", ratio(r.UpstreamRatio))
+		return fmt.Errorf("the image was downloaded from the upstream %s times, expected 1.00", ratio(r.UpstreamRatio))
 	}
 	if r.Again.UpstreamBytes > r.UniqueBytes/100 {
-		return fmt.Errorf("the second pull took %s from the upstream; want next to nothing",
+		return fmt.Errorf("the second pull downloaded %s from the upstream instead of using the cache",
 			size(r.Again.UpstreamBytes))
 	}
 	return nil
@@ -192,7 +192,7 @@ func (r *report) check() error {
 func checkSizes(hosts []hostReport, bytes int64) error {
 	for _, h := range hosts {
 		if h.Bytes != bytes {
-			return fmt.Errorf("host %s has %d bytes; want %d", h.Host, h.Bytes, bytes)
+			return fmt.Errorf("host %s received %d bytes, expected %d", h.Host, h.Bytes, bytes)
 		}
 	}
 	return nil

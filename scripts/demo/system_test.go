@@ -32,7 +32,7 @@ func TestSystemAnImageCrossesTheLinkOnceForThreeHosts(t *testing.T) {
 	checkReport(t, r)
 	checkShown(t, stdout, `127\.0\.0\.3 +1\d\.\d MB +\d+\.\d\d +\d+\.\d `,
 		`Over the link +1\d\.\d MB, 1\.00 × the image's 1\d\.\d MB`, `Saved .*, 6[67]%`,
-		`Without a farm .* s, 3\d\.\d MB over the link`, `Once more .* \d+ B over the link`)
+		`Without a farm .* s, 3\d\.\d MB over the link`, `Second pull .* \d+ B over the link`)
 	nothingLeft(t)
 }
 
@@ -121,7 +121,7 @@ func TestSystemADemoThatIsStoppedLeavesNothingBehind(t *testing.T) {
 }
 
 func TestSystemADemoThatIsStoppedAfterTheLossOfANodeLeavesNothingBehind(t *testing.T) {
-	stoppedAt(t, "Killed the node of 127.0.0.1", small(t, "-push"))
+	stoppedAt(t, "Killed node 127.0.0.1", small(t, "-push"))
 }
 
 // stoppedAt cancels the demo when its output contains words.
@@ -153,7 +153,7 @@ func stoppedAt(t *testing.T, words string, args []string) {
 	if !regexp.MustCompile("Stopping [23] nodes …").MatchString(shown.String()) {
 		t.Errorf("stdout does not say that the nodes are being stopped:\n%s", &shown)
 	}
-	if code != exitFailed || !strings.Contains(stderr.String(), "stopped before the end") {
+	if code != exitFailed || !strings.Contains(stderr.String(), "interrupted before completion") {
 		t.Errorf("run when stopped = %d, %q; want %d and that it was stopped", code, &stderr, exitFailed)
 	}
 	nothingLeft(t)
@@ -178,13 +178,14 @@ func TestSystemTheErrorOfANodeThatDoesNotStartHasItsLog(t *testing.T) {
 func TestSystemAPushedImageIsThereForAllWhenItsHostIsLost(t *testing.T) {
 	r, stdout := reported(t, small(t, "-push", "-nodes", "4"))
 	checkPush(t, r)
-	checkShown(t, stdout, `Upstream: none\.`, `catalog has a leader, 127\.0\.0\.\d, one of \d voters`,
+	checkShown(t, stdout, `Upstream: none\.`, `catalog is ready, with leader 127\.0\.0\.\d and \d voters`,
 		`Pushing farm\.internal/team/app:1 to 127\.0\.0\.1`, `host  hosted blobs  hosted bytes  below copies`,
-		`acknowledged when 3 hosts had each blob on disk`, `Copies +\d+ of 5 blobs, .* 0 blobs have fewer than 3`,
-		`All of them pull`, `127\.0\.0\.4 +1\d\.\d MB .* 0 B `, `Over the link +0 B`,
-		`Killed the node of 127\.0\.0\.1, .* The catalog has a leader, 127\.0\.0\.[234] `,
-		`127\.0\.0\.5 has joined, with nothing on its disk`, `127\.0\.0\.5 +1\d\.\d MB .* 0 B `,
-		`Moved +farm\.internal/team/app:1 .* at 127\.0\.0\.2`, `4 of 4 hosts, queried at once, named the new one`,
+		`acknowledged when 3 hosts had each blob on disk`,
+		`Copies +\d+ copies of 5 blobs, .* 0 blobs have fewer than 3`,
+		`on all hosts concurrently`, `127\.0\.0\.4 +1\d\.\d MB .* 0 B `, `Over the link +0 B`,
+		`Killed node 127\.0\.0\.1, .* The catalog leader is 127\.0\.0\.[234] `,
+		`127\.0\.0\.5 joined with an empty cache`, `127\.0\.0\.5 +1\d\.\d MB .* 0 B `,
+		`Moved +farm\.internal/team/app:1 .* on 127\.0\.0\.2`, `4 of 4 hosts returned the new digest`,
 		`Upstream +0 B`)
 	nothingLeft(t)
 }

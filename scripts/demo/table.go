@@ -22,15 +22,15 @@ func (r *report) print(out io.Writer) {
 		return
 	}
 	if r.Push != nil {
-		p("  (from disk: copies of what was pushed, and what the node had fetched ahead)\n")
-		p("Over the link   %s: there is no upstream", size(r.UpstreamBytes))
+		p("  (from disk: local replicas of the pushed image, and data that the node prefetched)\n")
+		p("Over the link   %s (this demo has no upstream)", size(r.UpstreamBytes))
 		p("Time            %s\n", r.time())
 		return
 	}
-	p("  (from disk: what the node had fetched ahead when its engine requested it)\n")
-	counted := "counted by the nodes"
+	p("  (from disk: data that the node prefetched before the engine requested it)\n")
+	counted := "measured by the nodes"
 	if r.StandIn {
-		counted = "counted on its sockets"
+		counted = "measured at the mock registry"
 	}
 	p("Over the link   %s, %s × the image's %s (%s)",
 		size(r.UpstreamBytes), ratio(r.UpstreamRatio), size(r.UniqueBytes), counted)
@@ -47,7 +47,7 @@ func (r *report) print(out io.Writer) {
 		p("Without a farm  %.2f s, %s over the link", w.Seconds, size(w.UpstreamBytes))
 	}
 	if a := r.Again; a != nil {
-		p("Once more       %.2f s, %s of %s from disk, %s over the link", a.Seconds, size(a.DiskBytes),
+		p("Second pull     %.2f s, %s of %s from disk, %s over the link", a.Seconds, size(a.DiskBytes),
 			size(a.PulledBytes), size(a.UpstreamBytes))
 	}
 }
@@ -90,7 +90,7 @@ func (r *report) exceptions() string {
 // saved returns a text that compares the upstream's bytes with those of hosts without a farm.
 func (r *report) saved() string {
 	if len(r.Hosts) == 1 || r.SavedBytes <= 0 {
-		return "nothing: it takes two hosts or more to share"
+		return "nothing (savings require at least two hosts)"
 	}
 	return fmt.Sprintf("%s of the %s that the hosts pulled, %.0f%%", size(r.SavedBytes), size(r.PulledBytes),
 		100*float64(r.SavedBytes)/float64(r.PulledBytes))
@@ -98,10 +98,10 @@ func (r *report) saved() string {
 
 // time returns a text with the time of the first pull, compared with the bound when it is known.
 func (r *report) time() string {
-	text := fmt.Sprintf("%.2f s until the last host had it", r.Seconds)
+	text := fmt.Sprintf("%.2f s until the last host finished", r.Seconds)
 	if r.BoundRatio == nil {
 		return text
 	}
-	return fmt.Sprintf("%.2f s, %s × the bound (%s at %s/s: %.2f s)", r.Seconds, ratio(*r.BoundRatio),
+	return fmt.Sprintf("%.2f s, %s × the theoretical minimum (%s at %s/s: %.2f s)", r.Seconds, ratio(*r.BoundRatio),
 		size(r.UniqueBytes), size(int64(*r.Rate)), *r.BoundSeconds)
 }

@@ -262,7 +262,7 @@ func TestThePackage(t *testing.T) {
 		{"p2pengine is off until it is enabled, and then reaches its node", func(*testing.T) {
 			second.run("! systemctl is-active p2pengine && systemctl enable --now p2pengine")
 			// It looks for one after the node has answered.
-			second.until("no engine has a socket", "journalctl -u p2pengine")
+			second.until("no container engine socket found", "journalctl -u p2pengine")
 		}},
 		{"the registry answers during a restart", func(*testing.T) {
 			before := second.pid()

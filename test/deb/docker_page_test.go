@@ -182,7 +182,7 @@ func testJoin(server, agent *host, joinServer, joinAgent string) {
 	firewall("add")
 	agent.mustFailWith("the peer port of", joinAgent)
 	firewall("del")
-	agent.mustSay(follow(joinAgent+" --dry-run"), "+join: [", "docker is set up")
+	agent.mustSay(follow(joinAgent+" --dry-run"), "+join: [", "docker would be configured")
 	agent.run(isUntouched)
 
 	agent.mustSay(follow(joinAgent), "2 members. ")

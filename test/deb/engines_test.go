@@ -49,7 +49,7 @@ func TestAHostWhoseDockerIsUnusual(t *testing.T) {
 	runEach(t, f.hosts, []step{
 		{"doctor has one line about the classic store", func(t *testing.T) {
 			h.run("p2pctl setup docker")
-			if out := h.run(doctor); strings.Count(out, "not at all") != 1 {
+			if out := h.run(doctor); strings.Count(out, "all pulls bypass the farm") != 1 {
 				t.Errorf("want one line about bypassed registries:\n%s", out)
 			}
 		}},
@@ -86,7 +86,8 @@ func TestAHostWhoseDockerIsUnusual(t *testing.T) {
 		}},
 		{"Podman's wrapper", func(t *testing.T) {
 			h.run(imitatePodman)
-			if out := h.mustExit(0, join+" --dry-run", "podman is set up"); strings.Contains(out, "docker is set up") {
+			out := h.mustExit(0, join+" --dry-run", "podman would be configured")
+			if strings.Contains(out, "docker would be configured") {
 				t.Errorf("join mistakes the wrapper for Docker:\n%s", out)
 			}
 			h.mustExit(1, "p2pctl setup docker", "p2pctl setup podman")

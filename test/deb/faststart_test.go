@@ -73,13 +73,13 @@ func (h *host) mustSay(script string, texts ...string) {
 // fastStartWithDocker turns fast start on and off, on a host whose Docker has the image app from its node.
 func (h *host) fastStartWithDocker(dockerHub *hub.Hub) {
 	const setup, doctor = "p2pctl setup docker --fast-start", `p2pctl doctor --image "" || true`
-	h.mustSay("! "+setup, "dockerd runs a containerd of its own")
+	h.mustSay("! "+setup, "dockerd runs its own containerd")
 	h.run(startContainerd)
 	h.run(useDisk)
 	h.run("systemctl enable --now p2pengine && cp /etc/docker/daemon.json /root/original")
-	h.mustSay(doctor, "off; this kernel and docker can do it")
+	h.mustSay(doctor, "off; this kernel and docker support it")
 	h.mustSay(setup+" --dry-run && cmp /etc/docker/daemon.json /root/original",
-		"create your containers again", "decide what a digest contains", "needs p2pengine", "docker save",
+		"create your containers again", "cannot verify unpacked layers", "depend on p2pengine", "docker save",
 		"4 files would change")
 
 	h.mustSay(setup+" && "+setup, "4 files changed", "0 files changed")
@@ -147,7 +147,7 @@ func (h *host) fastStartOnASmallDisk() {
 func (h *host) fastStartWithContainerd() {
 	const setup = "p2pctl setup containerd --fast-start"
 	h.run("systemctl disable p2pengine && p2pctl setup containerd")
-	h.mustSay(setup, "All new containers use fast start", "Fast start is on")
+	h.mustSay(setup, "All new containers will use fast start", "Fast start is on")
 	h.run(setup + " --undo && ! systemctl is-active p2pengine && ! grep pullonce /etc/containerd/config.toml")
 }
 

@@ -38,7 +38,8 @@ func TestTheRegistryProxyIsHardToLose(t *testing.T) {
 			h := f.hosts[0]
 			h.run("mkdir /etc/systemd/system/p2pd-proxy.service.d && printf '[Service]\\nUser=root\\n" +
 				"InaccessiblePaths=/etc/p2pd-proxy\\n' >/etc/systemd/system/p2pd-proxy.service.d/test.conf")
-			h.mustSay("! "+proxyOn+" --reload-timeout 1s", "no pull gets through the proxy", "the files are restored")
+			h.mustSay("! "+proxyOn+" --reload-timeout 1s",
+				"a test pull through the proxy failed", "the original files were restored")
 			h.run("test ! -e /etc/p2pd-proxy && docker info >/root/info && ! grep Proxy /root/info")
 			h.run("! systemctl is-active p2pd-proxy.socket && rm -r /etc/systemd/system/p2pd-proxy.service.d")
 		}},
@@ -46,13 +47,14 @@ func TestTheRegistryProxyIsHardToLose(t *testing.T) {
 			h := f.hosts[0]
 			h.run("mkdir /etc/systemd/system/p2pd-proxy.service.d && printf '[Service]\\n" +
 				"InaccessiblePaths=/etc/ssl\\n' >/etc/systemd/system/p2pd-proxy.service.d/test.conf")
-			h.mustSay("! "+proxyOn+" --reload-timeout 15s", "root can reach docker.io", "the files are restored")
+			h.mustSay("! "+proxyOn+" --reload-timeout 15s",
+				"root can reach docker.io", "the original files were restored")
 			h.run("rm -r /etc/systemd/system/p2pd-proxy.service.d")
 		}},
 		{"setup gives Docker no port of another user", func(t *testing.T) {
 			taken, err := f.hosts[0].Listen(t.Context(), "tcp", "127.0.0.1:5043")
 			check(t, err)
-			f.hosts[0].mustSay("! "+proxyOn, "the proxy needs its port")
+			f.hosts[0].mustSay("! "+proxyOn, "the proxy's port is unavailable")
 			check(t, taken.Close())
 		}},
 		{"with live-restore, containers keep running", func(*testing.T) {
@@ -61,9 +63,9 @@ func TestTheRegistryProxyIsHardToLose(t *testing.T) {
 			h.run(startContainerd) // a containerd that restarts takes a container without a cgroup for a leaked one
 			h.addProbe(f.registries["docker.io"], "library/probe")
 			h.run("docker run --detach --name kept --network host probe")
-			h.mustSay("p2pctl setup docker --proxy --dry-run", "Its containers stop")
+			h.mustSay("p2pctl setup docker --proxy --dry-run", "Containers will stop")
 			h.run(`echo '{"live-restore": true}' >/etc/docker/daemon.json && systemctl reload docker`)
-			h.until("keep running, because", "p2pctl setup docker --proxy --dry-run")
+			h.until("keep running because", "p2pctl setup docker --proxy --dry-run")
 			const pid = "docker inspect -f '{{.State.Running}} {{.State.Pid}}' kept"
 			before := h.run(pid)
 			h.mustSay(proxyOn+" && "+pid, before)

@@ -245,7 +245,7 @@ func TestTheRegistryProxy(t *testing.T) {
 func (f *proxyFarm) setupAsksFirst(t *testing.T) {
 	for _, h := range f.hosts {
 		before := h.run(dockerPID)
-		h.mustSay("! p2pctl setup docker --proxy", "Docker restarts", "--yes")
+		h.mustSay("! p2pctl setup docker --proxy", "Docker will restart", "--yes")
 		if out := h.run("p2pctl setup docker --proxy --dry-run"); !strings.Contains(out, "KEY-----\n+-----END") {
 			t.Errorf("setup prints the key:\n%s", out)
 		}
@@ -257,7 +257,7 @@ func (f *proxyFarm) setupAsksFirst(t *testing.T) {
 		before = h.run(dockerPID)
 		h.mustSay("p2pctl setup docker --proxy && p2pctl setup docker", "0 files changed")
 		h.run("test $(" + dockerPID + ") = " + before)
-		h.run(`p2pctl doctor --image "" | grep 'ghcr.io.*through the farm'`)
+		h.run(`p2pctl doctor --image "" | grep 'ghcr.io.*all pulls use the farm'`)
 		h.run("! docker login -u alice -p wrong ghcr.io")
 		h.logIn("docker.io", "ghcr.io")
 	}

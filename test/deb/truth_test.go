@@ -100,14 +100,14 @@ func TestSetupProvesTheWayToTheRegistry(t *testing.T) {
 			h.run("! grep :5000 /etc/docker/daemon.json")
 
 			configure("egress: no")
-			h.mustExit(0, "p2pctl setup docker", "not checked")
+			h.mustExit(0, "p2pctl setup docker", "could not verify that the farm can reach")
 		}},
 		{"the site has no internet", func(t *testing.T) {
 			configure("")
 			h.write("/etc/docker/daemon.json", `{"registry-mirrors": []}`)
 			h.until("", "systemctl reload docker && ! docker info | grep plain.corp")
 			defer dropPackets(t, f.registryHosts["docker.io"], "to "+h.Addr().String())()
-			h.mustExit(0, "p2pctl setup docker", "not checked")
+			h.mustExit(0, "p2pctl setup docker", "could not verify that the farm can reach")
 			h.run("grep :5000 /etc/docker/daemon.json")
 		}},
 	})
@@ -194,7 +194,7 @@ func TestTheExitCodeOfJoinTellsTheTruth(t *testing.T) {
 	runEach(t, f.hosts, []step{
 		{"a wrong address", func(t *testing.T) {
 			out := agent.mustExit(3, "p2pctl join --token-file agent.token 192.0.2.1", "docker uses the mirror")
-			if lines := strings.Count(out, "not at all"); lines != 1 {
+			if lines := strings.Count(out, "all pulls bypass the farm"); lines != 1 {
 				t.Errorf("join prints %d lines about the classic store; want 1:\n%s", lines, out)
 			}
 		}},

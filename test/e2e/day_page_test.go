@@ -99,7 +99,7 @@ func (f *engineFarm) followRolloutPage(web ...*engineHost) {
 	publish(v1)
 	r.run(page.Next("p2pctl pin"), v1.Digest.String())
 	publish(v2)
-	r.run(page.Next("p2pctl warm"), "is pinned at "+v2.Digest.String()+" until p2pctl unpin")
+	r.run(page.Next("p2pctl warm"), "is pinned at "+v2.Digest.String()+" until you run p2pctl unpin")
 	compose := page.Next("docker compose")
 	r.onWebHosts(compose)
 	r.wantContainers(v2)

@@ -53,14 +53,14 @@ func TestSetupOfDocker29KeepsTheCAOfARegistry(t *testing.T) {
 
 	s.run("p2pctl setup docker --dry-run", `^\+.*"referrers"`)
 	s.run("p2pctl setup docker --reload-timeout 3m",
-		"^harbor.test +public images only", "^docker.io +public images only")
+		"^harbor.test +only public images use the farm", "^docker.io +only public images use the farm")
 	s.run("p2pctl pulls", "^no pulls")
 	s.run("docker pull harbor.test/team/app:1")
 	s.awaitServed()
 
 	s.run(`PATH=$REAL; sed -i 's/, "referrers"//' /etc/docker/certs.d/ghcr.io/hosts.toml`)
 	s.until(`p2pctl doctor --image "" || true`, "^‼ docker +its settings are out of date for ghcr.io$",
-		"^‼ docker +harbor.test: public images only")
+		"^‼ docker +harbor.test: only public images use the farm")
 
 	node.Kill()
 	s.run("docker pull harbor.test/team/app:2")
@@ -88,8 +88,9 @@ func TestSetupOfTheClassicStoreWritesNoHostsFiles(t *testing.T) {
 	t.Parallel()
 	s := newSetupShell(t, "docker", docker26+"/dockerd")
 	s.startDocker(docker26)
-	s.run("p2pctl setup docker --reload-timeout 3m; test ! -e /etc/docker/certs.d", "^docker.io +public images only",
-		"and 10 more +not at all")
+	s.run("p2pctl setup docker --reload-timeout 3m; test ! -e /etc/docker/certs.d",
+		"^docker.io +only public images use the farm",
+		"and 10 more +all pulls bypass the farm")
 }
 
 func TestSetupFailsWhenContainerdIgnoresItsConfigPath(t *testing.T) {
@@ -99,12 +100,12 @@ func TestSetupFailsWhenContainerdIgnoresItsConfigPath(t *testing.T) {
 	s.startContainerd(`[plugins."io.containerd.grpc.v1.cri".registry]
   config_path = "/etc/containerd/certs.d:/etc/docker/certs.d"
 `)
-	const advice = "name only one, or set use_local_image_pull"
+	const advice = "specify only one directory or set use_local_image_pull"
 	s.until(`p2pctl doctor --engines containerd --image "" || true`, "^× containerd .*"+advice)
 	s.run("p2pctl setup containerd --reload true --reload-timeout 1ms || echo exit $?",
-		advice+".*the files are restored", "^exit 1$")
+		advice+".*the original files were restored", "^exit 1$")
 	s.run("PATH=$REAL; sed -i 's|:/etc/docker/certs.d||' /etc/containerd/config.toml")
-	s.run("p2pctl setup containerd --reload-timeout 3m", "^docker.io +through the farm$")
+	s.run("p2pctl setup containerd --reload-timeout 3m", "^docker.io +all pulls use the farm$")
 }
 
 // The node and setup get the arguments and the environment that the chart gives them.
@@ -121,7 +122,7 @@ func TestStatusNamesAHostWhoseHostsFileIsOverwritten(t *testing.T) {
 	s.run(isQuiet)
 
 	s.run(`echo 'server = "https://ghcr.io"' >k3s; cp k3s certs.d/ghcr.io/hosts.toml`)
-	s.until(status, "h1.*its engine does not pull through Pullonce")
+	s.until(status, "h1.*the engine does not pull through Pullonce")
 	s.run("cmp k3s certs.d/ghcr.io/hosts.toml; " + setup)
 	s.until(isQuiet)
 }

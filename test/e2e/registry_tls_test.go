@@ -132,7 +132,7 @@ func TestARegistryOfTheFarmServesOtherHostsByTheFarmsCA(t *testing.T) {
 		t.Errorf("image inspect from outside the farm: %v\n%s\nwant the name of %s", err, out, hosts[1].Name())
 	}
 	_, err = p2pctl(byVariable, "pin", "app:1")
-	refused("pin of another repository", "no right to deploy docker.io/library/app", err)
+	refused("pin of another repository", "no permission to deploy docker.io/library/app", err)
 	_, err = p2pctl(byVariable, "status")
-	refused("status from outside the farm", "needs root on a server", err)
+	refused("status from outside the farm", "must be run as root on a server", err)
 }

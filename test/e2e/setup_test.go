@@ -132,8 +132,8 @@ func TestSetupOfDocker(t *testing.T) {
 	s.run("p2pctl setup docker --dry-run; cmp original"+file, `^\+.*"registry-mirrors"`)
 
 	s.run(documented(t, "docker.md", "sudo (p2pctl setup docker$|docker pull alpine)"),
-		"^docker.io +public images only: .*--proxy$",
-		`^\S+ and 10 more +not at all: .*only for Docker Hub.*--proxy$`, "^1 file changed")
+		"^docker.io +only public images use the farm: .*--proxy$",
+		`^\S+ and 10 more +all pulls bypass the farm: .*only for Docker Hub.*--proxy$`, "^1 file changed")
 	s.awaitServed()
 	s.run("p2pctl setup docker --reload false; stat -c '%a %u %g'"+file, "^0 files changed", "^640 12 34$")
 	s.until(documented(t, "commands.md", "p2pctl doctor"), "^√ docker ", "^√ test pull",
@@ -145,7 +145,7 @@ func TestSetupOfDocker(t *testing.T) {
 	// dockerd survives the reload of a file with an unknown key, but ignores the file.
 	s.run(`echo '{"colour": "red"}' >` + file + "; cp" + file + " original")
 	s.run("p2pctl setup docker --reload-timeout 1ms || echo exit $?; cmp original"+file,
-		"not in its active configuration.*the files are restored", "^exit 1$")
+		"not in the engine's active configuration.*the original files were restored", "^exit 1$")
 }
 
 // newPodmanShell returns a shell that has Podman.
@@ -167,12 +167,12 @@ printf '[[registry]]\nlocation = "docker.io"\n[[registry.mirror]]\nlocation = "o
 		`>/etc/containers/registries.conf`)
 	s.run("p2pctl setup podman --dry-run", `(?s)127.0.0.1:5000/docker.io.*old.test`)
 	s.run("p2pctl setup podman; podman pull docker.io/library/alpine:3", "^1 file changed",
-		"^quay.io +public images only")
+		"^quay.io +only public images use the farm")
 	s.awaitServed()
 	s.run("podman tag docker.io/library/alpine:3 corp.example/app")
 	s.run("p2pctl setup podman; p2pctl setup crio --dry-run", "^0 files changed", "^0 files would change")
 	s.run(`p2pctl setup podman --undo; p2pctl doctor --image "" || true`,
-		"^× podman .*not in its active configuration",
+		"^× podman .*not in the engine's active configuration",
 		`^• podman +corp.example: not mirrored.*\n.*add "corp.example": {} to upstreams`)
 }
 
@@ -216,10 +216,10 @@ func (s *shell) setUpContainerd(needsPath bool) {
 	s.until(doctor, "^× containerd .*config_path is empty")
 	if needsPath {
 		s.run("p2pctl setup containerd --reload true --reload-timeout 1ms || true"+unchanged,
-			"config_path is empty; the files are restored")
+			"config_path is empty; the original files were restored")
 	}
 	s.run("p2pctl setup containerd --reload-timeout 3m; p2pctl setup containerd --reload false",
-		"^ghcr.io +through the farm$", `^[1-9]\d* files changed`, "^0 files changed")
+		"^ghcr.io +all pulls use the farm$", `^[1-9]\d* files changed`, "^0 files changed")
 	s.run("test ! -e /etc/containerd/certs.d/_default")
 	s.pullByCRI("alpine:3")
 	s.awaitServed()

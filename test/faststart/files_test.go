@@ -136,7 +136,7 @@ func (f *farm) checkRefused(t *testing.T, name string, layer images.Blob) {
 	t.Helper()
 	f.put(t, name, layer)
 	f.warm(t, name)
-	if outcome := f.awaitOutcome(t, layer); !strings.Contains(outcome, "layer refused") {
+	if outcome := f.awaitOutcome(t, layer); !strings.Contains(outcome, "cannot be unpacked") {
 		t.Fatalf("the server logs %q for %s; want a refusal", outcome, name)
 	}
 }

@@ -96,7 +96,7 @@ func (a *announcer) connect(ids []string) {
 			n.dialing = false
 			a.mu.Unlock()
 			if a.ctx.Err() == nil {
-				a.log.Debug("neighbour has left", slog.String("peer", n.node.ID), slog.Any("error", err))
+				a.log.Debug("peer left the swarm", slog.String("peer", n.node.ID), slog.Any("error", err))
 			}
 		})
 	}
@@ -126,7 +126,7 @@ func (a *announcer) accept(stream transferpb.Transfer_ExchangeServer, first *tra
 	n, err := a.neighbours.add(a.sender(first.GetNode()))
 	a.mu.Unlock()
 	if err != nil {
-		return status.Error(codes.InvalidArgument, "no address")
+		return status.Error(codes.InvalidArgument, "request is missing the node's address")
 	}
 	own, announced := a.firstHaves()
 	if err := stream.Send(own); err != nil {
@@ -207,7 +207,7 @@ func (a *announcer) join(
 		n.standby, offered = have, nil
 	}
 	if !a.fetcher.AddPeer(n.handle, swarm.PeerInfo{OtherZone: !sameZone, Seeding: first.GetSeeding()}, offered) {
-		return nil, status.Error(codes.ResourceExhausted, "too many neighbours")
+		return nil, status.Error(codes.ResourceExhausted, "too many peers are connected for this blob")
 	}
 	a.fetcher.Load(n.handle, int(first.GetLoad()))
 	a.neighbours.checkHealth(n, a.fetcher)
@@ -234,7 +234,7 @@ func addedPieces(before, after *piece.Bitmap) (pieces []uint32) {
 }
 
 // ErrIncompatibleList means that two nodes cannot check each other's pieces.
-var ErrIncompatibleList = errors.New("the blob has another piece list here")
+var ErrIncompatibleList = errors.New("this node has a different piece list for the blob")
 
 // compatiblePieces returns the pieces in a neighbour's first message, or an error when this node could not check them.
 // Both piece lists must be the same, or one side must have the whole blob, which proves its list, with pieces of the

@@ -33,7 +33,7 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ 
 	}
 	n, err := x.neighbours.add(x.sender(q.GetNode()))
 	if err != nil {
-		return nil, nil, status.Error(codes.InvalidArgument, "no address")
+		return nil, nil, status.Error(codes.InvalidArgument, "request is missing the node's address")
 	}
 	register := x.uploads.openRegister()
 	if len(n.registrations) > 0 && q.GetNeighbours() == 0 {

@@ -42,8 +42,8 @@ type openRequest struct {
 
 var (
 	errBusy     = fmt.Errorf("%w: peer is busy", peers.ErrDeclined)
-	errNoPiece  = fmt.Errorf("%w: peer does not have it", peers.ErrDeclined)
-	errNotSaved = errors.New("piece not saved") // the fault is on this node
+	errNoPiece  = fmt.Errorf("%w: peer does not have the piece", peers.ErrDeclined)
+	errNotSaved = errors.New("piece could not be stored") // the fault is on this node
 )
 
 // firstRequests is how many pieces are requested before the first has arrived. More would delay the one that the client
@@ -355,7 +355,7 @@ func (d *downloader) logBadPiece(node string, i int, err error) {
 	switch {
 	case oci.IsMismatch(err):
 		d.traffic.Mismatches.Add(1)
-		d.log.Warn("peer sent a piece that does not match", slog.String("peer", node), slog.Int("piece", i))
+		d.log.Warn("peer sent a corrupt piece", slog.String("peer", node), slog.Int("piece", i))
 	case errors.Is(err, errNotSaved) && !errors.Is(err, ErrOtherList):
 		d.log.Warn("cannot store a piece", slog.Int("piece", i), slog.Any("error", err))
 	}

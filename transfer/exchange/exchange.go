@@ -71,7 +71,7 @@ type Store interface {
 }
 
 // ErrOtherList is the error of a Store whose piece list has been replaced. A reader must start over.
-var ErrOtherList = oci.FarmError("the farm has started the download again")
+var ErrOtherList = oci.FarmError("the farm restarted the download")
 
 // A Blob is what an exchange works on.
 type Blob struct {

@@ -73,7 +73,7 @@ func TestALayerLargerThanTheCacheCrossesOnceForHostsThatPullTogether(t *testing.
 		for _, n := range f.Nodes {
 			f.Eventually("a cache with only the small layer", func() bool { return n.MustStatus().Store.Bytes == mib })
 		}
-		const want = "the cache is too small: a layer of 40 MiB cannot stay in 8 MiB"
+		const want = "the cache is too small: a layer of 40 MiB does not fit in 8 MiB"
 		if s, _ := testfarm.StatusAt(t, f.Nodes[0], ""); !strings.Contains(fmt.Sprint(s.Warnings), want) {
 			t.Errorf("warnings = %v; want %q", s.Warnings, want)
 		}

@@ -48,7 +48,7 @@ func TestAFarmWorksAroundADiskThatHangs(t *testing.T) {
 		namesDisk := func() bool {
 			s, err := f.Agents()[0].Admin().Status(t.Context(), 0)
 			return err != nil || slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool {
-				return w.Member == bad.ID() && w.Degrades && strings.Contains(w.Text, "hangs")
+				return w.Member == bad.ID() && w.Degrades && strings.Contains(w.Text, "is unresponsive")
 			})
 		}
 		if !namesDisk() {

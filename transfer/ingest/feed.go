@@ -127,7 +127,8 @@ func (f *feed) readOne(body io.Reader, i int) (*[]byte, error) {
 	}
 	f.recycle(buf)
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		err = fmt.Errorf("upstream ended within piece %d of %s: %w", i, f.x.List.Digest(), oci.ErrUnavailable)
+		err = fmt.Errorf("upstream response was truncated in piece %d of %s: %w",
+			i, f.x.List.Digest(), oci.ErrUnavailable)
 	}
 	return nil, err
 }
@@ -181,7 +182,7 @@ func (f *feed) next(ctx context.Context) (*[]byte, error) {
 		f.requests = f.requests[1:]
 		f.requestMore()
 	}
-	return nil, fmt.Errorf("upstream gave fewer pieces of %s than it has: %w", f.x.List.Digest(), oci.ErrUnavailable)
+	return nil, fmt.Errorf("upstream sent fewer pieces of %s than expected: %w", f.x.List.Digest(), oci.ErrUnavailable)
 }
 
 // requestMore sends the next requests: one when the current one is nearly read, or as many as there are connections. It

@@ -115,7 +115,7 @@ func (r *Reader) fillGaps(ctx context.Context) error {
 			from, to, ok = x.Gap()
 		}
 		if ok && r.demand.IsHosted() {
-			return fmt.Errorf("pieces from %d on of %s: %w", from, r.digest, ErrNoHolder)
+			return fmt.Errorf("fetch piece %d and later pieces of %s: %w", from, r.digest, ErrNoHolder)
 		}
 		if ok {
 			if err := r.readPieces(ctx, from, to); err != nil {
@@ -390,7 +390,8 @@ func (r *Reader) checkPiece(x *exchange.Exchange, h *piece.Hasher, i int, data [
 	case i == h.Next():
 		err = h.Piece(data)
 	default:
-		err = fmt.Errorf("piece %d of %s: only %d can be checked: %w", i, r.digest, known, oci.ErrUnavailable)
+		err = fmt.Errorf("verify piece %d of %s: checksums are known for only %d pieces: %w",
+			i, r.digest, known, oci.ErrUnavailable)
 	}
 	if err != nil && i < known && !r.local.IsOwnList(x.List) {
 		r.local.Refute(x.List)

@@ -162,15 +162,15 @@ func (u *Upstreams) measure(ctx context.Context, blob upstreamBlob, inManifest i
 	}
 	body, err := u.open(ctx, blob, exactRange(0, -1))
 	if err != nil {
-		return 0, fmt.Errorf("size of %s: %w", d, err)
+		return 0, fmt.Errorf("determine the size of %s: %w", d, err)
 	}
 	defer func() { _ = body.Close() }()
 	size, err := d.Measure(body, inManifest)
 	if err != nil {
-		return 0, fmt.Errorf("size of %s: %w", d, err)
+		return 0, fmt.Errorf("determine the size of %s: %w", d, err)
 	}
 	u.measured.Set(d, size)
-	u.log.Info("blob was measured, because its size was in doubt", slog.String("digest", d.String()),
+	u.log.Info("downloaded a blob to determine its actual size", slog.String("digest", d.String()),
 		slog.Int64("bytes", size))
 	return size, nil
 }

@@ -62,7 +62,7 @@ func (s *Searcher) Run(ctx context.Context, req Request) error {
 			if r.err != nil && ctx.Err() != nil {
 				return context.Cause(ctx)
 			}
-			s.Log.Debug("source finished", slog.String("peer", r.node), slog.Any("error", r.err))
+			s.Log.Debug("request to a source finished", slog.String("peer", r.node), slog.Any("error", r.err))
 			m.onResult(r.node, r.err)
 		}
 	}
@@ -121,7 +121,7 @@ func (d *driver) callLocal(ctx context.Context, c call) error {
 func (d *driver) callRemote(ctx context.Context, c call) error {
 	peer, ok := d.Farm.Lookup(c.node)
 	if !ok {
-		return fmt.Errorf("%w: it is not a member", ErrDeclined)
+		return fmt.Errorf("%w: the node is not a farm member", ErrDeclined)
 	}
 	watching, stop := context.WithCancel(ctx)
 	defer stop()

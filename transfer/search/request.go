@@ -70,7 +70,7 @@ func (d Delay) IsUpstreamUnresponsive() bool { return d.InDownload && d.Rate == 
 // A MovedError redirects the search to another node.
 type MovedError struct{ Node string }
 
-func (e *MovedError) Error() string { return "another node serves it" }
+func (e *MovedError) Error() string { return "redirected to another node" }
 
 // A CorruptPeerDataError reports that a peer sent data that does not match the digest.
 type CorruptPeerDataError struct {
@@ -78,18 +78,18 @@ type CorruptPeerDataError struct {
 	Err  *oci.MismatchError
 }
 
-func (e *CorruptPeerDataError) Error() string { return "sent by another node: " + e.Err.Error() }
+func (e *CorruptPeerDataError) Error() string { return "corrupt data from a peer: " + e.Err.Error() }
 func (e *CorruptPeerDataError) Unwrap() error { return e.Err }
 
 // Request.Remote returns these errors if the problem is the peer rather than the content.
 var (
 	// ErrInterrupted means that the call was interrupted. It is retried if the peer is reachable.
-	ErrInterrupted = oci.FarmError("the call to another node was interrupted")
+	ErrInterrupted = oci.FarmError("the request to another node was interrupted")
 	// ErrDeclined means that the peer cannot serve the content, although its successor might.
-	ErrDeclined = oci.FarmError("another node could not deliver")
+	ErrDeclined = oci.FarmError("another node could not serve the content")
 )
 
 // ErrNoTrial is returned by Request.Local if it skipped a trial without contacting the upstream.
-var ErrNoTrial = errors.New("no trial was made")
+var ErrNoTrial = errors.New("speculative upstream download was skipped")
 
-var errNoFallback = oci.FarmError("no other node can be reached, and this one may not read the upstream")
+var errNoFallback = oci.FarmError("no other node can be reached, and this node is not allowed to use the upstream")

@@ -19,7 +19,7 @@ import (
 func (s *service) Document(ctx context.Context, q *trackerpb.DocumentRequest) (*trackerpb.DocumentReply, error) {
 	if q.GetKind() < trackerpb.DocumentRequest_KIND_RESOLVE_TAG ||
 		q.GetKind() > trackerpb.DocumentRequest_KIND_LIST_REFERRERS {
-		return nil, status.Error(codes.Unimplemented, "no such kind of document")
+		return nil, status.Error(codes.Unimplemented, "unknown document kind")
 	}
 	query, err := parseQuery(q)
 	if err != nil {

@@ -36,7 +36,7 @@ func Default() Config {
 // Validate returns an error when Self has no id.
 func (c Config) Validate() error {
 	if c.Self.ID == "" {
-		return errors.New("tracker: this node has no id")
+		return errors.New("tracker: node id is required")
 	}
 	return nil
 }

@@ -238,7 +238,7 @@ func copyVerified(f *os.File, r io.Reader, layer p2pengineapi.Layer) error {
 		_ = unix.SyncFileRange(int(f.Fd()), offset, n, unix.SYNC_FILE_RANGE_WRITE) // so Sync has little left to do
 	}
 	if got := oci.FromHash(layer.Digest.Algorithm(), hash); got != layer.Digest {
-		return fmt.Errorf("the node sent %s instead of %s", got, layer.Digest)
+		return fmt.Errorf("the node sent a layer with digest %s instead of %s", got, layer.Digest)
 	}
 	return f.Sync()
 }

@@ -22,9 +22,9 @@ const (
 	confirmTimeout, confirmPoll = time.Minute, 500 * time.Millisecond
 )
 
-const removeAdvice = "remove all containers and images that use it"
+const removeAdvice = "remove all containers and images that use the layer"
 
-var errDiffers = errors.New("this farm unpacks it differently, so it may be forged: " + removeAdvice)
+var errDiffers = errors.New("the layer differs from this farm's copy and may be forged: " + removeAdvice)
 
 // A record holds a server's description of a mounted layer, including its farm. It is the content of farm.json.
 type record struct {
@@ -111,7 +111,8 @@ func (f *farmCheck) confirmAll(ctx context.Context, records map[string]record) e
 				delete(records, dir)
 				continue
 			}
-			last = fmt.Errorf("layer %s of %s was unpacked under other tokens: %w", r.Query.Digest, r.Query.Image, err)
+			last = fmt.Errorf("layer %s of %s was unpacked by a farm with different tokens: %w",
+				r.Query.Digest, r.Query.Image, err)
 			if errors.Is(err, errDiffers) {
 				return last
 			}
@@ -127,7 +128,7 @@ func (f *farmCheck) confirmAll(ctx context.Context, records map[string]record) e
 func (f *farmCheck) confirm(ctx context.Context, dir string, r record) error {
 	layer, body, err := openLayer(ctx, f.node, r.Query)
 	if err != nil {
-		return fmt.Errorf("this farm has not confirmed it yet: try again, or %s: %w", removeAdvice, err)
+		return fmt.Errorf("this farm has not verified the layer yet: try again, or %s: %w", removeAdvice, err)
 	}
 	_ = body.Close()
 	if layer.Digest != r.Layer.Digest || layer.DiffID != r.Layer.DiffID {

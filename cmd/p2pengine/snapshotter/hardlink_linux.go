@@ -42,7 +42,7 @@ func openNodeDir(dir, target string) (nodeDir, error) {
 	case err != nil:
 		err = fmt.Errorf("find the blobs in %s: %w", dir, err)
 	case own.Mode&0o022 != 0:
-		err = fmt.Errorf("several users can write to %s, so its owner may not be the node", dir)
+		err = fmt.Errorf("cannot trust %s because it is writable by users other than its owner", dir)
 	case blobs.Mnt_id != other.Mnt_id:
 		err = fmt.Errorf("%s and %s are on different mounts", dir, target)
 	default:
@@ -72,7 +72,7 @@ func (n nodeDir) hardLink(layer p2pengineapi.Layer, target string) error {
 		return fmt.Errorf("%s: %w", name, err)
 	}
 	if err := takeOver(fd, layer.Size); err != nil {
-		return fmt.Errorf("take over %s: %w", name, err)
+		return fmt.Errorf("take ownership of %s: %w", name, err)
 	}
 	return os.NewSyscallError("link "+name, unix.Linkat(fd, "", unix.AT_FDCWD, target, unix.AT_EMPTY_PATH))
 }
@@ -84,13 +84,13 @@ func (n nodeDir) checkBlob(fd int) error {
 		return err
 	}
 	if stat.Mode != unix.S_IFREG|0o444 {
-		return fmt.Errorf("mode %o is not that of a blob", stat.Mode)
+		return fmt.Errorf("unexpected file mode %o: expected a regular file with permissions 0444", stat.Mode)
 	}
 	if stat.Uid == n.user {
 		return nil
 	}
 	if _, err := unix.Fgetxattr(fd, takenOverXattr, nil); err != nil {
-		return fmt.Errorf("it belongs to user %d, not to the node", stat.Uid)
+		return fmt.Errorf("the file is owned by user %d, not by the node's user", stat.Uid)
 	}
 	return nil
 }
@@ -122,12 +122,12 @@ func takeOver(fd int, size int64) error {
 		return err
 	}
 	if stat.Size != size {
-		return fmt.Errorf("it has %d bytes instead of %d", stat.Size, size)
+		return fmt.Errorf("the file has %d bytes instead of %d", stat.Size, size)
 	}
 	return nil
 }
 
-var errWritable = errors.New("a process can still write to it")
+var errWritable = errors.New("a process may still have the file open for writing")
 
 // takeReadLease succeeds only if no process has the file open for writing, or has a shared mapping that it can write.
 func takeReadLease(fd int) error {

@@ -45,7 +45,7 @@ func (s *Snapshotter) commitUnpacked(ctx context.Context, key, parent string, q 
 	labels map[string]string,
 ) error {
 	if _, hasFailed := s.withdrawn.LoadAndDelete(q); hasFailed {
-		return errors.New("its download has just failed")
+		return errors.New("the previous attempt to download the unpacked layer failed")
 	}
 	dir, lower, err := s.directories(ctx, key)
 	if err != nil {
@@ -154,7 +154,7 @@ func (s *Snapshotter) withdraw(ctx context.Context, key string) error {
 	request := &snapshotsapi.RemoveSnapshotRequest{Snapshotter: engineconfig.Snapshotter, Key: k.name}
 	_, err = snapshotsapi.NewSnapshotsClient(conn).Remove(namespaces.WithNamespace(ctx, k.namespace), request)
 	if err != nil {
-		return fmt.Errorf("withdraw the incomplete layer %s from containerd: %w", k.name, err)
+		return fmt.Errorf("remove the incomplete layer %s from containerd: %w", k.name, err)
 	}
 	_ = s.Remove(ctx, key) // or containerd's garbage collection does it
 	return fmt.Errorf("the layer %s is incomplete: %w", k.name, errdefs.ErrNotFound)

@@ -48,7 +48,7 @@ func Purge(ctx context.Context, cfg Config) error {
 		return err
 	}
 	if strings.Contains(string(mounts), "upperdir="+cfg.Dir+"/") {
-		return errors.New("containers are running with fast start")
+		return errors.New("containers are running with fast start: stop them first")
 	}
 	if err := os.WriteFile(filepath.Join(cfg.Dir, purgedName), nil, 0o600); err != nil {
 		return err
@@ -60,11 +60,11 @@ func Purge(ctx context.Context, cfg Config) error {
 	defer func() { _ = conn.Close() }()
 	list, err := namespacesapi.NewNamespacesClient(conn).List(ctx, &namespacesapi.ListNamespacesRequest{})
 	if err != nil {
-		return fmt.Errorf("list the namespaces of containerd: %w", err)
+		return fmt.Errorf("list containerd namespaces: %w", err)
 	}
 	for _, namespace := range list.GetNamespaces() {
 		if err := purgeNamespace(ctx, conn, namespace.GetName()); err != nil {
-			return fmt.Errorf("purge the namespace %s of containerd: %w", namespace.GetName(), err)
+			return fmt.Errorf("purge containerd namespace %s: %w", namespace.GetName(), err)
 		}
 	}
 	return nil

@@ -18,11 +18,11 @@ import (
 // first.
 func checkSameFiles(layer p2pengineapi.Layer, lower []string) error {
 	if layer.Whiteouts && len(lower) == 0 {
-		return errors.New("it is the lowest layer, and has whiteouts")
+		return errors.New("the image's base layer contains whiteouts")
 	}
 	for _, path := range layer.ImplicitDirs {
 		if err := checkImplicitDir(string(path), lower); err != nil {
-			return fmt.Errorf("it has no entry for the directory %q: %w", path, err)
+			return fmt.Errorf("the layer has no tar entry for the directory %q: %w", path, err)
 		}
 	}
 	return nil
@@ -45,7 +45,7 @@ func checkImplicitDir(path string, lower []string) error {
 		case stat.Mode&unix.S_IFMT != unix.S_IFDIR:
 			return nil
 		case stat.Mode&0o7777 != 0o755, stat.Uid != 0, stat.Gid != 0:
-			return errors.New("a lower layer gives it a different owner or mode")
+			return errors.New("a lower layer sets a different owner or mode on the directory")
 		}
 		return checkNoXattrs(resolved)
 	}
@@ -57,7 +57,7 @@ func checkNoXattrs(dir string) error {
 	names, err := sysx.LListxattr(dir)
 	for _, name := range names {
 		if !strings.HasPrefix(name, "trusted.") && name != "security.selinux" {
-			return errors.New("a lower layer gives it extended attributes")
+			return errors.New("a lower layer sets extended attributes on the directory")
 		}
 	}
 	return err

@@ -51,7 +51,7 @@ func (s *Snapshotter) open(ctx context.Context, cfg Config) (err error) {
 	// The first transaction takes the lock. Only then may this process delete the files and the socket of an earlier
 	// one.
 	if err := s.metadata.WithTransaction(ctx, true, func(context.Context) error { return nil }); err != nil {
-		return fmt.Errorf("lock %s, which another p2pengine may use: %w", s.dir, err)
+		return fmt.Errorf("lock %s (another p2pengine process may be using it): %w", s.dir, err)
 	}
 	s.Snapshotter, err = overlay.NewSnapshotter(s.dir, overlay.WithMetaStore(s.metadata), overlay.AsynchronousRemove,
 		overlay.WithRemapIDs)
@@ -65,7 +65,8 @@ func (s *Snapshotter) open(ctx context.Context, cfg Config) (err error) {
 		return err
 	}
 	if s.mountErr = tryMount(incoming); s.mountErr != nil {
-		s.log.Warn("this host cannot mount unpacked layers, so its engine unpacks them", slog.Any("error", s.mountErr))
+		s.log.Warn("this host cannot mount unpacked layers, so the engine will pull images without fast start",
+			slog.Any("error", s.mountErr))
 	}
 	s.downloads = newDownloads(incoming, s.node)
 	s.downloads.nodeDir, s.downloads.alongside = cfg.NodeDir, s.prefetchOriginal

@@ -135,13 +135,14 @@ func (s *Snapshotter) install(ctx context.Context, target newLayer, q p2penginea
 		return err
 	}
 	if download.whyCopied != nil {
-		s.log.Info("layer copied", slog.String("layer", q.Digest.String()), slog.Any("reason", download.whyCopied))
+		s.log.Info("layer copied instead of hard-linked",
+			slog.String("layer", q.Digest.String()), slog.Any("reason", download.whyCopied))
 	}
 
 	// Images share a snapshot by its chain id, so a forged one in the config of one image would change the files of
 	// another.
 	if chainIDOf(target.parent, layer.DiffID) != labels[chainLabel] {
-		return errors.New("the image's config has a different diff id for it")
+		return errors.New("the layer's diff ID does not match the image configuration")
 	}
 	if err := checkSameFiles(layer, target.lower); err != nil {
 		return err
@@ -271,7 +272,7 @@ func (s *Snapshotter) Mounts(ctx context.Context, key string) ([]mount.Mount, er
 		return mounts, nil
 	}
 	if needed, err := needsXino(own, lower); needed || err != nil {
-		s.log.Warn("hard links of several layers may share an inode number, so the mount gets xino=on",
+		s.log.Warn("mounting with xino=on because hard links in different layers may share an inode number",
 			slog.String("snapshot", key), slog.Any("error", err))
 		mounts[0].Options = append(mounts[0].Options, "xino=on")
 	}
@@ -284,10 +285,10 @@ func (s *Snapshotter) mountLayers(dirs []string) error {
 	defer s.mounting.Unlock()
 	for _, dir := range dirs {
 		if isIncomplete(dir) {
-			return fmt.Errorf("the layer in %s has not arrived: pull the image again", dir)
+			return fmt.Errorf("the layer in %s was not fully downloaded: pull the image again", dir)
 		}
 		if isLost(dir) {
-			return fmt.Errorf("the file of the layer in %s is lost: %s, and pull them again", dir, removeAdvice)
+			return fmt.Errorf("the layer file in %s is missing: %s, then pull the images again", dir, removeAdvice)
 		}
 		if err := ensureMounted(dir); err != nil {
 			return fmt.Errorf("mount the unpacked layer in %s: %w", dir, err)

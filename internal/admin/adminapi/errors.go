@@ -26,9 +26,9 @@ var (
 	// ErrNoQuorum means that too few voters of the catalog can be reached.
 	ErrNoQuorum = errors.New("the catalog has no quorum")
 	// ErrHasQuorum means that a restore was rejected because the catalog still works.
-	ErrHasQuorum = errors.New("the catalog has a quorum, so it is not replaced")
+	ErrHasQuorum = errors.New("the catalog has a quorum, so it was not replaced")
 	// ErrBadBackup means that the data is not a backup, or is damaged or incomplete.
-	ErrBadBackup = errors.New("not a complete backup of a catalog")
+	ErrBadBackup = errors.New("invalid or incomplete catalog backup")
 	// ErrNoFarm means that this node has not joined a farm yet.
 	ErrNoFarm = errors.New("this node does not belong to a farm yet")
 	// ErrRefused means that the state of the farm or of this node does not allow the change. The message says why.

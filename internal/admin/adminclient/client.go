@@ -73,7 +73,7 @@ func New(address string) (*Client, error) {
 	c, transport := newClient(address)
 	if path, ok := strings.CutPrefix(address, "unix://"); ok {
 		if !filepath.IsAbs(path) {
-			return nil, fmt.Errorf("address %q: want unix:///path", address)
+			return nil, fmt.Errorf("invalid address %q: expected unix:///path", address)
 		}
 		c.base = "http://localhost"
 		transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) {
@@ -83,7 +83,8 @@ func New(address string) (*Client, error) {
 	}
 	u, err := url.Parse(address)
 	if err != nil || u.Scheme != "http" || !isOnlyHost(u) {
-		return nil, fmt.Errorf("address %q: want unix:///path or http://host:port, or https://host:port with a login",
+		return nil, fmt.Errorf("invalid address %q: expected unix:///path, http://host:port, "+
+			"or https://host:port (which requires credentials)",
 			address)
 	}
 	c.base = "http://" + u.Host
@@ -121,7 +122,7 @@ func (c *Client) dialChecked(ctx context.Context, network, address string) (net.
 	uid, err := adminapi.PeerUser(conn)
 	trusted := uid == 0 || uid == os.Geteuid() || slices.Contains(c.TrustedUsers, uid)
 	if err == nil && !trusted {
-		err = fmt.Errorf("the socket belongs to user %d, who may pose as a node; "+
+		err = fmt.Errorf("the socket belongs to user %d, who could be impersonating a node; "+
 			"if that is your node, run the command as that user", uid)
 	}
 	if err != nil {
@@ -133,7 +134,7 @@ func (c *Client) dialChecked(ctx context.Context, network, address string) (net.
 
 // ErrNeedsSocket means that a Client that uses plain HTTP was called for more than a read.
 var ErrNeedsSocket = errors.New(
-	"this command needs the node's unix socket, because any user can pose as a node over HTTP")
+	"this command needs the node's unix socket, because any user could impersonate a node over HTTP")
 
 // RequireSocket returns ErrNeedsSocket if c uses plain HTTP. Call it before writing a response to a file.
 func (c *Client) RequireSocket() error {
@@ -203,7 +204,7 @@ func post[T any, P documentPointer[T]](
 	}
 	gone := c.unreachable(err, 0)
 	if op, ok := errors.AsType[*net.OpError](err); !ok || op.Op != "dial" {
-		gone.Err = fmt.Errorf("%w; the node may have made the change", gone.Err)
+		gone.Err = fmt.Errorf("%w; the change may already have been applied", gone.Err)
 	}
 	return response, gone
 }
@@ -272,7 +273,7 @@ func (c *Client) decode(status int, body []byte, response adminapi.Response) err
 		return c.responseError(status, body)
 	}
 	if err := json.Unmarshal(body, response); err != nil || response.Header().SchemaVersion == 0 {
-		return fmt.Errorf("the server at %s is not a node of Pullonce", c.address)
+		return fmt.Errorf("the server at %s is not a Pullonce node", c.address)
 	}
 	if got := response.Header().SchemaVersion; got != adminapi.SchemaVersion {
 		return fmt.Errorf("the node at %s uses version %d of this API, but this program uses version %d",
@@ -285,7 +286,7 @@ func (c *Client) decode(status int, body []byte, response adminapi.Response) err
 func (c *Client) responseError(status int, body []byte) error {
 	var e adminapi.ErrorResponse
 	if err := json.Unmarshal(body, &e); err != nil || e.Error == nil || e.Error.Code == "" {
-		return fmt.Errorf("the server at %s is not a node of Pullonce (HTTP status %d)", c.address, status)
+		return fmt.Errorf("the server at %s is not a Pullonce node (HTTP status %d)", c.address, status)
 	}
 	e.Error.Status = status
 	if status < http.StatusInternalServerError { // the request is at fault, not the node

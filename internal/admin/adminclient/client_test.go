@@ -66,10 +66,10 @@ func TestClientReportsANodeThatHangs(t *testing.T) {
 
 func TestClientRejectsOtherServersAndVersions(t *testing.T) {
 	for body, want := range map[string]string{
-		"<html>hello</html>":                 "is not a node of Pullonce",
-		"{}":                                 "is not a node of Pullonce",
+		"<html>hello</html>":                 "is not a Pullonce node",
+		"{}":                                 "is not a Pullonce node",
 		`{"schema_version": 7}`:              "uses version 7 of this API, but this program uses version 1",
-		`{"schema_version": 1, "members": 3`: "is not a node of Pullonce",
+		`{"schema_version": 1, "members": 3`: "is not a Pullonce node",
 	} {
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 			_, _ = io.WriteString(w, body)

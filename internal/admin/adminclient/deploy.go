@@ -25,14 +25,14 @@ type Login struct{ User, Password string }
 func NewForDeployer(addresses string, caPEM []byte, login Login) (*Client, error) {
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(caPEM) {
-		return nil, errors.New("the CA file has no certificate; p2pctl ca prints one on a host of the farm")
+		return nil, errors.New("the CA file contains no certificate; run p2pctl ca on a farm host to get it")
 	}
 	c, transport := newClient(addresses)
 	servers := &serverDialer{client: c, roots: roots}
 	for address := range strings.SplitSeq(addresses, ",") {
 		u, err := url.Parse(strings.TrimSpace(address))
 		if err != nil || u.Scheme != "https" || u.Port() == "" || !isOnlyHost(u) {
-			return nil, errors.New("each address must be https://host:port, without a login or a path")
+			return nil, errors.New("each address must be https://host:port, without credentials or a path")
 		}
 		servers.hosts = append(servers.hosts, u.Host)
 	}

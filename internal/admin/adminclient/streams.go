@@ -100,7 +100,7 @@ func (c *Client) BackUpCatalog(ctx context.Context, w io.Writer) (int64, error) 
 	case err != nil:
 		return n, fmt.Errorf("back up from %s: interrupted after %d bytes: %w", c.address, n, err)
 	case res.Trailer.Get(adminapi.DigestTrailer) != adminapi.FormatDigest(sum):
-		return n, fmt.Errorf("back up from %s: wrong checksum after %d bytes: the backup is damaged or incomplete",
+		return n, fmt.Errorf("back up from %s: checksum mismatch after %d bytes: the backup is damaged or incomplete",
 			c.address, n)
 	}
 	return n, nil

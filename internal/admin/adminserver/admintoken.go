@@ -47,11 +47,11 @@ func newTokenCheck(token string, onWrong func(r *http.Request, inARow int)) *tok
 func (t *tokenCheck) check(w http.ResponseWriter, r *http.Request) error {
 	if !fromLoopback(r) {
 		return forbidden(
-			"over HTTP this is allowed from the node's own host only, because the admin token is not encrypted")
+			"this request is only allowed from the node's own host, because HTTP does not encrypt the admin token")
 	}
 	scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " ")
 	if !strings.EqualFold(scheme, "Bearer") || token == "" {
-		return unauthorized(w, "over HTTP this needs the admin token: Authorization: Bearer TOKEN")
+		return unauthorized(w, "this request needs the admin token; send the header Authorization: Bearer TOKEN")
 	}
 	select {
 	case t.waiting <- struct{}{}:

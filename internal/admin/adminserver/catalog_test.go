@@ -222,7 +222,7 @@ func TestBackupWithoutItsChecksumFails(t *testing.T) {
 			w.Header().Set("Content-Digest", trailer)
 		}))
 		if _, err := c.BackUpCatalog(t.Context(), io.Discard); err == nil ||
-			!strings.Contains(err.Error(), "wrong checksum") {
+			!strings.Contains(err.Error(), "checksum mismatch") {
 			t.Errorf("BackUpCatalog() with %s sum = %v; want an error", name, err)
 		}
 	}
@@ -269,7 +269,7 @@ func TestCatalogStatusAdvisesTheOperator(t *testing.T) {
 		{adminapi.CatalogNonVoter, "", nil, false, ""},
 		{adminapi.CatalogVoter, "disk full", []adminapi.Voter{alive}, true, ""},
 		{adminapi.CatalogVoter, "", []adminapi.Voter{alive, gone}, true, "b cannot be reached"},
-		{adminapi.CatalogVoter, "", []adminapi.Voter{alive, failing}, true, "The replica of c is not writable"},
+		{adminapi.CatalogVoter, "", []adminapi.Voter{alive, failing}, true, "The replica on c is not writable"},
 		{
 			adminapi.CatalogNoQuorum, "",
 			[]adminapi.Voter{alive, gone},

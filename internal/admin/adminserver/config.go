@@ -45,11 +45,12 @@ func Default() Config {
 func (c Config) Validate() error {
 	var problems []error
 	if c.Profiles && !c.UnixSocket {
-		problems = append(problems, errors.New("profiles are allowed on the unix socket only"))
+		problems = append(problems, errors.New("profiling can only be enabled on the unix socket"))
 	}
 	isInvisible := func(r rune) bool { return r <= ' ' || r > '~' }
 	if c.Token != "" && (len(c.Token) < minTokenBytes || strings.ContainsFunc(c.Token, isInvisible)) {
-		problems = append(problems, fmt.Errorf("admin token: want at least %d bytes of visible ASCII", minTokenBytes))
+		problems = append(problems,
+			fmt.Errorf("admin token must be at least %d visible ASCII characters", minTokenBytes))
 	}
 	for _, address := range c.Listen {
 		if _, _, err := net.SplitHostPort(address); err != nil {

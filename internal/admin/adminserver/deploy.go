@@ -27,7 +27,7 @@ type Deployers interface {
 const maxDeployBytes = 64 << 10
 
 // errNoRight means that a deployer named a repository for which it has no rights.
-var errNoRight = errors.New("no right to deploy")
+var errNoRight = errors.New("no permission to deploy")
 
 // deployerKey is the context key for the access.Deployer of a request.
 type deployerKey struct{}

@@ -82,7 +82,7 @@ func toError(err error) *adminapi.Error {
 	if errors.Is(err, context.DeadlineExceeded) {
 		return newError(http.StatusGatewayTimeout, codeTimeout, "the node did not respond in time")
 	}
-	return newError(http.StatusInternalServerError, codeInternal, "internal error; the log of the node has the details")
+	return newError(http.StatusInternalServerError, codeInternal, "internal error; see the node's log for details")
 }
 
 // respondError sends err as a JSON error response. It does nothing when the client has disconnected. An error that

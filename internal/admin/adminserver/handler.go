@@ -31,7 +31,7 @@ const (
 	maxArchives    = 4  // exports and imports
 	maxChanges     = 16 // all changes except restores and garbage collections
 
-	needsSocket   = "this is allowed over the node's unix socket only"
+	needsSocket   = "this request is only allowed over the node's unix socket"
 	changeRunning = "another change is running; try again later"
 
 	// writeTimeout is how long a client may take to receive a response that is ready.
@@ -112,11 +112,11 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	overPlainHTTP := !h.cfg.UnixSocket && h.cfg.Deployers == nil
 	if overPlainHTTP && !h.hosts.allow(r.Host) {
-		return newError(http.StatusMisdirectedRequest, codeWrongHost, "this node does not have that host name")
+		return newError(http.StatusMisdirectedRequest, codeWrongHost, "the Host header does not match this node")
 	}
 	// A hyperlink on another site may open the dashboard. That page has no data, and no other page can embed it.
 	if browser.IsCrossOrigin(r) && r.URL.Path != "/" {
-		return forbidden("web pages of other origins may not use this API")
+		return forbidden("cross-origin requests to this API are not allowed")
 	}
 	if h.profiles != nil && strings.HasPrefix(r.URL.Path, profilesPath) {
 		setWriteTimeout(w, profileTimeout)
@@ -158,7 +158,7 @@ func (h *Handler) find(w http.ResponseWriter, r *http.Request) (endpoint, error)
 	case hasPost && r.Method == http.MethodPost:
 		return post, nil
 	case len(allowed) == 0 && h.cfg.Deployers != nil:
-		return endpoint{}, newError(http.StatusNotFound, codeNotFound, "this command needs root on a server")
+		return endpoint{}, newError(http.StatusNotFound, codeNotFound, "this command must be run as root on a server")
 	case len(allowed) == 0:
 		return endpoint{}, newError(http.StatusNotFound, codeNotFound, "no such endpoint")
 	}

@@ -48,7 +48,7 @@ const maxIDBytes = 64
 func nodeIDParam(r *http.Request) (string, error) {
 	id := r.URL.Query().Get("id")
 	if id == "" || len(id) > maxIDBytes || !utf8.ValidString(id) || strings.ContainsFunc(id, unicode.IsControl) {
-		return "", badRequest("id must be the id of a node, at most %d bytes", maxIDBytes)
+		return "", badRequest("id must be a node ID of at most %d bytes", maxIDBytes)
 	}
 	return id, nil
 }
@@ -64,7 +64,7 @@ func readSmallBody(r *http.Request) ([]byte, error) {
 		return nil, fmt.Errorf("read request: %w", err)
 	}
 	if len(body) > maxBodyBytes {
-		return nil, badRequest("the request must not have more than %d bytes", maxBodyBytes)
+		return nil, badRequest("the request body exceeds the limit of %d bytes", maxBodyBytes)
 	}
 	return body, nil
 }

@@ -12,8 +12,8 @@ const profilesPath = "/debug/pprof/"
 func (h *Handler) routes() map[string]endpoint {
 	catalogChanges := limit(1, changeRunning)
 	probes := limit(maxFarmQueries, "too many checks are running on this node")
-	backups := limit(maxBackups, "too many backups at the same time")
-	archives := limit(maxArchives, "too many exports and imports at the same time")
+	backups := limit(maxBackups, "too many concurrent backups; try again later")
+	archives := limit(maxArchives, "too many concurrent exports and imports; try again later")
 
 	// An archive contains private images or decides what a public name means, and the snapshotter's endpoints use this
 	// host's registry credentials. The admin token is not enough for either.

@@ -48,7 +48,7 @@ func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	case h.farmQueries <- struct{}{}:
 		defer func() { <-h.farmQueries }()
 	case <-time.After(timeout + adminapi.DefaultQueryTimeout):
-		return newError(http.StatusServiceUnavailable, codeBusy, "too many requests for the status of the farm")
+		return newError(http.StatusServiceUnavailable, codeBusy, "too many farm status requests; try again later")
 	case <-r.Context().Done():
 		return r.Context().Err()
 	}

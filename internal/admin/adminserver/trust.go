@@ -46,7 +46,7 @@ func (h *Handler) createToken(_ context.Context, r *http.Request) (adminapi.Resp
 		return nil, err
 	}
 	if server && lifetime > 0 {
-		return nil, badRequest("the server token is the farm's secret, and cannot expire")
+		return nil, badRequest("the server token cannot expire, because it is the farm's secret")
 	}
 	secret, err := h.node.Secret()
 	if err != nil {
@@ -66,7 +66,7 @@ func (h *Handler) createToken(_ context.Context, r *http.Request) (adminapi.Resp
 func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	id := r.URL.Query().Get("id")
 	if !token.IsID(id) {
-		return nil, badRequest("id must be the id of an agent token, which is its second part")
+		return nil, badRequest("id must be an agent token ID (the second part of the token)")
 	}
 	result := &adminapi.Revocation{ID: id}
 	for _, m := range h.node.Members() {
@@ -98,13 +98,14 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (adminapi.Res
 	known := listed || slices.Contains(own.Revoked, id)
 	forced := force && token.IsNodeID(id)
 	if !known && !forced {
-		return nil, fmt.Errorf("%w node %s: see p2pctl node ls; --force revokes a whole id that the farm has forgotten",
+		return nil, fmt.Errorf("%w node %s: see p2pctl node ls; "+
+			"to revoke a node that is no longer listed, use --force with its full ID",
 			adminapi.ErrUnknownID, id)
 	}
 	if m.Server && !force {
 		return nil,
-			fmt.Errorf("%w: %s is a server, and has the farm's secret: make new tokens with p2pctl init, and give "+
-				"them to all hosts. If it only poses as a server, use --force", adminapi.ErrRefused, m.Label())
+			fmt.Errorf("%w: %s is a server and has the farm's secret: create new tokens with p2pctl init, and give "+
+				"them to all hosts. If it is only impersonating a server, use --force", adminapi.ErrRefused, m.Label())
 	}
 
 	result := &adminapi.Revocation{ID: id}

@@ -114,7 +114,7 @@ func TestOnlyAgentsAreRevoked(t *testing.T) {
 		{node: "c", id: "c"},
 		{node: "z", id: "z"},
 		{node: "off", id: "off"},
-		{node: "a", refusal: "make new tokens"},
+		{node: "a", refusal: "create new tokens"},
 		{node: "a", force: true, id: "a"},
 		{node: forgotten, refusal: "unknown node"},
 		{node: forgotten, force: true, id: forgotten},

@@ -24,7 +24,7 @@ const (
 const collectTimeout = 5 * time.Second
 
 // errNoImage is the same for a private image and for one that does not exist.
-var errNoImage = errors.New("the farm does not have this image, or it needs the admin token")
+var errNoImage = errors.New("the farm does not have this image, or viewing it requires the admin token")
 
 // A cached holds the latest result of a query.
 type cached[T any] struct {

@@ -48,7 +48,8 @@ func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, er
 		image, err := oci.ParseImage(name)
 		if err != nil {
 			return nil, &adminapi.Error{
-				Status: http.StatusBadRequest, Code: "bad_request", Message: "image: want a name from the event images",
+				Status: http.StatusBadRequest, Code: "bad_request",
+				Message: "invalid image parameter: use a name from the images event",
 			}
 		}
 		topics["swarm"] = func(ctx context.Context) (any, time.Duration, error) { return d.swarm(ctx, who, image) }

@@ -87,7 +87,7 @@ func MirrorOf(n adminapi.NodeStatus) (engineconfig.Mirror, error) {
 			return m, m.Validate()
 		}
 	}
-	return engineconfig.Mirror{}, errors.New("registry.listen of the node has no loopback address")
+	return engineconfig.Mirror{}, errors.New("the node's registry.listen setting has no loopback address")
 }
 
 // Host checks the engines, fast start, a test pull of image and the ports of the node n, which must run on this host.
@@ -105,9 +105,9 @@ func Host(
 	report(checkEngines(ctx, engines, m)...)
 	report(checkFastStart(ctx, engines, n.Engine)...)
 	if image != "" {
-		r := Result{"test pull", OK, "got the manifest and one blob of " + image + " through " + m.Address, ""}
+		r := Result{"test pull", OK, "pulled the manifest and one blob of " + image + " through " + m.Address, ""}
 		if err := pull(ctx, m.Address+"/"+image); err != nil {
-			r = Result{r.Check, Failed, err.Error(), "see journalctl -u p2pd; --image names another public image"}
+			r = Result{r.Check, Failed, err.Error(), "see journalctl -u p2pd, or try another public image with --image"}
 		}
 		report(r)
 	}

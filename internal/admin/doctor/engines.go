@@ -40,7 +40,7 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 			continue
 		}
 		if err != nil {
-			const hint = "start the engine, and run p2pctl doctor as root; --engines selects other engines"
+			const hint = "start the engine, and run p2pctl doctor as root; use --engines to check other engines"
 			results = append(results, Result{e.Name, Warning, err.Error(), hint})
 			continue
 		}
@@ -50,7 +50,7 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 			results = append(results, checkProxy(ctx, e, m))
 		} else if e.Name == "docker" && engineconfig.DockerProxiesHostedNames(ctx, m) {
 			results = append(results, Result{
-				m.HostedPrefix, Notice, "docker sends this name to its HTTP proxy",
+				m.HostedPrefix, Notice, "docker sends requests for this registry to its HTTP proxy",
 				"add " + m.HostedPrefix + " to Docker's NO_PROXY",
 			})
 		}
@@ -73,11 +73,11 @@ func checkUnreached(engine string, m engineconfig.Mirror, unreached []engineconf
 	for _, u := range unreached {
 		r := Result{farmCheck, Warning, u.Cause, "see p2pctl status, and run p2pctl doctor on a server"}
 		if u.Fix != "" {
-			r.Level, r.Text = Failed, engine+" reaches "+u.Registry+", but the farm does not"
+			r.Level, r.Text = Failed, engine+" can reach "+u.Registry+", but the farm cannot"
 			r.Hint = "on all hosts, " + u.Fix + "; then restart p2pd, and run p2pctl setup " + engine
 		}
 		if u.NeedsSetup {
-			r.Text = "the farm does not reach " + u.Registry + ", and " + engine + "'s settings for it are out of date"
+			r.Text = "the farm cannot reach " + u.Registry + ", and " + engine + "'s settings for it are out of date"
 			r.Hint = "run sudo p2pctl setup " + engine + " again now; " + r.Hint
 		}
 		if !slices.Contains(m.Upstreams, u.Registry) && !u.IsMirrored && !u.NeedsSetup {
@@ -92,7 +92,7 @@ func existingMirrorWarning(engine string, x engineconfig.ExistingMirror) Result 
 	return Result{
 		engine, Warning, "the farm does not use the existing mirror " + x.URL + " for " + x.Registry,
 		fmt.Sprintf("on all hosts, add %s to upstreams in p2pd.yaml to use it, or %s to bypass it, "+
-			"and restart p2pd; your users' and the farm's credentials are sent to url",
+			"and restart p2pd; your users' and the farm's credentials will be sent to the configured url",
 			x.KeepSetting(), x.BypassSetting()),
 	}
 }
@@ -101,7 +101,7 @@ func checkProxy(ctx context.Context, docker engineconfig.Engine, m engineconfig.
 	if err := docker.CheckProxy(ctx, m); err != nil {
 		return Result{proxyCheck, Failed, err.Error(), "run sudo p2pctl setup docker --proxy"}
 	}
-	return Result{proxyCheck, OK, "docker pulls through it", ""}
+	return Result{proxyCheck, OK, "docker pulls through the proxy", ""}
 }
 
 // checkSetup says whether an engine needs p2pctl setup.

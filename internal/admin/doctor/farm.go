@@ -29,7 +29,7 @@ func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []
 	}
 	members := checkMembers(n, p.Members)
 	if p.Unprobed > 0 {
-		text := fmt.Sprintf("the servers and a sample of the agents were tested, %d agents were not", p.Unprobed)
+		text := fmt.Sprintf("tested the servers and a sample of the agents; skipped %d agents", p.Unprobed)
 		members = slices.Insert(members, 0, Result{"members", OK, text, ""})
 	}
 	return slices.Concat(members, []Result{checkQuorum(c), checkDisk(n, p.MinFreeBytes)},
@@ -40,7 +40,7 @@ func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []
 // it. An unreachable member is reported once, and is excluded from the other results.
 func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (results []Result) {
 	if len(members) == 0 {
-		return []Result{{"members", OK, "this node knows no other member", ""}}
+		return []Result{{"members", OK, "this node has not discovered any other members", ""}}
 	}
 	var to, from, udp, clocks []string
 	for _, m := range members {
@@ -69,9 +69,9 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 		}
 	}
 	reached := len(members) - len(to)
-	hint := "start p2pd there and open that TCP port; p2pctl node rm removes a host that is gone for good"
+	hint := "start p2pd there and open that TCP port; if a host is permanently gone, remove it with p2pctl node rm"
 	if reached == 0 {
-		hint = "check the network of this host first; then " + hint
+		hint = "check this host's network first; then " + hint
 	}
 	if own, _ := netip.ParseAddrPort(n.Addresses.Peer); reached == 0 && own.Addr().IsLoopback() {
 		hint = "this node advertises " + n.Addresses.Peer +
@@ -79,7 +79,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 	}
 	add("to members", Failed, to, len(members), "respond", "do not respond", hint)
 	add("from members", Failed, from, reached, "reach this node", "cannot reach this node",
-		"open TCP to "+n.Addresses.Peer+", or correct peer.advertise")
+		"allow TCP connections to "+n.Addresses.Peer+", or correct peer.advertise")
 	add("gossip", Failed, udp, reached, "respond over UDP", "do not respond over UDP",
 		"open the gossip port for UDP on both hosts")
 	add("clocks", Warning, clocks, reached, "are within "+maxSkew.String()+" of this host's clock",
@@ -95,10 +95,12 @@ func checkQuorum(c adminapi.CatalogStatus) Result {
 	case !c.Usable():
 		return Result{"quorum", Failed, c.State, hint}
 	case c.Degraded:
-		return Result{"quorum", Warning, cmp.Or(c.Trouble, "a voter of the catalog does not work"), hint}
+		return Result{"quorum", Warning, cmp.Or(c.Trouble, "a catalog voter is unhealthy"), hint}
 	}
 	return Result{
-		"quorum", OK, fmt.Sprintf("the catalog works; %d of its %d voters may fail", c.Tolerance, len(c.Voters)), "",
+		"quorum", OK,
+		fmt.Sprintf("the catalog works and can tolerate the loss of %d of its %d voters", c.Tolerance, len(c.Voters)),
+		"",
 	}
 }
 
@@ -106,7 +108,7 @@ func checkQuorum(c adminapi.CatalogStatus) Result {
 // is unknown, or the store has an alarm despite enough space.
 func checkDisk(n adminapi.NodeStatus, minFree int64) Result {
 	s := n.Store
-	const broken = "check the disk of data_dir, and see journalctl -u p2pd"
+	const broken = "check the disk that contains data_dir, and see journalctl -u p2pd"
 	text := fmt.Sprintf("%s free, cache.min_free is %s",
 		humanize.IBytes(uint64(s.FreeBytes)), humanize.IBytes(uint64(minFree)))
 	switch {
@@ -115,7 +117,7 @@ func checkDisk(n adminapi.NodeStatus, minFree int64) Result {
 	case n.LacksHostedSpace():
 		return Result{
 			"disk", Warning, humanize.IBytes(uint64(s.FreeBytes)) + " free, less than hosted.min_free",
-			"this server stores no pushed images: free some space, or lower hosted.min_free",
+			"this server cannot store pushed images: free some space, or lower hosted.min_free",
 		}
 	case s.FreeBytes < minFree:
 		return Result{
@@ -130,29 +132,31 @@ func checkDisk(n adminapi.NodeStatus, minFree int64) Result {
 // checkUpstreams returns a result for each upstream that the node has probed. It warns when less than a tenth of a
 // quota is left.
 func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result) {
-	const quotaHint = "give the farm credentials for this upstream, or wait until the quota is renewed"
+	const quotaHint = "configure credentials for this upstream, or wait for the quota to reset"
 	for _, name := range slices.Sorted(maps.Keys(p.Upstreams)) {
-		r, stats := Result{name, OK, "responds; it has reported no quota to this node", ""}, n.Upstream.Upstreams[name]
+		r, stats := Result{name, OK, "responds; no pull quota reported to this node", ""}, n.Upstream.Upstreams[name]
 		switch problem := p.Upstreams[name]; {
 		case stats.LoginProblem != "":
 			const hint = "check the farm's credentials"
 			r = Result{name, Failed, "responds, but " + stats.LoginProblem, hint}
 		case slices.Contains(p.Failing, name):
 			r = Result{
-				name, Failed, problem, "it accepts connections: check its status page, and the proxy if there is one",
+				name, Failed, problem,
+				"the upstream accepts connections: check its status page, and the proxy if there is one",
 			}
 		case problem != "":
 			r = Result{
 				name, Failed, problem,
-				"check DNS, and url, proxy and ca_file of the upstream; a host without internet needs egress: no",
+				"check DNS and the upstream's url, proxy and ca_file settings; " +
+					"if this host has no internet access, set egress: no",
 			}
 		case stats.Cause == adminapi.CauseRateLimit:
 			r = Result{name, Warning, "responds, but " + stats.Problem, quotaHint}
 		case stats.Problem != "":
-			const hint = "check its status page, and that this host may reach its CDN and token service"
+			const hint = "check its status page, and that this host can reach its CDN and token service"
 			r = Result{name, Warning, "responds, but " + stats.Problem, hint}
 		case stats.RateLimit > 0 && stats.RateRemaining >= 0:
-			r.Text = fmt.Sprintf("responds; %d of %d pulls were left at its last report",
+			r.Text = fmt.Sprintf("responds; %d of %d pulls were left in the last reported quota",
 				stats.RateRemaining, stats.RateLimit)
 			if stats.RateRemaining*10 < stats.RateLimit {
 				r.Level, r.Hint = Warning, quotaHint
@@ -167,7 +171,10 @@ func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result)
 func checkCertificate(t adminapi.NodeTrust) Result {
 	switch {
 	case t.Waiting != "":
-		return Result{"certificate", Failed, t.Waiting, "check join and trust.token_file, and that a server runs"}
+		return Result{
+			"certificate", Failed, t.Waiting,
+			"check the join and trust.token_file settings, and that a server is running",
+		}
 	case t.Server:
 		return Result{"certificate", OK, "this node is a server", ""}
 	}
@@ -177,16 +184,16 @@ func checkCertificate(t adminapi.NodeTrust) Result {
 // checkInternet returns OK if this node is a server that reaches an upstream, or if another server has egress.
 func checkInternet(n adminapi.NodeStatus, p adminapi.Probes) Result {
 	if n.Trust.Server && slices.Contains(slices.Collect(maps.Values(p.Upstreams)), "") {
-		return Result{"internet", OK, "this server reaches an upstream", ""}
+		return Result{"internet", OK, "this server can reach an upstream", ""}
 	}
 	for _, m := range p.Members {
 		if m.Egress && m.Error == "" && m.Server {
-			return Result{"internet", OK, "the server " + m.Label() + " has egress", ""}
+			return Result{"internet", OK, "the server " + m.Label() + " has egress enabled", ""}
 		}
 	}
 	return Result{
-		"internet", Failed, "no server reaches an upstream",
-		"servers resolve the tags: unless the upstream itself is down, " +
+		"internet", Failed, "no server can reach an upstream",
+		"servers need upstream access to resolve tags: unless the upstream itself is down, " +
 			"give the server token to a host with internet access",
 	}
 }

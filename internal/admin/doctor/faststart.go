@@ -34,9 +34,9 @@ func checkFastStart(
 		return append([]Result{judgeSnapshotter(status)}, checkIDMaps("/", status)...)
 	}
 	for _, f := range capable {
-		text := "off; this kernel and " + f.Engine.Name + " can do it"
+		text := "off; this kernel and " + f.Engine.Name + " support it"
 		if err := f.CheckSupport(ctx); err != nil {
-			text = "off; not possible here: " + err.Error()
+			text = "off; not supported on this host: " + err.Error()
 		}
 		results = append(results, Result{fastStart, OK, text, ""})
 	}
@@ -58,7 +58,7 @@ func judgeSnapshotter(status imageapi.EngineStatus) Result {
 	case status.MountError != "":
 		return Result{
 			fastStart, Warning,
-			"on, but the engine unpacks every layer, because p2pengine cannot mount: " + status.MountError,
+			"on, but the engine unpacks every layer, because p2pengine cannot mount layers: " + status.MountError,
 			"use a kernel with CONFIG_EROFS_FS_ZIP and loop devices, then restart p2pengine",
 		}
 	}

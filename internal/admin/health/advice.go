@@ -17,46 +17,47 @@ type warningKind struct{ name, advice string }
 
 // warningKinds lists all kinds, the most urgent first. A cause comes before its effects.
 var warningKinds = [...]warningKind{
-	{adminapi.WarnJoin, "check this host's token, and that a host in join is running"},
+	{adminapi.WarnJoin, "check this host's token, and that a host listed in the join setting is running"},
 	{
 		adminapi.WarnRestore,
 		"run `p2pctl catalog restore [FILE]` on a server, or start empty with `p2pctl catalog restore --empty`",
 	},
-	{adminapi.WarnReplica, "keep that server's files, and stop no other server"},
-	{adminapi.WarnVersion, "upgrade the older hosts, and skip no release"},
+	{adminapi.WarnReplica, "keep that server's files, and do not stop any other server"},
+	{adminapi.WarnVersion, "upgrade the older hosts, one release at a time"},
 	{adminapi.WarnQuorum, "start p2pd on these servers, or check the network between them and this host"},
 	{adminapi.WarnNetwork, "check this host's own network first, then the other hosts"},
 	{adminapi.WarnServers, "start a server"},
 	{
 		adminapi.WarnUnreachable, "check the host's network and `systemctl status p2pd` there, " +
-			"or run `p2pctl node rm` if it is gone for good",
+			"or run `p2pctl node rm` if the host is permanently gone",
 	},
-	{adminapi.WarnBlocked, "replace the containers and remove the image; `p2pctl image inspect` names the hosts"},
+	{adminapi.WarnBlocked, "replace the containers and remove the image; `p2pctl image inspect` lists the hosts"},
 	{adminapi.WarnDisk, "free disk space on that host, or lower cache.min_free"},
 	{adminapi.WarnAlarm, "read `journalctl -u p2pd` on that host"},
 	{adminapi.WarnCatalog, "run `p2pctl catalog`"},
-	{adminapi.WarnCopies, "do not switch off any server until the replicas are complete"},
+	{adminapi.WarnCopies, "do not shut down any server until replication is complete"},
 	{adminapi.WarnUpstream, "check the internet connection, the proxy and the upstream's status page"},
 	{adminapi.WarnClock, "run `timedatectl` on that host"},
 	{adminapi.WarnCache, "raise cache.max_size on that host"},
-	{adminapi.WarnQuota, "give the farm a credential for the upstream, or wait"},
+	{adminapi.WarnQuota, "configure credentials for the upstream, or wait for the quota to reset"},
 	{adminapi.WarnBypass, "list the same registries in the configuration of all hosts"},
 	{
 		adminapi.WarnUnmirrored,
-		"mirror only names that you know: any container can cause this notice, and an upstream can read private layers",
+		"mirror only registries that you trust: any container can trigger this notice, " +
+			"and an upstream can read private layers",
 	},
 	{
 		adminapi.WarnPrivate,
-		"for Docker run `p2pctl setup docker --proxy` and log in, " +
-			"for other engines add the repositories to upstreams.NAME.shared",
+		"for Docker, run `p2pctl setup docker --proxy` and log in; " +
+			"for other engines, add the repositories to upstreams.NAME.shared",
 	},
 	{adminapi.WarnEngine, "run `p2pctl doctor` on that host"},
 	{adminapi.WarnTag, "pull the tag on that host"},
-	{adminapi.WarnOutdated, "replace their containers; `p2pctl image inspect` names the hosts"},
+	{adminapi.WarnOutdated, "replace their containers; `p2pctl image inspect` lists the hosts"},
 	{adminapi.WarnKept, "raise hosted.max_size or cache.max_size on that server"},
-	{adminapi.WarnPin, "pin the tag again without --until, or make sure that its upstream has the right digest"},
+	{adminapi.WarnPin, "pin the tag again without --until, or check that the upstream tag points to the right digest"},
 	{adminapi.WarnTrust, "see `p2pctl node ls`"},
-	{adminapi.WarnAccess, "add a user with `p2pctl user add`; from then on a push needs a login"},
+	{adminapi.WarnAccess, "add a user with `p2pctl user add`; pushes will then require credentials"},
 	{adminapi.WarnPlacement, "set servers.nodeSelector in the chart's values"},
 	{adminapi.WarnRing, "check that gossip.listen is open for UDP and TCP"},
 }
@@ -164,7 +165,7 @@ func (s *assessment) summary() string {
 				return fmt.Sprintf("Pulls work, but the farm is still %s: %s.", n.Catalog.State, n.Catalog.Trouble)
 			}
 			if searching || n.State == string(member.Joining) {
-				return fmt.Sprintf("Node %s is still joining the farm; if that lasts, "+
+				return fmt.Sprintf("Node %s is still joining the farm; if this persists, "+
 					"read `journalctl -u p2pd` on its host.", s.names().Replace(n.ID))
 			}
 		}

@@ -34,7 +34,7 @@ func TestTheSummarySaysWhatIsWrongAndWhatToDo(t *testing.T) {
 			},
 			{
 				testMember{node: node{Savings: adminapi.Savings{Since: old}}},
-				"The farm works, but on b, its engine has sent no request for a day", old,
+				"The farm works, but on b, the engine has sent no requests for a day", old,
 			},
 			{
 				testMember{node: node{Store: full, WarningsSince: map[string]time.Time{"disk": old}}},
@@ -43,15 +43,15 @@ func TestTheSummarySaysWhatIsWrongAndWhatToDo(t *testing.T) {
 			},
 			{
 				b:    testMember{node: node{Upstream: quota}},
-				want: "The farm works, but on b, docker.io allowed only 9 more of 100 pulls",
+				want: "The farm works, but on b, docker.io last reported only 9 of 100 pulls",
 			},
 			{
 				b:    testMember{node: node{Store: full, RingDisagreements: []string{"x"}}},
-				want: "The farm needs attention: on b, its ring has differed from that of x for",
+				want: "The farm needs attention: on b, the hash ring has been out of sync with x for",
 			},
 			{
 				b: testMember{err: context.DeadlineExceeded},
-				want: "The farm needs attention: this host reaches no other member; " +
+				want: "The farm needs attention: this host cannot reach any other member; " +
 					"check this host's own network first",
 			},
 			{

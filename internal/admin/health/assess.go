@@ -37,7 +37,8 @@ func AssessFarm(
 	s.checkUDP()
 	if selfUnreachable {
 		s.warn(adminapi.WarnNetwork, self.ID,
-			"other members cannot reach it at "+self.Addresses.Peer+": open that TCP port, or correct peer.advertise")
+			"other members cannot reach this node at "+self.Addresses.Peer+
+				": open that TCP port, or correct peer.advertise")
 	}
 	s.checkHostList()
 	s.explain()
@@ -109,7 +110,7 @@ func (s *assessment) checkMember(m adminapi.MemberStatus) {
 	switch {
 	case m.Node.LacksHostedSpace():
 		s.warn(adminapi.WarnDisk, m.ID, "the disk is full, with "+formatBytes(m.Node.Store.FreeBytes)+
-			" free, less than hosted.min_free: this server stores no pushed images")
+			" free, less than hosted.min_free: this server cannot store pushed images")
 		s.Warnings[len(s.Warnings)-1].Advice = "free disk space on that host, or lower hosted.min_free"
 	case m.Node.Store.IsFull():
 		s.warn(adminapi.WarnDisk, m.ID, fullDiskText(m.Node.Store))
@@ -129,7 +130,7 @@ func (s *assessment) checkMember(m adminapi.MemberStatus) {
 		}
 	}
 	for _, id := range m.Node.RingDisagreements {
-		s.warn(adminapi.WarnRing, m.ID, "its ring has differed from that of "+id+" for more than a minute")
+		s.warn(adminapi.WarnRing, m.ID, "the hash ring has been out of sync with "+id+" for more than a minute")
 	}
 }
 
@@ -139,7 +140,7 @@ func (s *assessment) isExpectedLoss(m adminapi.MemberStatus) bool {
 
 func fullDiskText(d adminapi.Store) string {
 	text := fmt.Sprintf("the disk is full, with %s free (%d%%)", formatBytes(d.FreeBytes), 100*d.FreeBytes/d.DiskBytes)
-	return text + ": " + cmp.Or(d.Alarm, "the node caches nothing")
+	return text + ": " + cmp.Or(d.Alarm, "the node cannot cache anything")
 }
 
 // checkHostList adds a warning if the list of hosts could not be read, because missing hosts may then go unnoticed.
@@ -190,12 +191,12 @@ func (s *assessment) checkHost(n *adminapi.NodeStatus) {
 				100*d.FreeBytes/d.DiskBytes, 100*float64(d.MinFreeBytes)/float64(d.DiskBytes)))
 	}
 	if d.OversizeBytes > 0 {
-		s.notify(adminapi.WarnCache, n.ID, fmt.Sprintf("the cache is too small: a layer of %s cannot stay in %s",
+		s.notify(adminapi.WarnCache, n.ID, fmt.Sprintf("the cache is too small: a layer of %s does not fit in %s",
 			formatBytes(d.OversizeBytes), formatBytes(d.MaxBytes)))
 	}
 	for _, name := range slices.Sorted(maps.Keys(n.Upstream.Upstreams)) {
 		if u := n.Upstream.Upstreams[name]; u.RateRemaining >= 0 && u.RateRemaining*10 < u.RateLimit {
-			s.notify(adminapi.WarnQuota, n.ID, fmt.Sprintf("%s allowed only %d more of %d pulls in its last response",
+			s.notify(adminapi.WarnQuota, n.ID, fmt.Sprintf("%s last reported only %d of %d pulls left in its quota",
 				name, u.RateRemaining, u.RateLimit))
 			break
 		}
@@ -220,7 +221,7 @@ func (s *assessment) checkNetwork() {
 		}
 	}
 	if missing {
-		s.warn(adminapi.WarnNetwork, "", "this host reaches no other member")
+		s.warn(adminapi.WarnNetwork, "", "this host cannot reach any other member")
 	}
 }
 
@@ -229,7 +230,7 @@ func (s *assessment) checkUDP() {
 	responding := slices.Collect(s.statuses())
 	for _, n := range responding {
 		if n.NoUDP && len(responding) > 1 {
-			s.warn(adminapi.WarnRing, n.ID, "it receives no gossip over UDP at "+n.Addresses.Gossip)
+			s.warn(adminapi.WarnRing, n.ID, "the node receives no gossip over UDP at "+n.Addresses.Gossip)
 		}
 	}
 }
@@ -246,9 +247,9 @@ func (s *assessment) checkProtocols() {
 		switch {
 		case !m.Alive():
 		case m.ProtoMax < self.ProtoMin:
-			s.warn(adminapi.WarnVersion, m.ID, "its release "+m.Version+" is too old for this host's")
+			s.warn(adminapi.WarnVersion, m.ID, "version "+m.Version+" is too old to communicate with this host")
 		case m.ProtoMin > self.ProtoMax:
-			s.warn(adminapi.WarnVersion, m.ID, "its release "+m.Version+" is too new for this host's")
+			s.warn(adminapi.WarnVersion, m.ID, "version "+m.Version+" is too new to communicate with this host")
 		}
 	}
 }

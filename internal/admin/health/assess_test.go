@@ -57,7 +57,10 @@ func TestAlarmsAndLastingRingDifferencesDegradeTheFarm(t *testing.T) {
 		want := []adminapi.Warning{
 			{Kind: adminapi.WarnAlarm, Member: "b", Text: "disk full"},
 			{Kind: adminapi.WarnAlarm, Member: "c", Text: "clock is off"},
-			{Kind: adminapi.WarnRing, Member: "d", Text: "its ring has differed from that of a for more than a minute"},
+			{
+				Kind: adminapi.WarnRing, Member: "d",
+				Text: "the hash ring has been out of sync with a for more than a minute",
+			},
 		}
 		if !sameWarnings(s.Warnings, want) {
 			t.Errorf("warnings are\n%v\nwant\n%v", s.Warnings, want)

@@ -72,12 +72,12 @@ func (s *assessment) checkCatalog() {
 		}
 	}
 	if known := s.catalogIDs(); len(known) > 1 {
-		s.warn(adminapi.WarnCatalog, "", fmt.Sprintf("members know %d catalogs, but a farm has only one: %s",
+		s.warn(adminapi.WarnCatalog, "", fmt.Sprintf("members report %d catalogs, but a farm must have only one: %s",
 			len(known), strings.Join(slices.Sorted(maps.Keys(known)), ", ")))
 	}
 	if c := s.Catalog; c != nil && c.States[adminapi.CatalogVoter]+c.States[adminapi.CatalogNonVoter] > manyServers {
 		s.notify(adminapi.WarnCatalog, "",
-			fmt.Sprintf("it has more than %d servers: give the server token to 3 or 5 hosts, "+
+			fmt.Sprintf("the farm has more than %d servers: give the server token to 3 or 5 hosts, "+
 				"and an agent token to the others", manyServers))
 	}
 	lacksQuorum := hasFailed || s.checkQuorum()
@@ -175,44 +175,48 @@ func AssessCatalog(s *adminapi.CatalogStatus, self adminapi.NodeStatus) {
 }
 
 const (
-	withoutCatalog = "Until then pulls continue, but pushes and hosted tags fail with status 503."
-	withoutQuorum  = "Until then pushes get 503. Pulls continue; hosted tags stay available for hosted.stale_tags."
+	withoutCatalog = "In the meantime, pulls continue, but pushes and hosted tags fail with status 503."
+	withoutQuorum  = "In the meantime, pushes fail with status 503. " +
+		"Pulls continue, and hosted tags remain available for the duration of hosted.stale_tags."
 )
 
 // catalogAdvice tells the operator how to fix the catalog, or returns "" if there is nothing to fix. silent names the
 // unreachable voters, and failing those that cannot write to their disks.
 func catalogAdvice(s *adminapi.CatalogStatus, silent, failing []string) string {
-	spare := "no other voter may fail"
+	spare := "it cannot tolerate another voter failure"
 	if s.Tolerance > 0 {
-		spare = fmt.Sprintf("%d more voters may fail", s.Tolerance)
+		spare = fmt.Sprintf("it can only tolerate the loss of %d more of its voters", s.Tolerance)
 	}
 	switch {
 	case s.State == adminapi.CatalogWaiting:
-		return "Servers create the catalog automatically when catalog.expect of them see each other. " + withoutCatalog
+		return "Servers create the catalog automatically once the number of connected servers " +
+			"reaches catalog.expect. " + withoutCatalog
 	case s.State == adminapi.CatalogFailed:
 		return s.Trouble + "."
 	case s.State == adminapi.CatalogNoQuorum && len(failing) > 0:
-		return fmt.Sprintf("The replica of %s does not work, and the other voters have no quorum without it. "+
-			"p2pctl status says what to do. %s", strings.Join(failing, ", "), withoutQuorum)
+		return fmt.Sprintf("The replica on %s has failed, and the other voters have no quorum without it. "+
+			"Run p2pctl status for advice. %s", strings.Join(failing, ", "), withoutQuorum)
 	case s.State == adminapi.CatalogLost:
-		return "If a server still has its data, start it. After new tokens, run p2pctl catalog restore on a server. " +
+		return "If a server still has its data, start it. " +
+			"If you have replaced the farm's tokens, run p2pctl catalog restore on a server. " +
 			"Otherwise run p2pctl catalog restore FILE with a backup, " +
 			"or start empty with p2pctl catalog restore --empty. " + withoutCatalog
 	case s.State == adminapi.CatalogNoQuorum && len(silent) == 0:
 		return "The voters are electing a leader, or this node cannot reach them. " +
-			"If this lasts, p2pctl node ls shows which members it reaches. " + withoutQuorum
+			"If this persists, run p2pctl node ls to see which members are reachable. " + withoutQuorum
 	case s.State == adminapi.CatalogNoQuorum:
 		return fmt.Sprintf("The catalog needs %d of its %d voters, but only %d can be reached. Start p2pd on %s. "+
-			"If they never come back, run p2pctl catalog restore on a server, with --empty to start afresh. %s",
+			"If they are permanently lost, run p2pctl catalog restore on a server "+
+			"(add --empty to start with an empty catalog). %s",
 			len(s.Voters)/2+1, len(s.Voters), len(s.Voters)-len(silent), strings.Join(silent, ", "), withoutQuorum)
 	case len(silent) > 0:
 		return fmt.Sprintf("%s cannot be reached. The catalog still works, but %s. "+
-			"Within seconds another server becomes a voter in its place, if there is one; "+
+			"If a spare server is available, it takes over as a voter within seconds; "+
 			"otherwise start p2pd on that host.", strings.Join(silent, ", "), spare)
 	case len(failing) > 0:
-		return fmt.Sprintf("The replica of %s is not writable. The catalog still works, but %s. "+
-			"Remove the cause, or stop p2pd on that host: "+
-			"then another server becomes a voter in its place, if there is one.", strings.Join(failing, ", "), spare)
+		return fmt.Sprintf("The replica on %s is not writable. The catalog still works, but %s. "+
+			"Fix the cause, or stop p2pd on that host "+
+			"so that a spare server, if there is one, takes over as a voter.", strings.Join(failing, ", "), spare)
 	}
 	return ""
 }

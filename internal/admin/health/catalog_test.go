@@ -80,7 +80,7 @@ func TestMembersWithTheSameCatalogProblemShareOneWarning(t *testing.T) {
 				with("a", 1, voter, three),
 				with("b", 1, adminapi.NodeCatalog{State: adminapi.CatalogVoter, ID: "y"}, three),
 			},
-			true, `["catalog : members know 2 catalogs, but a farm has only one: x, y"]`,
+			true, `["catalog : members report 2 catalogs, but a farm must have only one: x, y"]`,
 		},
 		{
 			"trouble",
@@ -96,15 +96,15 @@ func TestMembersWithTheSameCatalogProblemShareOneWarning(t *testing.T) {
 				with("a", 1, voter, adminapi.Hosted{Copies: 3, BelowCopies: 2, Repairing: 1}),
 				with("b", 1, voter, adminapi.Hosted{Copies: 3, BelowCopies: 1}),
 			},
-			true, `["copies : hosted blobs with fewer than 3 copies: 2; being copied again: 1"]`,
+			true, `["copies : hosted blobs with fewer than 3 copies: 2; being replicated: 1"]`,
 		},
 		{
 			"last copies",
 			[]testMember{with("a", 1, voter, adminapi.Hosted{Copies: 3, BelowCopies: 3, LastCopy: 2, Lost: 1})},
 			true,
-			`["copies : hosted blobs that no live server has: 1; ` +
-				`start the missing servers, or push their images again" ` +
-				`"copies : hosted blobs that the loss of one more server would destroy: 2"]`,
+			`["copies : hosted blobs with no copy on a running server: 1; ` +
+				`start the missing servers, or push the affected images again" ` +
+				`"copies : hosted blobs that could be lost if one more server fails: 2"]`,
 		},
 		{
 			"no users",
@@ -116,8 +116,8 @@ func TestMembersWithTheSameCatalogProblemShareOneWarning(t *testing.T) {
 			"different settings",
 			[]testMember{with("a", 1, voter, adminapi.Hosted{Copies: 2, Prefix: "p.q"}), with("b", 1, voter, three)},
 			true,
-			`["copies : hosted.copies is not the same on all members: [2 3]" ` +
-				`"copies : hosted.prefix is not the same on all members: [\"\" \"p.q\"]"]`,
+			`["copies : hosted.copies differs between members: [2 3]" ` +
+				`"copies : hosted.prefix differs between members: [\"\" \"p.q\"]"]`,
 		},
 	} {
 		if s := assess(row.members...); texts(s) != row.want || s.Degraded != row.degraded {

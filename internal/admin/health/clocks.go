@@ -38,7 +38,7 @@ func (s *assessment) checkClocks() {
 			direction = "behind"
 		}
 		s.warn(adminapi.WarnClock, n.ID,
-			fmt.Sprintf("its clock is %v %s those of most members: check its time synchronisation",
+			fmt.Sprintf("the clock is %v %s most other members: check the host's time synchronisation",
 				offset.Abs().Round(time.Second), direction))
 	}
 }

@@ -16,10 +16,10 @@ func TestTheMemberWithAWrongClockIsNamed(t *testing.T) {
 		want    string          // member and beginning of the text; "" for no warning
 	}{
 		{"small differences", []time.Duration{0, time.Minute, -4 * time.Minute}, ""},
-		{"a clock is ahead", []time.Duration{0, 2 * time.Hour, 0}, "b its clock is 2h0m0s ahead of"},
-		{"a clock is behind", []time.Duration{0, 0, -6 * time.Minute}, "c its clock is 6m0s behind"},
-		{"the clock of the asking host", []time.Duration{0, time.Hour, time.Hour}, "a its clock is 1h0m0s behind"},
-		{"two members", []time.Duration{0, -time.Hour}, "b its clock is 1h0m0s behind"},
+		{"a clock is ahead", []time.Duration{0, 2 * time.Hour, 0}, "b the clock is 2h0m0s ahead of"},
+		{"a clock is behind", []time.Duration{0, 0, -6 * time.Minute}, "c the clock is 6m0s behind"},
+		{"the clock of the asking host", []time.Duration{0, time.Hour, time.Hour}, "a the clock is 1h0m0s behind"},
+		{"two members", []time.Duration{0, -time.Hour}, "b the clock is 1h0m0s behind"},
 		{"one member", []time.Duration{0}, ""},
 	} {
 		t.Run(tc.name, func(t *testing.T) {

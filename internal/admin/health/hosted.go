@@ -16,11 +16,12 @@ func (s *assessment) checkHosted() {
 	}
 	if h.Lost > 0 {
 		s.warn(adminapi.WarnCopies, "", fmt.Sprintf(
-			"hosted blobs that no live server has: %d; start the missing servers, or push their images again", h.Lost))
+			"hosted blobs with no copy on a running server: %d; "+
+				"start the missing servers, or push the affected images again", h.Lost))
 	}
 	if h.LastCopy > 0 {
 		s.warn(adminapi.WarnCopies, "",
-			fmt.Sprintf("hosted blobs that the loss of one more server would destroy: %d", h.LastCopy))
+			fmt.Sprintf("hosted blobs that could be lost if one more server fails: %d", h.LastCopy))
 	}
 	hasFullServer := slices.ContainsFunc(s.Members, func(m adminapi.MemberStatus) bool {
 		if !m.Server || m.Node == nil {
@@ -30,7 +31,7 @@ func (s *assessment) checkHosted() {
 	})
 	if h.BelowCopies > h.Lost+h.LastCopy && !hasFullServer {
 		s.warn(adminapi.WarnCopies, "",
-			fmt.Sprintf("hosted blobs with fewer than %d copies: %d; being copied again: %d",
+			fmt.Sprintf("hosted blobs with fewer than %d copies: %d; being replicated: %d",
 				h.Copies, h.BelowCopies, h.Repairing))
 	}
 	if h.Open {
@@ -51,10 +52,10 @@ func (s *assessment) checkHostedSettings() {
 	}
 	if len(copies) > 1 {
 		s.warn(adminapi.WarnCopies, "",
-			fmt.Sprintf("hosted.copies is not the same on all members: %v", slices.Sorted(maps.Keys(copies))))
+			fmt.Sprintf("hosted.copies differs between members: %v", slices.Sorted(maps.Keys(copies))))
 	}
 	if len(prefixes) > 1 {
 		s.warn(adminapi.WarnCopies, "",
-			fmt.Sprintf("hosted.prefix is not the same on all members: %q", slices.Sorted(maps.Keys(prefixes))))
+			fmt.Sprintf("hosted.prefix differs between members: %q", slices.Sorted(maps.Keys(prefixes))))
 	}
 }

@@ -7,18 +7,18 @@ import (
 )
 
 const afterReinstall = "; if you have reinstalled the chart with fewer servers, " +
-	"`p2pctl catalog restore --empty` starts afresh"
+	"run `p2pctl catalog restore --empty` to start with an empty catalog"
 
 // podWording rewrites advice for the pods of the Helm chart, which have no systemd. The first phrase that matches
 // applies. Several phrases come from errors of other packages, which do not know where the node runs; a test checks
 // that each still occurs.
 var podWording = strings.NewReplacer(
 	"`systemctl status p2pd` there", "its pod with `kubectl describe pod`",
-	"`journalctl -u p2pd`", "`kubectl logs` of the pod",
-	"journalctl -u p2pd", "kubectl logs of this pod",
+	"`journalctl -u p2pd`", "the `kubectl logs` output for the pod",
+	"journalctl -u p2pd", "kubectl logs for this pod",
 	"run sudo systemctl restart p2pengine", "restart the p2pengine service on the host",
 	"journalctl -u p2pengine", "the log of the p2pengine service on the host",
-	"run sudo p2pctl setup containerd", "delete this pod: the next one sets containerd up again",
+	"run sudo p2pctl setup containerd", "delete this pod so that its replacement configures containerd",
 	"run `p2pctl doctor` on that host", "run `p2pctl doctor` with `kubectl exec` in the agent's pod on that host",
 	"start empty with `p2pctl catalog restore --empty`",
 	"start empty with `p2pctl catalog restore --empty`. "+
@@ -32,8 +32,8 @@ var podWording = strings.NewReplacer(
 	"start a server", "check the servers with `kubectl get pods`",
 	"start the others", "check the others with `kubectl get pods`",
 	"set the registry's ca_file", "set caBundleConfigMap in the chart's values",
-	"url, proxy and ca_file of the upstream",
-	"the upstream's url, and proxy and caBundleConfigMap in the chart's values",
+	"the upstream's url, proxy and ca_file settings",
+	"the upstream's url, as well as proxy and caBundleConfigMap in the chart's values",
 	"lower catalog.expect with p2pctl join --expect or P2PD_CATALOG_EXPECT",
 	"lower servers.replicas in the chart's values",
 	"lower catalog.expect", "lower servers.replicas in the chart's values",

@@ -76,7 +76,8 @@ func TestEveryReplacedPhraseStillOccursInAMessage(t *testing.T) {
 			sources.Write(commentOrJoint.ReplaceAll(source, nil))
 		}
 	}
-	rows := regexp.MustCompile(`(?m)^\t"([^"]+)", "`).FindAllStringSubmatch(string(table), -1)
+	// The replacement may start on the next line. Matching all of that line keeps it from being read as a phrase.
+	rows := regexp.MustCompile(`(?m)^\t"([^"]+)",\s+".*`).FindAllStringSubmatch(string(table), -1)
 	if len(rows) == 0 {
 		t.Fatal("found no phrase in podadvice.go")
 	}
@@ -90,7 +91,7 @@ func TestEveryReplacedPhraseStillOccursInAMessage(t *testing.T) {
 
 func TestAPodGetsItsCAsFromTheChart(t *testing.T) {
 	for _, text := range []string{
-		"check DNS, and url, proxy and ca_file of the upstream", "set the registry's ca_file",
+		"check DNS and the upstream's url, proxy and ca_file settings", "set the registry's ca_file",
 	} {
 		if got := health.Advise(adminapi.NodeStatus{InPod: true}, text); !strings.Contains(got, "caBundleConfigMap") {
 			t.Errorf("Advise(%q) = %q; want the chart's value", text, got)

@@ -25,23 +25,23 @@ func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 	case n.ProxyProblem != "":
 		s.warn(adminapi.WarnEngine, n.ID, n.ProxyProblem)
 	case e.NoMirror && n.PinCount > 0:
-		s.warn(adminapi.WarnEngine, n.ID, "its engine does not pull through Pullonce, so pins do not hold there")
+		s.warn(adminapi.WarnEngine, n.ID, "the engine does not pull through Pullonce, so it ignores pins")
 	case e.NoMirror:
-		s.notify(adminapi.WarnEngine, n.ID, "its engine does not pull through Pullonce")
+		s.notify(adminapi.WarnEngine, n.ID, "the engine does not pull through Pullonce")
 	case e.Error != "":
-		s.notify(adminapi.WarnEngine, n.ID, "its engine does not respond to p2pengine: "+e.Error)
+		s.notify(adminapi.WarnEngine, n.ID, "the engine does not respond to p2pengine: "+e.Error)
 	case e.NoSnapshotter:
 		s.notify(adminapi.WarnEngine, n.ID,
-			"its engine does not use p2pengine as its snapshotter, so fast start has no effect")
+			"the engine does not use p2pengine as its snapshotter, so fast start has no effect")
 	case e.MountError != "":
 		s.notify(adminapi.WarnEngine, n.ID,
-			"it cannot mount unpacked layers, so fast start has no effect: "+e.MountError)
+			"p2pengine cannot mount unpacked layers, so fast start has no effect: "+e.MountError)
 	case len(e.MissedPins) > 0:
 		s.notify(adminapi.WarnTag, n.ID,
-			"its engine has another digest for the tag that is pinned at "+firstOf(e.MissedPins))
+			"the engine has a different digest for the tag that is pinned to "+firstOf(e.MissedPins))
 	case isSilent && e.Name == "":
 		s.notify(adminapi.WarnEngine, n.ID,
-			"its engine has sent no request for a day, so its mirror is probably not configured")
+			"the engine has sent no requests for a day, so it is probably not configured to use the mirror")
 	}
 }
 
@@ -85,7 +85,7 @@ func (s *assessment) checkPinEnds() {
 		}
 	}
 	if !next.At.IsZero() && next.At.Sub(s.AskedAt) < pinEndNotice {
-		s.notify(adminapi.WarnPin, "", fmt.Sprintf("the pin at %s ends at %s, and its tag can then move",
+		s.notify(adminapi.WarnPin, "", fmt.Sprintf("the pin to %s expires at %s, after which the tag can change",
 			next.Digest, formatTime(next.At)))
 	}
 }
@@ -112,7 +112,7 @@ func (s *assessment) checkBlocked() {
 			facts = append(facts, "runs on "+someHosts(hosts))
 		}
 		if hosts := tagged[d]; len(hosts) > 0 {
-			facts = append(facts, "still has its tag on "+someHosts(hosts))
+			facts = append(facts, "is still tagged on "+someHosts(hosts))
 		}
 		s.warn(adminapi.WarnBlocked, "", "the blocked image "+d+" "+strings.Join(facts, ", and "))
 	}

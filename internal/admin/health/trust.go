@@ -26,7 +26,7 @@ func (s *assessment) checkTrust() {
 	for n := range s.statuses() {
 		if known := len(n.Trust.Revoked) + len(n.Trust.RevokedTokens); known < revocations {
 			s.notify(adminapi.WarnTrust, n.ID,
-				fmt.Sprintf("it knows only %d of %d revocations so far", known, revocations))
+				fmt.Sprintf("the node has received only %d of %d revocations so far", known, revocations))
 		}
 	}
 }

@@ -27,7 +27,7 @@ func TestAMissingRevocationDoesNotDegradeTheFarm(t *testing.T) {
 	if s.Degraded || len(s.Warnings) != 1 {
 		t.Fatalf("degraded %v, warnings %v; want false and one", s.Degraded, s.Warnings)
 	}
-	if w := s.Warnings[0]; w.Member != "b" || !strings.HasPrefix(w.Text, "it knows only 0 of 1") {
+	if w := s.Warnings[0]; w.Member != "b" || !strings.HasPrefix(w.Text, "the node has received only 0 of 1") {
 		t.Errorf("warning = %+v; want that b knows only 0 of 1 revocations", w)
 	}
 }

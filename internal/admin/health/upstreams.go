@@ -62,12 +62,13 @@ func (r *upstreamReport) degrades() bool {
 
 // upstreamAdvice replaces the usual advice for the causes that have nothing to do with the connection.
 var upstreamAdvice = map[string]string{
-	adminapi.CauseAddress: "find out why the upstream or a proxy refuses that address, or set egress: no on that host",
-	adminapi.CauseOutage:  "see the upstream's status page; the farm serves what it has",
+	adminapi.CauseAddress: "find out why the upstream or a proxy rejects that host's IP address, " +
+		"or set egress: no on that host",
+	adminapi.CauseOutage: "check the upstream's status page; the farm continues to serve cached images",
 	adminapi.CauseCertificate: "if the certificate is valid, add its CA to the registry's ca_file or to the host; " +
-		"only a new path in ca_file needs a restart",
-	adminapi.CauseRateLimit: "give the farm a login for it in p2pd.yaml and restart p2pd, " +
-		"or hold a tag at a digest from `p2pctl image ls` with `p2pctl pin --digest`",
+		"a restart is required only if the ca_file path changes",
+	adminapi.CauseRateLimit: "add credentials for the upstream to p2pd.yaml and restart p2pd, " +
+		"or pin the tag to a digest from `p2pctl image ls` with `p2pctl pin --digest`",
 }
 
 // checkUpstreams adds a warning or a notice for each upstream whose requests fail on some members.
@@ -84,7 +85,7 @@ func (s *assessment) checkUpstreams() {
 		r := reports[name]
 		if r.loginProblem != "" {
 			s.warn(adminapi.WarnUpstream, "", name+": "+r.loginProblem)
-			advise("repair that login in p2pd.yaml, or its password file")
+			advise("correct the credentials in p2pd.yaml or in the password file")
 		}
 		if len(r.failed) == 0 {
 			continue
@@ -154,10 +155,10 @@ func (s *assessment) checkUpstreamNames() {
 		}
 	}
 	for _, text := range missingUpstreams(configured, mirrored) {
-		s.warn(adminapi.WarnBypass, "", "upstreams is not the same on all members: "+text)
+		s.warn(adminapi.WarnBypass, "", "the upstreams setting differs between members: "+text)
 	}
 	if texts := missingUpstreams(builtin, mirrored); len(texts) > 0 {
-		s.notify(adminapi.WarnBypass, "", "builtin_upstreams is not the same on all members: "+texts[0])
+		s.notify(adminapi.WarnBypass, "", "builtin_upstreams differs between members: "+texts[0])
 	}
 }
 
@@ -211,7 +212,7 @@ func (s *assessment) checkSentAway() {
 	if len(hosts) == 0 {
 		return
 	}
-	text := fmt.Sprintf("private images bypass the farm: %s on %s had no valid login",
+	text := fmt.Sprintf("private images bypass the farm: %s on %s had no valid credentials",
 		english.Plural(pulls, "pull", "pulls"), someHosts(hosts))
 	if len(s.SentAway) > 0 {
 		text += " (" + strings.Join(s.SentAway, ", ") + ")"
@@ -242,5 +243,6 @@ func (s *assessment) checkEgress() {
 	if agentHasEgress {
 		report = s.warn
 	}
-	report(adminapi.WarnUpstream, "", "no server has access to the upstreams: hosts without egress get no new images")
+	report(adminapi.WarnUpstream, "",
+		"no server has access to the upstreams: hosts without egress cannot pull new images")
 }

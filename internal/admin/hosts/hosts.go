@@ -168,7 +168,8 @@ func (k *Keeper) forget(ctx context.Context, h *hostspb.Host) error {
 	if err := k.parts.Settings.Write(ctx, settingPrefix+h.Id, nil); err != nil {
 		return err
 	}
-	k.log.LogAttrs(ctx, slog.LevelInfo, "host forgotten", slog.String("name", h.Name), slog.String("id", h.Id))
+	k.log.LogAttrs(ctx, slog.LevelInfo, "removed host from the host list",
+		slog.String("name", h.Name), slog.String("id", h.Id))
 	return nil
 }
 
@@ -194,7 +195,7 @@ var (
 	// ErrAlive means that the host is still running.
 	ErrAlive = errors.New("the host is running")
 	// ErrUnknown means that neither gossip nor the list has the host.
-	ErrUnknown = errors.New("no host has this name or id")
+	ErrUnknown = errors.New("no host has this name or ID")
 )
 
 // Remove forgets a missing host, and takes it out of the ring. Call it only on a server. The error may be ErrAlive,

@@ -25,7 +25,7 @@ func (k *Keeper) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(prometheus.NewDesc(name, help, nil, nil), prometheus.GaugeValue,
 			float64(value))
 	}
-	gauge("p2pd_hosts_listed", "Hosts in the catalog's list of hosts. Only servers have this metric.", len(stored))
-	gauge("p2pd_hosts_missing", "Hosts that are not running and not yet forgotten. Only servers have this metric.",
+	gauge("p2pd_hosts_listed", "Hosts registered in the catalog. Reported by servers only.", len(stored))
+	gauge("p2pd_hosts_missing", "Registered hosts that are not running. Reported by servers only.",
 		missing)
 }

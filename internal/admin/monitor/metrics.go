@@ -22,35 +22,35 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(prometheus.NewDesc(name, help, nil, labels), prometheus.GaugeValue, value)
 	}
 	s := m.Status()
-	gauge("p2pd_disk_size_bytes", "Size of the file system with the data directory.", float64(s.Store.DiskBytes),
+	gauge("p2pd_disk_size_bytes", "Size of the file system that holds the data directory.", float64(s.Store.DiskBytes),
 		nil)
 	gauge("p2pd_disk_free_bytes", "Free space on the data directory's disk; NaN when unknown.",
 		orNaN(s.Store.FreeBytes), nil)
 	gauge("p2pd_disk_min_free_bytes", "The value of cache.min_free.", float64(s.Store.MinFreeBytes), nil)
 	gauge("p2pd_cache_blobs", "Complete blobs in the cache.", float64(s.Store.Blobs), nil)
 	gauge("p2pd_cache_size_bytes", "Size of the complete blobs in the cache.", float64(s.Store.Bytes), nil)
-	gauge("p2pd_cache_limit_bytes", "Size that the cache may have now: cache.max_size, or less on a full disk.",
+	gauge("p2pd_cache_limit_bytes", "Current cache size limit: cache.max_size, or less if disk space is low.",
 		float64(s.Store.BudgetBytes), nil)
 	gauge("p2pd_saved_bytes", "Bytes served minus bytes fetched from upstreams, across restarts. "+
-		"Negative on a host that fetches for others: sum it over the farm.",
+		"Can be negative on a host that downloads for other hosts, so sum it across the farm.",
 		float64(s.Savings.Total.SavedBytes), nil)
 	gauge("p2pd_clock_skew_seconds",
-		"How far this host's clock is ahead of the catalog's leader. "+
+		"How far this host's clock is ahead of the catalog leader's clock. "+
 			"Measured once an hour, and once a minute while it is off by 10 s or more.",
 		time.Duration(m.skew.Load()).Seconds(), nil)
 	pinLeft := math.NaN()
 	if !s.NextPinEnd.At.IsZero() {
 		pinLeft = time.Until(s.NextPinEnd.At).Seconds()
 	}
-	gauge("p2pd_pins", "Pinned tags that this node knows.", float64(s.PinCount), nil)
-	gauge("p2pd_pin_remaining_seconds", "Time until the next pin ends; NaN when no pin has an end.", pinLeft,
+	gauge("p2pd_pins", "Pinned tags known to this node.", float64(s.PinCount), nil)
+	gauge("p2pd_pin_remaining_seconds", "Time until the next pin expires; NaN if no pin has an expiry time.", pinLeft,
 		nil)
 	for name, u := range s.Upstream.Upstreams {
 		labels := prometheus.Labels{"upstream": name}
-		gauge("p2pd_upstream_quota_pulls", "Pulls that the upstream allows in its period; NaN until it says so.",
+		gauge("p2pd_upstream_quota_pulls", "Pulls allowed per quota period; NaN until the upstream reports a quota.",
 			orNaN(u.RateLimit), labels)
 		gauge("p2pd_upstream_quota_remaining_pulls",
-			"Pulls that were left in the upstream's last response; NaN until it reports a quota.",
+			"Pulls remaining in the quota, as of the upstream's last response; NaN until it reports a quota.",
 			orNaN(u.RateRemaining), labels)
 	}
 	states, kinds := map[member.State]float64{}, map[string]float64{}
@@ -58,7 +58,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 		states[one.State]++
 	}
 	for _, state := range []member.State{member.Joining, member.Active, member.Draining, member.Gone, member.Left} {
-		gauge("p2pd_farm_members", "Members that this node knows, by state.", states[state],
+		gauge("p2pd_farm_members", "Farm members known to this node, by state.", states[state],
 			prometheus.Labels{"state": string(state)})
 	}
 	for _, w := range health.OwnWarnings(s) {
@@ -67,7 +67,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	needsOthers := []string{adminapi.WarnNetwork, adminapi.WarnServers, adminapi.WarnUnreachable, adminapi.WarnClock}
 	for _, kind := range health.WarningKinds() {
 		if !slices.Contains(needsOthers, kind) {
-			gauge("p2pd_warnings", "Warnings that this node has about itself, by their kind in the runbook.",
+			gauge("p2pd_warnings", "Active warnings about this node, by kind. The runbook describes each kind.",
 				kinds[kind], prometheus.Labels{"kind": kind})
 		}
 	}

@@ -71,7 +71,7 @@ func New(file string, parts Parts, log *slog.Logger) *Monitor {
 	if err != nil {
 		m.history = history{Own: adminapi.Savings{Since: time.Now().UTC()}}
 		if !errors.Is(err, fs.ErrNotExist) {
-			log.Warn("cannot read savings, counting from zero", slog.Any("error", err))
+			log.Warn("cannot read bandwidth savings statistics, counting from zero", slog.Any("error", err))
 		}
 	}
 	return m
@@ -121,7 +121,7 @@ func (m *Monitor) save() {
 		err = m.parts.DirGuard.WriteFile(m.file, raw, 0o644)
 	}
 	if err != nil {
-		m.log.Warn("cannot store savings", slog.Any("error", err))
+		m.log.Warn("cannot store bandwidth savings statistics", slog.Any("error", err))
 		return
 	}
 	m.saved = raw

@@ -193,7 +193,7 @@ func (a *Authority) currentRights(ctx context.Context) (*rights, error) {
 	}
 	r, err := parseRights(a.prefix, raw)
 	if err != nil {
-		return nil, fmt.Errorf("rights of the farm: %w", err)
+		return nil, fmt.Errorf("read the farm's access rules: %w", err)
 	}
 	a.rights.Store(r)
 	return r, nil
@@ -221,7 +221,8 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 	limit := a.limitOf(node)
 	if !limit.rate.Allow() {
 		if a.limitLog.Allow() {
-			a.log.LogAttrs(ctx, slog.LevelWarn, "member sends too many logins", slog.String("member", node))
+			a.log.LogAttrs(ctx, slog.LevelWarn, "rate-limiting login attempts from a member",
+				slog.String("member", node))
 		}
 		return "", &auth.TooManyLoginsError{RetryAfter: time.Second}
 	}

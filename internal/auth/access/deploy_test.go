@@ -112,13 +112,14 @@ func TestWrongPasswordsOfDeployersAreSlowedDown(t *testing.T) {
 
 func TestARuleThatCannotDoWhatItSaysIsRefused(t *testing.T) {
 	for rule, want := range map[string]string{
-		"{match: docker.io/team/*, who: ci, allow: [read, deploy]}": "the only right outside farm.internal/ is deploy",
-		"{match: team/*, who: ci, allow: deploy}":                   "such as farm.internal/team/*",
-		"{match: team/*, who: ci, allow: read}":                     "such as farm.internal/team/*",
-		"{match: farm.internal, who: ci, allow: read}":              "begin with the registry",
-		"{match: farm.example/team/*, who: [], allow: []}":          "the only right outside",
-		"{match: docker.io, who: ci, allow: deploy}":                "begin with the registry",
-		"{match: docker.io/*, who: anonymous, allow: deploy}":       "only users",
+		"{match: docker.io/team/*, who: ci, allow: [read, deploy]}": "only the deploy permission can be granted " +
+			"outside farm.internal/",
+		"{match: team/*, who: ci, allow: deploy}":             "such as farm.internal/team/*",
+		"{match: team/*, who: ci, allow: read}":               "such as farm.internal/team/*",
+		"{match: farm.internal, who: ci, allow: read}":        "begin with the registry",
+		"{match: farm.example/team/*, who: [], allow: []}":    "only the deploy permission",
+		"{match: docker.io, who: ci, allow: deploy}":          "begin with the registry",
+		"{match: docker.io/*, who: anonymous, allow: deploy}": "cannot be granted to anonymous",
 	} {
 		if err := access.CheckRights("farm.internal", []byte("rules: ["+rule+"]")); err == nil ||
 			!strings.Contains(err.Error(), want) {

@@ -52,11 +52,12 @@ func checkUser(user, hash string) error {
 	cost, err := bcrypt.Cost([]byte(hash))
 	switch {
 	case !isBcrypt:
-		return fmt.Errorf("user %q: the password is not hashed with bcrypt: write the line with `htpasswd -B`", user)
+		return fmt.Errorf("user %q: the password is not hashed with bcrypt: generate the entry with `htpasswd -B`",
+			user)
 	case err != nil:
 		return fmt.Errorf("user %q: %w", user, err)
 	case cost > maxCost:
-		return fmt.Errorf("user %q: bcrypt cost %d would make each login take seconds: want at most %d",
+		return fmt.Errorf("user %q: bcrypt cost %d would make logins too slow: the maximum is %d",
 			user, cost, maxCost)
 	}
 	return nil
@@ -67,9 +68,9 @@ func checkUserName(user string) error {
 	switch {
 	case user == "" || len(user) > 255 || auth.HasControl(user) || !utf8.ValidString(user) ||
 		strings.Contains(user, ":"):
-		return errors.New("want user:hash, one per line")
+		return errors.New("invalid entry: expected one user:hash pair per line")
 	case user == WhoAll || user == WhoAnonymous:
-		return fmt.Errorf("user %q: the name is reserved in rules", user)
+		return fmt.Errorf("user %q: this name is reserved for use in access rules", user)
 	}
 	return nil
 }

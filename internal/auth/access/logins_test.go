@@ -78,7 +78,7 @@ func TestInvalidUsersAreReportedByLine(t *testing.T) {
 	}
 	for _, want := range []string{
 		`line 2: user "bob": the password is not hashed with bcrypt`, `line 3: user "carol": the password is not`,
-		`line 4: user "dave"`, "line 5: want user:hash",
+		`line 4: user "dave"`, "line 5: invalid entry: expected one user:hash",
 		`line 6: user "alice" appears twice`, `line 7: user "erin": bcrypt cost 20`, `line 8: user "anonymous"`,
 		`line 9: user "frank"`,
 	} {
@@ -537,22 +537,23 @@ func FuzzGrant(f *testing.F) {
 
 func TestInvalidRightsAreRefused(t *testing.T) {
 	for text, want := range map[string]string{
-		"rules: [{match: a, who: [b]}]":                    "rule 1: want the keys match, who and allow",
-		"rules: [{match: a*, who: b, allow: read}]":        "rule 1: pattern",
-		"rules: [{match: a, who: '', allow: read}]":        "rule 1: who has an empty name",
-		"rules: [{match: a, who: b, allow: [read, all]}]":  `rule 1: "all": want read, write, delete or deploy`,
+		"rules: [{match: a, who: [b]}]":             "rule 1: a rule requires the keys match, who and allow",
+		"rules: [{match: a*, who: b, allow: read}]": "rule 1: invalid pattern",
+		"rules: [{match: a, who: '', allow: read}]": "rule 1: the who list contains an empty user name",
+		"rules: [{match: a, who: b, allow: [read, all]}]": `rule 1: unknown permission "all": ` +
+			"expected read, write, delete or deploy",
 		"rules: [{match: a, who: b, allow: read, x: y}]":   "x",
 		"rules: [{match: a, match: b, who: b, allow: []}]": "match",
-		"rules: {match: a}":                                "",
-		"rules: [a]":                                       "",
-		"rules: [{match: a, who: {b: c}, allow: read}]":    "",
+		"rules: {match: a}": "",
+		"rules: [a]":        "",
+		"rules: [{match: a, who: {b: c}, allow: read}]": "",
 		"rule: []":                  "rule",
 		"rules: []\n---\nrules: []": "",
 		"token: {realm: 'https://a', service: s, issuer: i}":         "token: keys: no key",
-		"token: {realm: 'x', service: s, issuer: i, keys: k}":        "token: realm: want a URL",
-		"token: {realm: 'https://a', service: 's\"', issuer: i}":     "without quotes",
+		"token: {realm: 'x', service: s, issuer: i, keys: k}":        "token: realm: expected a URL",
+		"token: {realm: 'https://a', service: 's\"', issuer: i}":     "must not contain quotes",
 		"token: {realm: 'https://a', service: s, issuer: i, key: k}": "key",
-		"token: {realm: 'https://u:p@a', service: s, issuer: i}":     "token: realm: want a URL",
+		"token: {realm: 'https://u:p@a', service: s, issuer: i}":     "token: realm: expected a URL",
 		"[":   "",
 		"a b": "",
 	} {

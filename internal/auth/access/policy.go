@@ -70,7 +70,9 @@ func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 	case g.allowed(path)&action == action:
 		return nil
 	case g.User != "":
-		return &auth.DeniedError{Message: "this user may not " + action.String() + " in this repository"}
+		return &auth.DeniedError{
+			Message: "this user does not have " + action.String() + " permission for this repository",
+		}
 	}
 	return p.unauthorized(c, g, path, action)
 }
@@ -127,10 +129,10 @@ func allowWithoutLogins(c auth.Caller, g *Grant, action auth.Action) error {
 	case action&^(auth.Read|auth.List) == 0:
 		return nil
 	case g.ReadOnly:
-		return &auth.DeniedError{Message: "only users may change hosted images, and there are none: " +
+		return &auth.DeniedError{Message: "changing hosted images requires a user account, but none exists: " +
 			"add one with p2pctl user add, or set hosted.anonymous_writes: true on the servers"}
 	case !c.Local:
-		return &auth.DeniedError{Message: "from other hosts only users may change anything, and there are none: " +
+		return &auth.DeniedError{Message: "changes from other hosts require a user account, but none exists: " +
 			"add one with p2pctl user add, or push over loopback"}
 	}
 	return nil
@@ -141,7 +143,7 @@ func allowWithoutLogins(c auth.Caller, g *Grant, action auth.Action) error {
 // when any login will do. Otherwise a client that used the farm's own name is challenged for a password. Under any
 // other name it only gets a message, because it might send another registry's password.
 func (p *Policy) unauthorized(c auth.Caller, g *Grant, path string, action auth.Action) error {
-	e := &auth.UnauthorizedError{Message: "log in, or log in as another user"}
+	e := &auth.UnauthorizedError{Message: "log in as a user who has the required permissions"}
 	_, hasToken := c.Authorization.Bearer()
 	switch {
 	case g.Realm != "":
@@ -157,8 +159,8 @@ func (p *Policy) unauthorized(c auth.Caller, g *Grant, path string, action auth.
 	case c.OwnName:
 		e.Challenge = `Basic realm="` + p.prefix + `"`
 	default:
-		e.Message = "log in, and use the name " +
-			p.prefix + " for this registry, as in: docker login " + p.prefix + ":5000"
+		e.Message = "log in using the name " +
+			p.prefix + " for this registry, for example: docker login " + p.prefix + ":5000"
 	}
 	return e
 }

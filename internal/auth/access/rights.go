@@ -106,7 +106,8 @@ func (r *rights) add(prefix string, rule Rule) error {
 		return nil // the rule restricts no repository
 	}
 	if isUpstream {
-		return fmt.Errorf("the only right outside %s/ is deploy: the upstream decides who may pull from it", prefix)
+		return fmt.Errorf("only the deploy permission can be granted outside %s/: "+
+			"upstream registries control access to their own images", prefix)
 	}
 	var err error
 	if isHosted {
@@ -121,7 +122,8 @@ func (r *rights) add(prefix string, rule Rule) error {
 func (d ruleDocument) parse() (Rule, error) {
 	if d.Match == nil || d.Who == nil || d.Allow == nil {
 		return Rule{}, errors.New(
-			"want the keys match, who and allow, such as {match: farm.internal/team/*, who: alice, allow: read}")
+			"a rule requires the keys match, who and allow, " +
+				"such as {match: farm.internal/team/*, who: alice, allow: read}")
 	}
 	var r Rule
 	var err error
@@ -130,7 +132,7 @@ func (d ruleDocument) parse() (Rule, error) {
 	}
 	for _, name := range *d.Who {
 		if name == "" {
-			return r, errors.New("who has an empty name")
+			return r, errors.New("the who list contains an empty user name")
 		}
 		r.Who = append(r.Who, name)
 	}
@@ -142,7 +144,7 @@ func (d ruleDocument) parse() (Rule, error) {
 		r.Allow |= action
 	}
 	if r.Allow&auth.Deploy != 0 && slices.Contains(r.Who, WhoAnonymous) {
-		return r, errors.New("only users can have the right to deploy")
+		return r, errors.New("the deploy permission cannot be granted to anonymous clients")
 	}
 	return r, nil
 }

@@ -33,9 +33,9 @@ func parseKeys(raw []byte) ([]jose.JSONWebKey, error) {
 	case err != nil:
 		return nil, err
 	case len(keys) == 0:
-		return nil, errors.New("no key: want certificates or public keys in PEM form, or a JWKS")
+		return nil, errors.New("no keys found: expected PEM-encoded certificates or public keys, or a JWKS")
 	case len(keys) > maxKeys:
-		return nil, fmt.Errorf("%d keys: want at most %d", len(keys), maxKeys)
+		return nil, fmt.Errorf("found %d keys, but at most %d are allowed", len(keys), maxKeys)
 	}
 	for i, k := range keys {
 		if err := checkKey(k); err != nil {
@@ -49,7 +49,7 @@ func parseKeys(raw []byte) ([]jose.JSONWebKey, error) {
 func parseJWKS(raw []byte) ([]jose.JSONWebKey, error) {
 	var set jose.JSONWebKeySet
 	if err := json.Unmarshal(raw, &set); err != nil {
-		return nil, fmt.Errorf("not a JWKS: %w", err)
+		return nil, fmt.Errorf("invalid JWKS: %w", err)
 	}
 	return set.Keys, nil
 }
@@ -76,7 +76,7 @@ func parsePEM(raw []byte) ([]jose.JSONWebKey, error) {
 		case "RSA PUBLIC KEY":
 			key, err = x509.ParsePKCS1PublicKey(block.Bytes)
 		default: // private keys, above all: they must not leave the token service
-			err = fmt.Errorf("PEM block %.40q: want certificates or public keys", block.Type)
+			err = fmt.Errorf("unsupported PEM block %.40q: expected a certificate or public key", block.Type)
 		}
 		if err != nil {
 			return nil, err
@@ -92,13 +92,13 @@ func checkKey(k jose.JSONWebKey) error {
 	case *ecdsa.PublicKey, ed25519.PublicKey:
 	case *rsa.PublicKey:
 		if bits := key.N.BitLen(); bits < minRSABits {
-			return fmt.Errorf("RSA of %d bits: want at least %d", bits, minRSABits)
+			return fmt.Errorf("the RSA key has %d bits, but at least %d are required", bits, minRSABits)
 		}
 	default:
-		return errors.New("want a public key: ECDSA, RSA or Ed25519")
+		return errors.New("unsupported key type: expected an ECDSA, RSA or Ed25519 public key")
 	}
 	if k.Use != "" && k.Use != "sig" {
-		return fmt.Errorf("use %.20q: want sig", k.Use)
+		return fmt.Errorf("unsupported key use %.20q: expected a signing key (sig)", k.Use)
 	}
 	return nil
 }

@@ -31,7 +31,7 @@ var algorithms = []jose.SignatureAlgorithm{
 }
 
 // errWrongToken reports an invalid token without revealing why.
-var errWrongToken = errors.New("wrong token")
+var errWrongToken = errors.New("invalid token")
 
 // A TokenService is an external service that issues tokens for registries, as in the token authentication specification
 // of the distribution project. All fields are required.
@@ -67,12 +67,13 @@ type tokenGrant struct {
 func newTokens(service TokenService) (*tokens, error) {
 	for _, text := range []string{service.Realm, service.Service, service.Issuer} {
 		if text == "" || strings.ContainsAny(text, "\"\\") || auth.HasControl(text) {
-			return nil, errors.New("want realm, service, issuer and keys, the first three without quotes")
+			return nil, errors.New("realm, service, issuer and keys are required; " +
+				"realm, service and issuer must not contain quotes, backslashes or control characters")
 		}
 	}
 	if u, err := url.Parse(service.Realm); err != nil ||
 		!slices.Contains([]string{"http", "https"}, u.Scheme) || u.Host == "" || u.User != nil {
-		return nil, errors.New("realm: want a URL such as https://auth.example.com/token, without a user")
+		return nil, errors.New("realm: expected a URL without credentials, such as https://auth.example.com/token")
 	}
 	keys, err := parseKeys([]byte(service.Keys))
 	if err != nil {

@@ -166,7 +166,7 @@ func (d *Dir) ReadFile(name string, limit int64) ([]byte, error) {
 	defer func() { _ = f.Close() }()
 	raw, err := io.ReadAll(io.LimitReader(f, limit+1))
 	if err == nil && int64(len(raw)) > limit {
-		err = fmt.Errorf("read %s: more than %d bytes", name, limit)
+		err = fmt.Errorf("read %s: file exceeds the limit of %d bytes", name, limit)
 	}
 	return raw, err
 }

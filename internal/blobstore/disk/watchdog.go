@@ -9,7 +9,7 @@ import (
 )
 
 // ErrHangs reports that the disk is not responding.
-var ErrHangs = errors.New("the disk hangs")
+var ErrHangs = errors.New("the disk is unresponsive")
 
 // A Watchdog distinguishes a hung disk from a busy one. When an operation is slow, it probes the disk by rewriting and
 // syncing one block, which a busy disk completes quickly. The disk counts as hung from the timeout until the probe

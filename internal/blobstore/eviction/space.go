@@ -211,7 +211,7 @@ func (s *Space) Reserve(need int64, keep oci.Digest) (release func(), err error)
 	}
 	release, err = s.reserve(counter, need, keep, func() int64 { return s.overDisk(1) })
 	if err != nil {
-		return release, fmt.Errorf("%w: the disk is nearly full (cache.min_free, cache.floor)", err)
+		return release, fmt.Errorf("%w: the disk is nearly full (see cache.min_free and cache.floor)", err)
 	}
 	s.Trim(keep)
 	return release, nil
@@ -243,7 +243,8 @@ func (s *Space) LastOversize() int64 {
 // full. Release and the error are those of Reserve.
 func (s *Space) ReserveHosted(need int64) (release func(), err error) {
 	if limit := s.cfg.MaxHosted; limit > 0 && s.usage().Hosted+s.hosted.Load()+need > limit {
-		return func() {}, fmt.Errorf("%d more bytes do not fit into the %d for hosted blobs", need, limit)
+		return func() {}, fmt.Errorf("storing %d more bytes would exceed the %d-byte limit for hosted blobs",
+			need, limit)
 	}
 	return s.reserve(&s.hosted, need, oci.Digest{}, func() int64 { return s.shortage(s.usage(), s.cfg.MinFreeHosted) })
 }
@@ -267,7 +268,7 @@ func (s *Space) reserve(
 	}
 	if over > 0 {
 		release()
-		return func() {}, fmt.Errorf("no space for a blob of %s until %s more are free", size(need), size(over))
+		return func() {}, fmt.Errorf("no space for a blob of %s (another %s is needed)", size(need), size(over))
 	}
 	return release, nil
 }

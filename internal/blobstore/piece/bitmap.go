@@ -28,7 +28,7 @@ func FullBitmap(n int) *Bitmap {
 // may come from another node.
 func BitmapFromBytes(n int, raw []byte) (*Bitmap, error) {
 	if len(raw) != (n+7)/8 {
-		return nil, fmt.Errorf("bitmap of %d pieces in %d bytes", n, len(raw))
+		return nil, fmt.Errorf("bitmap of %d pieces has an invalid length of %d bytes", n, len(raw))
 	}
 	b := NewBitmap(n)
 	for i, v := range raw {

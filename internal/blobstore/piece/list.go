@@ -74,16 +74,16 @@ func (h Header) Count() int {
 func (h Header) Validate() error {
 	switch {
 	case h.Digest.IsZero():
-		return fmt.Errorf("piece list without a digest")
+		return fmt.Errorf("piece list has no digest")
 	case h.PieceSize < MinSize || h.PieceSize > MaxSize || h.PieceSize%MinSize != 0:
-		return fmt.Errorf("piece size %d of %s", h.PieceSize, h.Digest)
+		return fmt.Errorf("invalid piece size %d for %s", h.PieceSize, h.Digest)
 	case h.Size < 0 || h.Size > MaxCount*h.PieceSize,
 		h.Size == 0 && h.Digest != oci.FromBytes(h.Digest.Algorithm(), nil):
-		return fmt.Errorf("size %d of %s", h.Size, h.Digest)
+		return fmt.Errorf("invalid blob size %d for %s", h.Size, h.Digest)
 	case h.Count() > maxSmallPieces && h.PieceSize < SizeFor(h.Size):
-		return fmt.Errorf("%d pieces of only %d bytes of %s", h.Count(), h.PieceSize, h.Digest)
+		return fmt.Errorf("too many small pieces (%d pieces of %d bytes) for %s", h.Count(), h.PieceSize, h.Digest)
 	case len(h.Issuer) > maxIssuer || !utf8.ValidString(h.Issuer):
-		return fmt.Errorf("issuer %.64q of %s", h.Issuer, h.Digest)
+		return fmt.Errorf("invalid piece list issuer %.64q for %s", h.Issuer, h.Digest)
 	}
 	return nil
 }
@@ -203,15 +203,15 @@ func (l *List) Extend(first int, states []byte) error {
 	size := l.alg.stateSize
 	at := (first - 1) * size
 	if first < 1 || len(states)%size != 0 || at > len(l.states) {
-		return fmt.Errorf("piece list of %s: midstates from %d do not continue %d known",
+		return fmt.Errorf("piece list of %s: cannot append checksums at piece %d to the %d known checksums",
 			l.header.Digest, first, len(l.states)/size)
 	}
 	if at+len(states) > (l.Count()-1)*size {
-		return fmt.Errorf("piece list of %s: more midstates than pieces", l.header.Digest)
+		return fmt.Errorf("piece list of %s: more checksums than pieces", l.header.Digest)
 	}
 	both := min(len(l.states)-at, len(states))
 	if !bytes.Equal(l.states[at:at+both], states[:both]) {
-		return fmt.Errorf("piece list of %s: two midstates for one piece", l.header.Digest)
+		return fmt.Errorf("piece list of %s: conflicting checksums for the same piece", l.header.Digest)
 	}
 	if both < len(states) {
 		l.states = append(l.states, states[both:]...)
@@ -252,7 +252,7 @@ func (l *List) ends(i int) (start, end []byte) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	if i >= l.known() {
-		panic(fmt.Sprintf("piece: check of piece %d, %d are known", i, l.known()))
+		panic(fmt.Sprintf("piece: cannot verify piece %d, only %d checksums are known", i, l.known()))
 	}
 	size := l.alg.stateSize
 	if i > 0 {
@@ -282,7 +282,7 @@ func UnmarshalList(raw []byte) (*List, error) {
 	digest, raw, ok1 := cutText(raw)
 	issuer, raw, ok2 := cutText(raw)
 	if !ok1 || !ok2 || len(raw) < 24 {
-		return nil, fmt.Errorf("piece list cut short")
+		return nil, fmt.Errorf("piece list is truncated")
 	}
 	d, err := oci.ParseDigest(digest)
 	if err != nil {

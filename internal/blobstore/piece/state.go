@@ -45,7 +45,7 @@ func (a algorithm) resume(state []byte, length int64) hash.Hash {
 	blob = append(blob, make([]byte, a.blockSize)...)
 	blob = binary.BigEndian.AppendUint64(blob, uint64(length))
 	if err := h.(encoding.BinaryUnmarshaler).UnmarshalBinary(blob); err != nil {
-		panic(fmt.Sprintf("piece: hash state refused: %v", err)) // the layout of a released Go is fixed
+		panic(fmt.Sprintf("piece: cannot restore hash state: %v", err)) // the layout of a released Go is fixed
 	}
 	return h
 }
@@ -55,7 +55,7 @@ func (a algorithm) resume(state []byte, length int64) hash.Hash {
 func (a algorithm) state(h hash.Hash) []byte {
 	blob, err := h.(encoding.BinaryMarshaler).MarshalBinary()
 	if err != nil || !bytes.HasPrefix(blob, []byte(a.magic)) {
-		panic(fmt.Sprintf("piece: hash state not readable: %v", err))
+		panic(fmt.Sprintf("piece: cannot read hash state: %v", err))
 	}
 	return blob[len(a.magic) : len(a.magic)+a.stateSize : len(a.magic)+a.stateSize]
 }

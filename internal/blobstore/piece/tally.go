@@ -74,7 +74,7 @@ func (t *Tally) List(issuer string) (*List, error) {
 func (t *Tally) MarshalBinary() ([]byte, error) {
 	state, err := t.hash.(encoding.BinaryMarshaler).MarshalBinary()
 	if err != nil {
-		return nil, fmt.Errorf("write tally: %w", err)
+		return nil, fmt.Errorf("encode hash state: %w", err)
 	}
 	b := appendText(nil, t.algorithm)
 	b = binary.BigEndian.AppendUint64(b, uint64(t.size))
@@ -88,16 +88,16 @@ func UnmarshalTally(raw []byte) (*Tally, error) {
 	name, raw, ok := cutText(raw)
 	supported := name == oci.SHA256 || name == oci.SHA512
 	if !ok || len(raw) < 8 || !supported {
-		return nil, fmt.Errorf("tally cut short or of algorithm %.20q", name)
+		return nil, fmt.Errorf("hash state is truncated or uses an unsupported algorithm (%.20q)", name)
 	}
 	t := NewTally(name)
 	t.size = int64(binary.BigEndian.Uint64(raw))
 	state, states, ok := cutText(raw[8:])
 	if !ok || t.size < 0 || int64(len(states)) != t.size/tallySize*int64(t.alg.stateSize) {
-		return nil, fmt.Errorf("tally of %d bytes cut short", t.size)
+		return nil, fmt.Errorf("hash state for %d bytes of data is truncated", t.size)
 	}
 	if err := t.hash.(encoding.BinaryUnmarshaler).UnmarshalBinary([]byte(state)); err != nil {
-		return nil, fmt.Errorf("read tally: %w", err)
+		return nil, fmt.Errorf("decode hash state: %w", err)
 	}
 	t.states = append(t.states, states...)
 	return t, nil

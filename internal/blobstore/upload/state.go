@@ -33,11 +33,11 @@ type header struct {
 func (st state) marshal() []byte {
 	facts, err := json.Marshal(header{st.repo, st.created, st.lastUse})
 	if err != nil {
-		panic(fmt.Sprintf("blobstore: state of an upload not encoded: %v", err)) // strings and times only
+		panic(fmt.Sprintf("blobstore: cannot encode upload state: %v", err)) // strings and times only
 	}
 	tally, err := st.tally.MarshalBinary()
 	if err != nil {
-		panic(fmt.Sprintf("blobstore: state of an upload not encoded: %v", err)) // memory only
+		panic(fmt.Sprintf("blobstore: cannot encode upload state: %v", err)) // memory only
 	}
 	return append([]byte(magic), disk.AddChecksum(append(disk.AppendPart(nil, facts), tally...))...)
 }
@@ -47,22 +47,22 @@ func (st state) marshal() []byte {
 func parseState(raw []byte) (state, error) {
 	raw, ok := bytes.CutPrefix(raw, []byte(magic))
 	if !ok {
-		return state{}, fmt.Errorf("state of an upload has an unknown format")
+		return state{}, fmt.Errorf("upload state has an unknown format")
 	}
 	if raw, ok = disk.VerifyChecksum(raw); !ok {
-		return state{}, fmt.Errorf("state of an upload has a wrong checksum")
+		return state{}, fmt.Errorf("upload state has an invalid checksum")
 	}
 	rawHeader, rawTally, ok := disk.CutPart(raw)
 	if !ok {
-		return state{}, fmt.Errorf("state of an upload is truncated")
+		return state{}, fmt.Errorf("upload state is truncated")
 	}
 	var h header
 	if err := json.Unmarshal(rawHeader, &h); err != nil {
-		return state{}, fmt.Errorf("state of an upload: %w", err)
+		return state{}, fmt.Errorf("decode upload state: %w", err)
 	}
 	tally, err := piece.UnmarshalTally(rawTally)
 	if err != nil {
-		return state{}, fmt.Errorf("state of an upload: %w", err)
+		return state{}, fmt.Errorf("decode upload state: %w", err)
 	}
 	return state{repo: h.Repository, created: h.Created, lastUse: h.LastUse, tally: tally}, nil
 }

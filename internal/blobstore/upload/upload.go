@@ -325,7 +325,7 @@ func (u *Upload) hashAgain(ctx context.Context, algorithm string) (*piece.Tally,
 		}
 		part := buf[:min(int64(len(buf)), u.Offset()-tally.Size())]
 		if err := u.store.dir.ReadAt(u.file, part, tally.Size()); err != nil && !errors.Is(err, io.EOF) {
-			return nil, fmt.Errorf("read it again: %w", err)
+			return nil, fmt.Errorf("reread the uploaded data: %w", err)
 		}
 		_, _ = tally.Write(part)
 	}

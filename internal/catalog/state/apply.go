@@ -26,7 +26,7 @@ func (p PutManifest) apply(s *state) error {
 		both := p
 		// A snapshot with such a manifest would be unreadable.
 		if both.Blobs, both.Optional = m.Blobs, nil; both.size() > maxCommandBytes {
-			return fmt.Errorf("%w: manifest with %d blobs", oci.ErrTooLarge, len(m.Blobs))
+			return fmt.Errorf("%w: the manifest references %d blobs", oci.ErrTooLarge, len(m.Blobs))
 		}
 	}
 	s.putManifest(m)
@@ -305,7 +305,7 @@ func (c SetSetting) apply(s *state) error {
 // not c.IfIndex.
 func (c SwapSetting) apply(s *state) error {
 	if now, _ := s.settings.get(settingItem{key: c.Key}); now.index != c.IfIndex {
-		return fmt.Errorf("setting %s at index %d, which is %d now: %w", c.Key, c.IfIndex, now.index, ErrChanged)
+		return fmt.Errorf("setting %s: expected index %d, found %d: %w", c.Key, c.IfIndex, now.index, ErrChanged)
 	}
 	s.putSetting(c.Key, c.Value)
 	return nil

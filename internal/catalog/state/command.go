@@ -37,7 +37,7 @@ type Action interface {
 // oci.ErrTagInvalid. Whether the state allows the command is decided when it is applied.
 func (c Command) Check() error {
 	if c.Do == nil {
-		return fmt.Errorf("%w: it does nothing", ErrCommandInvalid)
+		return fmt.Errorf("%w: no action specified", ErrCommandInvalid)
 	}
 	return c.Do.check()
 }
@@ -55,7 +55,7 @@ func (c Command) Marshal() []byte {
 // oci.ErrTooLarge for an oversized one, and otherwise ErrCommandInvalid or the parse error of a tag or digest.
 func UnmarshalCommand(raw []byte) (Command, error) {
 	if len(raw) > maxCommandBytes {
-		return Command{}, fmt.Errorf("%w: command of %d bytes, the limit is %d",
+		return Command{}, fmt.Errorf("%w: command size of %d bytes exceeds the limit of %d",
 			oci.ErrTooLarge, len(raw), maxCommandBytes)
 	}
 	p := &catalogpb.Command{}
@@ -63,7 +63,7 @@ func UnmarshalCommand(raw []byte) (Command, error) {
 		return Command{}, fmt.Errorf("%w: %w", ErrCommandInvalid, err)
 	}
 	if hasUnknownFields(p.ProtoReflect()) {
-		return Command{}, fmt.Errorf("%w: command of a later release", oci.ErrUnsupported)
+		return Command{}, fmt.Errorf("%w: the command requires a newer version of p2pd", oci.ErrUnsupported)
 	}
 	do, err := actionOf(p)
 	if err != nil {
@@ -106,7 +106,7 @@ func actionOf(p *catalogpb.Command) (Action, error) {
 	case *catalogpb.Command_Expire:
 		return Expire{}, nil
 	}
-	return nil, fmt.Errorf("%w: it does nothing", ErrCommandInvalid)
+	return nil, fmt.Errorf("%w: no action specified", ErrCommandInvalid)
 }
 
 // The actions. Repositories are named by their path, without the prefix of hosted names.
@@ -186,7 +186,7 @@ func (p PutManifest) check() error {
 		return err
 	}
 	if p.Descriptor.Size < 0 {
-		return fmt.Errorf("%w: manifest of negative size", ErrCommandInvalid)
+		return fmt.Errorf("%w: the manifest size is negative", ErrCommandInvalid)
 	}
 	if err := checkText(p.Descriptor.MediaType, p.Descriptor.ArtifactType); err != nil {
 		return err
@@ -198,7 +198,7 @@ func (p PutManifest) check() error {
 	}
 	for _, d := range slices.Concat(p.Blobs, p.Optional) {
 		if d.IsZero() {
-			return fmt.Errorf("%w: a blob without a digest", ErrCommandInvalid)
+			return fmt.Errorf("%w: a blob has no digest", ErrCommandInvalid)
 		}
 	}
 	for _, t := range p.Tags {
@@ -207,7 +207,7 @@ func (p PutManifest) check() error {
 		}
 	}
 	if size := p.size(); size > maxCommandBytes {
-		return fmt.Errorf("%w: manifest with %d bytes of names, the limit is %d",
+		return fmt.Errorf("%w: manifest metadata of %d bytes exceeds the limit of %d",
 			oci.ErrTooLarge, size, maxCommandBytes)
 	}
 	return nil
@@ -249,7 +249,7 @@ func (d DeleteManifest) check() error { return checkContent(d.Repository, d.Dige
 // check returns ErrCommandInvalid for a negative size, an invalid name, and the zero digest.
 func (l AddRepoLink) check() error {
 	if l.Size < 0 {
-		return fmt.Errorf("%w: blob of negative size", ErrCommandInvalid)
+		return fmt.Errorf("%w: the blob size is negative", ErrCommandInvalid)
 	}
 	return checkContent(l.Repository, l.Digest)
 }
@@ -267,7 +267,8 @@ func (s SwapSetting) check() error { return checkSetting(s.Key, s.Value) }
 // checkSetting returns oci.ErrTooLarge for a value of more than 64 KiB, and ErrCommandInvalid for an invalid key.
 func checkSetting(key string, value []byte) error {
 	if len(value) > maxSettingBytes {
-		return fmt.Errorf("%w: setting of %d bytes, the limit is %d", oci.ErrTooLarge, len(value), maxSettingBytes)
+		return fmt.Errorf("%w: setting size of %d bytes exceeds the limit of %d",
+			oci.ErrTooLarge, len(value), maxSettingBytes)
 	}
 	return checkName(key)
 }
@@ -277,7 +278,7 @@ func (Expire) check() error { return nil }
 // checkName returns ErrCommandInvalid for a name that is empty, too long or not UTF-8.
 func checkName(name string) error {
 	if name == "" || len(name) > maxNameBytes {
-		return fmt.Errorf("%w: name of %d bytes", ErrCommandInvalid, len(name))
+		return fmt.Errorf("%w: the name is empty or too long (%d bytes)", ErrCommandInvalid, len(name))
 	}
 	return checkText(name)
 }
@@ -286,7 +287,7 @@ func checkName(name string) error {
 func checkText(texts ...string) error {
 	for _, t := range texts {
 		if !utf8.ValidString(t) {
-			return fmt.Errorf("%w: %.80q is not UTF-8", ErrCommandInvalid, t)
+			return fmt.Errorf("%w: %.80q is not valid UTF-8", ErrCommandInvalid, t)
 		}
 	}
 	return nil
@@ -295,7 +296,7 @@ func checkText(texts ...string) error {
 // checkNames returns ErrCommandInvalid for the zero digest and for an invalid name.
 func checkNames(name string, d oci.Digest) error {
 	if d.IsZero() {
-		return fmt.Errorf("%w: no digest", ErrCommandInvalid)
+		return fmt.Errorf("%w: the digest is missing", ErrCommandInvalid)
 	}
 	return checkName(name)
 }

@@ -28,7 +28,8 @@ type stuckError struct {
 }
 
 func (e *stuckError) Error() string {
-	return fmt.Sprintf("applying the command at %d: %v; nothing is applied from there on", e.index, e.err)
+	return fmt.Sprintf("cannot apply the command at index %d: %v; "+
+		"this replica has stopped applying changes", e.index, e.err)
 }
 func (e *stuckError) Unwrap() error { return e.err }
 

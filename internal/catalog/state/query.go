@@ -56,7 +56,7 @@ func (v View) Query(q *catalogpb.Query) (*catalogpb.QueryResult, error) {
 	case catalogpb.Query_KIND_UNUSED:
 		queryUnused(v, q, d, res)
 	default:
-		return nil, fmt.Errorf("%w: query of a later release", oci.ErrUnsupported)
+		return nil, fmt.Errorf("%w: the query requires a newer version of p2pd", oci.ErrUnsupported)
 	}
 	return res, nil
 }

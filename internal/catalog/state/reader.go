@@ -134,7 +134,8 @@ type UnusedRepoLink struct {
 // while the farm has another catalog.
 func (query Reader) HoldsAll(ctx context.Context, digests []oci.Digest, stale bool) ([]bool, error) {
 	if len(digests) > maxPage {
-		return nil, fmt.Errorf("%w: %d digests in one query, the limit is %d", oci.ErrTooLarge, len(digests), maxPage)
+		return nil, fmt.Errorf("%w: a query for %d digests exceeds the limit of %d",
+			oci.ErrTooLarge, len(digests), maxPage)
 	}
 	if len(digests) == 0 {
 		return nil, nil
@@ -142,7 +143,7 @@ func (query Reader) HoldsAll(ctx context.Context, digests []oci.Digest, stale bo
 	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_HOLDS_ALL, Digests: oci.Strings(digests)},
 		stale)
 	if err == nil && len(res.GetHolds()) != len(digests) {
-		err = fmt.Errorf("query for %d digests: got %d results", len(digests), len(res.GetHolds()))
+		err = fmt.Errorf("a query for %d digests returned %d results", len(digests), len(res.GetHolds()))
 	}
 	return res.GetHolds(), err
 }
@@ -214,7 +215,7 @@ func (query Reader) Settings(ctx context.Context, prefix string, stale bool) ([]
 			return all, nil
 		}
 		if size > maxSettingsBytes {
-			return nil, fmt.Errorf("%w: settings below %s with more than %d bytes",
+			return nil, fmt.Errorf("%w: settings with prefix %q exceed the limit of %d bytes",
 				oci.ErrTooLarge, prefix, maxSettingsBytes)
 		}
 	}

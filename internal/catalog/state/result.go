@@ -18,7 +18,7 @@ var (
 	// ErrInUse means that a manifest of the repository lists the blob.
 	ErrInUse = errors.New("in use")
 	// ErrChanged means that the repository link or setting has changed since the index that the command names.
-	ErrChanged = errors.New("changed meanwhile")
+	ErrChanged = errors.New("modified concurrently")
 )
 
 // A MissingError names the blobs that a manifest lists and its repository does not have.
@@ -28,7 +28,7 @@ type MissingError struct {
 }
 
 func (e *MissingError) Error() string {
-	return fmt.Sprintf("%d blobs missing in %s, %s first", len(e.Blobs), e.Repository, e.Blobs[0])
+	return fmt.Sprintf("%d blobs are missing from %s, including %s", len(e.Blobs), e.Repository, e.Blobs[0])
 }
 
 // A Result is the outcome of one command. It is the same on every voter.

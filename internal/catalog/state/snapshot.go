@@ -47,7 +47,7 @@ func (v View) WriteTo(w io.Writer) (int64, error) {
 		out.err = out.w.Flush()
 	}
 	if out.err != nil {
-		return out.n, fmt.Errorf("write snapshot of the catalog: %w", out.err)
+		return out.n, fmt.Errorf("write catalog snapshot: %w", out.err)
 	}
 	return out.n, nil
 }
@@ -152,7 +152,7 @@ func (c settingItem) record() *catalogpb.Record {
 const maxRecordBytes = maxCommandBytes + 4096
 
 // ErrSnapshotInvalid means that the bytes are not a snapshot of a catalog, or that they are damaged.
-var ErrSnapshotInvalid = errors.New("invalid snapshot of a catalog")
+var ErrSnapshotInvalid = errors.New("invalid catalog snapshot")
 
 // ReadSnapshot reads a snapshot that View.WriteTo wrote, up to the end of r. The error is ErrSnapshotInvalid for a
 // damaged snapshot, oci.ErrUnsupported for one of a later release, or r's own error.
@@ -189,9 +189,9 @@ func (in *recordReader) magic() error {
 	last := len(magic) - 1
 	switch {
 	case string(magic[:last]) != snapshotMagic[:last]:
-		return fmt.Errorf("%w: it begins with %q", ErrSnapshotInvalid, magic)
+		return fmt.Errorf("%w: unexpected file signature %q", ErrSnapshotInvalid, magic)
 	case magic[last] != snapshotMagic[last]:
-		return fmt.Errorf("%w: snapshot of version %d", oci.ErrUnsupported, magic[last])
+		return fmt.Errorf("%w: snapshot format version %d", oci.ErrUnsupported, magic[last])
 	}
 	return nil
 }
@@ -211,7 +211,7 @@ func (in *recordReader) state() (*state, error) {
 			return s, nil
 		}
 		if _, head := r.GetRecord().(*catalogpb.Record_Head); head != (n == 0) {
-			return nil, fmt.Errorf("%w: the head is not the first record", ErrSnapshotInvalid)
+			return nil, fmt.Errorf("%w: expected exactly one header record, at the start", ErrSnapshotInvalid)
 		}
 		if err := s.load(r); err != nil {
 			return nil, fmt.Errorf("%w: record %d: %w", ErrSnapshotInvalid, n, err)
@@ -230,7 +230,7 @@ func (in *recordReader) record() (*catalogpb.Record, error) {
 		return nil, nil
 	}
 	if size > maxRecordBytes {
-		return nil, fmt.Errorf("%w: record of %d bytes", ErrSnapshotInvalid, size)
+		return nil, fmt.Errorf("%w: a record is too large (%d bytes)", ErrSnapshotInvalid, size)
 	}
 	if uint64(cap(in.buf)) < size {
 		in.buf = make([]byte, size)
@@ -244,7 +244,7 @@ func (in *recordReader) record() (*catalogpb.Record, error) {
 		return nil, fmt.Errorf("%w: %w", ErrSnapshotInvalid, err)
 	}
 	if hasUnknownFields(r.ProtoReflect()) {
-		return nil, fmt.Errorf("%w: record of a later release", oci.ErrUnsupported)
+		return nil, fmt.Errorf("%w: a snapshot record requires a newer version of p2pd", oci.ErrUnsupported)
 	}
 	return r, nil
 }
@@ -260,7 +260,7 @@ func (in *recordReader) end() error {
 		return fmt.Errorf("%w: the checksum does not match", ErrSnapshotInvalid)
 	}
 	if _, err := in.r.ReadByte(); !errors.Is(err, io.EOF) {
-		return errors.Join(fmt.Errorf("%w: more follows after its end", ErrSnapshotInvalid), err)
+		return errors.Join(fmt.Errorf("%w: unexpected data after the checksum", ErrSnapshotInvalid), err)
 	}
 	return nil
 }
@@ -287,9 +287,9 @@ func (in *recordReader) ReadByte() (byte, error) {
 // short returns ErrSnapshotInvalid when err says that the snapshot ends early, and otherwise err with some context.
 func short(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return fmt.Errorf("%w: it ends early", ErrSnapshotInvalid)
+		return fmt.Errorf("%w: unexpected end of file", ErrSnapshotInvalid)
 	}
-	return fmt.Errorf("read snapshot of the catalog: %w", err)
+	return fmt.Errorf("read catalog snapshot: %w", err)
 }
 
 var errDuplicate = errors.New("duplicate record")
@@ -355,7 +355,7 @@ func (s *state) loadRepoLink(p *catalogpb.RepoLink) error {
 		repository: p.GetRepository(), digest: d, size: p.GetSize(), index: p.GetIndex(), time: p.GetTime(),
 	}
 	if l.index == 0 {
-		return errors.New("repository link without an index")
+		return errors.New("repository link has no log index")
 	}
 	if old, ok := s.repoLinks.get(l); ok && old.index != 0 {
 		return errDuplicate
@@ -395,7 +395,7 @@ func (s *state) loadTag(p *catalogpb.Tag) error {
 		return errDuplicate
 	}
 	if _, ok := s.manifests.get(manifestKey(t.repository, d)); !ok {
-		return fmt.Errorf("tag of %s, which %s does not have", d, t.repository)
+		return fmt.Errorf("tag points to manifest %s, which is not in repository %s", d, t.repository)
 	}
 	s.putTag(t)
 	return nil
@@ -421,7 +421,7 @@ func (s *state) loadSetting(p *catalogpb.Setting) error {
 		return err
 	}
 	if len(c.Value) == 0 || p.GetIndex() == 0 {
-		return errors.New("setting without a value or an index")
+		return errors.New("setting is missing its value or log index")
 	}
 	if _, ok := s.settings.get(settingItem{key: c.Key}); ok {
 		return errDuplicate

@@ -136,7 +136,7 @@ func (c Config) ReadCertificate(dir string) (*tls.Certificate, error) {
 	}
 	slices.Sort(names)
 	if !slices.Equal(names, c.Hosts()) {
-		return nil, errors.New("the proxy's certificate is for other registries than its configuration")
+		return nil, errors.New("the proxy's certificate does not match the configured registries")
 	}
 	return &pair, nil
 }

@@ -38,9 +38,10 @@ func (l *userListener) Accept() (net.Conn, error) {
 			return &countedConn{conn, sync.OnceFunc(func() { l.open.Add(-1) })}, nil
 		}
 		l.logRefusal.Do(func() {
-			l.log.Warn("connection refused", slog.Any("user", user), slog.Any("error", err))
+			l.log.Warn("rejected a connection: only root can use the registry proxy",
+				slog.Any("user", user), slog.Any("error", err))
 		})
-		refuse(conn, http.StatusForbidden, "the registry proxy serves only root")
+		refuse(conn, http.StatusForbidden, "only root can use the registry proxy")
 		_ = conn.Close()
 	}
 }

@@ -43,11 +43,11 @@ func (w *nodeWatch) run(ctx context.Context) {
 		}
 		for w.isSilent(ctx) {
 			if !w.isFrozen.Swap(true) {
-				w.log.Warn("pulls bypass the node, because it does not respond")
+				w.log.Warn("pulls bypass the node because it is not responding")
 			}
 		}
 		if w.isFrozen.Swap(false) {
-			w.log.Info("pulls go to the node again")
+			w.log.Info("resumed sending pulls to the node")
 		}
 	}
 }

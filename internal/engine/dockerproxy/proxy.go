@@ -50,7 +50,8 @@ func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 	plain.Proxy = func(r *http.Request) (*url.URL, error) { return p.dialer.parentFor(r.URL) }
 	p.plain = p.forward("http", "", plain)
 	if err := cmp.Or(configErr, certificateErr); err != nil {
-		log.Error("pulls bypass the farm: run p2pctl setup docker --proxy", slog.Any("error", err))
+		log.Error("cannot load the proxy configuration or certificate, so pulls bypass the farm: "+
+			"run p2pctl setup docker --proxy", slog.Any("error", err))
 		return p
 	}
 
@@ -109,7 +110,7 @@ func (p *Proxy) serveProxyRequest(w http.ResponseWriter, r *http.Request) {
 	isHosted := strings.TrimSuffix(hostOf(target), ".") == p.hostedPrefix
 	if r.Method != http.MethodConnect {
 		if isHosted {
-			http.Error(w, "the registry proxy serves this name only over TLS", http.StatusBadGateway)
+			http.Error(w, "the registry proxy serves hosted images only over TLS", http.StatusBadGateway)
 			return
 		}
 		p.plain.ServeHTTP(w, r)
@@ -127,7 +128,8 @@ func (p *Proxy) serveProxyRequest(w http.ResponseWriter, r *http.Request) {
 	isGit := strings.HasPrefix(r.UserAgent(), "git/")
 	switch {
 	case isHosted && p.hosted == nil:
-		refuse(client, http.StatusBadGateway, "the registry proxy's files are bad: run p2pctl setup docker --proxy")
+		refuse(client, http.StatusBadGateway, "the registry proxy cannot load its configuration or certificate: "+
+			"run p2pctl setup docker --proxy")
 	case isHosted:
 		p.intercept(r.Context(), client, p.hosted)
 	case p.routers[target] != nil && !isGit && !p.routers[target].mustTunnel(r.Context()):

@@ -377,10 +377,10 @@ func TestAFrozenNodeIsLeftOutUntilItResponds(t *testing.T) {
 	first.Go(func() { _, _, _ = send(client, "GET", "https://"+mirrored+path, "") })
 	w.log.await(t, "pulls bypass the node")
 	mustServe(t, client, "GET", "https://"+mirrored+path, "", "registry "+path+" token")
-	w.log.await(t, `reason="the node does not respond" total=1`)
+	w.log.await(t, `reason="the node is not responding" total=1`)
 
 	thaw()
-	w.log.await(t, "pulls go to the node again")
+	w.log.await(t, "resumed sending pulls to the node")
 	mustServe(t, client, "GET", "https://"+mirrored+path, "", "node "+path+"?ns=example.com token")
 }
 

@@ -64,7 +64,7 @@ func (t *router) RoundTrip(r *http.Request) (*http.Response, error) {
 		return t.askRegistry(r)
 	}
 	if t.node.isFrozen.Load() {
-		t.noteFallback("the node does not respond")
+		t.noteFallback("the node is not responding")
 		return t.askRegistry(r)
 	}
 
@@ -124,7 +124,7 @@ func (t *router) mustTunnel(ctx context.Context) bool {
 	}
 	_, isUnknownCA := errors.AsType[x509.UnknownAuthorityError](err)
 	if isUnknownCA {
-		t.noteFallback("its CA is new: run p2pctl setup docker --proxy")
+		t.noteFallback("the proxy does not trust the registry's CA: run p2pctl setup docker --proxy")
 	}
 	return isUnknownCA
 }

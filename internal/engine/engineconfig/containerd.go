@@ -107,7 +107,7 @@ func checkRegistryTLS(ctx context.Context, text string) error {
 		if err == nil && checkVersion("containerd", string(version), 2, 0) == nil {
 			return nil
 		}
-		return fmt.Errorf("containerd rejects config_path together with registry.configs.%q.tls: "+
+		return fmt.Errorf("containerd does not allow config_path together with registry.configs.%q.tls: "+
 			"move those settings to a hosts.toml file first", registry)
 	}
 	return nil
@@ -125,8 +125,9 @@ func checkDefaultConfigPath(ctx context.Context, e Engine) error {
 	if isOld := checkVersion("containerd", string(version), 2, 0) != nil; err != nil || isOld {
 		return err
 	}
-	return fmt.Errorf("with a config_path, containerd would ignore %s: copy the directories that it needs to %s, "+
-		"and set config_path to that by hand", certificates[0], filepath.Join(e.Dir, "certs.d"))
+	return fmt.Errorf("setting config_path would make containerd ignore %s: "+
+		"copy the certificate directories that containerd needs to %s, "+
+		"then manually set config_path to that directory", certificates[0], filepath.Join(e.Dir, "certs.d"))
 }
 
 // undoContainerd returns the changes that remove the node from all hosts.toml files. They also unset the config_path
@@ -166,7 +167,7 @@ func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	}
 	if len(c.Plugins[c.plugin()].Registry.Mirrors) > 0 {
 		return "", "", errors.New(
-			"containerd rejects config_path together with registry.mirrors: " +
+			"containerd does not allow config_path together with registry.mirrors: " +
 				"move those mirrors to hosts.toml files first")
 	}
 	path, err := c.importThatConfigures(filepath.Dir(dir), c.plugin())
@@ -175,7 +176,7 @@ func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	}
 	if path != "" {
 		return "", "", fmt.Errorf(
-			"the imported file %s configures the CRI plugin: set config_path there and here by hand first", path)
+			"the imported file %s configures the CRI plugin: first set config_path manually in both files", path)
 	}
 	edited, err = withValue(text, c.hostsDirKey(), dir)
 	return edited, dir, err
@@ -238,5 +239,5 @@ func inspectContainerd(ctx context.Context, e Engine, m Mirror) (prober, error) 
 	return p, nil
 }
 
-const severalDirsAdvice = "containerd 2.1 and later can ignore a config_path with several directories: " +
-	"name only one, or set use_local_image_pull = true, and restart containerd"
+const severalDirsAdvice = "containerd 2.1 and later may ignore a config_path with several directories: " +
+	"specify only one directory or set use_local_image_pull = true, then restart containerd"

@@ -26,7 +26,7 @@ func PlanContainers(path string) (Change, error) {
 		}
 		text += containersLine
 		if yaml.Load([]byte(text), new(map[string]any)) != nil {
-			return "", errors.New("cannot append a key: set registry.container_port by hand")
+			return "", errors.New("cannot edit this file automatically: set registry.container_port manually")
 		}
 		return text, nil
 	})
@@ -42,7 +42,8 @@ func PlanContainersUndo(path string) (Change, error) {
 		text = strings.Replace(text, containersLine, "", 1)
 		if containerPortKey.MatchString(text) {
 			return "",
-				errors.New("registry.container_port was set by hand or by the role: remove it there, and restart p2pd")
+				errors.New("registry.container_port was set manually or by the Ansible role: " +
+					"remove it from this file or from the role's variables, then restart p2pd")
 		}
 		return text, nil
 	})
@@ -64,10 +65,10 @@ func ApplyToNode(ctx context.Context, c Change, check func(context.Context) erro
 		return nil
 	}
 	if _, failed := writeAll(reversed([]Change{c})); failed != nil {
-		return fmt.Errorf("%w; the file is not restored: %w", err, failed)
+		return fmt.Errorf("%w; the original file could not be restored: %w", err, failed)
 	}
 	if _, failed := output(context.WithoutCancel(ctx), "systemctl", "restart", "p2pd"); failed != nil {
-		return fmt.Errorf("%w; the file is restored, but p2pd is not restarted: %w", err, failed)
+		return fmt.Errorf("%w; the original file was restored, but p2pd could not be restarted: %w", err, failed)
 	}
-	return fmt.Errorf("%w; the file is restored; see journalctl -u p2pd", err)
+	return fmt.Errorf("%w; the original file was restored; see journalctl -u p2pd", err)
 }

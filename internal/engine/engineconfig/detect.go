@@ -38,10 +38,10 @@ func ProxyProblem(host fs.FS) string {
 		return ""
 	}
 	if count, _ := fs.ReadFile(host, overridesPath); len(count) > 0 && count[0] != '0' {
-		return "proxies in daemon.json overrides the registry proxy, so Docker's pulls bypass the farm"
+		return "the proxies setting in daemon.json overrides the registry proxy, so Docker's pulls bypass the farm"
 	}
 	if _, err := fs.Stat(host, stoppedPath); err == nil {
-		return "p2pd-proxy.socket is stopped, so Docker reaches no registry"
+		return "p2pd-proxy.socket is stopped, so Docker cannot reach any registry"
 	}
 	return ""
 }

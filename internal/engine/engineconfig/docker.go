@@ -19,7 +19,7 @@ import (
 const (
 	daemonFile     = "daemon.json"
 	dockerCertsDir = "/etc/docker/certs.d" // Podman reads it too
-	proxyAdvice    = "the experimental proxy changes that: p2pctl setup docker --proxy"
+	proxyAdvice    = "to avoid this limitation, enable the experimental proxy with p2pctl setup docker --proxy"
 )
 
 // planDocker returns the changes that make m the first of registry-mirrors in daemon.json, and the first host in the
@@ -102,22 +102,22 @@ func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 	case i.isSnap():
 		return errSnap.Error()
 	case !hasContainerdStore || !i.isAtLeast(28, 0):
-		return "this Docker has mirrors only for Docker Hub; " + proxyAdvice
+		return "this Docker installation supports mirrors only for Docker Hub; " + proxyAdvice
 	case !isFromSetup(own.Text, m):
 		return ""
 	case e.isProxied(i, registry) && !hasDefault: // with a mirror, Docker tries each request without its login first
-		return "the registry proxy applies"
+		return "this registry is configured to use the registry proxy"
 	case registry == oci.DockerHub && !own.Exists && !hasDefault:
-		return "registry-mirrors applies"
+		return "Docker Hub uses the registry-mirrors setting"
 	case mayBeInsecure(registry, config.Insecure):
-		return "with a mirror, Docker would ignore insecure-registries for it"
+		return "adding a mirror would make Docker ignore insecure-registries for this registry"
 	}
 	return ""
 }
 
 // dockerRoute returns the route that dockerd should have for a registry. Unless that is NotAtAll, a probe tests it.
 func dockerRoute(e Engine, info dockerInfo, m Mirror, registry string) Route {
-	public := Route{Registry: registry, Reach: PublicOnly, Reason: "Docker gives a mirror no login"}
+	public := Route{Registry: registry, Reach: PublicOnly, Reason: "Docker does not send credentials to mirrors"}
 	if !info.isSnap() {
 		public.Reason += "; " + proxyAdvice
 	}
@@ -139,7 +139,7 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 	expect := func(registry string) Route {
 		route := dockerRoute(e, info, m, registry)
 		if route.Reach == NotAtAll && !route.NeedsSetup && info.isInsecure(ctx, m, registry) {
-			route.Reason = "it is in insecure-registries, so neither a mirror nor the proxy applies; " +
+			route.Reason = "registries listed in insecure-registries cannot use a mirror or the proxy; " +
 				`see "An insecure registry" in engines.md`
 		}
 		return route

@@ -25,7 +25,7 @@ func (i dockerInfo) checkMirrorFlag(e Engine) error {
 	return &ManualSetupError{
 		Cause: "dockerd runs with --registry-mirror, and would fail to start if daemon.json also listed a mirror",
 		Fix: fmt.Sprintf(`remove the flag (see systemctl cat docker), add "registry-mirrors": %s to %s, `+
-			"run sudo systemctl daemon-reload and sudo systemctl restart docker, and repeat this command",
+			"run sudo systemctl daemon-reload and sudo systemctl restart docker, then run this command again",
 			list, filepath.Join(e.Dir, daemonFile)),
 	}
 }

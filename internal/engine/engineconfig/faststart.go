@@ -92,7 +92,7 @@ func (f FastStart) CheckSupport(ctx context.Context) error {
 		return errSnap
 	}
 	if ping(ctx, f.path(ownContainerdSocket)) == nil {
-		return errors.New("dockerd runs a containerd of its own, which cannot use a snapshotter: " +
+		return errors.New("dockerd runs its own containerd, which cannot use the fast start snapshotter: " +
 			"start containerd.service, then restart Docker")
 	}
 	if err := ping(ctx, f.path(containerdSocket)); err != nil {
@@ -112,7 +112,7 @@ func (f FastStart) checkKernel() error {
 	loaded, _ := read(f.path("/proc/filesystems"))
 	modules, _ := read(f.path("/lib/modules/" + release + "/modules.dep"))
 	if !strings.Contains(loaded.Text, "\terofs\n") && !strings.Contains(modules.Text, "/erofs.ko") {
-		return fmt.Errorf("the kernel %s has no module erofs: install the package with its extra modules", release)
+		return fmt.Errorf("kernel %s has no erofs module: install the extra modules package for this kernel", release)
 	}
 	return nil
 }
@@ -129,7 +129,7 @@ func checkVersion(program, text string, major, minor int) error {
 	gotMajor, _ := strconv.Atoi(found[1])
 	gotMinor, _ := strconv.Atoi(found[2])
 	if slices.Compare([]int{gotMajor, gotMinor}, []int{major, minor}) < 0 {
-		return fmt.Errorf("%s %s is too old: fast start needs %d.%d", program, found[0], major, minor)
+		return fmt.Errorf("%s %s is too old: fast start needs %d.%d or later", program, found[0], major, minor)
 	}
 	return nil
 }
@@ -160,7 +160,8 @@ func (f FastStart) Plan() ([]Change, error) {
 	edits[f.path(unitPath)] = func(text string) (string, error) {
 		if text != "" && !f.IsSetUp() {
 			return "", errors.New(
-				"the file exists: undo the fast start of the other engine, or move your settings to a drop-in")
+				"the file already exists: if another engine uses fast start, undo that setup first; " +
+					"otherwise, move your settings to a systemd drop-in and remove the file")
 		}
 		// The unit of an older release stays: a newer text is not worth a restart of the engine.
 		return f.withOriginalLayers(cmp.Or(text, strings.Replace(unitText, "ENGINE_FLAGS", flags, 1))), nil
@@ -216,7 +217,8 @@ func (f FastStart) Apply(ctx context.Context, changes []Change) error {
 			return err
 		}
 		if info.ContainersRunning > 0 {
-			return errors.New("containers are running, and Docker would not start them again: stop them first")
+			return errors.New("containers are running, and Docker cannot restart them " +
+				"after the storage driver changes: stop them first")
 		}
 	} else if !f.IsSetUp() {
 		if err := f.checkImagesAreComplete(ctx); err != nil {
@@ -264,7 +266,7 @@ func (f FastStart) Undo(ctx context.Context, changes []Change) error {
 		return err
 	}
 	if len(changes) > 0 && strings.Contains(mounts.Text, "upperdir="+SnapshotterDir+"/") {
-		return errors.New("containers are running with fast start, and could not start again: stop them first")
+		return errors.New("containers are running with fast start and cannot be restarted without it: stop them first")
 	}
 	if len(changes) == 0 {
 		return f.Engine.Undo(ctx, changes)
@@ -279,7 +281,8 @@ func (f FastStart) Undo(ctx context.Context, changes []Change) error {
 		return errors.Join(err, notPurged)
 	}
 	if notPurged != nil {
-		return fmt.Errorf("fast start is off, but its layers stay in %s until you turn it on and off again: %w",
+		return fmt.Errorf("fast start is off, but its layers could not be deleted from %s "+
+			"(to retry, turn fast start on and off again): %w",
 			SnapshotterDir, notPurged)
 	}
 	return f.removeEmptyStore()
@@ -302,7 +305,7 @@ func (f FastStart) purge(ctx context.Context) error {
 func (f FastStart) removeEmptyStore() error {
 	dir := f.path(SnapshotterDir)
 	if err := syscall.Rmdir(filepath.Join(dir, "snapshots")); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("fast start is off, but %s/snapshots stays: %w", SnapshotterDir, err)
+		return fmt.Errorf("fast start is off, but %s/snapshots could not be removed: %w", SnapshotterDir, err)
 	}
 	for _, name := range []string{"metadata.db", "farm", "purged", "incoming"} {
 		_ = os.Remove(filepath.Join(dir, name)) // they take a few kB
@@ -312,48 +315,49 @@ func (f FastStart) removeEmptyStore() error {
 
 // Effects returns what an operator must know before Apply, one sentence each.
 func (f FastStart) Effects() []string {
-	const trust = "The servers of the farm then decide what a digest contains: " +
-		"this host cannot check an unpacked layer against the image."
+	const trust = "This host will trust the farm's servers to provide the correct image contents, " +
+		"because it cannot verify unpacked layers against the image digest."
 	if f.isDocker() {
-		originals := "A pull also waits for the original layers, which docker save and docker push need."
+		originals := "Pulls will also wait for the original layers, which docker save and docker push need."
 		if f.OriginalLayers == SkipOriginals {
 			originals = "Warning: without the original layers, docker save writes incomplete archives " +
-				"and exits with 0, docker push fails, and docker images can omit pulled images."
+				"without reporting an error, docker push fails, and docker images may omit pulled images."
 		}
-		images := "Docker changes its storage driver. Pull your images and create your containers again. " +
-			"The old ones stay on disk, and return with --undo."
+		images := "Docker will switch storage drivers. You must pull your images and create your containers again. " +
+			"Existing images and containers remain on disk and become available again after --undo."
 		if f.IsSetUp() {
 			images = "Before you save or push an image that was pulled with --original-layers=skip, " +
 				"remove it and pull it again."
 		}
 		return []string{
-			"p2pengine, containerd and Docker restart, in this order.",
+			"p2pengine, containerd and Docker will restart, in that order.",
 			images,
-			"Docker then needs p2pengine to start containers.",
+			"Docker will depend on p2pengine to start containers.",
 			trust,
 			originals,
 			"Each mounted layer has its own device and inode numbers, so du -x in a container skips its files.",
 			"If hard links in two layers of an image share an inode number, " +
-				"COPY --link and old 32-bit programs fail with it.",
+				"COPY --link and old 32-bit programs will fail with that image.",
 		}
 	}
 	return []string{
-		"p2pengine and containerd restart, in this order. Containers keep running, and images stay.",
-		"All new containers use fast start. containerd then needs p2pengine to pull images and to start containers.",
+		"p2pengine and containerd will restart, in that order. Containers keep running, and images are preserved.",
+		"All new containers will use fast start. containerd will need p2pengine to pull images and start containers.",
 		trust,
 	}
 }
 
 // UndoEffects returns what an operator must know before Undo, one sentence each.
 func (f FastStart) UndoEffects() []string {
-	const data = "All containers and layers in " + SnapshotterDir + " are deleted. Volumes stay."
+	const data = "All containers and layers in " + SnapshotterDir + " will be deleted. Volumes are preserved."
 	if f.isDocker() {
 		return []string{
-			"containerd and Docker restart. Docker has its earlier images and containers again.",
+			"containerd and Docker will restart. " +
+				"The images and containers that you had before enabling fast start will be available again.",
 			data,
-			"The images and the build cache of fast start are deleted too: " +
-				"push or save those that you have built here.",
+			"Images and build cache stored while fast start was on will also be deleted. " +
+				"Push or save any locally built images first.",
 		}
 	}
-	return []string{"containerd restarts. Images that lack their original layers are removed.", data}
+	return []string{"containerd will restart. Images that lack their original layers will be removed.", data}
 }

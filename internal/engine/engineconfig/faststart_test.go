@@ -200,7 +200,7 @@ func TestOnlyTheDirectoryOfAnotherSnapshotterCountsAsOne(t *testing.T) {
 func TestFastStartRefusesToBreakSettings(t *testing.T) {
 	for _, c := range []struct{ engine, file, text, want string }{
 		{"docker", dockerFile, `{"features": 1}`, "features"},
-		{"docker", unitPath, "[Service]", "move your settings to a drop-in"},
+		{"docker", unitPath, "[Service]", "move your settings to a systemd drop-in"},
 		{"containerd", configFile, "[plugins.cri]", "version 2"},
 		{
 			"containerd", configFile, "version = 3\n[plugins.'io.containerd.cri.v1.images']\n" +
@@ -254,7 +254,7 @@ func TestCheckSupportNamesWhatIsMissing(t *testing.T) {
 			"containerd 1.6 is too old",
 		},
 		{"containerd", "", "5.4.0", builtIn, "Linux 5.4 is too old"},
-		{"containerd", "", "6.2.0", module, "no module erofs"},
+		{"containerd", "", "6.2.0", module, "no erofs module"},
 		{"docker", `{"ServerVersion": "20.10.24"}`, "6.1.0", builtIn, "Docker 20.10 is too old"},
 		{"docker", `{"ServerVersion": "26.1.5"}`, "6.1.0", builtIn, "system's containerd is not responding"},
 	} {

@@ -41,7 +41,7 @@ func (f FastStart) checkCRI(ctx context.Context) error {
 			return nil
 		}
 	}
-	return errors.New("the CRI plugin of containerd does not use the snapshotter " + Snapshotter)
+	return errors.New("containerd's CRI plugin does not use the snapshotter " + Snapshotter)
 }
 
 // releaseCRI prepares the CRI plugin for the loss of the snapshotter.
@@ -54,7 +54,7 @@ func (f FastStart) releaseCRI(ctx context.Context) error {
 		return fmt.Errorf("containerd must be running to turn fast start off: %w", err)
 	}
 	if containers != "" {
-		return errors.New("containerd has pods, which it could not remove later: " +
+		return errors.New("containerd still has pods, which cannot be removed once fast start is off: " +
 			"drain the node, stop the kubelet, and run crictl rmp --all --force")
 	}
 	incomplete, err := f.incompleteImages(ctx)

@@ -99,7 +99,8 @@ func withoutSnapshotter(text, original string) (string, error) {
 		return slices.Contains(s.header, Snapshotter) && lookup(before, s.header...) == nil
 	})
 	if line := snapshotterValue.FindString(text); line != "" && !snapshotterValue.MatchString(original) {
-		return "", fmt.Errorf("containerd would not work with %s: change that first", strings.TrimSpace(line))
+		return "", fmt.Errorf("containerd would not work with %s once fast start is off: "+
+			"change that setting first", strings.TrimSpace(line))
 	}
 	return text, err
 }
@@ -180,14 +181,14 @@ func builtinHandlers() table { return table{"runc": table{"runtime_type": runcTy
 // values are all.
 func (c containerdConfig) checkFastStart(all table, dir string) error {
 	if c.Version < 2 {
-		return errors.New("fast start needs version 2 or later of this file")
+		return errors.New("fast start needs version 2 or later of the containerd configuration format")
 	}
 	handlersPath, imagePath := c.criTables()
 	images, _ := lookup(all, imagePath...).(table)
 	// Each snapshotter unpacks an image for itself, and the kubelet does not pull an image again that the node has.
 	if discards, _ := images["discard_unpacked_layers"].(bool); discards {
 		return errors.New("a new snapshotter needs the original layers: " +
-			"set discard_unpacked_layers = false, restart containerd, and remove the images that it has")
+			"set discard_unpacked_layers = false, restart containerd, and remove its existing images")
 	}
 	handlers, _ := lookup(all, handlersPath...).(table)
 	platforms, _ := images["runtime_platforms"].(table)
@@ -195,7 +196,7 @@ func (c containerdConfig) checkFastStart(all table, dir string) error {
 		for _, name := range slices.Sorted(maps.Keys(byHandler)) {
 			own, _ := lookup(byHandler, name, snapshotterKey).(string)
 			if own != "" && own != Snapshotter {
-				return fmt.Errorf("the runtime handler %s has the snapshotter %s, "+
+				return fmt.Errorf("the runtime handler %s uses the snapshotter %s, "+
 					"which needs the original layers that fast start skips", name, own)
 			}
 		}

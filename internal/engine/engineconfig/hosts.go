@@ -186,7 +186,7 @@ func (h hostsTree) withHost(text string, m Mirror) (string, error) {
 		at := tableHeader.FindStringIndex(text)[0]
 		text = fmt.Sprintf("%s[host.%q]\n  capabilities = [\"pull\", \"resolve\"]\n%s", text[:at], m.url(), text[at:])
 		if urls, _ = hosts(text); !startsWith(urls, m) {
-			return "", fmt.Errorf("make %s the first host by hand", m.url())
+			return "", fmt.Errorf("cannot edit this file automatically: add %s as the first host entry", m.url())
 		}
 	}
 	return h.withReferrers(text, urls[0])

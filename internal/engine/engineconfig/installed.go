@@ -46,7 +46,7 @@ func dockerIsPodman() bool {
 // snapDaemonFile is the configuration of Docker's snap. Setup does not edit it, because the snap manages it too.
 const snapDaemonFile = "/var/snap/docker/current/config/daemon.json"
 
-var errSnap = errors.New("with Docker's snap, only the mirror for Docker Hub is supported")
+var errSnap = errors.New("only Docker Hub mirroring is supported when Docker is installed as a snap")
 
 // isSnap reports whether dockerd runs in a snap. Even with another data-root, it then reports the snap's base system.
 func (i dockerInfo) isSnap() bool {
@@ -66,7 +66,7 @@ func (i dockerInfo) checkSnap(m Mirror) error {
 		return nil
 	}
 	return &ManualSetupError{
-		Cause: "setup cannot add the mirror to Docker's snap",
+		Cause: "setup cannot add the mirror because Docker is installed as a snap",
 		Fix: fmt.Sprintf(`add "registry-mirrors": [%q] to %s, and run sudo snap restart docker`,
 			m.url(), snapDaemonFile),
 	}

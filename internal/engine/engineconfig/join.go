@@ -83,7 +83,7 @@ func withSeeds(text string, seeds []string) (string, error) {
 	}
 	var result struct{ Join []string }
 	if yaml.Unmarshal([]byte(edited), &result) != nil || !slices.Equal(result.Join, seeds) {
-		return "", errors.New("cannot edit the key join: remove it, or set it by hand")
+		return "", errors.New("cannot edit the join key automatically: remove it or set it manually")
 	}
 	return edited, nil
 }
@@ -98,7 +98,7 @@ func withExpect(text, value string) (string, error) {
 		edited = strings.Join(lines, "\n")
 	}
 	if findExpect(edited).Value != value {
-		return "", errors.New("cannot edit the key catalog.expect: remove it, or set it by hand")
+		return "", errors.New("cannot edit the catalog.expect key automatically: remove it or set it manually")
 	}
 	return edited, nil
 }
@@ -149,7 +149,7 @@ func (j Join) Apply(ctx context.Context, token string, isOutdated bool) error {
 func writeToken(path, token string) error {
 	service, err := user.LookupGroup("p2pd")
 	if err != nil {
-		return fmt.Errorf("the package is not installed: %w", err)
+		return fmt.Errorf("the Pullonce package is not installed: %w", err)
 	}
 	group, err := strconv.Atoi(service.Gid)
 	if err != nil {

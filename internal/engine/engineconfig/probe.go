@@ -29,6 +29,19 @@ const (
 	NotAtAll    Reach = "not at all"
 )
 
+// description returns the text that users see. The values themselves appear in JSON and must not change.
+func (r Reach) description() string {
+	switch r {
+	case ThroughFarm:
+		return "all pulls use the farm"
+	case PublicOnly:
+		return "only public images use the farm"
+	case NotAtAll:
+		return "all pulls bypass the farm"
+	}
+	return string(r)
+}
+
 // A Route describes how an engine pulls from one mirrored registry.
 type Route struct {
 	Registry string `json:"registry"`
@@ -43,12 +56,12 @@ type Route struct {
 
 // Summary returns the reach and its reason as one line.
 func (r Route) Summary() string {
-	text := string(r.Reach)
+	text := r.Reach.description()
 	if r.Reason != "" {
 		text += ": " + r.Reason
 	}
 	if r.Unchecked != "" {
-		text += "; not checked beyond the node: " + r.Unchecked
+		text += "; could not verify that the farm can reach the registry: " + r.Unchecked
 	}
 	return text
 }
@@ -106,7 +119,7 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 				return err
 			}
 			routes[i] = Route{
-				Registry: registry, Reach: NotAtAll, Reason: "its pulls do not reach the node" + p.advice,
+				Registry: registry, Reach: NotAtAll, Reason: "the engine's pulls do not reach the node" + p.advice,
 				NeedsSetup: true,
 			}
 			return nil
@@ -140,7 +153,7 @@ const (
 	probePoll    = 50 * time.Millisecond
 )
 
-var errProbeTimeout = fmt.Errorf("no request within %s", probeTimeout)
+var errProbeTimeout = fmt.Errorf("the node received no request within %s", probeTimeout)
 
 // A pullFunc makes an engine pull an image, and calls begin when the engine starts to do so.
 type pullFunc func(ctx context.Context, image string, begin func()) error
@@ -193,7 +206,7 @@ func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error
 	}
 	_ = response.Body.Close()
 	if response.StatusCode > http.StatusNoContent {
-		return false, fmt.Errorf("the node responds to a probe with %s: upgrade or restart p2pd", response.Status)
+		return false, fmt.Errorf("the node responded to a probe with %s: upgrade or restart p2pd", response.Status)
 	}
 	return response.StatusCode == http.StatusOK, nil
 }

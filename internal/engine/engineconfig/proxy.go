@@ -98,8 +98,8 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 	}
 	isUnknown := (settings.HTTPS == "" && info.HTTPSProxy != "") || (settings.NoProxy == "" && info.NoProxy != "")
 	if isUnknown && info.HTTPSProxy != proxyURL {
-		return plan, errors.New("dockerd has proxy settings that neither its unit's environment nor daemon.json has: " +
-			"move them there, and remove the flags --https-proxy and --no-proxy")
+		return plan, errors.New("dockerd has proxy settings that are not in its systemd environment or daemon.json: " +
+			"move them to one of those places, and remove the --https-proxy and --no-proxy flags")
 	}
 
 	config := dockerproxy.Config{
@@ -140,7 +140,7 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 	concernsDockerd := func(c Change) bool { return c.Path != proxyConfigPath && c.Path != proxyEnvPath }
 	plan.RestartsDocker = info.HTTPSProxy != proxyURL || slices.ContainsFunc(plan.Changes, concernsDockerd)
 	if plan.RestartsDocker {
-		plan.Effects = append(info.restartEffects(), "Docker then needs p2pd-proxy.service to reach any registry.")
+		plan.Effects = append(info.restartEffects(), "Docker will need p2pd-proxy.service to reach any registry.")
 	}
 	return plan, nil
 }
@@ -148,18 +148,18 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 // checkProxyUnits returns an error unless Docker runs, and no other user can pose as the node or as the proxy.
 func checkProxyUnits(ctx context.Context) error {
 	if !isActive(ctx, "p2pd-ports.service") {
-		return errors.New("the proxy needs the package's p2pd-ports.service, which keeps other users " +
-			"from posing as the node: install the package, and start that service")
+		return errors.New("the proxy needs p2pd-ports.service, which prevents other users " +
+			"from impersonating the node: install the Pullonce package and start that service")
 	}
 	if !isActive(ctx, "docker.service") {
-		return errors.New("the proxy needs a Docker that runs as docker.service: start that service")
+		return errors.New("the proxy requires Docker to run as docker.service: start that service")
 	}
 	if isActive(ctx, "p2pd-proxy.socket") {
 		return nil
 	}
 	listener, err := new(net.ListenConfig).Listen(ctx, "tcp", proxyAddress)
 	if err != nil {
-		return fmt.Errorf("the proxy needs its port: %w", err)
+		return fmt.Errorf("the proxy's port is unavailable: %w", err)
 	}
 	return listener.Close()
 }
@@ -205,7 +205,7 @@ func (e Engine) proxiedRegistry(
 	ctx context.Context, info dockerInfo, m Mirror, name string,
 ) (registry dockerproxy.Registry, err error) {
 	if info.isInsecure(ctx, m, name) {
-		return registry, errors.New("it is in insecure-registries")
+		return registry, errors.New("it is listed in insecure-registries")
 	}
 	hostsToml := info.hosts(e).path(name)
 	dir := filepath.Dir(hostsToml)
@@ -217,7 +217,7 @@ func (e Engine) proxiedRegistry(
 	authorities, _ := filepath.Glob(filepath.Join(dir, "*.crt"))
 	for _, host := range hosts {
 		if host.SkipVerify {
-			return registry, fmt.Errorf("%s has skip_verify", hostsToml)
+			return registry, fmt.Errorf("%s sets skip_verify", hostsToml)
 		}
 		if host.Client != nil {
 			clientCertificates = append(clientCertificates, hostsToml)
@@ -225,7 +225,7 @@ func (e Engine) proxiedRegistry(
 		authorities = append(authorities, host.authorities(dir)...)
 	}
 	if len(clientCertificates) > 0 {
-		return registry, fmt.Errorf("it has a client certificate in %s", clientCertificates[0])
+		return registry, fmt.Errorf("it uses a client certificate from %s", clientCertificates[0])
 	}
 	slices.Sort(authorities)
 	for _, path := range slices.Compact(authorities) {
@@ -294,18 +294,18 @@ func (i dockerInfo) hasInsecureAddress(ctx context.Context, registry string) boo
 
 // restartEffects says what a restart of dockerd does to its containers.
 func (i dockerInfo) restartEffects() []string {
-	const restarts = "Docker restarts."
+	const restarts = "Docker will restart."
 	switch {
 	case i.Swarm.LocalNodeState == "active":
-		return []string{restarts, "Its Swarm tasks stop. Drain this node first, with docker node update."}
+		return []string{restarts, "Swarm tasks will stop. Drain this node first with docker node update."}
 	case i.ContainersRunning == 0:
-		return []string{restarts, "It runs no container."}
+		return []string{restarts, "No containers are running."}
 	case i.LiveRestoreEnabled:
-		return []string{restarts, "Its containers keep running, because live-restore is on."}
+		return []string{restarts, "Containers will keep running because live-restore is enabled."}
 	case i.hasReloadBug(): // Enabling live-restore would require a reload.
-		return []string{restarts, "Its containers stop, and start again only if their restart policy requires it."}
+		return []string{restarts, "Containers will stop, and will restart only if their restart policy requires it."}
 	}
-	return []string{restarts, `Its containers stop. To keep them running, first set "live-restore": true in ` +
+	return []string{restarts, `Containers will stop. To keep them running, first set "live-restore": true in ` +
 		"daemon.json, and run systemctl reload docker."}
 }
 
@@ -339,7 +339,7 @@ func (e Engine) ApplyProxy(ctx context.Context, m Mirror, plan ProxyPlan) error 
 func makeProxyDir() error {
 	group, err := user.LookupGroup(proxyUser)
 	if err != nil {
-		return fmt.Errorf("%w; install the package again", err)
+		return fmt.Errorf("%w; reinstall the Pullonce package", err)
 	}
 	id, err := strconv.Atoi(group.Gid)
 	if err != nil {

@@ -33,7 +33,7 @@ func (e Engine) probeProxy(ctx context.Context, m Mirror) error {
 	}
 	if err := e.repeatProbe(func() error { return probeDocker(ctx, m, m.HostedPrefix) }); err != nil {
 		cause := strings.ReplaceAll(err.Error(), ErrInactive.Error()+" for "+m.HostedPrefix+"\n", "")
-		return fmt.Errorf("no pull gets through the proxy (%s); see journalctl -u p2pd-proxy", cause)
+		return fmt.Errorf("a test pull through the proxy failed (%s); see journalctl -u p2pd-proxy", cause)
 	}
 	return nil
 }
@@ -45,7 +45,8 @@ func (e Engine) CheckProxy(ctx context.Context, m Mirror) error {
 	}
 	plan, err := e.PlanProxy(ctx, m)
 	if err == nil && len(plan.Changes) > 0 {
-		return errors.New("the upstreams, their certificates or Docker's proxy settings have changed since its setup")
+		return errors.New("the upstreams, their certificates or Docker's proxy settings have changed " +
+			"since the proxy was set up")
 	}
 	return err
 }
@@ -74,9 +75,9 @@ func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func
 		}
 		route := dockerRoute(e, info, m, registry)
 		if _, err := e.proxiedRegistry(ctx, info, m, registry); err != nil {
-			route.Reason = "the proxy only tunnels it, because " + err.Error()
+			route.Reason = "the proxy does not intercept this registry because " + err.Error()
 		} else {
-			route.Reason = "it does not get through the proxy; run p2pctl setup docker --proxy again"
+			route.Reason = "the proxy is not handling pulls from this registry; run p2pctl setup docker --proxy again"
 		}
 		return route
 	}

@@ -31,7 +31,7 @@ type proxySettings struct {
 func newProxySettings(env environment, proxies string) (proxySettings, error) {
 	var s proxySettings
 	if err := json.Unmarshal([]byte(cmp.Or(proxies, "{}")), &s); err != nil {
-		return s, fmt.Errorf("proxies in %s: %w", daemonFile, err)
+		return s, fmt.Errorf("invalid proxies setting in %s: %w", daemonFile, err)
 	}
 	s.HTTP = cmp.Or(s.HTTP, env["HTTP_PROXY"], env["http_proxy"])
 	s.HTTPS = cmp.Or(s.HTTPS, env["HTTPS_PROXY"], env["https_proxy"])

@@ -23,9 +23,9 @@ const dropInHeader = `# Written by p2pctl setup. Each entry replaces the entry w
 func whyUnmirrored(e Engine, registry string) string {
 	switch {
 	case strings.Contains(registry, ":"):
-		return "the name becomes part of a path, which cannot have a port"
+		return "this engine cannot use the mirror for a registry whose name includes a port"
 	case needsLookaside(e, registry):
-		return "policy.json demands GPG signatures, which the engine would not find through a mirror"
+		return "policy.json requires GPG signatures, which the engine cannot find through a mirror"
 	}
 	return ""
 }
@@ -91,7 +91,7 @@ func withMirror(own table, registry string, m Mirror) (table, error) {
 	maps.Copy(entry, own)
 	// A mirror must not bypass an operator who has blocked the registry, or has redirected it to another one.
 	if blocked, _ := entry["blocked"].(bool); blocked || entry["location"] != registry {
-		return nil, fmt.Errorf("%s is blocked or redirected: add the mirrors by hand", registry)
+		return nil, fmt.Errorf("%s is blocked or redirected: add the mirrors manually", registry)
 	}
 	others := slices.DeleteFunc(mirrorsOf(entry), func(t table) bool { return m.serves(registry, locationOf(t)) })
 	entry["prefix"] = registry
@@ -166,7 +166,8 @@ func readRegistries(paths []string) (map[string]map[string]any, error) {
 			return nil, err
 		}
 		if len(config.Registries) > 0 {
-			return nil, inFile(path, errors.New("convert it to version 2 first: see man containers-registries.conf"))
+			return nil, inFile(path, errors.New("the version 1 format is not supported: "+
+				"convert the file to version 2 first; see man containers-registries.conf"))
 		}
 		for _, entry := range config.Registry {
 			prefix, _ := entry["prefix"].(string)
@@ -231,7 +232,7 @@ func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) 
 		if reason != "" && !isByHand {
 			return Route{Registry: registry, Reach: NotAtAll, Reason: reason}
 		}
-		return Route{Registry: registry, Reach: PublicOnly, Reason: e.Name + " gives a mirror no login"}
+		return Route{Registry: registry, Reach: PublicOnly, Reason: e.Name + " does not send credentials to mirrors"}
 	}
 	return p, err
 }

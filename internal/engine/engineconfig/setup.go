@@ -84,18 +84,19 @@ var upstreamPattern = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]*[a-z0-9])?(:[0-9
 func (m Mirror) Validate() error {
 	a, err := netip.ParseAddrPort(m.Address)
 	if err != nil || !a.Addr().IsLoopback() || a.Addr().Zone() != "" {
-		return fmt.Errorf("the node reports the registry address %q: want a loopback address without a zone", m.Address)
+		return fmt.Errorf("the node reported an invalid registry address %q: "+
+			"expected a loopback address without a zone", m.Address)
 	}
 	for _, name := range m.all() {
 		if !upstreamPattern.MatchString(name) {
-			return fmt.Errorf("the node reports the upstream %q: want a host name", name)
+			return fmt.Errorf("the node reported an invalid upstream %q: expected a host name", name)
 		}
 	}
 	return nil
 }
 
 // ErrInactive means that the engine responds but does not use the mirror.
-var ErrInactive = errors.New("the mirror is not in its active configuration")
+var ErrInactive = errors.New("the mirror is not in the engine's active configuration")
 
 // An Engine is a container engine of this host.
 type Engine struct {
@@ -225,14 +226,15 @@ func (e Engine) apply(
 		return err
 	}
 	if _, failed := writeAll(reversed(written)); failed != nil {
-		return fmt.Errorf("%w; the files are not restored: %w", err, failed)
+		return fmt.Errorf("%w; the original files could not be restored: %w", err, failed)
 	}
 	if reloaded {
 		if failed := e.reload(context.WithoutCancel(ctx)); failed != nil {
-			return fmt.Errorf("%w; the files are restored, but not reloaded: %w", err, failed)
+			return fmt.Errorf("%w; the original files were restored, but the engine could not be reloaded: %w",
+				err, failed)
 		}
 	}
-	return fmt.Errorf("%w; the files are restored", err)
+	return fmt.Errorf("%w; the original files were restored", err)
 }
 
 // needReload reports whether a change takes effect only after a reload. containerd reads hosts.toml for each pull.

@@ -70,7 +70,7 @@ func withValue(text string, path toml.Key, value any) (string, error) {
 			return candidate, nil
 		}
 	}
-	return "", fmt.Errorf("set %s in %s by hand first", line, parent)
+	return "", fmt.Errorf("cannot edit this file automatically: first set %s in the %s table", line, parent)
 }
 
 // withValues is withValue for all values of a table at path, and of the tables in it.

@@ -14,7 +14,7 @@ import (
 const recordFile = "pullonce-undo.json"
 
 // errByHand is the error for an entry that is part of an inline table, which Undo cannot edit.
-var errByHand = errors.New("remove the mirror from this file by hand")
+var errByHand = errors.New("cannot edit this file automatically: remove the mirror manually")
 
 // A record holds what Undo cannot learn from the engine's files.
 type record struct {
@@ -135,7 +135,7 @@ func (e Engine) Undo(ctx context.Context, changes []Change) error {
 		notReloaded = e.reload(ctx)
 	}
 	if notReloaded != nil {
-		return fmt.Errorf("the files are restored, but %s needs a restart: %w", e.Name, notReloaded)
+		return fmt.Errorf("the original files were restored, but %s needs a restart: %w", e.Name, notReloaded)
 	}
 	return nil
 }

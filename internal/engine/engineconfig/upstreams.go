@@ -164,7 +164,7 @@ func (s registrySettings) fix(ctx context.Context, registry string) string {
 		}
 		if proxy, _ := s.proxy.ProxyFunc()(target); proxy != nil {
 			steps = append(steps, "add "+proxyEnvironment(target.Scheme, *proxy, s.proxy.NoProxy)+
-				" to the section [Service] with systemctl edit p2pd")
+				" to the [Service] section with systemctl edit p2pd")
 		}
 		if len(steps) == 0 {
 			continue

@@ -73,7 +73,7 @@ func (c Codec) Marshal(v any) (mem.BufferSlice, error) {
 	}
 	head, err := proto.Marshal(b.Head)
 	if err != nil {
-		return nil, fmt.Errorf("marshal the head of a message: %w", err)
+		return nil, fmt.Errorf("marshal message header: %w", err)
 	}
 	n := int64(b.Data.Len())
 	if b.File != nil {
@@ -100,10 +100,10 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 		return err
 	}
 	if err := proto.Unmarshal(head, b.Head); err != nil {
-		return fmt.Errorf("unmarshal the head of a message: %w", err)
+		return fmt.Errorf("unmarshal message header: %w", err)
 	}
 	if data.Len()-skip != size {
-		return fmt.Errorf("%d bytes in a message of %d", size, data.Len()-skip)
+		return fmt.Errorf("message declares %d bytes of data, but contains %d", size, data.Len()-skip)
 	}
 	b.Data = withoutFirst(data, skip)
 	return nil
@@ -130,28 +130,28 @@ func parseHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, er
 	r := data.Reader()
 	defer func() { _ = r.Close() }()
 	if _, err := io.ReadFull(r, front); err != nil {
-		return nil, 0, 0, fmt.Errorf("read the head of a message: %w", err)
+		return nil, 0, 0, fmt.Errorf("read message header: %w", err)
 	}
 	for at := 0; at < len(front); {
 		number, kind, n := protowire.ConsumeTag(front[at:])
 		if n < 0 {
-			return nil, 0, 0, fmt.Errorf("head of a message: %w", protowire.ParseError(n))
+			return nil, 0, 0, fmt.Errorf("parse message header: %w", protowire.ParseError(n))
 		}
 		if number == dataField && kind == protowire.BytesType {
 			length, m := protowire.ConsumeVarint(front[at+n:])
 			if m < 0 || length > uint64(data.Len()) {
-				return nil, 0, 0, fmt.Errorf("head of a message: length of its data")
+				return nil, 0, 0, fmt.Errorf("parse message header: invalid data length")
 			}
 			return front[:at], int(length), at + n + m, nil
 		}
 		m := protowire.ConsumeFieldValue(number, kind, front[at+n:])
 		if m < 0 {
-			return nil, 0, 0, fmt.Errorf("head of a message: %w", protowire.ParseError(m))
+			return nil, 0, 0, fmt.Errorf("parse message header: %w", protowire.ParseError(m))
 		}
 		at += n + m
 	}
 	if len(front) < data.Len() {
-		return nil, 0, 0, fmt.Errorf("head of a message is over %d bytes", limit)
+		return nil, 0, 0, fmt.Errorf("message header exceeds the limit of %d bytes", limit)
 	}
 	return front, 0, data.Len(), nil
 }

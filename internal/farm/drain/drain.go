@@ -111,7 +111,7 @@ func (d *Drainer) Cancel() error {
 	if !wasOut {
 		return nil
 	}
-	d.log.Info("node is in service again")
+	d.log.Info("node is back in service")
 	return d.parts.Return()
 }
 
@@ -131,13 +131,13 @@ func (d *Drainer) run(ctx context.Context) {
 		return
 	}
 	if err == nil {
-		d.log.Info("node has drained: its host can be switched off", slog.Duration("took", time.Since(began)))
+		d.log.Info("node is drained and its host can be shut down", slog.Duration("took", time.Since(began)))
 		d.setProgress(Progress{Drained: true})
 		return
 	}
 	d.log.Warn("drain failed", slog.Any("error", err))
 	if err := d.parts.Return(); err != nil {
-		d.log.Error("node is not back in the ring", slog.Any("error", err))
+		d.log.Error("cannot return the node to service after a failed drain", slog.Any("error", err))
 	}
 	d.setProgress(Progress{Failed: err.Error()})
 }
@@ -166,14 +166,14 @@ func (d *Drainer) handOver(ctx context.Context) error {
 	}
 	d.setProgress(Progress{Waiting: "other servers have the hosted images"})
 	if err := d.parts.HandOver(ctx); err != nil {
-		return fmt.Errorf("hosted images need this server: %w", err)
+		return fmt.Errorf("cannot move hosted images to other servers: %w", err)
 	}
 	return d.awaitQuorum(ctx) // another server may have failed during the copy
 }
 
 // awaitQuorum blocks until the catalog does not need this server, for at most voteTimeout.
 func (d *Drainer) awaitQuorum(ctx context.Context) error {
-	d.setProgress(Progress{Waiting: "the other servers are a quorum"})
+	d.setProgress(Progress{Waiting: "the other servers form a quorum"})
 	var err error
 	poll(ctx, voteTimeout, func() bool {
 		err = d.parts.CanLose()

@@ -137,7 +137,7 @@ func (c Config) Validate() error {
 		errs = append(errs, err)
 	}
 	if c.HoldDown <= 0 {
-		errs = append(errs, fmt.Errorf("hold down %v: want more than 0", c.HoldDown))
+		errs = append(errs, fmt.Errorf("hold down time must be positive, got %v", c.HoldDown))
 	}
 	if c.Key != nil {
 		errs = append(errs, checkKey(c.Key))
@@ -149,7 +149,7 @@ const keyBytes = 32
 
 func checkKey(key []byte) error {
 	if len(key) != keyBytes {
-		return fmt.Errorf("gossip key of %d bytes: want %d", len(key), keyBytes)
+		return fmt.Errorf("gossip key has %d bytes, expected %d", len(key), keyBytes)
 	}
 	return nil
 }
@@ -163,11 +163,11 @@ func (t Timings) validate() error {
 		"longest settle time": t.SettleMax, "goodbye timeout": t.GoodbyeTimeout, "disagreement": t.DisagreeAfter,
 	} {
 		if d <= 0 {
-			errs = append(errs, fmt.Errorf("%s %v: want more than 0", name, d))
+			errs = append(errs, fmt.Errorf("%s must be positive, got %v", name, d))
 		}
 	}
 	if t.SuspicionMult < 1 {
-		errs = append(errs, fmt.Errorf("suspicion multiplier %d: want 1 or more", t.SuspicionMult))
+		errs = append(errs, fmt.Errorf("suspicion multiplier must be at least 1, got %d", t.SuspicionMult))
 	}
 	return errors.Join(errs...)
 }
@@ -185,17 +185,17 @@ func (c Config) self() member.Member {
 func (c Config) addresses() (listen, advertise netip.AddrPort, err error) {
 	listen, err = netip.ParseAddrPort(c.Listen)
 	if err != nil {
-		return listen, advertise, fmt.Errorf("gossip listen address %q: want ip:port", c.Listen)
+		return listen, advertise, fmt.Errorf("invalid gossip listen address %q: expected ip:port", c.Listen)
 	}
 	advertise = listen
 	if c.Advertise != "" {
 		advertise, err = netip.ParseAddrPort(c.Advertise)
 		if err != nil {
-			return listen, advertise, fmt.Errorf("gossip advertise address %q: want ip:port", c.Advertise)
+			return listen, advertise, fmt.Errorf("invalid gossip advertise address %q: expected ip:port", c.Advertise)
 		}
 	}
 	if advertise.Addr().IsUnspecified() {
-		return listen, advertise, fmt.Errorf("gossip advertise address %s: want one address that others can reach",
+		return listen, advertise, fmt.Errorf("gossip advertise address %s must be a specific, reachable address",
 			advertise)
 	}
 	return listen, advertise, nil

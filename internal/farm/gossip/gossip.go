@@ -356,7 +356,7 @@ func ping(list *memberlist.Memberlist, m member.Member) error {
 func (g *Gossip) setSelf(m member.Member) (news bool, err error) {
 	meta, err := encodeMeta(m, g.padding)
 	if err != nil {
-		return false, fmt.Errorf("describe this node: %w", err)
+		return false, fmt.Errorf("encode this node's metadata: %w", err)
 	}
 	before := g.meta.Swap(&meta)
 	g.table.update(m, time.Now())
@@ -400,7 +400,7 @@ func (g *Gossip) runTimers(ctx context.Context) {
 			latest = time.Time{}
 			chans.Notify(g.changed)
 			if err := g.rememberAddresses(); err != nil {
-				g.log.LogAttrs(ctx, slog.LevelWarn, "cannot store the addresses of members", slog.Any("error", err))
+				g.log.LogAttrs(ctx, slog.LevelWarn, "cannot save member addresses", slog.Any("error", err))
 			}
 		case <-g.selfChanged:
 			repeatedOnce = false

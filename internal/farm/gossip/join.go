@@ -43,7 +43,7 @@ func parseSeed(seed string) (host string, port uint16, err error) {
 	}
 	number, badPort := strconv.ParseUint(text, 10, 16)
 	if err != nil || badPort != nil || host == "" || number == 0 {
-		return "", 0, fmt.Errorf("seed %q: want host:port", seed)
+		return "", 0, fmt.Errorf("invalid seed %q: expected host:port", seed)
 	}
 	return host, uint16(number), nil
 }
@@ -55,7 +55,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 	retry := backoff.NewExponentialBackOff()
 	retry.InitialInterval, retry.MaxInterval = t.RetryMin, t.RetryMax
 	warn := sync.OnceFunc(func() {
-		g.log.LogAttrs(ctx, slog.LevelWarn, "no seed responds: serving as a farm of one, still trying to join")
+		g.log.LogAttrs(ctx, slog.LevelWarn, "no seed node is responding; running standalone and still trying to join")
 	})
 	round := time.NewTimer(0)
 	defer round.Stop()
@@ -272,7 +272,7 @@ func (g *Gossip) Snapshot() []byte {
 func (g *Gossip) Merge(snapshot []byte) error {
 	var s gossippb.Snapshot
 	if err := proto.Unmarshal(snapshot, &s); err != nil {
-		return fmt.Errorf("merge a peer's members: %w", err)
+		return fmt.Errorf("merge a peer's member list: %w", err)
 	}
 	var unknown []string
 	for id, address := range s.GossipAddresses {

@@ -27,7 +27,7 @@ var stateToWire = map[member.State]gossippb.State{
 // encodeMeta encodes what a live member announces about itself, with the given number of padding bytes.
 func encodeMeta(m member.Member, padding int) ([]byte, error) {
 	if !m.Alive() {
-		return nil, fmt.Errorf("a member cannot say that it is %q", m.State)
+		return nil, fmt.Errorf("a member cannot advertise the state %q", m.State)
 	}
 	if err := validateMember(m); err != nil {
 		return nil, err
@@ -36,7 +36,7 @@ func encodeMeta(m member.Member, padding int) ([]byte, error) {
 	meta.Padding = make([]byte, padding)
 	raw := marshal(meta)
 	if len(raw) > memberlist.MetaMaxSize {
-		return nil, fmt.Errorf("metadata of %d bytes; at most %d fit", len(raw), memberlist.MetaMaxSize)
+		return nil, fmt.Errorf("node metadata is %d bytes, but the limit is %d", len(raw), memberlist.MetaMaxSize)
 	}
 	return raw, nil
 }
@@ -45,7 +45,7 @@ func encodeMeta(m member.Member, padding int) ([]byte, error) {
 func decodeMeta(id, gossipAddr string, raw []byte) (member.Member, error) {
 	var meta gossippb.Meta
 	if err := proto.Unmarshal(raw, &meta); err != nil {
-		return member.Member{}, errors.New("metadata that is not Pullonce's")
+		return member.Member{}, errors.New("metadata is not from a Pullonce node")
 	}
 	return fromWire(id, gossipAddr, &meta)
 }
@@ -88,7 +88,7 @@ func validateMember(m member.Member) error {
 	}
 	for _, text := range []string{m.ID, m.Name, m.BootID, m.Zone, m.Version, m.Token, m.WrittenCatalog} {
 		if len(text) > maxTextBytes || !utf8.ValidString(text) {
-			return fmt.Errorf("%.80q: want at most %d bytes of text", text, maxTextBytes)
+			return fmt.Errorf("%.80q must be valid UTF-8 of at most %d bytes", text, maxTextBytes)
 		}
 	}
 	for _, address := range []string{m.PeerAddr, m.PeerAddr6, m.GossipAddr} {
@@ -97,7 +97,7 @@ func validateMember(m member.Member) error {
 		}
 		a, err := netip.ParseAddrPort(address)
 		if err != nil || a.Addr().Zone() != "" {
-			return fmt.Errorf("address %.80q: want ip:port, without a zone", address)
+			return fmt.Errorf("invalid address %.80q: expected ip:port without an IPv6 zone", address)
 		}
 	}
 	return nil

@@ -41,7 +41,7 @@ func (r *rejections) count(reason, address string) {
 	r.counts.WithLabelValues(reason).Inc()
 	if r.limit.Allow() {
 		r.log.LogAttrs(context.Background(), slog.LevelWarn,
-			"gossip rejected; further rejections are only counted for a minute",
+			"gossip traffic rejected; suppressing this warning for one minute",
 			slog.String("reason", reason), slog.String("address", address))
 	}
 }

@@ -39,7 +39,7 @@ func NewClient(socket net.Conn, buffers *bulk.Pool) (*Client, error) {
 		err = c.readFrame()
 	}
 	if err != nil {
-		return nil, fmt.Errorf("open a lane: %w", err)
+		return nil, fmt.Errorf("open a data connection: %w", err)
 	}
 	return &Client{conn: c, buffers: buffers}, nil
 }
@@ -89,12 +89,12 @@ func (c *Client) call(method string, request, reply any) (*status.Status, error)
 	code, err := strconv.ParseUint(conn.call.code, 10, 32)
 	switch {
 	case err != nil:
-		return nil, errors.New("response without a status")
+		return nil, errors.New("response has no gRPC status")
 	case codes.Code(code) != codes.OK:
 		text, _ := url.PathUnescape(conn.call.message)
 		return status.New(codes.Code(code), text), nil
 	case message == nil:
-		return nil, errors.New("response without a message")
+		return nil, errors.New("response contains no message")
 	}
 	return nil, bulk.NewCodec().Unmarshal(message, reply)
 }

@@ -163,10 +163,10 @@ func (c *conn) readFrame() error {
 		}
 	case *http2.RSTStreamFrame:
 		if f.StreamID == c.call.id {
-			return fmt.Errorf("call reset: %v", f.ErrCode)
+			return fmt.Errorf("stream reset by the peer: %v", f.ErrCode)
 		}
 	case *http2.GoAwayFrame:
-		return fmt.Errorf("connection ended: %v", f.ErrCode)
+		return fmt.Errorf("connection closed by the peer: %v", f.ErrCode)
 	}
 	return nil
 }
@@ -236,7 +236,7 @@ func (c *conn) beginFrame(left int64, endsStream bool) (int64, error) {
 			return 0, err
 		}
 		if isAnswered := c.call.unread > 0 || c.call.code != ""; isAnswered {
-			return 0, errors.New("response before the end of the request")
+			return 0, errors.New("received a response before the request was fully sent")
 		}
 	}
 	n := min(left, c.room, c.call.room, c.peerFrame)

@@ -105,7 +105,7 @@ func (c *conn) readMessage(buffers *bulk.Pool) (mem.BufferSlice, error) {
 	}
 	size := int(binary.BigEndian.Uint32(prefix[1:]))
 	if prefix[0] != 0 || size > bulk.MaxMessage {
-		return nil, fmt.Errorf("message of %d bytes with flags %d", size, prefix[0])
+		return nil, fmt.Errorf("message is too large or has unsupported flags (%d bytes, flags %d)", size, prefix[0])
 	}
 
 	var message mem.BufferSlice
@@ -130,5 +130,5 @@ func (c *conn) expectEnd() error {
 	if errors.Is(err, io.EOF) {
 		return nil
 	}
-	return errors.Join(errors.New("no end after the message"), err)
+	return errors.Join(errors.New("expected the stream to end after the message"), err)
 }

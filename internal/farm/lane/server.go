@@ -32,7 +32,7 @@ func (s *Server) Serve(ctx context.Context, socket net.Conn) error {
 	c, preface := newConn(socket), make([]byte, len(http2.ClientPreface))
 	_ = socket.SetDeadline(time.Now().Add(CallTimeout)) // a closed socket fails below
 	if _, err := io.ReadFull(c.in, preface); err != nil || string(preface) != http2.ClientPreface {
-		return errors.Join(errors.New("no HTTP/2 preface"), err)
+		return errors.Join(errors.New("missing HTTP/2 connection preface"), err)
 	}
 	err := c.sendSettings()
 	for err == nil {
@@ -56,7 +56,7 @@ func (s *Server) serveCall(ctx context.Context, c *conn) error {
 
 	var reply any
 	if handle := s.Methods[c.call.path]; handle == nil {
-		err = status.Error(codes.Unimplemented, "a lane does not carry this call")
+		err = status.Error(codes.Unimplemented, "this method is not supported on a data connection")
 	} else {
 		reply, err = handle(nil, ctx, func(into any) error { return bulk.NewCodec().Unmarshal(request, into) }, nil)
 	}

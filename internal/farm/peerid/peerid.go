@@ -41,7 +41,7 @@ func From(ctx context.Context) (id string, ok bool) {
 // Check returns an error with code PermissionDenied unless the caller's certificate has the id sender.
 func Check(ctx context.Context, sender string) error {
 	if id, ok := From(ctx); !ok || id != sender {
-		return status.Errorf(codes.PermissionDenied, "node %.64q has sent a message in the name of %.64q", id, sender)
+		return status.Errorf(codes.PermissionDenied, "node %.64q sent a message claiming to be from %.64q", id, sender)
 	}
 	return nil
 }

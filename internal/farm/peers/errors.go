@@ -84,12 +84,12 @@ func decodeError(e *peerspb.Error, peer string, d oci.Digest) error {
 		return &oci.MismatchError{Digest: d, Piece: -1}
 	}
 	if e.GetInFarm() {
-		return oci.FarmError(fmt.Sprintf("node %s says %.200q", peer, e.GetText()))
+		return oci.FarmError(fmt.Sprintf("node %s reported %.200q", peer, e.GetText()))
 	}
 	for _, c := range errorCodes {
 		if c.code == e.GetCode() {
-			return fmt.Errorf("%s says: %w", peer, c.err)
+			return fmt.Errorf("%s reported: %w", peer, c.err)
 		}
 	}
-	return fmt.Errorf("%s says %.200q: %w", peer, e.GetText(), oci.ErrUnavailable)
+	return fmt.Errorf("%s reported %.200q: %w", peer, e.GetText(), oci.ErrUnavailable)
 }

@@ -59,7 +59,7 @@ func (c *laneConn) Close() error {
 	return c.secured.records.Close()
 }
 
-var errClearLane = errors.New("the clear part of the handshake has failed")
+var errClearLane = errors.New("handshake failed while switching to an unencrypted data connection")
 
 func (n *Network) dialLane(ctx context.Context, address string, inClear bool, a *arrivals) (*outgoingLane, error) {
 	protocol := ProtocolLane

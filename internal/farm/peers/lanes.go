@@ -28,7 +28,7 @@ type Invoker interface {
 }
 
 // ErrDeclined marks the regular reply of a peer that does not send or take a piece now.
-var ErrDeclined = errors.New("piece declined")
+var ErrDeclined = errors.New("piece request declined")
 
 // MovePiece calls move to transfer a piece of size bytes to or from the node id. move makes one call, and returns nil
 // only if the piece has arrived and is right. With isClear, the call has no TLS and can send a bulk.Message.File.

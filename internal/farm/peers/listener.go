@@ -44,7 +44,7 @@ func unwrap(c net.Conn) net.Conn {
 	return c
 }
 
-var errNotAccepted = errors.New("the gRPC server does not serve a peers.Listener")
+var errNotAccepted = errors.New("the gRPC connection was not accepted by a peers.Listener")
 
 // handOver removes the handshake deadline and passes c to a new owner, which closes it. raw is the
 // acceptedConn below c. It fails, without a call of to, when the server does not serve a Listener

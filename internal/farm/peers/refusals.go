@@ -27,7 +27,7 @@ func (r *refusalLog) add() (total int64, shouldLog bool) {
 // does not close the connection.
 func (n *Network) refuse(from net.Addr, why error) {
 	if total, shouldLog := n.refusals.add(); shouldLog {
-		n.log.Warn("connection refused: the peer did not authenticate as a member of this farm",
+		n.log.Warn("connection rejected: the peer did not authenticate as a member of this farm",
 			slog.String("from", from.String()), slog.Any("error", why), slog.Int64("refused", total))
 	}
 }

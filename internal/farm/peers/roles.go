@@ -117,7 +117,7 @@ func isServer(info credentials.AuthInfo) bool {
 func authorize(ctx context.Context, call string) error {
 	rule, known := rules[call]
 	if !known {
-		return status.Errorf(codes.PermissionDenied, "%s is not in the table of roles", call)
+		return status.Errorf(codes.PermissionDenied, "no role is allowed to call %s", call)
 	}
 	if !rule.FromServer {
 		return nil

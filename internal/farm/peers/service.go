@@ -50,7 +50,7 @@ func (n *Network) PingBack(ctx context.Context, m member.Member) (reached bool, 
 // Status returns this node's status as JSON of the admin API.
 func (s service) Status(ctx context.Context, _ *peerspb.StatusRequest) (*peerspb.StatusReply, error) {
 	if s.n.opts.Status == nil {
-		return nil, errors.New("this node has no status")
+		return nil, errors.New("status reporting is not available on this node")
 	}
 	raw, err := s.n.opts.Status(ctx)
 	return &peerspb.StatusReply{Json: raw, TimeNs: time.Now().UnixNano()}, err
@@ -101,7 +101,7 @@ func (s service) PrivatePulls(ctx context.Context, q *peerspb.PullsRequest) (*pe
 
 func (s service) pulls(ctx context.Context, q pulls.Query) (*peerspb.PullsReply, error) {
 	if s.n.opts.Pulls == nil {
-		return nil, errors.New("this node records no pulls")
+		return nil, errors.New("this node does not record pulls")
 	}
 	raw, err := s.n.opts.Pulls(ctx, q)
 	return &peerspb.PullsReply{Json: raw}, err

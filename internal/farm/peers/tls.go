@@ -107,7 +107,7 @@ func (c clientCredentials) ClientHandshake(
 
 // ServerHandshake implements credentials.TransportCredentials.
 func (clientCredentials) ServerHandshake(net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, errors.New("these are the credentials of a client")
+	return nil, nil, errors.New("client credentials cannot be used for a server handshake")
 }
 
 // Info implements credentials.TransportCredentials.

@@ -17,12 +17,12 @@ import (
 type alarm string
 
 const (
-	tokenFileAlarm   alarm = "trust.token_file is not used"
-	enrollmentAlarm  alarm = "no certificate for this node's token"
-	diskAlarm        alarm = "a restart would lose a certificate or revocations"
+	tokenFileAlarm   alarm = "trust.token_file cannot be used"
+	enrollmentAlarm  alarm = "cannot obtain a certificate with this node's token"
+	diskAlarm        alarm = "cannot save the certificate or revocations, so a restart would lose them"
 	registryAlarm    alarm = "the registry has no certificate"
 	revokedAlarm     alarm = "this node is locked out"
-	foreignSeedAlarm alarm = "this node is alone"
+	foreignSeedAlarm alarm = "this node is isolated"
 )
 
 // alarms holds the last error of each kind.
@@ -52,7 +52,8 @@ func (a *alarms) get(kind alarm) error {
 // report raises an alarm, or clears it if err is nil.
 func (t *Trust) report(kind alarm, err error) {
 	if t.alarms.set(kind, err) && err != nil {
-		t.log.Warn("trust needs attention", slog.String("problem", string(kind)), slog.Any("error", err))
+		t.log.Warn("problem with this node's token or certificates",
+			slog.String("problem", string(kind)), slog.Any("error", err))
 	}
 }
 
@@ -67,7 +68,7 @@ func (t *Trust) Joined() error {
 	if t.credentials.Load() != nil && !aloneInOwnFarm {
 		return nil
 	}
-	reason := cmp.Or(t.alarms.get(enrollmentAlarm), errors.New("it is requesting a certificate from the hosts in join"))
+	reason := cmp.Or(t.alarms.get(enrollmentAlarm), errors.New("it is requesting a certificate from the join hosts"))
 	if t.token.IsZero() {
 		reason = t.tokenAdvice()
 	}
@@ -81,14 +82,14 @@ func (t *Trust) Joined() error {
 func (t *Trust) tokenAdvice() error {
 	if t.lacksServerToken() { // new tokens would make another farm
 		place := cmp.Or(t.cfg.TokenFile, "trust.token_file")
-		return fmt.Errorf("it was a server, and waits for its server token in %s: "+
-			"put it back from another server", place)
+		return fmt.Errorf("it was previously a server and is waiting for its server token in %s: "+
+			"copy the token from another server", place)
 	}
-	const howToMake = "make one with p2pctl token create on a server, or with p2pctl init for a new farm"
+	const howToMake = "create one with p2pctl token create on a server, or with p2pctl init for a new farm"
 	if t.cfg.TokenFile == "" {
 		return errors.New("it has no token: set --token-file (trust.token_file); " + howToMake)
 	}
-	return fmt.Errorf("it waits for a token in %s; %s", t.cfg.TokenFile, howToMake)
+	return fmt.Errorf("it is waiting for a token in %s; %s", t.cfg.TokenFile, howToMake)
 }
 
 // Alarms returns the problems that an operator has to solve.
@@ -163,7 +164,8 @@ func (t *Trust) findOtherFarm(ctx context.Context) error {
 			_ = conn.Close()
 		}
 		if errors.Is(err, errOtherFarm) {
-			return fmt.Errorf("%s in join belongs to another farm: give both hosts tokens of the same farm", address)
+			return fmt.Errorf("join host %s belongs to another farm: give both hosts tokens from the same farm",
+				address)
 		}
 	}
 	return nil

@@ -54,10 +54,10 @@ func newCredentials(farm string, key *ecdsa.PrivateKey, caDER, certificate, goss
 		return nil, err
 	}
 	if own.ID != token.NodeID(&key.PublicKey) {
-		return nil, errors.New("the certificate is for another key")
+		return nil, errors.New("the certificate does not match this node's key")
 	}
 	if len(gossipKey) != gossipKeyBytes {
-		return nil, fmt.Errorf("the gossip key has %d bytes", len(gossipKey))
+		return nil, fmt.Errorf("the gossip key has an invalid length of %d bytes", len(gossipKey))
 	}
 	return &credentials{
 		own:       tls.Certificate{Certificate: [][]byte{certificate}, PrivateKey: key, Leaf: chain[0]},
@@ -79,7 +79,7 @@ func verifyByFingerprint(farm string, chain []*x509.Certificate) (holder, error)
 
 var (
 	errOtherFarm     = errors.New("belongs to another farm")
-	errNoCertificate = handshake.Refuse(handshake.NoCertificate, errors.New("has no certificate"))
+	errNoCertificate = handshake.Refuse(handshake.NoCertificate, errors.New("peer presented no certificate"))
 )
 
 // verifyNode checks that the first certificate is a node's, signed directly by the CA, and returns its holder. It
@@ -94,7 +94,7 @@ func verifyNode(ca *x509.Certificate, chain []*x509.Certificate) (holder, error)
 	}
 	id, roles := token.NodeID(leaf.PublicKey), leaf.Subject.OrganizationalUnit
 	if len(roles) != 1 || id != leaf.Subject.CommonName { // the CA's own certificate, or a registry's
-		return holder{}, handshake.Refuse(handshake.BadCertificate, errors.New("has no node certificate"))
+		return holder{}, handshake.Refuse(handshake.BadCertificate, errors.New("peer has no node certificate"))
 	}
 	return holder{Peer: peerid.Peer{ID: id, Server: roles[0] == roleServer}, token: leaf.Subject.SerialNumber}, nil
 }
@@ -115,7 +115,7 @@ func newIssuer(secret token.Secret) (*issuer, error) {
 	// Without randomness ECDSA follows RFC 6979.
 	der, err := x509.CreateCertificate(nil, template, template, &key.PublicKey, key)
 	if err != nil {
-		return nil, fmt.Errorf("make the farm's CA: %w", err)
+		return nil, fmt.Errorf("create the farm's CA: %w", err)
 	}
 	ca, err := x509.ParseCertificate(der)
 	return &issuer{secret: secret, key: key, ca: ca}, err

@@ -43,10 +43,10 @@ const (
 
 var (
 	// errRefused marks a rejection by a server, which tells an operator more than any network error.
-	errRefused = errors.New("refuses this node")
+	errRefused = errors.New("the server rejected this node")
 	// errRevoked is an errRefused with the same text, for a node or token that the servers have revoked.
 	errRevoked  = fmt.Errorf("%w", errRefused)
-	errNoServer = errors.New("is an agent, and knows no live server")
+	errNoServer = errors.New("the host is an agent and does not know of any running server")
 )
 
 // Enroll tries once to get a certificate for this node's agent token. It does nothing if the node has one, or has no
@@ -92,7 +92,7 @@ type joinResult struct {
 func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) {
 	hosts := t.resolve(ctx, t.parts.JoinAddresses())
 	if len(hosts) == 0 {
-		return nil, errors.New("join is empty: set it to some hosts of the farm, and restart p2pd")
+		return nil, errors.New("join is empty: set it to one or more hosts in the farm and restart p2pd")
 	}
 	var requests sync.WaitGroup
 	defer requests.Wait()
@@ -139,7 +139,7 @@ func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) 
 		}
 		queue = slices.DeleteFunc(queue, func(address string) bool { return tried[address] })
 	}
-	return nil, fmt.Errorf("no server in join gives it a certificate: %w", failure)
+	return nil, fmt.Errorf("cannot obtain a certificate from the join hosts: %w", failure)
 }
 
 // weight ranks an error by how much it tells an operator; higher is more informative.
@@ -248,10 +248,10 @@ func readMessage(conn net.Conn, m proto.Message, maxBytes int64) error {
 func (t *Trust) accept(reply *trustpb.JoinReply) error {
 	c, err := newCredentials(t.identity.Farm, t.key, reply.Ca, reply.Certificate, reply.GossipKey)
 	if err != nil {
-		return fmt.Errorf("a server's reply: %w", err)
+		return fmt.Errorf("invalid reply from the server: %w", err)
 	}
 	if _, err := t.revocations.add(c.ca, reply.Revocations); err != nil {
-		return fmt.Errorf("a server's reply: %w", err)
+		return fmt.Errorf("invalid reply from the server: %w", err)
 	}
 	t.credentials.Store(c)
 
@@ -260,6 +260,6 @@ func (t *Trust) accept(reply *trustpb.JoinReply) error {
 	t.report(diskAlarm, errors.Join(t.revocations.write(t.cfg), stored.write(t.cfg)))
 	t.closeRefused()
 	t.parts.Changed()
-	t.log.Info("node has its certificate", slog.String("token", t.token.String()))
+	t.log.Info("node received its certificate", slog.String("token", t.token.String()))
 	return nil
 }

@@ -62,7 +62,7 @@ func readIdentity(dataDir string) (identity, error) {
 		return identity{}, damaged(dataDir, identityFile, err)
 	}
 	if stored.GossipKeyCRC != 0 && stored.GossipKeyCRC != crc32.ChecksumIEEE(stored.GossipKey) {
-		return identity{}, damaged(dataDir, identityFile, errors.New("wrong checksum of the gossip key"))
+		return identity{}, damaged(dataDir, identityFile, errors.New("gossip key checksum mismatch"))
 	}
 	return stored.identity, nil
 }
@@ -124,6 +124,6 @@ func writeState(cfg Config, name string, content []byte) error {
 }
 
 func damaged(dataDir, name string, err error) error {
-	return fmt.Errorf("%w: %s is damaged; delete it, and the node joins again with its token: %w",
+	return fmt.Errorf("%w: %s is damaged; delete it so that the node can rejoin with its token: %w",
 		ErrSetup, filepath.Join(dataDir, directory, name), err)
 }

@@ -40,7 +40,7 @@ func TestANodeWithoutTokenAndJoinKeepsItsOwnFarm(t *testing.T) {
 		t.Errorf("after a restart: server %v, id %s, farm %s; want the same server of %s",
 			h.IsServer(), h.ID(), h.Farm(), farm)
 	}
-	if err := h.Joined(); !strings.Contains(fmt.Sprint(err), "waits for a token") {
+	if err := h.Joined(); !strings.Contains(fmt.Sprint(err), "waiting for a token") {
 		t.Errorf("Joined() while it is alone = %v; want that it waits for a token", err)
 	}
 	h.others = []member.Member{{ID: "other"}}
@@ -86,7 +86,7 @@ func TestADamagedTokenFileCostsNoMemberItsFarm(t *testing.T) {
 				t.Errorf("%v, file %q: farm %s, server %v; want the same, false", tok, text, h.Farm(), h.IsServer())
 			}
 			if waits := strings.Contains(fmt.Sprint(h.Joined()),
-				"waits for its server token"); waits != tok.IsServer() {
+				"waiting for its server token"); waits != tok.IsServer() {
 				t.Errorf("%v: Joined() with the file %q = %v; want that only a server waits", tok, text, h.Joined())
 			}
 			if wantAlarm := isDamaged || tok.IsServer(); (len(h.Alarms()) > 0) != wantAlarm {

@@ -13,13 +13,13 @@ func (t *Trust) Collector() prometheus.Collector {
 	}
 	return &collector{
 		trust:       t,
-		refused:     describe("p2pd_trust_refused_total", "Refused connections and requests, by reason.", "reason"),
-		connections: describe("p2pd_trust_connections", "Open connections with members."),
+		refused:     describe("p2pd_trust_refused_total", "Rejected connections and requests, by reason.", "reason"),
+		connections: describe("p2pd_trust_connections", "Open connections to other farm members."),
 		handshakes:  describe("p2pd_trust_handshakes", "Incoming connections whose handshake is in progress."),
 		started: describe("p2pd_trust_started_handshakes_total",
-			"TLS handshakes that have begun, including those that failed.",
+			"TLS handshakes started, including failed handshakes.",
 			"direction"),
-		revocations: describe("p2pd_revocations", "Revoked nodes and tokens that this node knows."),
+		revocations: describe("p2pd_revocations", "Revoked nodes and tokens known to this node."),
 	}
 }
 

@@ -36,7 +36,7 @@ func (i *issuer) sign(e entry) (*trustpb.Revocations, error) {
 }
 
 // errForeignRevocations means that an entry is not signed by this farm's CA.
-var errForeignRevocations = errors.New("revocations of another farm")
+var errForeignRevocations = errors.New("the revocation list belongs to another farm")
 
 // revocations is a set that only grows. The zero value is empty.
 type revocations struct {

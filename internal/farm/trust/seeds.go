@@ -99,7 +99,7 @@ func (t *Trust) checkSeed(ctx context.Context, address string) (_ SeedCheck, isS
 	}
 	conn, err := t.dial(ctx, reply.PeerAddress)
 	if err != nil {
-		closed := fmt.Errorf("the peer port of %s is closed: %w", address, err)
+		closed := fmt.Errorf("cannot connect to the peer port of %s: %w", address, err)
 		return SeedCheck{Accepted: true, Closed: closed}, isServer
 	}
 	_ = conn.Close()

@@ -58,7 +58,8 @@ func (t *Trust) readTokenFile() token.Token {
 		err = nil
 	}
 	if errors.Is(err, fs.ErrPermission) {
-		err = fmt.Errorf("%w: let the node's user read it; with the package, run sudo systemctl reload p2pd", err)
+		err = fmt.Errorf("%w: make the file readable by the node's user; "+
+			"if you installed the package, run sudo systemctl reload p2pd", err)
 	}
 	var found token.Token
 	if len(bytes.TrimSpace(raw)) > 0 {
@@ -66,7 +67,7 @@ func (t *Trust) readTokenFile() token.Token {
 			err = fmt.Errorf("copy the token into %s again: %w", t.cfg.TokenFile, err)
 		}
 	} else if err == nil && t.token.IsServer() {
-		err = fmt.Errorf("%s has no token, and this server needs it at its next start", t.cfg.TokenFile)
+		err = fmt.Errorf("%s contains no token, but this server needs one the next time it starts", t.cfg.TokenFile)
 	}
 	t.report(tokenFileAlarm, err)
 	return found

@@ -58,7 +58,7 @@ type Trust struct {
 // LostCatalog, and then calls Save.
 func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
 	if cfg.Dir == "" {
-		return nil, errors.New("trust: no data directory")
+		return nil, errors.New("trust: data directory is required")
 	}
 	limits := handshake.Limits{Running: maxHandshakes, Waiting: maxWaiting, PerIP: maxHandshakesPerIP}
 	t := &Trust{
@@ -176,13 +176,13 @@ func (t *Trust) Save() error {
 		return nil // a node must also start on a full disk
 	}
 	if t.ChangedFarm() {
-		t.log.Warn("node has left its old farm, because it has the token of another one")
+		t.log.Warn("node left its previous farm because its token belongs to a different farm")
 		if err := writeState(t.cfg, revocationsFile, nil); err != nil {
-			return fmt.Errorf("forget the old farm's revocations: %w", err)
+			return fmt.Errorf("clear the previous farm's revocations: %w", err)
 		}
 	}
 	if t.before.Key != nil && t.before.ID != t.identity.ID {
-		t.log.Warn("node has a new identity, because its data directory was another node's",
+		t.log.Warn("node has a new identity because its data directory belonged to another node",
 			slog.String("old_name", t.before.Name), slog.String("name", t.identity.Name))
 	}
 	if err := t.identity.write(t.cfg); err != nil {
@@ -194,9 +194,11 @@ func (t *Trust) Save() error {
 // Run enrolls an agent, serves join requests and propagates revocations, until ctx ends.
 func (t *Trust) Run(ctx context.Context) error {
 	if t.lacksServerToken() {
-		t.log.Warn("server has no token, and serves pulls alone until it is back", slog.String("file", t.cfg.TokenFile))
+		t.log.Warn("server token is missing; running standalone until it is restored",
+			slog.String("file", t.cfg.TokenFile))
 	} else if t.needsTokenToJoin() {
-		t.log.Warn("node needs a token to join, and serves pulls alone until then", slog.Any("error", t.tokenAdvice()))
+		t.log.Warn("node needs a token to join the farm; running standalone for now",
+			slog.Any("error", t.tokenAdvice()))
 	}
 	var work sync.WaitGroup
 	work.Go(func() { t.enrollUntilDone(ctx) })

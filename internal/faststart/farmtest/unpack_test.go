@@ -302,7 +302,7 @@ func TestARepositoryThatNoServerMayReadIsLoggedOnce(t *testing.T) {
 type lineCounter struct{ atomic.Int32 }
 
 func (c *lineCounter) Write(line []byte) (int, error) {
-	if bytes.Contains(line, []byte("not unpacked")) || bytes.Contains(line, []byte("no fast start")) {
+	if bytes.Contains(line, []byte("not unpacked")) || bytes.Contains(line, []byte("fast start is unavailable")) {
 		c.Add(1)
 	}
 	return len(line), nil

@@ -20,7 +20,7 @@ import (
 )
 
 // ErrRefused reports that a layer cannot be unpacked because of its content, so retrying is pointless.
-var ErrRefused = errors.New("layer refused")
+var ErrRefused = errors.New("the layer cannot be unpacked for fast start")
 
 // A layer may expand to baseBytes plus maxRatio times its size, which keeps the time for a layer proportional to its
 // size.
@@ -86,7 +86,8 @@ func decompress(r *bufio.Reader) (io.ReadCloser, error) {
 	return io.NopCloser(r), nil
 }
 
-var errBomb = fmt.Errorf("it expands to more than %d MiB plus %d times its size", baseBytes>>20, maxRatio)
+var errBomb = fmt.Errorf("the layer expands to more than %d MiB plus %d times its compressed size",
+	baseBytes>>20, maxRatio)
 
 // A limitedReader fails after a number of bytes, and when stop returns an error.
 type limitedReader struct {

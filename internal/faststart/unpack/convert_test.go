@@ -115,12 +115,12 @@ func TestHostileLayersAreRefusedAfterBoundedWork(t *testing.T) {
 		{"image is too large", claimedSize, func(i int) tar.Header {
 			return tar.Header{Name: fmt.Sprint(i), Size: 4000}
 		}},
-		{"too many names", claimedSize, func(i int) tar.Header {
+		{"names or extended attributes exceed", claimedSize, func(i int) tar.Header {
 			return tar.Header{
 				Name: fmt.Sprint(i), PAXRecords: map[string]string{"SCHILY.xattr.user.a": strings.Repeat("v", 500_000)},
 			}
 		}},
-		{"without an entry", claimedSize, func(i int) tar.Header {
+		{"directories without their own tar entry", claimedSize, func(i int) tar.Header {
 			return tar.Header{Name: fmt.Sprint(i, longName, "/a")}
 		}},
 	} {

@@ -77,11 +77,11 @@ func (t *tree) addAll(archive *tar.Reader, content io.Reader) error {
 		}
 		switch {
 		case t.entries > maxEntries:
-			return fmt.Errorf("more than %d entries", maxEntries)
+			return fmt.Errorf("the layer has more than %d entries", maxEntries)
 		case t.textBytes > maxTextBytes, t.xattrs > maxXattrs:
-			return errors.New("too many names or extended attributes")
+			return errors.New("the layer's file names or extended attributes exceed the size limit")
 		case t.implicitBytes > maxImplicitBytes:
-			return errors.New("too many directories without an entry")
+			return errors.New("the layer has too many directories without their own tar entry")
 		}
 	}
 }
@@ -105,7 +105,7 @@ func (t *tree) add(h *tar.Header, content io.Reader) error {
 
 	if old := dir.Children[name]; old != nil && old.IsDir() {
 		if h.Typeflag != tar.TypeDir {
-			return errors.New("a file replaces a directory")
+			return errors.New("a file replaces a directory in the same layer")
 		}
 		return t.setAttributes(old, h)
 	}
@@ -136,7 +136,7 @@ func splitPath(text string) ([]string, error) {
 			return nil, errors.New(`the path contains a ".." element`)
 		}
 		if len(name) > maxNameBytes {
-			return nil, errors.New("a name is too long")
+			return nil, errors.New("a path component is too long")
 		}
 	}
 	return names, nil
@@ -149,7 +149,7 @@ func (t *tree) makeParents(names []string, modified time.Time) (*erofs.Inode, er
 		child := dir.Children[name]
 		if child == nil {
 			if dir.Mode&setgid != 0 {
-				return nil, errors.New("a directory without an entry would inherit a group")
+				return nil, errors.New("a directory without its own tar entry would inherit its setgid parent's group")
 			}
 			implicit := path.Join(names[:i+1]...)
 			t.implicitDirs = append(t.implicitDirs, []byte(implicit))
@@ -158,7 +158,7 @@ func (t *tree) makeParents(names []string, modified time.Time) (*erofs.Inode, er
 			dir.Children[strings.Clone(name)] = child
 		}
 		if !child.IsDir() {
-			return nil, errors.New("the path leads through a symlink or a file")
+			return nil, errors.New("a parent component of the path is a symlink or a file, not a directory")
 		}
 		dir = child
 	}
@@ -174,10 +174,10 @@ func (t *tree) addWhiteout(dir *erofs.Inode, name string, h *tar.Header) error {
 	}
 	name = strings.TrimPrefix(name, whiteoutPrefix)
 	if name == "" || name == "." || name == ".." {
-		return errors.New("the whiteout names no file")
+		return errors.New("the whiteout entry has an invalid file name")
 	}
 	if dir.Children[name] != nil {
-		return errors.New("the whiteout names a file of the same layer")
+		return errors.New("the whiteout entry refers to a file in the same layer")
 	}
 	dir.Children[name] = &erofs.Inode{Mode: erofs.TypeChar, ModTime: modTime(h)}
 	return setOwner(dir.Children[name], h)
@@ -207,7 +207,7 @@ func (t *tree) newInode(h *tar.Header, content io.Reader) (inode *erofs.Inode, e
 	case tar.TypeBlock:
 		inode.Mode, err = erofs.TypeBlock, setDevice(inode, h)
 	default:
-		err = fmt.Errorf("entry of type %q", h.Typeflag)
+		err = fmt.Errorf("unsupported tar entry type %q", h.Typeflag)
 	}
 	return inode, err
 }
@@ -277,9 +277,9 @@ func keepsXattr(kind uint16, name, value string) (bool, error) {
 	case name == "", len(name) > maxNameBytes, strings.HasSuffix(name, ".") && rest == "":
 		return false, errors.New("an extended attribute has an invalid name")
 	case prefix == "system":
-		return false, errors.New("it has an ACL, which changes its mode and those of later files")
+		return false, errors.New("the file has an ACL, which is unsupported because ACLs can change file modes")
 	case name == capabilityName && !isCapability(value):
-		return false, errors.New("its capabilities are invalid")
+		return false, errors.New("the file's capabilities are invalid")
 	case rest == "":
 		return false, nil
 	case prefix == "user":
@@ -299,7 +299,7 @@ func isCapability(value string) bool {
 
 func setOwner(inode *erofs.Inode, h *tar.Header) error {
 	if min(h.Uid, h.Gid) < 0 || int64(max(h.Uid, h.Gid)) >= math.MaxUint32 {
-		return errors.New("the owner is out of range")
+		return errors.New("the file's UID or GID is out of range")
 	}
 	inode.UID, inode.GID = uint32(h.Uid), uint32(h.Gid)
 	return nil

@@ -70,7 +70,7 @@ func newWorker(parts Parts, log *slog.Logger) *worker {
 	w.results = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "p2pd_unpack_layers_total",
 		Help: "Layers that this server has tried to unpack for fast start, by result (refused: " +
-			"because of their content; failed: will be retried).",
+			"the layer is unsupported or exceeds a limit; failed: an error occurred and the layer will be retried).",
 	}, []string{"result"})
 	for _, result := range []string{resultUnpacked, resultRefused, resultFailed} {
 		w.results.WithLabelValues(result)
@@ -169,7 +169,7 @@ func (w *worker) process(ctx context.Context, s source) {
 	case oci.IsRejection(err): // it is tried again, because the next host may bring a token
 		w.results.WithLabelValues(resultFailed).Inc()
 		if first := w.unreadable.GetOrSet(s.repo, &s); first == &s {
-			w.log.Info("no fast start for a private repository, until a server has a login for it",
+			w.log.Info("fast start is unavailable for this private repository until a server has credentials for it",
 				slog.String("repository", s.repo.String()), slog.Any("error", err))
 		}
 	default:
@@ -201,7 +201,7 @@ func (w *worker) unpack(ctx context.Context, s source) (*unpackpb.FindReply, err
 		return nil, context.Cause(ctx)
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, convertTimeout,
-		fmt.Errorf("%w: it takes more than %v", ErrRefused, convertTimeout))
+		fmt.Errorf("%w: unpacking took longer than %v", ErrRefused, convertTimeout))
 	defer cancel()
 	image, err := w.newTempFile()
 	if err != nil {
@@ -223,7 +223,7 @@ func (w *worker) unpack(ctx context.Context, s source) (*unpackpb.FindReply, err
 		return nil, readErr
 	}
 	if oci.FromHash(s.digest.Algorithm(), hash) != s.digest {
-		return nil, errors.New("the layer is damaged on this server's disk")
+		return nil, errors.New("the layer is corrupt on this server's disk")
 	}
 	if err != nil {
 		return nil, err

@@ -87,7 +87,7 @@ func TestRightsForAnEarlierPrefixRaiseAnAlarm(t *testing.T) {
 		n.Restart()
 		time.Sleep(30 * time.Second)
 		if s, _ := testfarm.StatusAt(t, n, ""); !s.Degraded ||
-			!strings.Contains(s.Summary, "begin each match with "+prefix) {
+			!strings.Contains(s.Summary, "start each match pattern with "+prefix) {
 			t.Errorf("the status is %q; want an alarm about the rights", s.Summary)
 		}
 	})

@@ -26,8 +26,8 @@ const (
 
 // Reasons for which a request body is not read to its end.
 var (
-	errTooSlow     = errors.New("client sends too slowly")
-	errUploadTaken = errors.New("another request continues the upload")
+	errTooSlow     = errors.New("the client is sending data too slowly")
+	errUploadTaken = errors.New("another request has taken over the upload")
 )
 
 // requestBody reads the body of a push. Read fails when the client sends nothing for a while, or too little for
@@ -75,7 +75,7 @@ func (b *requestBody) Read(p []byte) (int, error) {
 	case err != nil:
 		err = b.readError(err)
 	case b.tooSlow(int64(n), time.Since(begin)):
-		err = fmt.Errorf("%w: less than %d bytes a minute", errTooSlow, minRate)
+		err = fmt.Errorf("%w: less than %d bytes per minute", errTooSlow, minRate)
 	}
 	return n, err
 }
@@ -146,7 +146,7 @@ func (b *requestBody) readError(err error) error {
 	case b.interrupted:
 		return errUploadTaken
 	case errors.Is(err, os.ErrDeadlineExceeded):
-		return fmt.Errorf("%w: nothing for %v", errTooSlow, b.timeout)
+		return fmt.Errorf("%w: no data received for %v", errTooSlow, b.timeout)
 	}
 	return fmt.Errorf("read request: %w", err)
 }

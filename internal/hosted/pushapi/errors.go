@@ -19,7 +19,7 @@ import (
 const retryBusy = time.Second
 
 // errNoCommit is the cause when commitTimeout ends a call.
-var errNoCommit = fmt.Errorf("not replicated in time: %w", oci.ErrUnavailable)
+var errNoCommit = fmt.Errorf("replication timed out: %w", oci.ErrUnavailable)
 
 // pushFailures lists the errors that get a different response for a push than for a pull. The cause is the client or
 // this farm, never an upstream.
@@ -31,10 +31,11 @@ var pushFailures = []struct {
 		errUploadTaken,
 		wire.NewError(http.StatusConflict, wire.CodeUploadInvalid, "another request is using this upload"),
 	},
-	{errTooSlow, wire.NewError(http.StatusRequestTimeout, wire.CodeUploadInvalid, "sent too slowly")},
+	{errTooSlow, wire.NewError(http.StatusRequestTimeout, wire.CodeUploadInvalid, "the upload was too slow")},
 	{
 		blobstore.ErrHangs, &wire.Error{
-			Status: http.StatusServiceUnavailable, Code: wire.CodeUnavailable, Message: "the disk of the server hangs",
+			Status: http.StatusServiceUnavailable, Code: wire.CodeUnavailable,
+			Message:    "the server's disk is unresponsive",
 			RetryAfter: retryBusy,
 		},
 	},
@@ -49,7 +50,7 @@ var pushFailures = []struct {
 	{
 		relay.ErrNoServer, &wire.Error{
 			Status: http.StatusServiceUnavailable, Code: wire.CodeUnavailable,
-			Message:    "no server of the farm is responding, and only servers accept pushes",
+			Message:    "cannot accept the push because no server in the farm is responding",
 			RetryAfter: wire.RetryQuorum,
 		},
 	},
@@ -68,7 +69,7 @@ var (
 	}
 	tooFewReplicas = &wire.Error{
 		Status: http.StatusServiceUnavailable, Code: wire.CodeUnavailable,
-		Message:    "the farm cannot store enough replicas now",
+		Message:    "the farm cannot currently store enough replicas",
 		RetryAfter: wire.RetryQuorum,
 	}
 )

@@ -27,7 +27,7 @@ func parsePushQuery(raw string) (pushQuery, error) {
 	}
 	for _, key := range []string{"digest", "mount", "from", "digest-algorithm"} {
 		if len(values[key]) > 1 {
-			return pushQuery{}, wire.BadRequest(wire.CodeUploadInvalid, "query parameter given twice", key)
+			return pushQuery{}, wire.BadRequest(wire.CodeUploadInvalid, "duplicate query parameter", key)
 		}
 	}
 	p := pushQuery{from: values.Get("from"), algorithm: values.Get("digest-algorithm"), tags: values["tag"]}
@@ -41,7 +41,7 @@ func parsePushQuery(raw string) (pushQuery, error) {
 		return p, wire.BadRequest(wire.CodeDigestInvalid, "unsupported digest algorithm", "digest-algorithm")
 	}
 	if len(p.tags) > maxTags {
-		return p, wire.NewError(414, wire.CodeTagInvalid, "too many tags at once")
+		return p, wire.NewError(414, wire.CodeTagInvalid, "too many tags in one request")
 	}
 	for _, tag := range p.tags {
 		if err := oci.CheckTag(tag); err != nil {

@@ -184,9 +184,9 @@ func (h *Handler) appendBody(w http.ResponseWriter, r *http.Request, p push, u h
 		case first != u.Offset():
 			uploadHeader(w.Header(), p.Request, p.UploadID, u.Offset())
 			return wire.NewError(http.StatusRequestedRangeNotSatisfiable, wire.CodeUploadInvalid,
-				"the part does not begin where the upload ends")
+				"the chunk does not start at the current upload offset")
 		case r.ContentLength >= 0 && r.ContentLength != n:
-			return wire.BadRequest(wire.CodeSizeInvalid, "Content-Range and Content-Length differ", "")
+			return wire.BadRequest(wire.CodeSizeInvalid, "Content-Range does not match Content-Length", "")
 		}
 		source, length = io.LimitReader(source, n), n
 	}
@@ -195,11 +195,11 @@ func (h *Handler) appendBody(w http.ResponseWriter, r *http.Request, p push, u h
 		return err
 	}
 	if n != length {
-		return wire.BadRequest(wire.CodeSizeInvalid, "the part is shorter than its Content-Range", "")
+		return wire.BadRequest(wire.CodeSizeInvalid, "the chunk is shorter than its Content-Range", "")
 	}
 	if r.ContentLength < 0 {
 		if _, err := io.CopyN(io.Discard, p.body, 1); err == nil {
-			return wire.BadRequest(wire.CodeSizeInvalid, "the part is longer than its Content-Range", "")
+			return wire.BadRequest(wire.CodeSizeInvalid, "the chunk is longer than its Content-Range", "")
 		} else if !errors.Is(err, io.EOF) {
 			return err
 		}

@@ -37,7 +37,7 @@ var (
 	// ErrNoServer means that no server responded. The request may still have taken effect.
 	ErrNoServer = errors.New("no server is responding")
 	// ErrServerGone means that the server which a request needs is no longer a live member of the farm.
-	ErrServerGone = errors.New("the server has gone")
+	ErrServerGone = errors.New("the server is no longer available")
 )
 
 // Network probes other nodes; see package peers.
@@ -171,7 +171,8 @@ func (c *Client) passTo(r *http.Request, to member.Member) (*Response, error) {
 		return nil, fmt.Errorf("%w: %s: %w", ErrNoServer, cmp.Or(to.Name, to.ID), err)
 	}
 	if reply.GetStatus() < 200 || reply.GetStatus() > 599 {
-		return nil, fmt.Errorf("%w: %s sends status %d", ErrNoServer, cmp.Or(to.Name, to.ID), reply.GetStatus())
+		return nil, fmt.Errorf("%w: %s returned invalid status %d",
+			ErrNoServer, cmp.Or(to.Name, to.ID), reply.GetStatus())
 	}
 	return &Response{
 		Server: to.ID, Status: int(reply.GetStatus()), Header: decodeHeader(reply.GetHeaders()), Body: reply.GetBody(),

@@ -23,7 +23,7 @@ const (
 
 // ErrCatalogReplaced aborts a collection that began under an earlier catalog, because an operator may want the blobs
 // that the new one lacks.
-var ErrCatalogReplaced = errors.New("the catalog was replaced during the collection")
+var ErrCatalogReplaced = errors.New("the catalog was replaced during garbage collection")
 
 // Collected reports what a collection removed on one server, or would remove in a dry run.
 type Collected struct {
@@ -95,7 +95,7 @@ func (r *Replicator) collect(ctx context.Context, dryRun bool, unlinked []oci.Di
 	})
 	for digests := range slices.Chunk(all, maxDigests) {
 		if err := c.removeUnlinked(ctx, digests); err != nil {
-			c.result.Err = fmt.Errorf("collect: %w", err)
+			c.result.Err = fmt.Errorf("collect garbage: %w", err)
 			break
 		}
 	}

@@ -44,12 +44,12 @@ func (c Config) Validate() error {
 			errs = append(errs, fmt.Errorf("replicas: "+format, args...))
 		}
 	}
-	check(c.Node != "", "no node ID")
-	check(c.MinCopies >= 1 && c.MinCopies <= c.Copies, "%d copies, at least %d: want 1 <= least <= copies",
+	check(c.Node != "", "the node ID is not set")
+	check(c.MinCopies >= 1 && c.MinCopies <= c.Copies, "the minimum number of copies must be between 1 and %d, got %d",
 		c.Copies, c.MinCopies)
-	check(c.CheckEvery > 0, "time between checks is %v", c.CheckEvery)
-	check(c.RepairDelay >= 0, "delay of repairs is %v", c.RepairDelay)
-	check(c.RepairRate >= 0, "repair rate is %d", c.RepairRate)
-	check(c.Grace >= 0, "grace time is %v", c.Grace)
+	check(c.CheckEvery > 0, "the check interval must be positive, got %v", c.CheckEvery)
+	check(c.RepairDelay >= 0, "the repair delay must not be negative, got %v", c.RepairDelay)
+	check(c.RepairRate >= 0, "the repair rate must not be negative, got %d", c.RepairRate)
+	check(c.Grace >= 0, "the grace period must not be negative, got %v", c.Grace)
 	return errors.Join(errs...)
 }

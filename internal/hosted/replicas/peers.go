@@ -121,7 +121,7 @@ func (p *peers) keep(ctx context.Context, on member.Member, digests []oci.Digest
 		})
 	})
 	if err == nil && len(reply.GetKept()) != len(digests) {
-		err = fmt.Errorf("server %s reported on %d of %d blobs",
+		err = fmt.Errorf("server %s returned %d results for %d blobs",
 			cmp.Or(on.Name, on.ID), len(reply.GetKept()), len(digests))
 	}
 	return reply.GetKept(), err

@@ -70,7 +70,7 @@ func (r *Replicator) followPlans(ctx context.Context) {
 		r.repairErr.Store(&fetchErr)
 		isComplete := fetched == len(p.fetch) && p.notReady == nil
 		if isComplete && !r.ready.Swap(true) {
-			r.log.Info("server has its replicas")
+			r.log.Info("this server has all of its assigned blob replicas")
 		}
 		err := errors.Join(fetchErr, r.releaseAll(ctx, p))
 		if err != nil {
@@ -184,7 +184,7 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 	}
 	others := filter(r.roster.survey(ctx), func(s *server) bool { return s.isUsable() && !s.isSelf })
 	if len(others) < r.cfg.MinCopies {
-		return fmt.Errorf("%w: hosted.min_copies is %d, and %d other servers could take the %d hosted blobs: "+
+		return fmt.Errorf("%w: hosted.min_copies is %d, but only %d other servers can store the %d hosted blobs: "+
 			"start another server first",
 			ErrTooFew, r.cfg.MinCopies, len(others), len(needed))
 	}
@@ -208,7 +208,7 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 		})
 	}
 	if err := g.Wait(); err != nil {
-		return fmt.Errorf("%d hosted blobs are not handed over: %w", left.Load(), err)
+		return fmt.Errorf("cannot transfer %d hosted blobs to other servers: %w", left.Load(), err)
 	}
 	return nil
 }

@@ -100,7 +100,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 	if cfg.RepairRate > 0 {
 		r.pace = rate.NewLimiter(rate.Limit(cfg.RepairRate), partBytes)
 	}
-	r.plan.Store(&plan{notReady: errors.New("the replicas are not checked yet")})
+	r.plan.Store(&plan{notReady: errors.New("the blob replicas have not been checked yet")})
 	return r, nil
 }
 

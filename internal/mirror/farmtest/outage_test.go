@@ -47,8 +47,8 @@ var outages = map[string]outage{
 	"unreachable": {begin: func(f *testfarm.Farm) { f.HubHost.Disconnect() }, status: "no "},
 	"500":         {begin: hubFault(hub.Fault{Do: hub.Status, Status: 500}), status: "server error"},
 	"503":         {begin: hubFault(hub.Fault{Do: hub.Status, Status: 503}), status: "server error"},
-	"401 to all":  {begin: hubFault(hub.Fault{Do: hub.Status, Status: 401}), status: "refuses all requests"},
-	"403 to all":  {begin: hubFault(hub.Fault{Do: hub.Status, Status: 403}), status: "refuses all requests"},
+	"401 to all":  {begin: hubFault(hub.Fault{Do: hub.Status, Status: 401}), status: "denies all requests"},
+	"403 to all":  {begin: hubFault(hub.Fault{Do: hub.Status, Status: 403}), status: "denies all requests"},
 	"a web page":  {begin: hubFault(hub.Fault{Do: hub.LoginPage}), status: "fail"},
 	"DNS failure": {begin: failDNS, status: "no such host"},
 	"429 for GET": {
@@ -300,7 +300,7 @@ func TestAnExpiredPasswordOfTheFarmStopsNoPublicImage(t *testing.T) {
 			return m.Hub.Stats().FailedLogins - before
 		}
 		pullNew(1)
-		wantAlarm(m.T, m.Farm, "docker.io", "credential of the user "+testfarm.FarmUser)
+		wantAlarm(m.T, m.Farm, "docker.io", "credentials for user "+testfarm.FarmUser)
 		if logins := pullNew(20); logins > 0 {
 			m.T.Errorf("the wrong password was sent %d more times in 200 s; want 0", logins)
 		}

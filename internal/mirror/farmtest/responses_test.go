@@ -111,7 +111,7 @@ func TestARateLimitRaisesAnAlarmThatAdvisesALogin(t *testing.T) {
 		m.fail(http.StatusTooManyRequests)
 		time.Sleep(2 * time.Second)
 		m.wantLatest(old, "", m.Agent)
-		wantAlarm(m.T, m.Farm, "docker.io", "rate limit", "login", "pin --digest")
+		wantAlarm(m.T, m.Farm, "docker.io", "rate limit", "add credentials", "pin --digest")
 	})
 }
 

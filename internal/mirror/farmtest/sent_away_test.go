@@ -69,7 +69,8 @@ func TestTheStatusCountsPrivatePullsThatWereSentAway(t *testing.T) {
 		sendSteps(t, f, agent, pullSteps(secret, false)...) // the containerd store tries the mirror for each request
 
 		want := "The farm works, but private images bypass the farm: 2 pulls on " + agent.Config.Name +
-			" had no valid login (docker.io/team/secret); for Docker run `p2pctl setup docker --proxy` and log in"
+			" had no valid credentials (docker.io/team/secret); " +
+			"for Docker, run `p2pctl setup docker --proxy` and log in"
 		if s, _ := testfarm.StatusAt(t, server, ""); s.Degraded || !strings.HasPrefix(s.Summary, want) {
 			t.Errorf("status = %q, degraded %t; want only a notice %q", s.Summary, s.Degraded, want)
 		}

@@ -77,7 +77,7 @@ type Recorder struct {
 // New returns an empty Recorder. origin reports where the node fetched a blob from. The caller must call Close.
 func New(origin func(oci.Digest) pulls.Origin, log *slog.Logger) *Recorder {
 	ended := prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "p2pd_pulls_total", Help: "Pulls of this host that have ended, by result and by the source of most " +
+		Name: "p2pd_pulls_total", Help: "Finished pulls on this host, by result and by the source of most " +
 			"bytes (none: no layer was sent).",
 	}, []string{"result", "source"})
 	for _, result := range []string{pulls.OK, pulls.Failed, pulls.Refused, pulls.Cancelled} {
@@ -298,7 +298,7 @@ func (r *Recorder) end(p *record, force bool) {
 			l.Digest, l.Result, l.Bytes,
 			strings.Join(append([]string{l.Source}, l.Peers...), " "), l.Seconds, l.Rate(), l.WaitedFor)
 	}
-	r.log.Info("pull ended", slog.String("id", pull.ID), slog.String("image", pull.Image),
+	r.log.Info("pull finished", slog.String("id", pull.ID), slog.String("image", pull.Image),
 		slog.String("engine", pull.Engine),
 		slog.String("result", pull.Result), slog.String("error", pull.Error), slog.Float64("seconds", pull.Seconds),
 		slog.Int64("disk", pull.Bytes.Disk), slog.Int64("peer", pull.Bytes.Peer),

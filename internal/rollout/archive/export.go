@@ -75,7 +75,7 @@ func (x *Export) Add(ctx context.Context, image oci.Image) error {
 func (x *Export) AddStored(ctx context.Context, image oci.Image) error {
 	_, err := x.add(ctx, image, x.Registry.StorageOf(image.Repository), nil)
 	if errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrManifestInvalid) || errors.Is(err, oci.ErrDenied) {
-		x.warn("%s is left out: %v", image, err)
+		x.warn("skipping %s: %v", image, err)
 		return nil
 	}
 	if err != nil {
@@ -141,7 +141,7 @@ func (x *Export) walk(
 		return nil
 	}
 	if depth > maxDepth || len(x.files)+len(t.files)+len(t.omitted) >= maxFiles {
-		return fmt.Errorf("%w: an archive has at most %d files, and %d levels of indexes",
+		return fmt.Errorf("%w: an archive is limited to %d files and %d levels of nested indexes",
 			oci.ErrTooLarge, maxFiles, maxDepth)
 	}
 	mediaType, raw, err := x.Images.Manifest(ctx, t.source, d)
@@ -192,7 +192,7 @@ func (x *Export) addBlob(ctx context.Context, t *tree, blob oci.Descriptor) (err
 	case err != nil:
 		return err
 	case size != blob.Size:
-		return fmt.Errorf("%w: it lists %s with %d bytes instead of %d",
+		return fmt.Errorf("%w: blob %s is listed as %d bytes, but its actual size is %d",
 			oci.ErrManifestInvalid, blob.Digest, blob.Size, size)
 	}
 	t.seen[blob.Digest] = true
@@ -224,7 +224,7 @@ func (x *Export) wantedIn(
 		wanted[child.Digest] = true
 	}
 	if len(wanted) == 0 {
-		return nil, fmt.Errorf("manifests of the index: %w", oci.ErrNotFound)
+		return nil, fmt.Errorf("select manifests from the index: %w", oci.ErrNotFound)
 	}
 	return wanted, nil
 }
@@ -240,7 +240,7 @@ func (x *Export) addReferrers(ctx context.Context, repo, source oci.Repository, 
 		}
 		for _, referrer := range referrers {
 			if len(x.entries)-before+len(gone) >= maxReferrers {
-				return fmt.Errorf("%w: more than %d", oci.ErrTooLarge, maxReferrers)
+				return fmt.Errorf("%w: the image has more than %d referrers", oci.ErrTooLarge, maxReferrers)
 			}
 			referrer.Repository = repo
 			manifests, err := x.add(ctx, referrer, source, nil)
@@ -295,7 +295,7 @@ func (x *Export) Write(ctx context.Context, w io.Writer) error {
 	}
 	const otherFiles = 2
 	if len(names) > maxIndexBytes || len(x.files)+otherFiles > maxFiles {
-		return fmt.Errorf("%w: an import would reject an archive of %d images and %d files",
+		return fmt.Errorf("%w: an archive of %d images and %d files exceeds the import limits; export fewer images",
 			oci.ErrTooLarge, len(x.entries), len(x.files))
 	}
 	out := tar.NewWriter(w)

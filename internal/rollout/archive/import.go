@@ -96,7 +96,7 @@ func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
 		return im.Registry.Hosts(name.Repository)
 	})
 	if len(imports) > maxImports {
-		return nil, invalid("it has more than %d images of upstreams", maxImports)
+		return nil, invalid("it contains more than %d images from upstream registries", maxImports)
 	}
 	if im.Check != nil {
 		if err := im.Check(im.names, im.order); err != nil {
@@ -123,7 +123,8 @@ func (im *Import) givenName() (oci.Image, error) {
 		return name, err
 	}
 	if !name.Digest.IsZero() {
-		return name, fmt.Errorf("%w name %.200q: the archive gives the digest", imageapi.ErrInvalid, text)
+		return name, fmt.Errorf("%w name %.200q: omit the digest, which is read from the archive",
+			imageapi.ErrInvalid, text)
 	}
 	if !strings.HasSuffix(text, ":"+name.Tag) {
 		name.Tag = ""
@@ -149,7 +150,7 @@ func (im *Import) checkEntries(ctx context.Context, entries []entry) error {
 			continue
 		}
 		if errors.Is(err, errMissing) && oci.IsIndexType(e.MediaType) && !im.Options.Partial {
-			err = fmt.Errorf("%w; --partial accepts an index with some of its platforms", err)
+			err = fmt.Errorf("%w; use --partial to import only the platforms that are in the archive", err)
 		}
 		return invalid("%.150s: %w", cmp.Or(e.Annotations.Name, e.Annotations.Ref, e.Digest.String()), err)
 	}
@@ -163,7 +164,7 @@ func (im *Import) checkFile(d oci.Descriptor) error {
 		return fmt.Errorf("%w %s", errMissing, blobPath(d.Digest))
 	}
 	if size != d.Size {
-		return fmt.Errorf("%s has %d bytes, and is listed with %d", blobPath(d.Digest), size, d.Size)
+		return fmt.Errorf("%s is %d bytes, but its descriptor specifies %d", blobPath(d.Digest), size, d.Size)
 	}
 	return nil
 }
@@ -175,7 +176,7 @@ func (im *Import) check(ctx context.Context, d oci.Descriptor, depth int) error 
 		return err
 	}
 	if depth > maxDepth {
-		return fmt.Errorf("more than %d levels of indexes", maxDepth)
+		return fmt.Errorf("indexes are nested more than %d levels deep", maxDepth)
 	}
 	m := im.manifests[d.Digest]
 	if m == nil {
@@ -239,7 +240,7 @@ func (im *Import) read(d oci.Digest, mediaType string) (hosted.PushedManifest, e
 
 func (im *Import) countReference() error {
 	if im.references++; im.references > maxReferences {
-		return fmt.Errorf("more than %d references to manifests", maxReferences)
+		return fmt.Errorf("the archive contains more than %d references to manifests", maxReferences)
 	}
 	return nil
 }
@@ -271,7 +272,7 @@ func (im *Import) nameEntries(entries []entry, given oci.Image) error {
 		}
 	}
 	if len(named) == 0 {
-		return invalid("it has no image")
+		return invalid("it contains no images")
 	}
 	for _, e := range named {
 		image, err := im.nameOf(e, given)
@@ -298,7 +299,7 @@ func (im *Import) nameOf(e entry, given oci.Image) (oci.Image, error) {
 		return oci.Image{Repository: given.Repository, Tag: tag, Digest: e.Digest}, nil
 	}
 	if repository == "" {
-		return oci.Image{}, invalid("the image %.80q has no repository: give one with --name",
+		return oci.Image{}, invalid("the image %.80q has no repository name: specify one with --name",
 			cmp.Or(tag, e.Digest.String()))
 	}
 	name, err := im.ParseName(repository)
@@ -323,7 +324,7 @@ func (im *Import) add(image oci.Image, isImage bool) error {
 		im.tags[image.ByTag()] = image.Digest
 		im.names = append(im.names, image)
 	case earlier != image.Digest:
-		return invalid("two images would get the name %s", image.ByTag())
+		return invalid("two images would be imported with the same name %s", image.ByTag())
 	}
 	return im.place(image.ByDigest())
 }

@@ -144,7 +144,7 @@ func (r *checkedReader) Read(p []byte) (int, error) {
 
 func unreadable(err error) error {
 	if errors.Is(err, io.ErrUnexpectedEOF) {
-		return invalid("it ends too early")
+		return invalid("the file is truncated")
 	}
 	return invalid("it is damaged or not a tar file: %w", err)
 }
@@ -223,7 +223,7 @@ func decompressed(r io.Reader) (io.ReadCloser, error) {
 
 func readIndex(r io.Reader, size int64) (*index, error) {
 	if size > maxIndexBytes {
-		return nil, invalid("%s has more than %d bytes", indexFile, maxIndexBytes)
+		return nil, invalid("%s is larger than %d bytes", indexFile, maxIndexBytes)
 	}
 	raw, err := io.ReadAll(r)
 	if err != nil {

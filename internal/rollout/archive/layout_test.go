@@ -42,7 +42,7 @@ func TestAHugeIndexIsRefusedUnread(t *testing.T) {
 	if err := tar.NewWriter(&head).WriteHeader(fileHeader(indexFile, 1<<40)); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := readLayout(&head, discard); err == nil || !strings.Contains(err.Error(), "has more than") {
+	if _, err := readLayout(&head, discard); err == nil || !strings.Contains(err.Error(), "is larger than") {
 		t.Errorf("readLayout = %v; want an error about the size", err)
 	}
 }

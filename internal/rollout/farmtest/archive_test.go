@@ -313,7 +313,7 @@ func TestABadArchiveChangesNothing(t *testing.T) {
 		}{
 			{"no bytes", nil, "no index.json"},
 			{"no tar file", testfarm.RandomBytes(9133, 8*mib), "not a tar file"},
-			{"cut off", whole[:len(whole)/2], "ends too early"},
+			{"cut off", whole[:len(whole)/2], "is truncated"},
 			{"a wrong checksum of gzip", wrongSum, "damaged"},
 			{"a changed layer", good.With(layer, testfarm.RandomBytes(9134, 300<<10)).Tar(t), layer + " is damaged"},
 			{"a missing layer", good.With(layer, nil).Tar(t), "lacks " + layer},
@@ -321,7 +321,7 @@ func TestABadArchiveChangesNothing(t *testing.T) {
 			{"a missing platform", good.With(testfarm.PathInLayout(arm.Digest), nil).Tar(t), "--partial"},
 			{"a file that only the farm has", withSecond(testfarm.NamedAs(old, testfarm.Web+":2")), "lacks"},
 			{"no index", good.With("index.json", nil).Tar(t), "no index.json"},
-			{"a false size", withSecond(falseSize), "is listed with"},
+			{"a false size", withSecond(falseSize), "its descriptor specifies"},
 			{"a layer as a manifest", withSecond(arm.Layers[0].Descriptor), "invalid manifest"},
 			{"one name twice", withSecond(testfarm.NamedAs(amd, testfarm.WebStable)), "two images"},
 			{"no repository", withSecond(testfarm.NamedAs(amd, "2")), "--name"},

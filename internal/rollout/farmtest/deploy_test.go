@@ -107,7 +107,7 @@ func TestADeployerSeesAndChangesOnlyTheRepositoriesInTheRights(t *testing.T) {
 
 		audit, err := os.ReadFile(filepath.Join(f.Nodes[0].Config.DataDir, "audit.log"))
 		for _, want := range []string{
-			`"user":"ci","path":"/v1/images/pin"`, "user ci has no right to deploy docker.io/rival/web",
+			`"user":"ci","path":"/v1/images/pin"`, "user ci has no permission to deploy docker.io/rival/web",
 		} {
 			if !strings.Contains(string(audit), want) {
 				t.Errorf("the audit log is %s, %v; want %s in it", audit, err, want)

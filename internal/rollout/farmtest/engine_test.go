@@ -86,7 +86,7 @@ func TestTheEnginesTagFollowsTheSwitchAndAHostThatStaysBehindIsNamed(t *testing.
 			r.Engines[0].Tags[tag] != next.Digest || len(r.Failed) != 1 || r.Failed[0].ID != f.Nodes[1].ID() {
 			t.Errorf("pin = %+v; want the new tag on the first host, and the second one as failed", r)
 		}
-		if got := testfarm.WarningsOf(t, f, adminapi.WarnTag); strings.Count(got, "another digest") != 1 {
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnTag); strings.Count(got, "a different digest") != 1 {
 			t.Errorf("warnings = %s; want one about the engine's tag", got)
 		}
 		other := testfarm.WebAt(testfarm.PutImage(t, f, 2712, testfarm.Web, "other", 2048))
@@ -158,7 +158,7 @@ func TestHostsWithoutP2pengineOrWithoutTheMirrorAreNamed(t *testing.T) {
 		if !slices.ContainsFunc(r.Engines, func(e imageapi.Engine) bool { return e.ID == bare.ID() && e.NoMirror }) {
 			t.Errorf("pin has the engines %+v; want the one without the mirror", r.Engines)
 		}
-		if got := testfarm.WarningsOf(t, f, adminapi.WarnEngine); strings.Count(got, "pins do not hold there") != 1 {
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnEngine); strings.Count(got, "so it ignores pins") != 1 {
 			t.Errorf("warnings = %s; want one about the engine without the mirror", got)
 		}
 	})
@@ -199,7 +199,7 @@ func TestAPinHasNoEndUnlessOneIsGivenAndThatIsAnnounced(t *testing.T) {
 		f.SettleCatalog(f.Nodes...)
 		testfarm.WantStable(t, testfarm.PutImage(t, f, 2730, testfarm.Web, "stable", 2048), f.Nodes...)
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{Seconds: testfarm.Hour})
-		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); !strings.Contains(got, "ends at") ||
+		if got := testfarm.WarningsOf(t, f, adminapi.WarnPin); !strings.Contains(got, "expires at") ||
 			!strings.Contains(scrape(), "\np2pd_pin_remaining_seconds 3") {
 			t.Errorf("warnings = %s; want the end of the pin, and about an hour in the metric", got)
 		}

@@ -34,7 +34,7 @@ func TestInspectSaysThatTheOnlyHolderDidNotAnswer(t *testing.T) {
 
 				_, err = others[0].Admin().RunImageCommand(t.Context(), imageapi.Inspect, q)
 				wantAdminStatus(t, "inspect", err, http.StatusGatewayTimeout)
-				if want := "did not answer: " + holder.Name(); err == nil || !strings.Contains(err.Error(), want) {
+				if want := "did not respond: " + holder.Name(); err == nil || !strings.Contains(err.Error(), want) {
 					t.Errorf("inspect = %v; want %q in the error", err, want)
 				}
 			})

@@ -30,17 +30,17 @@ type Orders struct {
 func (o Orders) Validate() error {
 	for _, order := range o.Images {
 		if order.Image.Digest.IsZero() || order.Image.Tag != "" {
-			return fmt.Errorf("the node orders the image %s: want a digest and no tag", order.Image)
+			return fmt.Errorf("the node requested an invalid image %s: expected a digest and no tag", order.Image)
 		}
 		for _, tag := range order.Tags {
 			if err := oci.CheckTag(tag); err != nil {
-				return fmt.Errorf("the node's order for %s: %w", order.Image, err)
+				return fmt.Errorf("the node requested an invalid tag for %s: %w", order.Image, err)
 			}
 		}
 	}
 	for _, pin := range o.Pins {
 		if pin.Digest.IsZero() || pin.Tag == "" {
-			return fmt.Errorf("the node reports the pin %s: want a tag and a digest", pin)
+			return fmt.Errorf("the node reported an invalid pin %s: expected a tag and a digest", pin)
 		}
 	}
 	return nil

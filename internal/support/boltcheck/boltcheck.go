@@ -115,7 +115,7 @@ func CheckMetaPages(db *bolt.DB) error {
 		sum := fnv.New64a()
 		_, _ = sum.Write(meta[:metaSize])
 		if sum.Sum64() != binary.NativeEndian.Uint64(meta[metaSize:]) {
-			return fmt.Errorf("%w: meta page %d has a wrong checksum", ErrDamaged, page)
+			return fmt.Errorf("%w: meta page %d has an invalid checksum", ErrDamaged, page)
 		}
 	}
 	return nil

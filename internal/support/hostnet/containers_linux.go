@@ -23,16 +23,16 @@ var containerInterface = regexp.MustCompile(`^(` +
 // 40).
 func (OS) CheckOnHost(client, local netip.Addr) error {
 	if client.Zone() != "" {
-		return errors.New("its address is link-local") // every interface has a route to it
+		return errors.New("the client address is link-local") // every interface has a route to it
 	}
 	r, err := lookUpRoute(local.Unmap(), client.Unmap())
 	switch {
 	case err != nil:
-		return fmt.Errorf("look up its route: %w", err)
+		return fmt.Errorf("look up the route to the client: %w", err)
 	case r.isLocal:
 		return nil
 	case r.hasGateway:
-		return fmt.Errorf("it is behind a router on %s", r.device)
+		return fmt.Errorf("the client is behind a router on %s", r.device)
 	case !containerInterface.MatchString(r.device):
 		return fmt.Errorf("%s is not a known container interface", r.device)
 	}

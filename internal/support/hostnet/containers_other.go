@@ -11,7 +11,7 @@ import (
 // process forwards.
 func (o OS) CheckOnHost(client, _ netip.Addr) error {
 	if !HasAddress(o, client) {
-		return errors.New("its address does not belong to this host")
+		return errors.New("the client address does not belong to this host")
 	}
 	return nil
 }

@@ -55,7 +55,7 @@ func Open(address, dir string) (*Client, error) {
 	}
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(authority) {
-		return nil, fmt.Errorf("ca.crt in %s has no certificate", dir)
+		return nil, fmt.Errorf("ca.crt in %s contains no valid certificate", dir)
 	}
 	transport := &http.Transport{
 		TLSClientConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS12}, DisableKeepAlives: true,

@@ -59,7 +59,7 @@ func (o *Outbox[M]) Closed() <-chan struct{} { return o.closed }
 func (o *Outbox[M]) Close() { o.once.Do(func() { close(o.closed) }) }
 
 // ErrClosed says that this side has ended a stream.
-var ErrClosed = errors.New("stream was ended by this node")
+var ErrClosed = errors.New("stream was closed by this node")
 
 // SendAll sends the messages in order until the outbox is closed or ctx ends. It never returns nil.
 func (o *Outbox[M]) SendAll(ctx context.Context, send func(M) error) error {

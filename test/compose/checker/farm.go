@@ -40,7 +40,7 @@ func waitFarm(ctx context.Context, names []string) ([]string, error) {
 			return netfarm.CheckFarm(status, len(names))
 		})
 		if err != nil {
-			return nil, fmt.Errorf("the farm of %s: %w", name, err)
+			return nil, fmt.Errorf("wait for %s to see all farm members: %w", name, err)
 		}
 	}
 	return addresses, nil

@@ -65,13 +65,13 @@ func parse(args []string, stderr io.Writer) (options, error) {
 	var o options
 	set := flag.NewFlagSet("checker", flag.ContinueOnError)
 	set.SetOutput(stderr)
-	set.StringVar(&o.hub, "hub", "", "`URL` of the stand-in's registry")
-	set.StringVar(&o.admin, "admin", "", "`URL` of the stand-in's admin API")
-	set.DurationVar(&o.within, "within", 5*time.Minute, "time `limit`")
-	set.Func("user", "`name:password` to push as", func(text string) (err error) {
+	set.StringVar(&o.hub, "hub", "", "`URL` of the mock registry")
+	set.StringVar(&o.admin, "admin", "", "`URL` of the mock registry's admin API")
+	set.DurationVar(&o.within, "within", 5*time.Minute, "time `limit` for the whole check")
+	set.Func("user", "credentials for pushing to the mock registry, as `name:password`", func(text string) (err error) {
 		var ok bool
 		if o.user, o.password, ok = strings.Cut(text, ":"); !ok {
-			err = errors.New("want name:password")
+			err = errors.New("expected the format name:password")
 		}
 		return err
 	})
@@ -80,7 +80,7 @@ func parse(args []string, stderr io.Writer) (options, error) {
 	}
 	o.nodes = set.Args()
 	if o.hub == "" || o.admin == "" || len(o.nodes) == 0 {
-		return o, errors.New("want -hub, -admin and the names of nodes")
+		return o, errors.New("-hub, -admin and at least one node name are required")
 	}
 	return o, nil
 }
@@ -95,7 +95,7 @@ func check(ctx context.Context, o options, stdout io.Writer) error {
 	image, err := images.Build(ctx, dir,
 		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(1, 24*mib, 5*mib, 4096)})
 	if err != nil {
-		return fmt.Errorf("make an image: %w", err)
+		return fmt.Errorf("build the test image: %w", err)
 	}
 	if err := process.Poll(ctx, func(ctx context.Context) error {
 		return images.Push(ctx, image, o.hub, repository, tag, images.Auth{User: o.user, Password: o.password})

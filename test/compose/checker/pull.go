@@ -29,7 +29,7 @@ func pull(ctx context.Context, address string, want *images.Image) (int64, error
 		return 0, err
 	}
 	if got.Digest != want.Digest {
-		return 0, fmt.Errorf("the tag is %s; want %s", got.Digest, want.Digest)
+		return 0, fmt.Errorf("the tag resolves to %s, expected %s", got.Digest, want.Digest)
 	}
 	if _, err := content.FetchAll(ctx, repo, got); err != nil {
 		return 0, err
@@ -39,7 +39,7 @@ func pull(ctx context.Context, address string, want *images.Image) (int64, error
 		n, err := read(ctx, repo, b.Descriptor)
 		sum += n
 		if err != nil {
-			return sum, fmt.Errorf("blob %s: %w", b.Digest, err)
+			return sum, fmt.Errorf("download blob %s: %w", b.Digest, err)
 		}
 	}
 	return sum, nil
@@ -68,13 +68,13 @@ func checkOnce(ctx context.Context, admin string, image *images.Image, stdout io
 	}
 	for _, b := range image.Blobs() {
 		if got := stats.Blobs[b.Digest.String()].Bytes; got != b.Size {
-			return fmt.Errorf("%d bytes of blob %s crossed the upstream link; want %d", got, b.Digest, b.Size)
+			return fmt.Errorf("the upstream sent %d bytes of blob %s, expected %d", got, b.Digest, b.Size)
 		}
 	}
 	if stats.ManifestGets != 1 {
-		return fmt.Errorf("the manifest was requested %d times; want once", stats.ManifestGets)
+		return fmt.Errorf("the manifest was requested %d times, expected once", stats.ManifestGets)
 	}
-	_, err := fmt.Fprintf(stdout, "upstream wrote %d bytes for %d of the image, ratio %.5f\n",
+	_, err := fmt.Fprintf(stdout, "upstream wrote %d bytes for a %d-byte image, ratio %.5f\n",
 		stats.SocketBytes, image.UniqueBytes(), float64(stats.SocketBytes)/float64(image.UniqueBytes()))
 	return err
 }

@@ -109,7 +109,7 @@ func TestABlockedImageIsAnAlarmUntilItHasLeftTheEngines(t *testing.T) {
 		has.Change(func(r *p2pengineapi.Report) { r.Tags[tag] = bad.Digest })
 		time.Sleep(time.Minute)
 		wantFirstLine(t, f.Nodes[0], true,
-			"the blocked image sha256:\\w+ runs on "+f.Nodes[0].Name()+", and still has its tag on 2 hosts")
+			"the blocked image sha256:\\w+ runs on "+f.Nodes[0].Name()+", and is still tagged on 2 hosts")
 		has.Change(func(*p2pengineapi.Report) {
 			if !slices.Contains(has.Orders.Pins, tag.At(bad.Digest)) {
 				t.Errorf("p2pengine reports on %v; want the blocked tag", has.Orders.Pins)

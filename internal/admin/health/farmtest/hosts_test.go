@@ -71,7 +71,8 @@ func TestANodeThatOthersCannotReachSaysSo(t *testing.T) {
 		f.Add(func(c *node.Config) { c.PeerAdvertise = wrong })
 		f.Eventually("a warning with the address", func() bool {
 			s, _ := testfarm.StatusAt(t, f.Nodes[1], "")
-			return s.Degraded && strings.Contains(s.Summary, "on node-1, other members cannot reach it at "+wrong)
+			return s.Degraded &&
+				strings.Contains(s.Summary, "on node-1, other members cannot reach this node at "+wrong)
 		})
 	})
 }
@@ -85,7 +86,7 @@ func TestARestartRaisesNoWarningAboutTheRingOrTheAddress(t *testing.T) {
 			f.Eventually("an active node", func() bool {
 				s, state := testfarm.StatusAt(t, restarted, restarted.ID())
 				for _, w := range s.Warnings {
-					if w.Kind == adminapi.WarnRing || strings.Contains(w.Text, "cannot reach it") {
+					if w.Kind == adminapi.WarnRing || strings.Contains(w.Text, "cannot reach this node") {
 						t.Errorf("warning %q; want none", w)
 					}
 				}

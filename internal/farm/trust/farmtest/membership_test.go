@@ -94,7 +94,7 @@ func TestAServerWithoutItsTokenServesPullsAndLosesNothing(t *testing.T) {
 		n.Start()
 		time.Sleep(time.Hour) // in case a timer cleans up
 		testfarm.ManifestAt(t, n, "library/waiting", i)
-		if !testfarm.HasAlarm(n, "waits for its server token") {
+		if !testfarm.HasAlarm(n, "waiting for its server token") {
 			t.Errorf("alarms = %q; want one about the server token", n.MustStatus().Alarms)
 		}
 		n.ChangeToken(f.ServerToken)
@@ -124,7 +124,7 @@ func TestAgentsStartWithoutServersAndNewOnesJoinWhenOneIsBack(t *testing.T) {
 
 		newcomer := f.AddAgent(func(c *node.Config) { c.Gossip.Seeds = []string{agents[0].GossipAddress()} })
 		f.Eventually("an agent that says what it waits for", func() bool {
-			return testfarm.HasAlarm(newcomer, "knows no live server")
+			return testfarm.HasAlarm(newcomer, "does not know of any running server")
 		})
 		if err := testfarm.PullImage(t.Context(), newcomer, "library/serverless", i.Digest.String()); err != nil {
 			t.Errorf("pull on an agent that has not joined = %v", err)
@@ -209,7 +209,7 @@ func TestANodeSaysThatItsSeedBelongsToAnotherFarm(t *testing.T) {
 		seed := f.Nodes[0].GossipAddress()
 		stray := f.Add(func(c *node.Config) { c.Gossip.Seeds = []string{seed} })
 		f.Eventually("an alarm", func() bool {
-			return testfarm.HasAlarm(stray, seed+" in join belongs to another farm")
+			return testfarm.HasAlarm(stray, "join host "+seed+" belongs to another farm")
 		})
 	})
 }

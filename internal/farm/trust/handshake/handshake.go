@@ -17,7 +17,7 @@ import (
 )
 
 // ErrTimeout is the cause of a handshake that took longer than Handshaker.Timeout.
-var ErrTimeout = errors.New("the handshake took too long")
+var ErrTimeout = errors.New("the handshake timed out")
 
 // A Handshaker performs handshakes and counts those that it refuses.
 type Handshaker struct {
@@ -59,11 +59,11 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 			return nil, err
 		}
 		if !slices.Contains(hello.SupportedVersions, tls.VersionTLS13) {
-			refusal = Refuse(OldVersion, errors.New("does not speak TLS 1.3"))
+			refusal = Refuse(OldVersion, errors.New("peer does not support TLS 1.3"))
 			return nil, nil //nolint:nilnil // keeps the configuration: TLS refuses by itself, with the right alert
 		}
 		if !slices.ContainsFunc(hello.SupportedProtos, func(p string) bool { return slices.Contains(s.Protocols, p) }) {
-			refusal = Refuse(WrongProtocol, errors.New("offers no supported protocol"))
+			refusal = Refuse(WrongProtocol, errors.New("peer offered no supported protocol"))
 			return nil, refusal
 		}
 		return nil, nil //nolint:nilnil // keeps the configuration
@@ -93,7 +93,7 @@ func (h *Handshaker) Client(ctx context.Context, raw net.Conn, s Side) (*tls.Con
 	var refusal error
 	config := s.config(func(state tls.ConnectionState) error {
 		if !slices.Contains(s.Protocols, state.NegotiatedProtocol) {
-			refusal = Refuse(WrongProtocol, fmt.Errorf("does not speak %s", s.Protocols))
+			refusal = Refuse(WrongProtocol, fmt.Errorf("peer does not support %s", s.Protocols))
 		} else {
 			refusal = s.Verify(state)
 		}
@@ -151,10 +151,10 @@ func explain(ctx context.Context, err, refusal error) error {
 		return Refuse(TimedOut, err)
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, io.ErrClosedPipe),
 		errors.Is(err, syscall.ECONNRESET), errors.Is(err, syscall.EPIPE):
-		return Refuse(Disconnected, errors.New("closed the connection during the handshake"))
+		return Refuse(Disconnected, errors.New("peer closed the connection during the handshake"))
 	}
 	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok {
-		return Refuse(NotTLS, errors.New("does not speak TLS"))
+		return Refuse(NotTLS, errors.New("peer is not using TLS"))
 	}
 	return Refuse(Failed, fmt.Errorf("handshake: %w", err))
 }

@@ -21,7 +21,7 @@ const minTime = 10 * time.Second
 const maxTurn = time.Second
 
 // errNoRoom is the cause with which a Limiter cancels a handshake.
-var errNoRoom = errors.New("too many handshakes at once")
+var errNoRoom = errors.New("too many concurrent handshakes")
 
 // Limits are the bounds of a Limiter.
 type Limits struct {

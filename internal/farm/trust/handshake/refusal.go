@@ -95,7 +95,7 @@ func (r *Refusals) Add(from net.Addr, err error) {
 	if from != nil {
 		address = from.String()
 	}
-	r.log.LogAttrs(context.Background(), slog.LevelWarn, "connection or request refused",
+	r.log.LogAttrs(context.Background(), slog.LevelWarn, "connection or request rejected",
 		slog.String("reason", string(refused.Reason)),
 		slog.String("address", address), slog.Any("error", refused.Err), slog.Int64("suppressed", suppressed))
 }

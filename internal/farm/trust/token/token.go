@@ -35,7 +35,7 @@ var (
 // The errors never quote the text, because it may be a secret.
 var (
 	errNoToken = errors.New("not a token: a token begins with " +
-		serverPrefix + " or " + agentPrefix + ", and p2pctl init makes both")
+		serverPrefix + " or " + agentPrefix + "; p2pctl init creates both kinds")
 	errDamaged = errors.New("the token is incomplete or mistyped")
 )
 

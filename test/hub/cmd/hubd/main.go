@@ -110,7 +110,7 @@ func configure(args []string, stderr io.Writer) (hub.Config, error) {
 func addUser(cfg *hub.Config, text string) error {
 	name, password, ok := strings.Cut(text, ":")
 	if !ok || name == "" {
-		return errors.New("want name:password")
+		return errors.New("expected the format name:password")
 	}
 	if cfg.Users == nil {
 		cfg.Users = map[string]string{}

@@ -7,20 +7,20 @@ import { hostName, status, useDocument } from './state.js';
 
 // Reboot says what a reboot of a member would break.
 export function Reboot({ member, catalog }) {
-  if (!catalog?.voters) return html`<p class="muted">The state of the catalog is not known yet.</p>`;
+  if (!catalog?.voters) return html`<p class="muted">The catalog status is not known yet.</p>`;
   const risks = rebootRisks(member, status.value, catalog);
   if (risks.length) return risks.map(text => html`<p class="cause bad">${text}</p>`);
-  return html`<p>${member.node ? 'Nothing breaks for other hosts. They keep pulling and pushing.' : 'It is not responding. If it is down, a reboot breaks nothing more.'}</p>`;
+  return html`<p>${member.node ? 'Other hosts can continue to pull and push images.' : 'This host is not responding. If it is already down, rebooting it causes no further disruption.'}</p>`;
 }
 
 function Alarm({ warning: w, catalog }) {
   const member = status.value.members.find(m => m.id === w.member), tone = w.degrades ? 'bad' : 'warn';
   return html`<section class="card alarm ${tone}">
     <div class="row"><span><${Badge} tone=${tone}>${w.degrades ? 'alarm' : 'notice'}<//> on ${member ? html`<${HostLink} id=${member.id} />` : 'the farm'}</span>
-      <small>${w.since ? `began ${ago(w.since, status.value.asked_at)} · ${clock(w.since)}` : 'beginning unknown'}</small></div>
+      <small>${w.since ? `began ${ago(w.since, status.value.asked_at)} · ${clock(w.since)}` : 'start time unknown'}</small></div>
     <h2>${prose(w.text)}</h2>
     <div class="pair">
-      <div><h3>What to do</h3><p>${prose(w.advice)}</p><small>More in <code>/usr/share/doc/pullonce/runbook.md#${w.kind}</code></small></div>
+      <div><h3>What to do</h3><p>${prose(w.advice)}</p><small>For details, see <code>/usr/share/doc/pullonce/runbook.md#${w.kind}</code></small></div>
       ${member && html`<div><h3>If you reboot ${hostName(member.id)}</h3><${Reboot} member=${member} catalog=${catalog} /></div>`}
     </div></section>`;
 }
@@ -33,7 +33,7 @@ function Group({ warnings }) {
   return html`<section class="card alarm ${tone}">
     <span><${Badge} tone=${tone}>${first.degrades ? 'alarm' : 'notice'}<//></span>
     <h2>${count(hosts, 'host')}: ${first.kind}</h2>
-    <div><h3>What to do</h3><p>${prose(first.advice)}</p><small>More in <code>/usr/share/doc/pullonce/runbook.md#${first.kind}</code></small></div>
+    <div><h3>What to do</h3><p>${prose(first.advice)}</p><small>For details, see <code>/usr/share/doc/pullonce/runbook.md#${first.kind}</code></small></div>
     <${Table} first=${5} rows=${warnings.map((w, row) => ({ ...w, row }))} text=${w => `${w.row} ${describe(w)}`} columns=${{
       Host: w => html`<${HostLink} id=${w.member} />`, Problem: w => prose(w.text), Began: w => w.since && ago(w.since, status.value.asked_at),
     }} /></section>`;

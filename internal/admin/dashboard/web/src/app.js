@@ -30,8 +30,8 @@ function Unlock() {
   return html`
     <button onClick=${() => (token.value ? (token.value = notice.value = '') : dialog.current.showModal())}>${token.value ? 'Lock' : 'Unlock'}</button>
     <dialog ref=${dialog} aria-label="Unlock" onClose=${() => setError('')}><form class="card" onSubmit=${submit}>
-      <h2>Unlock changes and private names</h2>
-      <p class="muted">The token is in the file that <code>admin.token_file</code> names on this host. Changes go to the audit log.</p>
+      <h2>Unlock administrative actions and private image names</h2>
+      <p class="muted">Enter the token from the file specified by <code>admin.token_file</code> on this host. Changes are recorded in the audit log.</p>
       <input name="token" type="password" aria-label="Admin token" placeholder="Admin token" autocomplete="off" required />
       <p role="alert" class="cause bad">${error}</p>
       <div class="tags"><button>Use token</button><button type="button" onClick=${() => dialog.current.close()}>Cancel</button></div>
@@ -47,7 +47,7 @@ function App() {
         ${name === 'Alarms' && s?.warnings.length > 0 && html` <${Badge} tone=${s.degraded ? 'bad' : 'warn'}>${s.warnings.length}<//>`}</a>`)}</nav>
       <small class="health ${offline.value ? 'bad' : 'good'}">${s && hostName(s.self)}</small><${Unlock} /></header>
     <main>
-      ${offline.value && html`<p role="alert" class="card alarm bad">No connection to this node: ${offline.value}. ${s && `The data is from ${clock(s.asked_at)}.`} Every other host has this dashboard too.</p>`}
+      ${offline.value && html`<p role="alert" class="card alarm bad">No connection to this node: ${offline.value}. ${s && `Showing data from ${clock(s.asked_at)}.`} You can also open the dashboard on another host.</p>`}
       ${s ? html`<${Page} />` : html`<${Pending} />`}
       <div role="status" class="notice">${notice.value && html`<p class="card row">${notice.value}<button onClick=${() => { notice.value = ''; }}>Close</button></p>`}</div>
     </main>`;

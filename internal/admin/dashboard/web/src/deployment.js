@@ -28,7 +28,7 @@ function Picture({ hosts, upstream }) {
     return [n.id, nodes.length > 1 ? { x: 222 * Math.sin(angle), y: -205 * Math.cos(angle) } : { x: 0, y: 0 }];
   }));
   const label = n => (n.label ?? hostName(n.id)).replace(/^(.{7}).{2,}(.{6})$/, '$1…$2');
-  return html`<svg class="swarm" viewBox="-280 -262 560 524" role="img" aria-label="Who sends the image to whom. The list of hosts has the same facts.">
+  return html`<svg class="swarm" viewBox="-280 -262 560 524" role="img" aria-label="Diagram of image transfers between hosts. The host list provides the same information.">
     ${['peer', 'upstream'].map(tone => html`<marker id=${tone} class=${tone} markerUnits="userSpaceOnUse" overflow="visible" orient="auto"><path d="M0,-4.5 8,0 0,4.5" /></marker>`)}
     ${edges.sort((a, b) => b.key.localeCompare(a.key)).map(e => {
       const d = arrow(at.get(e.from), at.get(e.to)), tone = e.from === UPSTREAM ? 'upstream' : 'peer', weight = e.bytes / most;
@@ -55,7 +55,7 @@ const Pieces = ({ layers, total }) => html`<div class="pieces">${layers.filter(l
 function Host({ host: h }) {
   const from = someOf(h.sources.map(s => hostName(s.id)), 3);
   const text = {
-    ready: 'ready', silent: 'unknown', idle: h.bytes ? `has ${percent(h.share)}, not pulling` : 'not pulling',
+    ready: 'ready', silent: 'unknown', idle: h.bytes ? `${percent(h.share)} cached, not pulling` : 'not pulling',
     receiving: h.speed ? `${rate(h.speed)} · ${h.partly ? 'some layers only' : `${duration(h.left)} left`}` : 'receiving',
   }[h.state];
   return html`<li class="${toneOf(h)} ${h.state}">
@@ -66,7 +66,7 @@ function Host({ host: h }) {
 // Containers shows which digests of the image's repository the containers run.
 function Containers({ swarm }) {
   const groups = rollout(swarm), total = sum(groups, g => g.hosts.length);
-  const version = g => (g.share === 1 ? 'this one' : g.share > 0 ? 'this one and another' : 'another');
+  const version = g => (g.share === 1 ? 'selected version' : g.share > 0 ? 'mixed versions' : 'different version');
   return total > 0 && html`<${Card} title="Running containers"><${Table} rows=${groups} text=${g => `${g.digests.join()} ${g.hosts.map(hostName).join(' ')}`} columns=${{
     Digest: g => html`<code>${g.digests.map(shortDigest).join(' and ')}</code>`, Version: version,
     Share: g => html`${count(g.hosts.length, 'host')}<${Bar} parts=${{ [g.share === 1 ? 'good' : 'peer']: g.hosts.length }} total=${total} />`,
@@ -85,15 +85,15 @@ function Progress({ swarm }) {
   return html`
     <div class="stats">
       <${Stat} label="Hosts ready" value="${sum(hosts, h => h.state === 'ready')} of ${hosts.length}" note="${receiving.length} receiving${late > 0 ? `, ${late} slow or failing` : ''}" />
-      <${Stat} label="Time left" value=${Number.isFinite(last?.left) ? duration(last.left) : '–'} note=${last ? `until ${hostName(last.id)} has all layers` : 'no host is receiving'} />
+      <${Stat} label="Time left" value=${Number.isFinite(last?.left) ? duration(last.left) : '–'} note=${last ? `until ${hostName(last.id)} has all layers` : 'no downloads in progress'} />
       <${Stat} label="From the upstream" value=${bytes(fetched)} note="for an image of ${bytes(hosts[0].total)}" />
-      <${Stat} label="From host to host" value=${bytes(shared)} note="${percent(shared / (shared + fetched))} of all bytes" />
+      <${Stat} label="Shared between hosts" value=${bytes(shared)} note="${percent(shared / (shared + fetched))} of all data transferred" />
     </div>
     <${Containers} swarm=${swarm} />
     <div class="pair">
-      <${Card} title="Swarm" aside=${html`<${Legend} items=${{ upstream: 'from the upstream', peer: 'from a host' }} />`}>
+      <${Card} title="Swarm" aside=${html`<${Legend} items=${{ upstream: 'from the upstream', peer: 'from another host' }} />`}>
         <${Picture} hosts=${hosts} upstream=${swarm.image.split('/')[0]} /><//>
-      <${Card} title="Hosts" aside=${html`<small>one block for each layer</small>`}>
+      <${Card} title="Hosts" aside=${html`<small>each block is a layer</small>`}>
         <${Paged} rows=${hosts} text=${h => `${hostName(h.id)} ${h.state}`}>${shown => html`<ul class="hosts">${shown.map(h => html`<${Host} key=${h.id} host=${h} />`)}</ul>`}<//><//>
     </div>
     <${Card} title="Layers and config"><${Table} rows=${layers} text=${l => l.digest} columns=${{

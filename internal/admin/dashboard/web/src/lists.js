@@ -16,10 +16,10 @@ function Host({ member: m }) {
     <div class="row"><div class="row"><h1>${hostName(m.id)}</h1><${State} member=${m} />
       ${n && html`<${Change} verb=${n.drain ? 'Resume' : 'Drain'} what=${hostName(m.id)} path="nodes/drain?${new URLSearchParams({ id: m.id, cancel: !!n.drain })}" />`}
       ${m.state === 'gone' && html`<${Change} verb="Forget" what=${hostName(m.id)} path="nodes/remove?${new URLSearchParams({ id: m.id })}" />`}</div>
-      <a href=${link('pulls', { node: m.id })}>Pulls of this host</a></div>
+      <a href=${link('pulls', { node: m.id })}>View pulls on this host</a></div>
     <p class="muted">${[roleOf(m), m.id, m.peer_address, m.zone, m.version, n && `up for ${duration(n.uptime_seconds)}`, m.error, n?.drain?.waiting].filter(Boolean).join(' · ')}</p>
     ${n && html`<div class="stats">
-      <${Stat} label="Cache" value=${bytes(n.store.bytes)} note=${n.store.free_bytes >= 0 && `${bytes(n.store.free_bytes)} free on the disk`} />
+      <${Stat} label="Cache" value=${bytes(n.store.bytes)} note=${n.store.free_bytes >= 0 && `${bytes(n.store.free_bytes)} free on disk`} />
       <${Stat} label="Served to the engine" value=${bytes(served(n))} note="since the node started" />
       <${Stat} label="Sent to other hosts" value=${bytes(n.peers.bytes_sent)} note="${bytes(n.peers.bytes_received)} received" />
       <${Stat} label="From upstreams" value=${bytes(n.upstream.bytes_received)} note=${count(n.upstream.requests, 'request')} /></div>`}
@@ -32,8 +32,8 @@ function Census({ members, warned }) {
   const versions = distinct(m => m.version), gone = having(m => stateOf(m) === 'gone');
   return html`<div class="stats">
     <${Stat} label="Hosts" value=${members.length.toLocaleString('en')} note="${count(having(m => m.server), 'server')}, ${count(distinct(m => m.zone).length || 1, 'zone')}" />
-    <${Stat} label="Not responding" value=${having(m => !m.node)} note="${gone} of them gone" />
-    <${Stat} label="With a warning" value=${warned} note="of those that respond" />
+    <${Stat} label="Not responding" value=${having(m => !m.node)} note="${gone} marked as gone" />
+    <${Stat} label="Hosts with warnings" value=${warned} note="excluding unresponsive hosts" />
     <${Stat} label="Versions" value=${versions.length} note=${someOf(versions, 3)} /></div>`;
 }
 
@@ -61,12 +61,12 @@ export function Hosts() {
 
 // gaps says what a list of images lacks.
 const gaps = list => [
-  list.hidden && `Unlock to see ${count(list.hidden, 'private image')}.`, list.without_hosted && 'Hosted images are missing: the catalog is unavailable.',
-  list.failed && `${count(list.failed.length, 'host')} did not respond.`, list.truncated && 'The farm has more images than this list.',
+  list.hidden && `Unlock to see ${count(list.hidden, 'private image')}.`, list.without_hosted && 'Hosted images are not shown because the catalog is unavailable.',
+  list.failed && `${count(list.failed.length, 'host')} did not respond.`, list.truncated && 'The list is truncated because there are too many images.',
 ].filter(Boolean).join(' ');
 
 export const NoImages = () => (!images.value || images.value.error ? html`<${Pending} of=${images.value} />`
-  : html`<${Empty}>${gaps(images.value) || 'No images yet. Pull one on any host, and it appears here.'}<//>`);
+  : html`<${Empty}>${gaps(images.value) || 'No images yet. Pull an image on any host to see it here.'}<//>`);
 
 export function Images() {
   const list = images.value, { members } = status.value.totals;
@@ -83,13 +83,13 @@ export function Images() {
 export function Catalog() {
   const c = useDocument('catalog'), { hosted } = status.value;
   if (!c?.voters) return html`<h1>Catalog</h1><${Pending} of=${c} />`;
-  return html`<div><h1>Catalog</h1><p class="muted">The servers keep hosted tags, pins, users and the list of hosts. This node: ${c.state}.</p></div>
+  return html`<div><h1>Catalog</h1><p class="muted">The catalog stores hosted tags, pins, users and the host list on the servers. Status on this node: ${c.state}.</p></div>
     ${c.degraded && html`<p class="card alarm bad">${prose(c.advice || c.trouble)}</p>`}
     <div class="stats">
       <${Stat} label="Leader" value=${c.leader ? hostName(c.leader) : 'none'} note="term ${c.term}, log entry ${c.commit}" />
-      <${Stat} label="Voters that may fail" value=${Math.max(0, c.tolerance)} note="of ${count(c.voters.length, 'voter')}" />
+      <${Stat} label="Catalog failure tolerance" value=${Math.max(0, c.tolerance)} note="of ${count(c.voters.length, 'voter')} can fail without losing quorum" />
       <${Stat} label="Hosted content" value=${bytes(hosted?.bytes)} note=${count(hosted?.blobs ?? 0, 'replica')} />
-      <${Stat} label="Blobs that lack replicas" value=${hosted?.below_copies ?? 0}
+      <${Stat} label="Under-replicated blobs" value=${hosted?.below_copies ?? 0}
         note="${hosted?.last_copy ?? 0} with one replica, ${hosted?.lost ?? 0} with none" /></div>
     <${Card} title="Voters"><${Table} rows=${c.voters} text=${v => `${v.node}${v.replica} ${v.name}`} columns=${{
       Host: v => html`<${HostLink} id=${v.node} /> <small>${v.zone}</small>`, Role: v => (v.leader ? 'leader' : 'follower'),

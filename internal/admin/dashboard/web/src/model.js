@@ -38,9 +38,9 @@ function progressOf(swarm, host, old, seconds) {
 function causeOf(host, node) {
   if (node?.store.alarm) return node.store.alarm;
   if (host.limit && !(host.speed < host.limit / 10)) return `limits.download allows only ${rate(host.limit)} from other hosts`;
-  if (host.speed === 0) return 'no piece has arrived in the last seconds';
-  if (host.sources.every(s => s.id === UPSTREAM)) return 'it gets nothing from other hosts';
-  return 'it started later, or its network or disk is slower';
+  if (host.speed === 0) return 'no data received in the last few seconds';
+  if (host.sources.every(s => s.id === UPSTREAM)) return 'no data received from other hosts';
+  return 'this host may have started later, or have a slower network or disk';
 }
 
 // deployment returns the progress of all hosts, those with a problem first. before is an earlier event of the same image.
@@ -91,10 +91,10 @@ export function rebootRisks(member, status, catalog) {
   const resolves = m => m.egress && m.server;
   const hosts = node?.hosted?.blobs > 0 && !node.drain?.drained;
   return [
-    catalog.voters.some(v => v.node === member.id && v.alive) && catalog.tolerance < 1 && 'The catalog would have no quorum: no pushes or pins.',
+    catalog.voters.some(v => v.node === member.id && v.alive) && catalog.tolerance < 1 && 'The catalog would have no quorum, so pushes and pin changes would fail.',
     hosts && (status.hosted.copies < 2 || status.hosted.last_copy > 0 || !others.some(m => m.server)) &&
       'Some hosted images may have no other reachable replica.',
-    node && others.length && resolves(member) && !others.some(resolves) && 'No other server reaches the internet: tags could not be resolved.',
+    node && others.length && resolves(member) && !others.some(resolves) && 'The farm would be unable to resolve tags, because no other server has internet access.',
     node?.hosted?.uploads && `${count(node.hosted.uploads, 'upload')} to this host would be interrupted.`,
     node?.swarms.fetching && `${count(node.swarms.fetching, 'download')} on this host would be interrupted.`,
   ].filter(Boolean);

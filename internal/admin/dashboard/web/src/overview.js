@@ -27,7 +27,7 @@ function Chart() {
     scheme.onchange = () => rates.peek().length > 1 && plot.redraw();
     return () => { stop(); scheme.onchange = null; resizing.disconnect(); plot.destroy(); };
   }, []);
-  return html`<div ref=${box} class="chart" role="img" aria-label="Load of the internet link over time" />`;
+  return html`<div ref=${box} class="chart" role="img" aria-label="Internet bandwidth usage over time" />`;
 }
 
 const Amount = ({ label, tone, value, total }) => html`<div class="amount">
@@ -43,23 +43,23 @@ export function Overview() {
       <p class="muted">${s.totals.answered} of ${count(s.totals.members, 'host')} responding · ${bytes(s.totals.bytes)} cached
         ${s.warnings.length > 0 && html` · <a href="#alarms">${count(s.warnings.length, 'warning')}</a>`}</p></div>
     <div class="stats">
-      <${Stat} label="Saved in total" value=${bytes(total.saved_bytes)} note=${since && `since ${clock(since)}`} />
-      <${Stat} label="Saved today" value=${bytes(today.saved_bytes)} note="since 00:00 UTC" />
-      <${Stat} label="Stayed inside the farm" value=${most ? percent(Math.max(0, total.saved_bytes) / most) : '–'} note="of the bytes that engines pulled" />
-      <${Stat} label="Docker Hub's quota" value=${quota?.rate_remaining ?? '–'} note=${quota ? `of ${quota.rate_limit} pulls left` : 'no limit reported'} />
+      <${Stat} label="Total traffic saved" value=${bytes(total.saved_bytes)} note=${since && `since ${clock(since)}`} />
+      <${Stat} label="Traffic saved today" value=${bytes(today.saved_bytes)} note="since 00:00 UTC" />
+      <${Stat} label="Served from within the farm" value=${most ? percent(Math.max(0, total.saved_bytes) / most) : '–'} note="of the data pulled by engines" />
+      <${Stat} label="Docker Hub quota" value=${quota?.rate_remaining ?? '–'} note=${quota ? `of ${quota.rate_limit} pulls left` : 'no limit reported'} />
     </div>
     <div class="pair">
-      <${Card} title="Bytes over the internet link" aside=${since && html`<small>since ${clock(since)}</small>`}>
+      <${Card} title="Internet traffic" aside=${since && html`<small>since ${clock(since)}</small>`}>
         <${Amount} label="Without Pullonce" tone="peer" value=${total.served_bytes} total=${most} />
         <${Amount} label="With Pullonce" tone="upstream" value=${total.upstream_bytes} total=${most} />
-        ${!most && html`<p class="muted">Nothing was pulled yet. Run <code>p2pctl setup docker</code>, then pull an image.</p>`}
-        ${most > 0 && total.saved_bytes <= 0 && html`<p class="muted">Savings begin when a second host pulls an image.</p>`}
+        ${!most && html`<p class="muted">No images have been pulled yet. Run <code>p2pctl setup docker</code>, then pull an image.</p>`}
+        ${most > 0 && total.saved_bytes <= 0 && html`<p class="muted">Savings begin when a second host pulls the same image.</p>`}
       <//>
-      <${Card} title="Where engines got their bytes" aside=${html`<small>since the nodes started</small>`}>
-        ${Object.entries({ disk: 'Own disk, with layers fetched ahead', peer: 'Other hosts', upstream: 'Upstream, while the engine waited' }).map(([source, label]) => html`
+      <${Card} title="Data served to engines, by source" aside=${html`<small>since the nodes started</small>`}>
+        ${Object.entries({ disk: 'Local cache, including prefetched layers', peer: 'Other hosts', upstream: 'Upstream, downloaded on demand' }).map(([source, label]) => html`
           <${Amount} label=${label} tone=${source} value=${s.totals.served[source].bytes} total=${served(s.totals)} />`)}
-        <p class="muted">The internet link carries more than this: hosts also download for each other, and ahead of their engines.</p>
+        <p class="muted">Total internet traffic can exceed the upstream amount shown here, because hosts also prefetch layers and download them for other hosts.</p>
       <//>
     </div>
-    <${Card} title="Load of the internet link" aside=${html`<${Legend} items=${{ peer: `without Pullonce: ${rate(pulled)}`, upstream: `with Pullonce: ${rate(fetched)}` }} />`}><${Chart} /><//>`;
+    <${Card} title="Internet bandwidth usage" aside=${html`<${Legend} items=${{ peer: `without Pullonce: ${rate(pulled)}`, upstream: `with Pullonce: ${rate(fetched)}` }} />`}><${Chart} /><//>`;
 }

@@ -4,7 +4,7 @@ import { ago, bytes, clock, rate, shortDigest, shortName, sum } from './format.j
 import { Badge, Bar, Card, Empty, Legend, Pending, Table } from './parts.js';
 import { byName, hostName, link, params, status, useDocument } from './state.js';
 
-const sources = { disk: 'own disk', peer: 'other hosts', upstream: 'upstream' };
+const sources = { disk: 'local cache', peer: 'other hosts', upstream: 'upstream' };
 const nameOf = pull => shortName(pull.image) || 'private image';
 const sizeOf = pull => sum(Object.values(pull.bytes));
 const seconds = s => (s < 1 ? `${Math.round(1000 * s)} ms` : `${s.toFixed(1)} s`);
@@ -17,10 +17,10 @@ function Waterfall({ pull: p, node }) {
     l.source && `from ${l.peers?.slice(0, 3).map(hostName).join(', ') ?? sources[l.source]}`, l.waited_for && `waited for ${l.waited_for}`,
   ].filter(Boolean).join(' · ');
   return html`
-    <div class="row"><div class="row"><h1>${nameOf(p)}</h1><${Result} of=${p} /></div><a href=${link('pulls', { node })}>All pulls of ${hostName(node)}</a></div>
+    <div class="row"><div class="row"><h1>${nameOf(p)}</h1><${Result} of=${p} /></div><a href=${link('pulls', { node })}>All pulls on ${hostName(node)}</a></div>
     <p class="muted">${bytes(sizeOf(p))} in ${seconds(p.seconds)} · ${p.engine} · ${clock(p.started)}</p>
     ${p.error && html`<p class="card alarm bad">${p.error}</p>`}
-    <${Card} title="Waterfall" aside=${html`<${Legend} items=${{ wait: 'before the first byte', ...sources }} />`}><ul class="waterfall">
+    <${Card} title="Waterfall" aside=${html`<${Legend} items=${{ wait: 'time to first byte', ...sources }} />`}><ul class="waterfall">
       <li><span /><div class="row">${[0, 1, 2, 3, 4].map(i => html`<small>${seconds((total * i) / 4)}</small>`)}</div></li>
       <li><span>manifest</span><div><${Bar} parts=${{ wait: p.manifest_seconds }} total=${total} /><small>${seconds(p.manifest_seconds)}</small></div></li>
       ${layers.map(l => html`<li><span><code>${shortDigest(l.digest) || 'layer'}</code> <small>${bytes(l.bytes)}</small></span><div>
@@ -37,7 +37,7 @@ export function Pulls() {
     <div class="row"><h1>Pulls</h1><label>Host <select value=${node} onChange=${e => { location.hash = link('pulls', { node: e.target.value }); }}>
       ${[...s.members].sort(byName).map(m => html`<option key=${m.id} value=${m.id}>${hostName(m.id)}</option>`)}</select></label></div>
     ${!response?.pulls ? html`<${Pending} of=${response} />` : !response.pulls.length ? html`<${Empty}>No pulls since this node started.<//>` : html`
-      <${Card} title="Latest first" aside=${html`<${Legend} items=${sources} />`}><${Table} rows=${response.pulls} text=${p => `${p.id} ${p.image}`} columns=${{
+      <${Card} title="Recent pulls" aside=${html`<${Legend} items=${sources} />`}><${Table} rows=${response.pulls} text=${p => `${p.id} ${p.image}`} columns=${{
         Image: p => html`<a href=${link('pulls', { node, id: p.id })}>${nameOf(p)}</a>`, Result: p => html`<${Result} of=${p} />`,
         Started: p => ago(p.started, s.asked_at), Took: p => seconds(p.seconds), Engine: p => p.engine,
         Size: p => html`${bytes(sizeOf(p))}<${Bar} parts=${p.bytes} total=${sizeOf(p)} />`,

@@ -64,7 +64,7 @@ const handlers = {
 
 // listen handles events until the stream ends. EventSource cannot send the admin token. A silent node must not look healthy.
 async function listen(query, abort) {
-  const watch = () => setTimeout(() => { offline.value = 'it sends no data'; }, 20_000 + 30 * (status.peek()?.members.length ?? 0));
+  const watch = () => setTimeout(() => { offline.value = 'timed out waiting for data'; }, 20_000 + 30 * (status.peek()?.members.length ?? 0));
   let timer = watch();
   try {
     const reader = (await request(`events?${query}`, { signal: abort })).body.pipeThrough(new TextDecoderStream()).getReader();
@@ -84,7 +84,7 @@ async function listen(query, abort) {
 // can listen on its port, and would get the admin token.
 async function follow(query, abort) {
   while (!abort.aborted) {
-    const reason = await listen(query, abort).then(() => 'it has stopped', e => e.message);
+    const reason = await listen(query, abort).then(() => 'the connection was closed', e => e.message);
     if (!abort.aborted) [offline.value, token.value] = [reason, ''];
     await new Promise(resolve => setTimeout(resolve, 2000));
   }
