@@ -1969,7 +1969,7 @@ paths:
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: Whether the process runs
+      summary: Check whether the process is running
   /metrics:
     get:
       responses:
@@ -1979,7 +1979,7 @@ paths:
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: Prometheus metrics of this node
+      summary: Get this node's Prometheus metrics
   /readyz:
     get:
       responses:
@@ -1991,7 +1991,7 @@ paths:
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: Whether the node has joined its farm
+      summary: Check whether the node has joined its farm and is ready
   /v1/catalog:
     get:
       responses:
@@ -2003,7 +2003,7 @@ paths:
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: The state of the catalog
+      summary: Get the catalog status
   /v1/catalog/backup:
     get:
       responses:
@@ -2015,7 +2015,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: A backup of the catalog
+      summary: Download a catalog backup
   /v1/catalog/restore:
     post:
       parameters:
@@ -2074,7 +2074,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: The orders for p2pengine, in exchange for its report
+      summary: Submit a p2pengine status report and receive instructions
   /v1/engine/farm:
     get:
       responses:
@@ -2088,8 +2088,8 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: The farm whose unpacked layers the snapshotter may use; only on the
-        unix socket
+      summary: Get the farm whose unpacked layers the snapshotter may use (unix socket
+        only)
   /v1/engine/layer:
     get:
       parameters:
@@ -2122,7 +2122,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: A layer for the snapshotter of p2pengine; only on the unix socket
+      summary: Download a layer for the p2pengine snapshotter (unix socket only)
   /v1/engine/mounted:
     post:
       parameters:
@@ -2147,7 +2147,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Record that the snapshotter has mounted a layer; only on the unix socket
+      summary: Record that the snapshotter has mounted a layer (unix socket only)
   /v1/events:
     get:
       parameters:
@@ -2168,8 +2168,8 @@ paths:
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: The events status (FarmStatus), images (imageapi.Listing) and swarm
-        (imageapi.Swarm)
+      summary: Stream status (FarmStatus), images (imageapi.Listing) and swarm (imageapi.Swarm)
+        events
   /v1/gc:
     post:
       parameters:
@@ -2189,7 +2189,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Remove hosted blobs that no manifest needs
+      summary: Remove unreferenced hosted blobs
   /v1/hosts:
     get:
       responses:
@@ -2201,7 +2201,7 @@ paths:
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: The hosts of the farm, including missing ones
+      summary: List the farm's hosts, including missing hosts
   /v1/images/block:
     post:
       requestBody:
@@ -2220,7 +2220,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Make all nodes refuse an image
+      summary: Block an image on all nodes
   /v1/images/export:
     post:
       requestBody:
@@ -2237,7 +2237,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: An archive of images; only on the unix socket
+      summary: Export an image archive (unix socket only)
   /v1/images/history:
     post:
       requestBody:
@@ -2256,7 +2256,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: The digests that a tag has had
+      summary: Get a tag's digest history
   /v1/images/import:
     post:
       parameters:
@@ -2289,7 +2289,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Add the images in an archive; only on the unix socket
+      summary: Import an image archive (unix socket only)
   /v1/images/inspect:
     post:
       requestBody:
@@ -2308,7 +2308,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: One image
+      summary: Inspect an image
   /v1/images/keep:
     post:
       requestBody:
@@ -2327,7 +2327,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Keep images warm without an end
+      summary: Keep images warm indefinitely
   /v1/images/list:
     post:
       requestBody:
@@ -2346,7 +2346,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: The images of the farm
+      summary: List the farm's images
   /v1/images/pin:
     post:
       requestBody:
@@ -2365,7 +2365,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Hold tags at their digests
+      summary: Pin tags to digests
   /v1/images/previous:
     post:
       requestBody:
@@ -2384,7 +2384,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: The digest that a rollback goes to
+      summary: Get the target digest for a rollback
   /v1/images/progress:
     post:
       requestBody:
@@ -2403,7 +2403,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: The progress of a warm-up job
+      summary: Get the progress of a warm-up job
   /v1/images/release:
     post:
       requestBody:
@@ -2422,7 +2422,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: End the holds of a deployment that has failed
+      summary: Release the holds placed by a failed deployment
   /v1/images/remove:
     post:
       requestBody:
@@ -2479,7 +2479,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: End a block
+      summary: Unblock an image
   /v1/images/unkeep:
     post:
       requestBody:
@@ -2517,7 +2517,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: End pins
+      summary: Unpin tags
   /v1/images/warm:
     post:
       requestBody:
@@ -2536,7 +2536,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Fetch images on hosts
+      summary: Preload images on hosts
   /v1/members:
     get:
       responses:
@@ -2548,7 +2548,7 @@ paths:
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: The members that this node knows
+      summary: List the members known to this node
   /v1/node:
     get:
       responses:
@@ -2560,7 +2560,7 @@ paths:
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: The status of this node
+      summary: Get the status of this node
   /v1/nodes/drain:
     get:
       parameters:
@@ -2578,7 +2578,7 @@ paths:
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: The progress of a drain
+      summary: Get the progress of a drain
     post:
       parameters:
       - in: query
@@ -2602,7 +2602,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Take a node out of service, or put it back
+      summary: Drain a node, or return it to service
   /v1/nodes/remove:
     post:
       parameters:
@@ -2650,7 +2650,7 @@ paths:
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: The last pulls of a host
+      summary: List a host's recent pulls
   /v1/status:
     get:
       parameters:
@@ -2673,7 +2673,7 @@ paths:
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: The status of all members
+      summary: Get the status of all members
   /v1/trust/ca:
     get:
       responses:
@@ -2685,7 +2685,7 @@ paths:
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: The certificates of the farm's CA
+      summary: Get the farm's CA certificates
   /v1/trust/nodes/revoke:
     post:
       parameters:
@@ -2710,7 +2710,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Shut out an agent
+      summary: Revoke an agent
   /v1/trust/tokens:
     post:
       parameters:
@@ -2755,7 +2755,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Shut out an agent token and its agents
+      summary: Revoke an agent token and its agents
   /v1/users:
     get:
       parameters:
@@ -2775,7 +2775,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: The users of hosted content
+      summary: List the hosted registry's users
     post:
       requestBody:
         content:
@@ -2791,7 +2791,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Add users from lines of user:hash
+      summary: Add users from user:hash lines
   /v1/users/remove:
     post:
       parameters:
@@ -2825,7 +2825,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: What users may do
+      summary: Get user permissions
     post:
       requestBody:
         content:
@@ -2841,7 +2841,7 @@ paths:
           $ref: '#/components/responses/Error'
       security:
       - adminToken: []
-      summary: Replace the rights of users
+      summary: Replace user permissions
   /v1/version:
     get:
       responses:
@@ -2853,4 +2853,4 @@ paths:
           description: Success
         default:
           $ref: '#/components/responses/Error'
-      summary: The release of this node
+      summary: Get this node's version

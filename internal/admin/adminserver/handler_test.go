@@ -230,7 +230,7 @@ func TestProfilesNeedTheUnixSocket(t *testing.T) {
 
 func TestValidateReportsAllProblems(t *testing.T) {
 	err := adminserver.Config{Listen: []string{"5080"}, Hosts: []string{"a:1"}, Profiles: true}.Validate()
-	for _, want := range []string{"profiles", `"5080"`, `"a:1"`} {
+	for _, want := range []string{"profiling", `"5080"`, `"a:1"`} {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("Validate() = %v; want it to name %s", err, want)
 		}
