@@ -75,7 +75,7 @@ func (n *Node) listenAdmin(ctx context.Context, server *http.Server, key, config
 		}
 		a := &adminServer{server: server, listener: l, address: address}
 		if errors.Is(err, syscall.EADDRINUSE) {
-			a.alarm = fmt.Sprintf("another program is using %s, so the node cannot serve %s there: "+
+			a.alarm = fmt.Sprintf("another program is using %s, so the node cannot serve %s on that address: "+
 				"stop that program, or change %s",
 				address, service, key)
 			a.waiting.Store(true)
@@ -122,7 +122,7 @@ func (n *Node) openAdmin(ctx context.Context) error {
 	}
 	if n.cfg.AdminListen != "" {
 		if a, err := netip.ParseAddrPort(n.cfg.AdminListen); err == nil && !a.Addr().Unmap().IsLoopback() {
-			n.log.Warn("admin API is reachable from other hosts, which can list the farm's content",
+			n.log.Warn("admin API is reachable from other hosts, so those hosts can list the farm's content",
 				slog.String("address", n.cfg.AdminListen), slog.String("change", "admin.listen"))
 		}
 		overTCP := cfg

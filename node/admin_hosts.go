@@ -27,7 +27,8 @@ func (o adminBackend) RemoveNode(ctx context.Context, id string) error {
 	err := o.n.hosts.Remove(ctx, id)
 	switch {
 	case errors.Is(err, hosts.ErrAlive):
-		return fmt.Errorf("%w: %w: drain it with p2pctl node drain and stop it; it is then removed automatically",
+		return fmt.Errorf(
+			"%w: %w: drain it with p2pctl node drain, then stop it; the node will be removed automatically",
 			adminapi.ErrRefused, err)
 	case errors.Is(err, hosts.ErrUnknown):
 		return fmt.Errorf("%w: %w: see p2pctl node ls", adminapi.ErrUnknownID, err)

@@ -31,7 +31,7 @@ func (n *Node) baseChallenge(r *http.Request) string {
 	}
 	// A cached "yes" would fail pulls when an outage begins, and a cached "no" would miss a pin when it ends.
 	if !n.mirror.TokenServiceResponds(r.Context(), n.cfg.Registry.Names.Default, tokenServiceWait) {
-		n.log.Warn("token service does not respond, so the engine pulls private images from the upstream",
+		n.log.Warn("token service is not responding, so the engine will pull private images from the upstream",
 			slog.String("auth_realm", u.AuthRealm))
 		return ""
 	}

@@ -53,24 +53,27 @@ func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 			"Blob bytes received from peers in other zones.")
 		counter(out, "p2pd_transfer_sent_pieces_total", s.PiecesSent, "Pieces sent to peers.")
 		counter(out, "p2pd_transfer_received_pieces_total", s.PiecesReceived, "Pieces received from peers.")
-		counter(out, "p2pd_transfer_pushed_pieces_total", s.Scatters, "Pieces pushed to peers without a request.")
-		counter(out, "p2pd_transfer_busy_answers_total", s.Busy, "Requests from peers that were rejected as busy.")
+		counter(out, "p2pd_transfer_pushed_pieces_total", s.Scatters,
+			"Pieces pushed to peers that had not requested them.")
+		counter(out, "p2pd_transfer_busy_answers_total", s.Busy, "Peer requests rejected because this node was busy.")
 		counter(out, "p2pd_transfer_duplicate_pieces_total", s.Duplicates,
-			"Pieces that arrived twice, or whose second transfer was cancelled.")
+			"Duplicate piece transfers, including transfers that were cancelled.")
 		counter(out, "p2pd_transfer_mismatched_pieces_total", s.Mismatches,
-			"Pieces received from peers that failed verification against the piece list.")
+			"Pieces that failed checksum verification after being received from a peer.")
 		counter(out, "p2pd_transfer_false_lists_total", s.FalseLists,
 			"Piece lists rejected because the assembled blob did not match its digest.")
 		counter(out, "p2pd_transfer_takeover_fetches_total", s.Takeovers,
-			"Downloads taken over because the node that owns the blob was unreachable or could not store it.")
+			"Downloads that this node took over "+
+				"because the node responsible for the blob was unreachable or could not store it.")
 		counter(out, "p2pd_transfer_fallback_fetches_total", s.Fallbacks,
-			"Direct upstream downloads made because no node that owns the blob was reachable.")
+			"Direct upstream downloads made because none of the nodes responsible for the blob was reachable.")
 		counter(out, "p2pd_transfer_trial_fetches_total", s.Trials,
 			"Speculative upstream downloads started in parallel with a slow peer transfer.")
 		counter(out, "p2pd_transfer_passed_through_blobs_total", s.PassedThrough,
 			"Blobs passed to a client without caching, because they could not be written to disk.")
 		counter(out, "p2pd_uncached_range_bytes_total", s.ColdRangeBytes,
-			"Bytes proxied from the upstream for range requests without caching, because no node had the blob.")
+			"Bytes proxied from the upstream to serve range requests for blobs that no node had. "+
+				"These bytes are not cached.")
 		counter(out, "p2pd_transfer_lost_peers_total", s.Lost, "Number of times a peer was unreachable.")
 		counter(out, "p2pd_transfer_refused_connections_total", s.RefusedConnections,
 			"Connections to the peer port that were rejected because they did not come from farm members.")
@@ -97,9 +100,9 @@ func replicasCollector(r *replicas.Replicator) prometheus.CollectorFunc {
 		counter(out, "p2pd_replicas_repaired_bytes_total", s.RepairedBytes,
 			"Bytes that this server has downloaded to restore missing replicas.")
 		counter(out, "p2pd_replicas_sent_total", s.Sent,
-			"Replicas sent to and confirmed by other servers during pushes and drains.")
+			"Replicas successfully sent to other servers during pushes and drains.")
 		counter(out, "p2pd_replicas_sent_bytes_total", s.SentBytes,
-			"Replica bytes sent to and confirmed by other servers.")
+			"Replica bytes successfully sent to other servers.")
 		counter(out, "p2pd_replicas_failed_total", s.Failed, "Replicas that other servers could not store.")
 	}
 }

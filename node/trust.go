@@ -82,7 +82,8 @@ func (n *Node) announceTrust() {
 		err = errors.Join(err, n.gossip.SetKey(key))
 	}
 	if err != nil {
-		n.log.Error("cannot apply a trust change to gossip", slog.Any("error", err))
+		n.log.Error("cannot update gossip after a change to this node's credentials or revocation list",
+			slog.Any("error", err))
 	}
 	n.gossip.ApplyBlocklist()
 }

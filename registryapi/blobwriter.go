@@ -22,7 +22,7 @@ const (
 )
 
 // errOverrun is returned when a Blob writes more bytes than requested.
-var errOverrun = errors.New("blob wrote more bytes than requested")
+var errOverrun = errors.New("the blob data exceeds the requested length")
 
 // blobWriter writes the body of a blob response. It sends the headers with the first byte, limits the time without
 // progress of the source and of the client separately, and never sends more bytes than announced.

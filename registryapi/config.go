@@ -108,10 +108,10 @@ func (c Config) Validate() error {
 		}
 	}
 	if c.MaxHeaderBytes < 4096 {
-		problems = append(problems, fmt.Errorf("header limit is %d bytes, must be at least 4096", c.MaxHeaderBytes))
+		problems = append(problems, fmt.Errorf("header limit is %d bytes, but must be at least 4096", c.MaxHeaderBytes))
 	}
 	if c.MaxConnections < 1 {
-		problems = append(problems, fmt.Errorf("connection limit is %d, must be at least 1", c.MaxConnections))
+		problems = append(problems, fmt.Errorf("connection limit is %d, but must be at least 1", c.MaxConnections))
 	}
 	if c.Names.Default == "" {
 		problems = append(problems, errors.New("no default upstream is configured"))

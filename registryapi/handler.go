@@ -99,7 +99,7 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	}
 	if !h.allowsHost(r) {
 		return wire.NewError(http.StatusMisdirectedRequest, wire.CodeDenied,
-			"this registry does not serve that host name")
+			"this registry does not serve the requested host name")
 	}
 	// Even a GET would fill the cache and use up the upstream's pull limit.
 	if browser.IsCrossOrigin(r) || browser.HidesOrigin(r) {

@@ -14,7 +14,7 @@ import (
 
 var (
 	// errAbandoned ends a swarm that nobody uses.
-	errAbandoned = errors.New("no client is waiting for the blob any longer")
+	errAbandoned = errors.New("all clients have stopped waiting for the blob")
 	// errEnded is returned to clients when this node ends their fetch.
 	errEnded = oci.FarmError("this node stopped the download")
 	// errPieceLost ends a swarm whose partial file has lost a piece after the digest was proven. Its clients go on with

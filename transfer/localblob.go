@@ -284,7 +284,8 @@ func (b *localBlob) put(data []byte) error {
 	}
 	x := b.current()
 	if x.List.Count() != 1 || x.List.Size() != int64(len(data)) {
-		return fmt.Errorf("%w: the peer sent a blob of %d pieces in a single message",
+		return fmt.Errorf(
+			"%w: the blob that the peer sent in a single message does not match the piece list (%d pieces)",
 			search.ErrDeclined, x.List.Count())
 	}
 	return x.StorePiece(0, data)
@@ -315,7 +316,8 @@ func (b *localBlob) close() {
 	}
 	cause := b.life.failure()
 	if falseList, ok := errors.AsType[*search.CorruptPeerDataError](cause); ok {
-		b.log.Error("piece list does not match the digest, dropping its pieces", slog.String("peer", falseList.Node))
+		b.log.Error("piece list does not match the digest, discarding the downloaded pieces",
+			slog.String("peer", falseList.Node))
 	}
 	if _, data := b.content.get(); data.partial != nil && !b.isWhole() {
 		discard(data.partial, cause)

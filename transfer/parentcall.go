@@ -219,7 +219,7 @@ func (c *parentCall) noteHeartbeat(r *transferpb.RegisterReply) error {
 func (c *parentCall) useList(h *transferpb.ListHeader) error {
 	list, err := codec.DecodeList(h)
 	if err == nil && list.Digest() != c.local.digest {
-		err = fmt.Errorf("received the piece list of a different blob, %s", list.Digest())
+		err = fmt.Errorf("received the piece list for the wrong blob (%s)", list.Digest())
 	}
 	if err != nil {
 		return fmt.Errorf("%w: %w", search.ErrDeclined, err)

@@ -170,7 +170,7 @@ func (s *blobSwarm) judgeTrial(ctx context.Context, delay search.Delay, reader *
 			continue
 		}
 		won = isPromising && stored > trialGain*delivered
-		s.log.Info("tried the upstream in parallel with a slow download from peers",
+		s.log.Info("tried the upstream as an alternative source because the download from peers was slow",
 			slog.String("peer", delay.Node), slog.Bool("faster", won),
 			slog.Int64("swarm_bytes", delivered), slog.Int64("upstream_bytes", stored))
 		return won

@@ -91,7 +91,7 @@ func (a *app) prepare() error {
 		return fmt.Errorf("unknown output format %q: expected table or json", a.output)
 	}
 	if a.timeout < 0 {
-		return fmt.Errorf("timeout is %v, but must not be negative", a.timeout)
+		return fmt.Errorf("invalid timeout %v: must not be negative", a.timeout)
 	}
 	var err error
 	a.client, err = a.newClient()

@@ -28,7 +28,7 @@ file in the OCI image layout. Run it on a server. Content that the farm does not
 fetched from the upstreams. A pinned tag is exported at its pinned digest.
 
 The file is replaced atomically when the archive is complete, and only its owner can
-read it. The exit code is 3 if a broken image or a referrer was skipped.`,
+read it. The exit code is 3 if the export skipped a referrer or a broken image.`,
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			q.Images = args
 			return a.export(ctx, q, file)
@@ -83,7 +83,8 @@ func newImport(a *app) *cobra.Command {
 		Use: "import FILE", Short: "Import images from an archive into the farm", Args: cobra.ExactArgs(1),
 		Example: "  p2pctl image import images.tar\n  p2pctl image import layout --name docker.io/library/nginx:1",
 		Long: `p2pctl image import reads an OCI image layout from a tar file (plain, gzip or zstd), a directory,
-or stdin if FILE is -. Run it as root on a server. A damaged or incomplete archive changes no tags.
+or stdin if FILE is -. Run it as root on a server. If the archive is damaged or incomplete,
+no tags are changed.
 
 Images from upstream registries are replicated and pinned indefinitely. Any client of the farm can
 then pull them without logging in, and the upstream is never contacted. To remove an imported

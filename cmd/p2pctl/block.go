@@ -28,8 +28,8 @@ If you specify a tag, it blocks the digest that hosts last received for that tag
 multi-platform index also blocks its platform images in that repository. A blocked image is no
 longer warmed. The exit code is 3 if some members could not be reached.
 
-If the image is pinned, you must specify --to or --no-rollback. Otherwise, the command only shows
-the tag's history.
+If the image is pinned, you must specify --to or --no-rollback. Without one of these flags,
+the command shows the tag's history and blocks nothing.
 
 When a node rejects a request, the container engine falls back to the upstream, unless a setting or
 a firewall prevents it. Running containers are not stopped. To find the hosts that run them, use
@@ -40,7 +40,7 @@ p2pctl image inspect.`,
 		}),
 	}
 	cmd.Flags().StringVar(&q.Reason, "reason", "", "why the image is blocked; shown to every client that requests it")
-	cmd.Flags().StringVar(&to, "to", "", "first roll the pinned tags back to this `digest`, as p2pctl rollback does")
+	cmd.Flags().StringVar(&to, "to", "", "roll pinned tags back to this `digest` before blocking the image")
 	cmd.Flags().BoolVar(&noRollback, "no-rollback", false, "unpin the image's tags instead of rolling them back")
 	cmd.MarkFlagsMutuallyExclusive("to", "no-rollback")
 	_ = cmd.MarkFlagRequired("reason")
@@ -143,7 +143,8 @@ func blockedText(r imageapi.Result) string {
 		fmt.Fprintf(&out, "The block is not yet in effect on %s; see the warnings.\n", plural(len(r.Failed), "member"))
 	}
 	out.WriteString(
-		"\nIf the image has an upstream, engines now fall back to it, unless a setting or a firewall prevents it.\n")
+		"\nIf the image has an upstream, " +
+			"engines now pull from that upstream unless a setting or firewall stops them.\n")
 	out.WriteString("Running containers are not stopped. To list their hosts, run:\n")
 	fmt.Fprintf(&out, "    p2pctl image inspect %s\n", b.Digest)
 	return out.String()

@@ -29,7 +29,7 @@ func (a *app) containersSetup(ctx context.Context, e engineconfig.Engine, undo, 
 	checkPort := func(ctx context.Context) error {
 		n, err := a.client.Node(ctx, a.queryTimeout())
 		if err == nil && n.Addresses.Containers == "" {
-			return fmt.Errorf("the node has not picked up registry.container_port from %s", path)
+			return fmt.Errorf("the node has not applied the registry.container_port setting in %s", path)
 		}
 		return err
 	}

@@ -75,7 +75,8 @@ func (a *app) drainNode(ctx context.Context, id string, wait bool) error {
 	}
 	if !wait {
 		return a.print(d,
-			printable(fmt.Sprintf("node %s is draining: run p2pctl node drain to wait for it", a.named(d.Node)))+"\n")
+			printable(fmt.Sprintf(
+				"node %s is draining: run p2pctl node drain to wait until it finishes", a.named(d.Node)))+"\n")
 	}
 	if d, err = a.awaitDrain(ctx, id, d); err != nil {
 		return err

@@ -38,14 +38,14 @@ the original files. Run it as root. The command is safe to repeat; run it again 
 add an upstream or a registry certificate, or upgrade Docker.
 
 If the engine has an existing mirror that the farm would bypass, setup skips that registry
-and stops with an error. It prints the url settings to add to p2pd.yaml to either keep or
-bypass that mirror. Likewise, if the node lacks a proxy, mirror or CA certificate that it
-needs to reach a registry, setup skips the registry, prints the missing setting, and fails.
-Skipping a built-in upstream is not an error.
+and stops with an error. It prints two url settings for p2pd.yaml: one that keeps the
+existing mirror, and one that bypasses it. Likewise, if the node lacks a proxy, mirror or CA
+certificate that it needs to reach a registry, setup skips the registry, prints the missing
+setting, and fails. Skipping a built-in upstream is not an error.
 
-containerd is restarted if its config_path was empty; containers keep running.
-Docker 29.0 to 29.2 is restarted because it cannot reload safely. If it has containers or
-belongs to a swarm, setup asks for confirmation first.
+setup restarts containerd if its config_path was empty; containers keep running. setup also
+restarts Docker 29.0 to 29.2, because these versions cannot reload safely. If Docker has
+containers or belongs to a swarm, setup asks for confirmation first.
 
 --proxy also configures Docker to use a local HTTPS proxy, so that private images and all
 mirrored registries use the farm. It asks for confirmation, then restarts Docker.
@@ -83,7 +83,7 @@ func (o *setupOptions) addFlags(flags *pflag.FlagSet) {
 		"with --fast-start: keep or skip the original layers; skip makes pulls faster but breaks image save and push")
 	flags.BoolVar(&o.containers, "containers", false, "also allow containers on this host to pull through the node")
 	flags.BoolVar(&o.dryRun, "dry-run", false, "show the changes without applying them")
-	flags.StringVar(&o.reload, "reload", "", "shell `command` that reloads the engine, instead of systemctl")
+	flags.StringVar(&o.reload, "reload", "", "shell `command` to run instead of systemctl to reload the engine")
 	flags.DurationVar(&o.wait, "reload-timeout", 30*time.Second, "how long to wait for the engine to apply the changes")
 }
 
@@ -112,12 +112,13 @@ func newSetup(a *app) *cobra.Command {
 		"remove the node from the engine's configuration; works without a running node")
 	o.addFlags(cmd.Flags())
 	cmd.Flags().StringVar(&o.hostsDir, "hosts-dir", os.Getenv(engineconfig.HostsDirEnv),
-		"change only this `directory` of hosts.toml files (or "+engineconfig.HostsDirEnv+")")
+		"change only the hosts.toml files in this `directory` (can also be set with "+engineconfig.HostsDirEnv+")")
 	cmd.Flags().StringVar(&o.socket, "containerd-socket", "",
 		"with --hosts-dir: use this `socket` to verify that containerd reads the directory")
 	cmd.Flags().StringVar(&o.given.Address, "mirror", "",
 		"mirror `address` (registry.listen) to use if the node is not running yet")
-	cmd.Flags().StringSliceVar(&o.given.Upstreams, "upstreams", nil, "with --mirror: the node's upstream registries")
+	cmd.Flags().StringSliceVar(&o.given.Upstreams, "upstreams", nil,
+		"with --mirror: registries to pull through the node")
 	cmd.Flags().StringSliceVar(&o.given.Builtin, "builtin-upstreams", oci.BuiltinUpstreams(),
 		"with --mirror: the node's builtin_upstreams setting")
 	cmd.MarkFlagsRequiredTogether("mirror", "upstreams")
@@ -356,15 +357,16 @@ func newDoctor(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "doctor",
 		Short: "Check this host and its connections, and suggest fixes",
-		Long: `p2pctl doctor reports which pulls use the farm, by having each engine request a nonexistent
-image from each mirrored registry. It also runs a test pull through the mirror and checks the
-node's ports, connectivity to and from each member, gossip over UDP, clocks, the quorum,
-disk space, upstreams and their rate limits, the node's certificate, and whether a server
-can reach the internet. It reports whether fast start works, or would work if enabled.
-Run it as root on the node's host.
+		Long: `p2pctl doctor reports which pulls use the farm. To find out, it has each engine request a
+nonexistent image from each mirrored registry. It also runs a test pull through the mirror.
+Network checks cover the node's ports, connectivity to and from each member, gossip over
+UDP, and whether a server can reach the internet. Other checks cover clocks, the catalog
+quorum, disk space, the node's certificate, and upstreams and their rate limits. doctor also
+reports whether fast start works, or would work if enabled. Run it as root on the node's
+host.
 
-√ is a pass, • a notice, ‼ a warning, and × a failure. The exit code is 1 if a check fails,
-and 3 if there are only warnings.`,
+Each result is marked √ (passed), • (notice), ‼ (warning) or × (failed). The exit code is 1
+if a check fails, and 3 if there are only warnings.`,
 		Args: cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
 			engines, err := selectEngines(names)

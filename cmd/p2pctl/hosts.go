@@ -29,7 +29,7 @@ func newNodeList(a *app) *cobra.Command {
 				return err
 			}
 			if list.Incomplete != "" {
-				a.inform("missing hosts may not be listed: %s", list.Incomplete)
+				a.inform("the list of missing hosts may be incomplete: %s", list.Incomplete)
 			}
 			t := newTable("HOST", "ROLE", "STATE", "ADDRESS", "ZONE", "VERSION", "TOKEN", "ID")
 			for _, m := range slices.SortedFunc(slices.Values(list.Hosts), compareHosts) {

@@ -181,7 +181,7 @@ func runningText(e imageapi.Engine) string {
 
 func newImageHistory(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "history IMAGE", Short: "Show a tag's last 20 pins and, for a hosted tag, its pushes",
+		Use: "history IMAGE", Short: "Show a tag's last 20 pins, and its pushes if the tag is hosted",
 		Args:    cobra.ExactArgs(1),
 		Example: "  p2pctl image history team/web:stable",
 		RunE:    a.runForImage(imageapi.History, a.historyText),

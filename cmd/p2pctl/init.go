@@ -64,7 +64,8 @@ func (a *app) initDirectory(dir string) error {
 	}
 	serverPath, agentPath := filepath.Join(dir, serverTokenFile), filepath.Join(dir, agentTokenFile)
 	if exists(agentPath) && !exists(serverPath) {
-		return fmt.Errorf("%s belongs to a farm whose %s is missing: restore that file, or use another directory",
+		return fmt.Errorf(
+			"%s exists, but the matching %s is missing: restore the missing file, or use another directory",
 			agentPath, serverTokenFile)
 	}
 	server, err := keepToken(serverPath, token.NewSecret().ServerToken())
@@ -138,7 +139,8 @@ func readOwnFile(path string) ([]byte, error) {
 	}
 	owner := int(info.Sys().(*syscall.Stat_t).Uid)
 	if owner != 0 && owner != os.Geteuid() && strconv.Itoa(owner) != os.Getenv("SUDO_UID") {
-		return nil, fmt.Errorf("%s belongs to another user, who could control the farm: use your own directory", path)
+		return nil, fmt.Errorf(
+			"%s belongs to another user, who could use it to take control of the farm: use your own directory", path)
 	}
 	return io.ReadAll(f)
 }

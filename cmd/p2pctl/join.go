@@ -46,18 +46,19 @@ func newJoin(a *app) *cobra.Command {
 		Long: `p2pctl join adds this host to a farm. Each SEED is the address of a host in the farm, usually
 a server. The command verifies the token with the seeds, saves the token and the seeds in
 /etc/p2pd, starts p2pd, and runs p2pctl setup for each installed engine. Other settings and
-comments in p2pd.yaml are preserved. Run it as root after installing the package. It is safe
-to repeat.
+comments in p2pd.yaml are preserved. Run join as root after installing the package. You can
+safely run it again.
 
 The command fails without making changes if another program is using a port that the node
 needs. With an agent token, it also fails without making changes if the seeds reject the token
 or a seed's peer port is closed. If no seed responds, the node starts and keeps trying.
 
-join asks for confirmation before restarting an engine, except for Docker 29.0 to 29.2 when it
-has no containers and is not in a swarm.
+join asks for confirmation before restarting an engine. However, it restarts Docker 29.0 to
+29.2 without asking if Docker has no containers and is not in a swarm.
 
-The exit code is 3 if the host is set up but has not reached another member or has a closed
-port. On the first server of a new farm, the exit code is 0 if its own address is a seed.`,
+The exit code is 3 if the host is set up but has a connectivity problem: either it has not
+reached another member, or one of its ports is closed. On the first server of a new farm,
+the exit code is 0 if its own address is a seed.`,
 		Example: "  p2pctl join 10.0.0.11 10.0.0.12 10.0.0.13 --token-file agent.token",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: a.command(func(ctx context.Context, seeds []string) error {
@@ -75,7 +76,7 @@ port. On the first server of a new farm, the exit code is 0 if its own address i
 	flags.BoolVar(&o.server, "server", false, "join as a server (requires the server token)")
 	flags.IntVar(&o.expect, "expect", 0, "with --server: the `number` of servers, if the farm has only one or two")
 	flags.BoolVar(&o.force, "force", false,
-		"allow leaving a farm that has other members or data, or changing a server into an agent")
+		"join even if this turns a server into an agent, or if the host must leave a farm with other members or data")
 	flags.BoolVar(&o.p2pengine, "p2pengine", false, "also enable p2pengine, which p2pctl warm --engine requires")
 	flags.StringSliceVar(&o.engines, "engines", nil, "engines to set up (default: the installed engines)")
 	_ = cmd.MarkFlagRequired("token-file")
@@ -286,7 +287,7 @@ func (a *app) checkMayLeave(ctx context.Context, tok token.Token, dataDir string
 	}
 	if farm == tok.Farm() {
 		if isServer && !tok.IsServer() {
-			return errors.New("this host is a server of the farm: add --force to make it an agent")
+			return errors.New("this host is currently a server in the farm: add --force to make it an agent")
 		}
 		return nil
 	}

@@ -32,8 +32,9 @@ func newKube(a *app) *cobra.Command {
 	group := newGroup("kube", "Internal commands for the Helm chart", "The Helm chart's pods run these commands.",
 		newKubePrepare(a), newKubeUntaint(a),
 		&cobra.Command{
-			Use: "tokens SERVER-SECRET AGENT-SECRET", Short: "Generate the tokens, unless their Secrets exist",
-			Args: cobra.ExactArgs(2),
+			Use:   "tokens SERVER-SECRET AGENT-SECRET",
+			Short: "Generate the farm's tokens if their Secrets do not exist yet",
+			Args:  cobra.ExactArgs(2),
 			RunE: a.command(func(ctx context.Context, args []string) error {
 				return makeTokenSecrets(ctx, args[0], args[1])
 			}),
@@ -47,7 +48,7 @@ func newKube(a *app) *cobra.Command {
 			Run: func(cmd *cobra.Command, _ []string) { <-cmd.Context().Done() },
 		},
 		&cobra.Command{
-			Use: "await DAEMONSET", Short: "Wait until a DaemonSet has cleaned all nodes that are up",
+			Use: "await DAEMONSET", Short: "Wait until a DaemonSet has finished cleanup on all running nodes",
 			Args: cobra.ExactArgs(1),
 			RunE: a.command(func(ctx context.Context, args []string) error { return a.awaitDaemonSet(ctx, args[0]) }),
 		})
@@ -83,7 +84,7 @@ func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) err
 	_, serverErr := client.Token(ctx, serverSecret)
 	_, agentErr := client.Token(ctx, agentSecret)
 	if errors.Is(serverErr, kube.ErrNotFound) && agentErr == nil {
-		return fmt.Errorf("the Secret %s belongs to a farm whose Secret %s is missing: restore it, or delete both",
+		return fmt.Errorf("the Secret %s exists, but the matching Secret %s is missing: restore it, or delete both",
 			agentSecret, serverSecret)
 	}
 	server, err := keepTokenSecret(ctx, client, serverSecret, token.NewSecret().ServerToken())

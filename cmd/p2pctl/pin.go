@@ -152,12 +152,13 @@ func engineWarnings(r imageapi.Result) (hosts []imageapi.Host) {
 	for _, e := range r.Engines {
 		if e.NoMirror {
 			hosts = append(hosts,
-				imageapi.Host{ID: e.ID, Error: "its engine does not pull through Pullonce; run p2pctl doctor there"})
+				imageapi.Host{ID: e.ID, Error: "its engine does not pull through Pullonce; " +
+					"run p2pctl doctor on that host"})
 		}
 		for _, pin := range r.Pins {
 			if d, hasTag := e.Tags[pin.Name.ByTag()]; hasTag && d != pin.Name.Digest {
 				hosts = append(hosts, imageapi.Host{
-					ID: e.ID, Error: fmt.Sprintf("its engine has %s at %s until it pulls the tag",
+					ID: e.ID, Error: fmt.Sprintf("its engine will resolve %s to %s until it pulls the tag again",
 						pin.Name.ByTag(), shortDigest(d)),
 				})
 			}

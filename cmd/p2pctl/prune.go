@@ -27,7 +27,8 @@ last hosted.gc_grace are kept. The farm also prunes automatically every hosted.g
 		Args: cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error { return a.collectGarbage(ctx, dryRun) }),
 	}
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show what would be removed, and why the rest is kept")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false,
+		"show what would be removed and why the rest would be kept, without removing anything")
 	return cmd
 }
 

@@ -22,7 +22,7 @@ func newPulls(a *app) *cobra.Command {
 	var node string
 	cmd := &cobra.Command{
 		Use:   "pulls [IMAGE|ID]",
-		Short: "Show where a host's recent pulls came from, and what they waited for",
+		Short: "Show where a host's recent pulls came from and what delayed them",
 		Long: `p2pctl pulls lists this host's last 100 pulls since its node started. Specify all or part of an
 image name to filter the list. Specify a pull ID to show each layer and its main source of delay:
 

@@ -24,16 +24,17 @@ func newRestore(a *app) *cobra.Command {
 		Long: `p2pctl catalog restore creates a new catalog on the server that p2pctl connects to. All
 other nodes switch to it, including servers that come back later.
 
-Without FILE, it restores from the newest replica on any reachable server. If no user has
-written to that catalog, it uses the one that the servers set aside when their token
-changed. With FILE (- for stdin), it restores from a backup, and later changes are lost.
-With --empty, it discards all users, pins and pushed images.
+Without FILE, it restores from the newest replica on any reachable server. Servers set their
+old catalog aside when their token changes. If no user has written to the current catalog,
+the command restores that old catalog instead. With FILE (- for stdin), it restores from a
+backup, and changes made since the backup are lost. With --empty, it discards all users,
+pins and pushed images.
 
 The command lists the new catalog's users and pins. Review them if a server was compromised.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.restore(ctx, args, how) }),
 	}
-	cmd.Flags().BoolVar(&how.Force, "force", false, "replace the catalog even if it works and users have written to it")
+	cmd.Flags().BoolVar(&how.Force, "force", false, "replace the catalog even if it is working and contains user data")
 	cmd.Flags().BoolVar(&how.SetAside, "set-aside", false,
 		"restore the catalog that the servers had before their token changed")
 	cmd.Flags().BoolVar(&how.Empty, "empty", false, "start with an empty catalog: no users, pins or pushed images")
@@ -61,7 +62,7 @@ func (a *app) restore(ctx context.Context, args []string, how adminapi.Restore) 
 	report, err := a.client.RestoreCatalog(ctx, how)
 	stop()
 	if refused, ok := errors.AsType[*adminapi.Error](err); ok && refused.Status == http.StatusConflict {
-		return fmt.Errorf("%w; --force replaces it, and discards its images, pins and users", err)
+		return fmt.Errorf("%w; use --force to replace the catalog and discard its images, pins and users", err)
 	}
 	if err != nil {
 		return err

@@ -20,15 +20,15 @@ closed their connections to the agent. Other members apply the revocation when t
 An attacker who also has the agent's token can rejoin under a new ID. To prevent that, give
 all hosts a new agent token and remove the old one with p2pctl token rm.
 
-A server cannot be revoked, because it has the farm's secret. If one is compromised, generate
-new tokens with p2pctl init and give them to all hosts.
+A server cannot be revoked, because it has the farm's secret. If a server is compromised,
+generate new tokens with p2pctl init and give them to all hosts.
 
 To remove a host that is permanently offline but not compromised, use p2pctl node rm.`,
 		Args: cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.revokeNode(ctx, args[0], force) }),
 	}
 	cmd.Flags().BoolVar(&force, "force", false,
-		"revoke an ID that the farm no longer lists, or an agent that claims to be a server")
+		"revoke the node even if it is no longer listed, or is an agent impersonating a server")
 	return cmd
 }
 

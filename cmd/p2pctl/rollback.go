@@ -17,10 +17,11 @@ func newRollback(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "rollback IMAGE",
 		Short: "Pin a tag at its previous digest",
-		Long: `p2pctl rollback preloads the previous image in p2pctl image history and pins the tag to its
-digest, like p2pctl warm --pin. A second rollback undoes the first. If the last deployment used
---engine, the rollback also updates the container engines on the same hosts. Running containers
-are not affected, so you must redeploy them.
+		Long: `p2pctl rollback returns a tag to its previous image, as listed by p2pctl image history. Like
+p2pctl warm --pin, it preloads the image and then pins the tag to that image's digest. A
+second rollback undoes the first. If the last deployment used --engine, the rollback also
+updates the container engines on the same hosts. Running containers are not affected, so you
+must redeploy them.
 
 The exit codes are the same as for p2pctl warm.`,
 		Example: "  p2pctl rollback team/web:stable\n  p2pctl rollback team/web:stable --to 4f2a9c",

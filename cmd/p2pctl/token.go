@@ -34,7 +34,7 @@ controls the farm.`,
 	}
 	cmd.Flags().BoolVar(&server, "server", false, "print the server token")
 	cmd.Flags().DurationVar(&expires, "expires", 0,
-		"let hosts join only for this long, such as 8h (default: no expiry)")
+		"how long hosts can use the token to join, such as 8h (default: no expiry)")
 	cmd.MarkFlagsMutuallyExclusive("server", "expires")
 	return cmd
 }
@@ -139,7 +139,7 @@ func newCA(a *app) *cobra.Command {
 		Use:   "ca",
 		Short: "Print the farm's CA certificate in PEM format",
 		Long: `p2pctl ca prints the farm's CA certificate. If registry.tls.mode is farm, engines
-on hosts without a node need it to trust the servers' registry endpoints:
+on hosts without a node need this certificate to trust the servers' registry endpoints:
 
   p2pctl ca > /etc/docker/certs.d/registry.lan:5000/ca.crt
 

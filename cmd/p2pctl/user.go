@@ -31,8 +31,8 @@ Run these commands on a server.`,
 		newUserAdd(a), newUserPasswd(a), newUserRemove(a), newUserList(a), newUserImport(a), newUserRights(a))
 }
 
-const passwordHelp = `The command prompts for the password, or reads it from the first line of stdin if that is
-not a terminal. Only a hash of the password is sent to the node.`
+const passwordHelp = `The command prompts for the password. If stdin is not a terminal, the command reads the
+password from the first line of stdin. Only a hash of the password is sent to the node.`
 
 func newUserAdd(a *app) *cobra.Command {
 	return &cobra.Command{

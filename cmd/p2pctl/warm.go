@@ -42,10 +42,11 @@ func (o *warmOptions) addFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&o.parallel, "parallel", "25%",
 		"with --engine: number or percentage of hosts that unpack at the same time")
 	flags.DurationVar(&o.until, "until", 0,
-		"time after which pins expire and layers can be evicted (default: pins never expire, layers stay for 2h)")
-	flags.StringVar(&o.wait, "wait", "95%", "percentage of hosts that must have the images; 0% does not wait")
+		"how long to keep the pins and protect the layers from eviction (default: no expiry for pins, 2h for layers)")
+	flags.StringVar(&o.wait, "wait", "95%",
+		"wait until this percentage of hosts have the images; use 0% to skip waiting")
 	flags.DurationVar(&o.timeout, "timeout", 10*time.Minute,
-		"time limit for the whole command; a tag switch in progress gets one more minute")
+		"time limit for the whole command; extended by one minute if tags are already being switched")
 }
 
 func newWarm(a *app) *cobra.Command {
@@ -63,8 +64,9 @@ hosts then switch at the same time. With --engine, the tags in their engines are
 A failure, a timeout or Ctrl-C leaves the pins unchanged. If p2pctl is killed, the pins revert
 after a minute.
 
-With --keep, the images stay warm on current and future hosts until you run p2pctl unkeep. A tag
-follows its pin if it has one, and otherwise its upstream. p2pctl image ls lists these images.
+With --keep, the images stay warm on current and future hosts until you run p2pctl unkeep.
+For a pinned tag, hosts keep the pinned image. For other tags, they follow changes at the
+upstream. p2pctl image ls lists the images that are kept warm.
 
 The exit code is 0 if enough hosts have the images, and 1 if too few do. It is 3 if enough hosts
 have the images but the pin is not in effect on all hosts. Hosts in the "gone" state do not count
@@ -233,7 +235,7 @@ func switchVerdict(r imageapi.Result, inEngines bool) error {
 	return pinVerdict(r)
 }
 
-var errTooFewHosts = errors.New("too few hosts can become ready")
+var errTooFewHosts = errors.New("too few hosts can preload the images")
 
 // hasTooFewHosts reports whether so many hosts have permanent errors that percent of them cannot become ready.
 func hasTooFewHosts(r imageapi.Result, percent float64) bool {

@@ -80,7 +80,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	flags.StringVar(&o.hostsDir, "hosts-dir", "",
 		"containerd's directory of hosts.toml files (default: from /etc/containerd/config.toml)")
 	flags.StringVar(&o.space.dir, "storage-dir", "",
-		"directory used to check the free space for the engine's images (default: as reported by the engine)")
+		"directory to check for free space before a pull (default: the storage directory that the engine reports)")
 	flags.Float64Var(&o.space.factor, "space-factor", 4,
 		"free space required for a pull, as a multiple of the compressed image size; 0 disables the check")
 	flags.BoolVar(&o.fastStart, "fast-start", false, "run a containerd snapshotter that mounts unpacked layers")
@@ -91,7 +91,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	flags.StringVar(&o.snapshotter.ContainerdSocket, "containerd-socket", "/run/containerd/containerd.sock",
 		"socket of the containerd instance that uses the snapshotter")
 	flags.Var(&o.snapshotter.OriginalLayers, "original-layers",
-		"whether pulls also download the original layers, which docker save and docker push need "+
+		"keep or skip the original layers, which docker save and docker push need "+
 			"(default: skip under CRI, otherwise keep)")
 	flags.StringVar(&o.snapshotter.InodeNumbers, "inode-numbers", os.Getenv("P2PENGINE_INODE_NUMBERS"),
 		"inode numbering in containers: stable (64-bit) or small; can also be set with P2PENGINE_INODE_NUMBERS "+

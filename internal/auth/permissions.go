@@ -81,7 +81,7 @@ func (p *Permissions) Grant(credential Key, repo oci.Repository, ttl, stale time
 // how is Granted.
 func (p *Permissions) Refuse(credential Key, repo oci.Repository, how Permission, ttl time.Duration) {
 	if how == Granted {
-		panic("access: refuse with a granted permission")
+		panic("access: Refuse must not be called with Granted")
 	}
 	until, key := time.Now().Add(ttl), permissionKey{credential, repo}
 	p.granted.Remove(key)

@@ -110,18 +110,21 @@ func (c Config) Validate() error {
 	check(c.Dir != "", "directory is required")
 	check(c.MaxBytes >= 0, "size limit %d is negative", c.MaxBytes)
 	check(c.MaxHosted >= 0, "size limit %d for hosted blobs is negative", c.MaxHosted)
-	check(c.MinFreeBytes >= 0 && c.MinFreeHosted >= 0, "minimum free space must not be negative, got %d and %d",
+	check(c.MinFreeBytes >= 0 && c.MinFreeHosted >= 0,
+		"minimum free space must not be negative, got %d for the cache and %d for hosted blobs",
 		c.MinFreeBytes, c.MinFreeHosted)
-	check(c.Floor >= 0 && c.MinFreeFloor >= 0, "cache floor limits must not be negative, got %d and %d",
+	check(c.Floor >= 0 && c.MinFreeFloor >= 0,
+		"the cache floor and its minimum free space must not be negative, got %d and %d",
 		c.Floor, c.MinFreeFloor)
-	check(f.HighMark > 0 && f.HighMark <= 1, "high mark %v must be greater than 0 and at most 1", f.HighMark)
-	check(f.LowMark > 0 && f.LowMark <= f.HighMark, "low mark %v must be greater than 0 and at most the high mark %v",
+	check(f.HighMark > 0 && f.HighMark <= 1, "high watermark %v must be greater than 0 and at most 1", f.HighMark)
+	check(f.LowMark > 0 && f.LowMark <= f.HighMark,
+		"low watermark %v must be greater than 0 and must not exceed the high watermark %v",
 		f.LowMark, f.HighMark)
 	check(c.ScrubRate >= 0, "scrub rate %d is negative", c.ScrubRate)
 	for name, v := range map[string]time.Duration{
 		"scrub interval": f.ScrubInterval, "sync interval": f.SyncInterval,
-		"time to keep partial blobs": f.PartialTTL,
-		"time to keep uploads":       f.UploadExpiry, "hang timeout": f.HangTimeout, "freeze timeout": f.FreezeTimeout,
+		"partial blob retention time": f.PartialTTL,
+		"time to keep uploads":        f.UploadExpiry, "hang timeout": f.HangTimeout, "freeze timeout": f.FreezeTimeout,
 	} {
 		check(v > 0, "%s must be positive, got %v", name, v)
 	}

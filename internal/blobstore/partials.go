@@ -431,7 +431,7 @@ func (ps *partials) readState(d oci.Digest) (partialState, error) {
 	}
 	st, err := parsePartialState(raw)
 	if err == nil && st.list.Digest() != d {
-		err = fmt.Errorf("state of partial blob %s belongs to %s", d, st.list.Digest())
+		err = fmt.Errorf("the state file for partial blob %s contains the wrong digest %s", d, st.list.Digest())
 	}
 	return st, err
 }

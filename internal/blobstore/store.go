@@ -317,7 +317,7 @@ func (s *Store) demote(v *verification, i int) bool {
 		err = s.blobs.remove(d)
 	}
 	if err != nil {
-		s.log.Error("cannot take a corrupt blob out of service", slog.String("digest", d.String()),
+		s.log.Error("cannot discard the corrupt data in a stored blob", slog.String("digest", d.String()),
 			slog.Any("error", err))
 	}
 	return true

@@ -12,7 +12,8 @@ import (
 const maxClockOffset = 5 * time.Minute
 
 // ErrWrongClock means that most servers contradict the clock of this one.
-var ErrWrongClock = errors.New("this server's clock disagrees with most servers: check its time synchronisation")
+var ErrWrongClock = errors.New(
+	"this server's clock differs from the clocks of most servers: check its time synchronisation")
 
 // clocks compares this server's clock with those of the others. The leader's clock ends pins and retention periods, so
 // a server with a wrong one writes nothing, and hands over the leadership.

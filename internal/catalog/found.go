@@ -139,7 +139,7 @@ func (c *Catalog) mayFound() error {
 	}
 	foundsAlone := c.cfg.Expect <= 1
 	if founder := c.founder(); founder != c.cfg.Node && !foundsAlone {
-		return fmt.Errorf("server %s is expected to bootstrap the catalog", c.members.nameOf(founder))
+		return fmt.Errorf("waiting for server %s to bootstrap the catalog", c.members.nameOf(founder))
 	}
 	replies := c.members.recentReplies()
 	for _, id := range others {
@@ -148,7 +148,7 @@ func (c *Catalog) mayFound() error {
 			return fmt.Errorf("server %s is not responding and may already have a catalog", c.members.nameOf(id))
 		}
 		if reply.GetProblem() != "" {
-			return fmt.Errorf("server %s has a failed catalog replica", c.members.nameOf(id))
+			return fmt.Errorf("the catalog replica on server %s has failed", c.members.nameOf(id))
 		}
 		if reply.GetFounder() != c.cfg.Node && !foundsAlone {
 			return fmt.Errorf("server %s sees a different set of servers", c.members.nameOf(id))

@@ -47,7 +47,7 @@ func (c *Catalog) updateLost(ctx context.Context) {
 		return
 	}
 	if !lost {
-		c.log.LogAttrs(ctx, slog.LevelInfo, "catalog is no longer lost")
+		c.log.LogAttrs(ctx, slog.LevelInfo, "catalog has been recovered")
 		return
 	}
 	c.log.LogAttrs(ctx, slog.LevelError, "catalog is lost", slog.Any("remembered_by", c.missingCatalogs()))
@@ -99,9 +99,10 @@ func (c *Catalog) lostTrouble() string {
 	if len(names) == 0 || !c.seesWrittenCatalog() {
 		return ErrLost.Error()
 	}
-	return fmt.Sprintf("%s: %s remembers a different catalog, so requests for hosted images fail with status 503. "+
-		"To keep the current catalog, run `p2pctl catalog restore --force`. "+
-		"Restoring from any other source also requires --force", Lost,
+	return fmt.Sprintf(
+		"%s: %s previously used a different catalog, so requests for hosted images fail with status 503. "+
+			"To keep the current catalog, run `p2pctl catalog restore --force`. "+
+			"Restoring from any other source also requires --force", Lost,
 		names[0])
 }
 

@@ -26,7 +26,7 @@ func newMeters() meters {
 		seconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "p2pd_catalog_request_seconds",
 			Help: "Duration of this node's requests to the catalog, by kind. " +
-				"Stale reads from its own replica are not counted.",
+				"Stale reads from the node's own replica are not counted.",
 			Buckets: []float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2},
 		}, []string{"kind"}),
 		timeouts: prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -112,7 +112,7 @@ func (m collector) gauges(s Status) []gauge {
 		{"p2pd_catalog_commit_index", "Index of the last Raft log entry known to be committed.", s.Commit},
 		{
 			"p2pd_catalog_applied_index",
-			"Index of the last Raft log entry applied to this node's catalog replica, or 0 if it has no replica.",
+			"Index of the last Raft log entry applied to this node's catalog replica, or 0 if the node has no replica.",
 			s.Applied,
 		},
 		{"p2pd_catalog_term", "Current Raft term of the catalog.", s.Term},

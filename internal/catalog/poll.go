@@ -32,7 +32,7 @@ func (c *Catalog) poll(ctx context.Context) error {
 			return err // The node must restart to read the new directory.
 		}
 		if err != nil && ctx.Err() == nil {
-			c.log.LogAttrs(ctx, slog.LevelError, "cannot join, bootstrap or switch to a catalog",
+			c.log.LogAttrs(ctx, slog.LevelError, "cannot set up the catalog on this server",
 				slog.Any("error", err))
 		}
 		rt := c.route()

@@ -86,7 +86,7 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 		return ErrNoQuorum
 	case spare == 0 && working >= 3:
 		return errors.New("the catalog would lose its quorum if another server stopped: " +
-			"a voter is about to be replaced")
+			"wait for the unavailable voter to be replaced")
 	case workingVoters < min(working, 3): // a farm that grows to two servers
 		return errors.New("this server is not a catalog voter yet")
 	}

@@ -40,7 +40,7 @@ type Status struct {
 // NoQuorumWarning returns the text for an operator in the state NoQuorum: what stops working, which voters are missing,
 // and what to do. staleTags says that hosted tags still resolve.
 func (s Status) NoQuorumWarning(staleTags bool) string {
-	effect, todo := "all pushes fail, and pulls of hosted tags fail too", "see"
+	effect, todo := "all pushes fail, and hosted images cannot be pulled by tag", "see"
 	if staleTags {
 		effect = "pushes fail, and hosted tags may be out of date"
 	}
@@ -162,10 +162,10 @@ func (c *Catalog) trouble(r *replica, s Status, working int) string {
 	case s.State == NoQuorum || s.Tolerance > 0:
 		return ""
 	case len(s.Voters) >= 3:
-		return fmt.Sprintf("only %d of %d voters are healthy, so the loss of one more server stops pushes",
+		return fmt.Sprintf("only %d of %d voters are healthy, so pushes will fail if one more server is lost",
 			working, len(s.Voters))
 	case c.cfg.Expect >= 3: // in a farm that is meant to have one or two servers, this is expected
-		return "the catalog has fewer than 3 voters, so the loss of one server stops pushes: " +
+		return "the catalog has fewer than 3 voters, so pushes will fail if one server is lost: " +
 			"add servers, or lower catalog.expect"
 	}
 	return ""

@@ -147,7 +147,7 @@ func (l *layer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Con
 	}
 	if there, ok := c.(peerid.Holder); ok && there.PeerID() != node {
 		_ = c.Close()
-		return nil, fmt.Errorf("open stream to %s: a different node is at its address", m.Label())
+		return nil, fmt.Errorf("open stream to %s: its address is now used by a different node", m.Label())
 	}
 	if err := l.handshake(c, name, node, timeout); err != nil {
 		_ = c.Close()

@@ -226,6 +226,7 @@ func (l *loader) checkHosted() {
 			prefix)
 	}
 	if c := n.Replicas; c.MinCopies > c.Copies && !l.invalid["hosted.copies"] {
-		l.wrong("hosted.min_copies", "%d must not exceed hosted.copies, which is %d", c.MinCopies, c.Copies)
+		l.wrong("hosted.min_copies",
+			"%d is too large: must not exceed hosted.copies, which is %d", c.MinCopies, c.Copies)
 	}
 }

@@ -434,11 +434,12 @@ func TestTheMinimumOfCopiesFollowsTheirNumber(t *testing.T) {
 		}
 	}
 	for text, want := range map[string]string{
-		"hosted: {copies: 2, min_copies: 3}": "hosted.min_copies: 3 must not exceed hosted.copies, which is 2",
-		"hosted: {copies: 0}":                "expected a whole number from 1 to 16",
-		"hosted: {gc_interval: 5s}":          "5s is too short: must be at least 1m0s, or 0 to disable",
-		"hosted: {gc_interval: -1h}":         "too short",
-		"hosted: {gc_grace: 0s}":             "too short",
+		"hosted: {copies: 2, min_copies: 3}": "hosted.min_copies: 3 is too large: " +
+			"must not exceed hosted.copies, which is 2",
+		"hosted: {copies: 0}":        "expected a whole number from 1 to 16",
+		"hosted: {gc_interval: 5s}":  "5s is too short: must be at least 1m0s, or 0 to disable",
+		"hosted: {gc_interval: -1h}": "too short",
+		"hosted: {gc_grace: 0s}":     "too short",
 	} {
 		if _, err := config.Load(config.Sources{File: file(t, text)}); err == nil ||
 			!strings.Contains(err.Error(), want) {

@@ -71,7 +71,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Path: "registry.container_port", Flag: "registry-container-port",
 			field: intField(&r.ContainerPort, 0, 65535),
 			Help: "Registry port for engines and builders that run inside containers on this host. The port is open " +
-				"on all host addresses and does not use TLS. It rejects pushes, and connections from other " +
+				"on all host addresses and does not use TLS. It accepts neither pushes nor connections from other " +
 				"machines. Set to 0 to disable it.",
 		},
 		{
@@ -161,9 +161,9 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "admin.token_file", field: pathField(&n.AdminTokenFile),
-			Help: "File that contains the token for admin API changes over HTTP. Clients send it as `Authorization: " +
-				"Bearer TOKEN`. If unset, changes can be made only through the Unix socket, which requires no " +
-				"token.",
+			Help: "File that contains the token required to make changes through the admin API over HTTP. Clients " +
+				"send it as `Authorization: Bearer TOKEN`. If unset, changes can be made only through the Unix " +
+				"socket, which requires no token.",
 		},
 
 		{
@@ -188,9 +188,9 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "hosted.anonymous_writes", field: single(&n.AnonymousWrites, "true or false", parseBool),
-			Help: "Allows any process on any host to push and delete hosted images as long as the farm has no user " +
-				"accounts. Set this on all servers. A standalone node without a token behaves as if this were " +
-				"enabled.",
+			Help: "Allows any process on any host to push and delete hosted images. Applies only while the farm has " +
+				"no user accounts. Set this on all servers. A standalone node without a token behaves as if this " +
+				"were enabled.",
 		},
 		{
 			Path: "hosted.copies", field: intField(&n.Replicas.Copies, 1, 16),
@@ -276,20 +276,21 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 
 		{
 			Path: "cache.max_size", Flag: "cache-max-size", field: shareField(&s.cacheMax),
-			Help: "Maximum size of the cache. Downloads in progress can temporarily exceed this limit, subject to " +
-				"`cache.min_free`.",
+			Help: "Maximum size of the cache. Downloads in progress can temporarily exceed this limit, but " +
+				"`cache.min_free` still applies.",
 		},
 		{
 			Path: "cache.min_free", field: shareField(&s.cacheFree),
-			Help: "Amount of disk space to keep free. If free space falls below this value, the node evicts layers, " +
-				"shrinking the cache as far as `cache.floor`.",
+			Help: "Amount of disk space to keep free. If free space falls below this value, the node evicts layers " +
+				"until enough space is free or the cache has shrunk to `cache.floor`.",
 		},
 		{
 			Path: "cache.floor", field: shareField(&s.cacheFloor),
 			Help: mayChange +
-				"Amount of data that can remain cached when free space is below `cache.min_free`, provided that " +
-				"10% of the disk is still free. Preloaded and pinned images do not count toward this amount. If " +
-				"set to 0, a node that is low on disk space serves layers without caching them.",
+				"Amount of data that can remain cached when free space is below `cache.min_free`. This allowance " +
+				"applies only while at least 10% of the disk is free. Preloaded and pinned images do not count " +
+				"toward this amount. If set to 0, a node that is low on disk space serves layers without caching " +
+				"them.",
 		},
 
 		{
@@ -306,9 +307,9 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "limits.memory", field: single(&n.Transfer.Budget, sizeUnit, bytesAtLeast(16<<20)),
-			Help: "Maximum memory used to buffer incoming layer data. Outgoing data can use up to 50% of this amount " +
-				"in addition. Blobs that are served without being cached have a separate limit of the same size. " +
-				"Must be at least 16MiB.",
+			Help: "Maximum memory used to buffer incoming layer data. Outgoing data can use up to an additional 50% " +
+				"of this amount. Blobs that are served without being cached have a separate limit of the same " +
+				"size. Must be at least 16MiB.",
 		},
 
 		{
@@ -338,8 +339,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Path: "prefetch", field: single(&n.Mirror.Prefetch, "true or false", parseBool),
 			Help: mayChange +
 				"Whether to prefetch an image's subsequent layers when a client requests a layer. The node " +
-				"prefetches any small layers (up to 256 KiB) among the next 16. It also prefetches up to seven " +
-				"larger layers, unless the upstream or the network is slow.",
+				"prefetches any small layers (up to 256 KiB) among the next 16 layers. It also prefetches up to " +
+				"seven larger layers, unless the upstream or the network is slow.",
 		},
 		{
 			Path: "mirror_auth", field: single(&n.MirrorAuth, "bearer or off", mirrorAuth),
@@ -390,4 +391,4 @@ func envName(path string) string {
 }
 
 // mayChange begins the help of a key that names a mechanism. scripts/check-compatibility.sh does not freeze such keys.
-const mayChange = "May change in any release. "
+const mayChange = "May change: this key can be renamed or removed in any release. "

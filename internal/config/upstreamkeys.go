@@ -91,8 +91,9 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "timeout", field: durationField(&c.Timeout, time.Second),
-			Help: "How long the node, and therefore its clients, wait for an upstream that is sending no data. " +
-				"Increase this if a cache or virus scanner buffers entire layers before forwarding them.",
+			Help: "How long the node waits for an upstream that is sending no data. Clients also wait during this " +
+				"time. Increase this value if a cache or virus scanner buffers entire layers before forwarding " +
+				"them.",
 		},
 		{
 			Path: "max_concurrent", field: intField(&c.MaxConcurrent, 1, 10000),

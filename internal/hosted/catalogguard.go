@@ -62,7 +62,7 @@ func (g *CatalogGuard) Check(current string) error {
 	}
 	return fmt.Errorf("the hosted blobs on this server belong to an earlier catalog: "+
 		"if that catalog was used by this farm, run `p2pctl catalog restore`; "+
-		"otherwise push the images again, write the word %s into %s and restart p2pd", anyCatalog, g.path)
+		"otherwise push the images again, write the word %s to the file %s, and restart p2pd", anyCatalog, g.path)
 }
 
 // GuardedCatalog is the part of the catalog that a CatalogGuard uses.

@@ -186,7 +186,7 @@ func (s *selection) inUse(rule *Rule, d oci.Digest) string {
 	case slices.Contains(s.warm, d):
 		return "is warm or running"
 	case pushed.IsZero() && pulled.IsZero():
-		return "its age is not known and is measured from the first prune"
+		return "age unknown, so it is counted from the first prune"
 	case s.now.Sub(cmp.Or(pushed, pulled)) < rule.KeepPushed:
 		return "pushed recently"
 	case rule.KeepPulled > 0 && s.now.Sub(pulled) < rule.KeepPulled+s.cfg.pullPrecision():
@@ -288,7 +288,7 @@ func (s *selection) keepParts() {
 	}
 	for _, p := range s.pushes {
 		if len(p.Tags) == 0 && s.now.Sub(p.Time) < s.cfg.Grace {
-			s.keep(p.Digest, "pushed without a tag within hosted.gc_grace")
+			s.keep(p.Digest, "pushed without a tag less than hosted.gc_grace ago")
 		}
 	}
 }

@@ -87,7 +87,7 @@ func (m *Mirror) fetchHostedManifest(ctx context.Context, k cacheKey) (tracker.R
 func (m *Mirror) findHostedManifest(ctx context.Context, k cacheKey) (tracker.Response, error) {
 	d := k.ref.Digest
 	if k.kind != tracker.GetManifest {
-		return tracker.Response{}, fmt.Errorf("%w: query of kind %d for a hosted repository",
+		return tracker.Response{}, fmt.Errorf("%w: hosted repositories do not accept queries of kind %d",
 			oci.ErrUnsupported, k.kind)
 	}
 	if mediaType, raw, err := m.store.Manifest(d); err == nil {

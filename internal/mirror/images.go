@@ -207,7 +207,7 @@ func (c Images) WriteBlob(ctx context.Context, w io.Writer, repo oci.Repository,
 	}
 	defer func() { _ = b.Close() }()
 	if b.Size() != blob.Size {
-		return fmt.Errorf("%w: it specifies %d bytes for a blob of %d bytes",
+		return fmt.Errorf("%w: a blob is listed as %d bytes, but its actual size is %d",
 			oci.ErrManifestInvalid, blob.Size, b.Size())
 	}
 	if blob.Size == 0 {

@@ -33,7 +33,7 @@ const (
 )
 
 var (
-	errNoEgress = oci.FarmError("no server can reach the upstream, and this host has no access to it")
+	errNoEgress = oci.FarmError("no server can reach the upstream, and this host has no direct upstream access")
 	errSlow     = fmt.Errorf("no response from the upstream yet: %w", oci.ErrUnavailable)
 )
 
@@ -315,7 +315,7 @@ func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
 		n.metrics.staleResponses.Inc()
 	}
 	if k.kind == tracker.ResolveTag {
-		n.log.Warn("serving the last known digest of a tag", slog.String("repository", k.repo.String()),
+		n.log.Warn("serving the last known digest for a tag", slog.String("repository", k.repo.String()),
 			slog.String("tag", k.ref.Tag), slog.Any("error", cause))
 	}
 	return e

@@ -54,9 +54,9 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			"Private image pulls allowed by an expired cached authorization "+
 				"because the upstream did not respond."),
 		proofs: counter("p2pd_mirror_proof_downloads_total",
-			"Downloads made to verify that an upstream has content that is stored as hosted or private."),
+			"Downloads made to verify that content stored as hosted or private is also available from an upstream."),
 		repaired: counter("p2pd_mirror_repaired_answers_total",
-			"Responses served from disk that required a corrupt piece to be downloaded again."),
+			"Responses for which a piece had to be downloaded again because the copy on disk was corrupt."),
 	}
 	served := prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "p2pd_served_bytes_total",

@@ -37,7 +37,7 @@ func newHash(algorithm string) hash.Hash {
 	case SHA512:
 		return sha512.New()
 	}
-	panic("oci: no hash for algorithm " + algorithm)
+	panic("oci: no hash function for algorithm " + algorithm)
 }
 
 // hexSize returns the number of hex digits in a digest, or 0 when the algorithm is not supported.

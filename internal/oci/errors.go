@@ -82,7 +82,7 @@ const (
 	ErrInternalAddress FarmError = "the node blocked a connection to an internal address: " +
 		"if you trust the registry, enable its private_redirects setting"
 	ErrPlainStorage     FarmError = "the node blocked a redirect to a storage server without TLS"
-	ErrUntrustedStorage FarmError = "the node does not trust the certificate of the registry's storage: " +
+	ErrUntrustedStorage FarmError = "the node does not trust the certificate of the registry's storage server: " +
 		"set the registry's ca_file"
 )
 

@@ -170,7 +170,7 @@ func (*longEntry) UnmarshalJSON(raw []byte) error {
 // negative size.
 func (m Manifest) check() error {
 	if len(m.Manifests) > 0 && (len(m.Layers) > 0 || m.Config != nil) {
-		return fmt.Errorf("%w: it contains both index and image fields", ErrManifestInvalid)
+		return fmt.Errorf("%w: the manifest contains both index and image fields", ErrManifestInvalid)
 	}
 	all := append(m.Blobs(), m.Manifests...)
 	if m.Subject != nil {
@@ -178,7 +178,7 @@ func (m Manifest) check() error {
 	}
 	for _, d := range all {
 		if d.Digest.IsZero() || d.Size < 0 {
-			return fmt.Errorf("%w: a descriptor has no digest or a negative size", ErrManifestInvalid)
+			return fmt.Errorf("%w: a descriptor is missing its digest or has a negative size", ErrManifestInvalid)
 		}
 	}
 	return nil

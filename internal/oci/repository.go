@@ -167,7 +167,7 @@ func CheckPath(path string) error {
 			}
 		}
 		if !validElement(element) {
-			return fmt.Errorf("%w: %.80q must be lower-case letters and digits, joined by . _ or -",
+			return fmt.Errorf("%w: %.80q must consist of lowercase letters and digits, separated by '.', '_' or '-'",
 				ErrNameInvalid, element)
 		}
 	}

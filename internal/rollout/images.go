@@ -211,8 +211,9 @@ func (o *Operator) Retag(ctx context.Context, q imageapi.Request) (imageapi.Resu
 		return imageapi.Result{}, err
 	}
 	if o.kindOf(images[0]) != imageapi.Hosted {
-		return imageapi.Result{}, fmt.Errorf("%w: %s belongs to an upstream: use p2pctl rollback to pin it to an "+
-			"earlier digest", imageapi.ErrRefused, images[0].ByTag())
+		return imageapi.Result{}, fmt.Errorf(
+			"%w: %s belongs to an upstream registry: use p2pctl rollback to pin it to an "+
+				"earlier digest", imageapi.ErrRefused, images[0].ByTag())
 	}
 	if err := o.checkBlocked(ctx, images[0]); err != nil {
 		return imageapi.Result{}, err

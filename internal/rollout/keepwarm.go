@@ -145,9 +145,9 @@ func (l *keepRuleSet) decide(v catalog.View, q change) (actions []catalog.Action
 			rules[name], digests[name] = keepRule{warmupJob: w}, image.Digest
 			actions = append(actions, w.store(state.KeepKeys+name))
 		case !exists:
-			return nil, fmt.Errorf("look up %s among the images that are kept warm: %w", name, oci.ErrNotFound)
+			return nil, fmt.Errorf("look up %s in the list of images to keep warm: %w", name, oci.ErrNotFound)
 		case rules[name].configured:
-			return nil, fmt.Errorf("%w: %s is in warm.keep: remove it from the servers' configuration",
+			return nil, fmt.Errorf("%w: %s is listed in warm.keep: remove it from the servers' configuration",
 				imageapi.ErrRefused, name)
 		default:
 			delete(rules, name)
@@ -189,7 +189,7 @@ func (l *keepRuleSet) alarms() []string {
 	l.mu.Unlock()
 	isCold := func(k *rolloutpb.ListHostedReply_Keep) bool { return k.GetError() != "" && k.GetDigest() == "" }
 	if hasErrors && slices.ContainsFunc(l.list(), isCold) {
-		return []string{"an image that should be kept warm could not be preloaded: run p2pctl image ls for details"}
+		return []string{"cannot preload an image that should be kept warm: run p2pctl image ls for details"}
 	}
 	return nil
 }

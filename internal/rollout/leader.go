@@ -138,7 +138,7 @@ func (l *leader) decideImage(v catalog.View, q change, image oci.Image) ([]catal
 	case q.Kind != changePin:
 		return nil, fmt.Errorf("%w: the catalog leader does not support the operation %s", imageapi.ErrRefused, q.Kind)
 	case moved && old.Digest != image.Digest:
-		return nil, fmt.Errorf("%w: the pin for %s expired or was changed or removed during this operation",
+		return nil, fmt.Errorf("%w: the pin for %s expired, was changed, or was removed during this operation",
 			imageapi.ErrRefused, name)
 	case !pinned:
 		if err := checkPinSpace(v, q.User); err != nil {

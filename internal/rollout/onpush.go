@@ -63,7 +63,7 @@ func (o *Operator) Pushed(repo oci.Repository, d oci.Digest, tags []string, user
 			rule: rule,
 		}:
 		default:
-			o.log.Warn("hosted.on_push skipped, too many pushes are waiting",
+			o.log.Warn("hosted.on_push skipped because too many pushes are waiting to be processed",
 				slog.String("repository", repo.String()))
 		}
 	}

@@ -14,7 +14,7 @@ const (
 	parallelPushes = 16   // that are in flight, in one repository
 )
 
-var errTooManyPushes = errors.New("too many pushes are waiting")
+var errTooManyPushes = errors.New("too many pushes are waiting to be processed")
 
 // A pushLimiter bounds the work after pushes, without making one repository wait for another. The zero value is ready
 // to use.

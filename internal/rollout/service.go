@@ -109,7 +109,7 @@ func (s *Service) planChanged(old, now *imagePlan) {
 	}
 	for name, pin := range old.Pins {
 		if _, isPinned := now.Pins[name]; !isPinned && !pin.Held {
-			s.log.Warn("pin expired or was removed, the tag may now resolve to another digest",
+			s.log.Warn("pin expired or was removed, so the tag may now resolve to a different digest",
 				slog.String("image", pin.Name.String()))
 		}
 	}

@@ -146,7 +146,7 @@ func (s *scheduler) acquireSlot(ctx context.Context, limit int, isUnneeded func(
 	}
 	for acquired := false; !acquired; {
 		if isUnneeded() {
-			return nil, errors.New("the slot is no longer needed")
+			return nil, errors.New("the slot for unpacking the image is no longer needed")
 		}
 		if acquired, err = request(ctx, rolloutpb.SlotRequest_ACTION_ACQUIRE); err != nil {
 			return nil, err

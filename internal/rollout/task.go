@@ -236,7 +236,7 @@ func (wr *Warmer) correctSizes(ctx context.Context, repo oci.Repository, c conte
 // checkStored returns an error with the store's alarm if a blob that was just fetched is not on disk.
 func (wr *Warmer) checkStored(d oci.Digest) error {
 	if _, err := wr.parts.Store.Stat(d); err != nil {
-		return fmt.Errorf("not enough space, or the disk is failing: %s", wr.parts.Store.Usage().Alarm)
+		return fmt.Errorf("there is not enough space, or the disk is failing: %s", wr.parts.Store.Usage().Alarm)
 	}
 	return nil
 }

@@ -89,7 +89,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 // checkWarmupOptions returns imageapi.ErrInvalid for options that no warm-up job can have.
 func checkWarmupOptions(q imageapi.Request) error {
 	if q.Seconds <= 0 {
-		return fmt.Errorf("%w: a warm-up job needs a duration", imageapi.ErrInvalid)
+		return fmt.Errorf("%w: a warm-up job requires a duration", imageapi.ErrInvalid)
 	}
 	return checkEngineOptions(q)
 }
@@ -97,7 +97,7 @@ func checkWarmupOptions(q imageapi.Request) error {
 func checkEngineOptions(q imageapi.Request) error {
 	if q.Engine && len(q.Platforms) > 0 {
 		return fmt.Errorf("%w: cannot specify platforms when warming engines, "+
-			"because each engine pulls only its host's platform", imageapi.ErrInvalid)
+			"because each engine pulls images only for its own platform", imageapi.ErrInvalid)
 	}
 	_, err := parallelLimit(q.Parallel, 1)
 	return err
@@ -121,7 +121,7 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 			return o.invokeHosts(ctx, w.Hosts, callProgress, images, q.Platforms, q.Engine), nil
 		}
 	}
-	return out, fmt.Errorf("look up %s among the warm images: %w", images[0], oci.ErrNotFound)
+	return out, fmt.Errorf("look up %s in the list of warm images: %w", images[0], oci.ErrNotFound)
 }
 
 // invokeHosts sends Check or Progress to the selected hosts, and returns their replies as Result.Hosts. Two kinds of
@@ -141,7 +141,7 @@ func (o *Operator) invokeHosts(
 			h.Ready, h.Error, h.Final = false, "p2pengine is not connected", false
 			isOptional = r.member.Server && r.reply.GetNoEngine()
 			if !isOptional {
-				h.Error += "; run `sudo systemctl enable --now p2pengine` there, " +
+				h.Error += "; run `sudo systemctl enable --now p2pengine` on that host, " +
 					"or set p2pengine.enabled in the Helm chart"
 			}
 		}

@@ -121,7 +121,7 @@ func (c Config) Validate() error {
 	}
 	for i, rule := range c.Credentials {
 		if rule.Source == nil || rule.Match == (auth.Pattern{}) {
-			bad("credentials: rule %d lacks a pattern or a source", i+1)
+			bad("credentials: rule %d must have both a pattern and a source", i+1)
 		}
 	}
 	if c.MaxConcurrent < 1 {

@@ -112,7 +112,7 @@ func (p execSource) parse(text string) (Credentials, error) {
 func (p execSource) fromToken(token string) (Credentials, error) {
 	switch {
 	case !validToken(token):
-		return Credentials{}, fmt.Errorf("output has neither a username nor a token")
+		return Credentials{}, fmt.Errorf("the program's output contains neither a username nor a token")
 	case p.user != "":
 		return Credentials{Username: p.user, Password: Secret(token)}, nil
 	}

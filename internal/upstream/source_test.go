@@ -352,7 +352,7 @@ func TestRulesWithoutASourceOrAPatternAreReported(t *testing.T) {
 	cfg.Credentials = []upstream.Rule{{Match: pattern(t, "*")}, {Source: ann}}
 	err := cfg.Validate()
 	for i := range 2 {
-		if want := fmt.Sprintf("rule %d lacks", i+1); err == nil || !strings.Contains(err.Error(), want) {
+		if want := fmt.Sprintf("rule %d must have both", i+1); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("Validate = %v; want %q", err, want)
 		}
 	}

@@ -140,7 +140,7 @@ func (s *Stream) checkRange(header string) (contentRange, error) {
 	tooLong := s.end >= 0 && r.length > s.end-s.offset
 	switch {
 	case s.request.byteRange == "":
-		return r, fmt.Errorf("%w: response is a range, although none was requested", oci.ErrUnavailable)
+		return r, fmt.Errorf("%w: received a partial response, although no range was requested", oci.ErrUnavailable)
 	case !ok:
 		return r, fmt.Errorf("%w: response has no valid Content-Range", oci.ErrUnavailable)
 	case r.first != s.offset || tooLong:

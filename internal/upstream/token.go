@@ -127,7 +127,8 @@ func (g *registry) tokenRequest(ch challenge, creds Credentials) (*http.Request,
 		return nil, err
 	}
 	if !creds.isZero() && !g.maySendCredentialsTo(realm) {
-		return nil, fmt.Errorf("%w: the registry's token service %s is not trusted to receive its credentials",
+		return nil, fmt.Errorf(
+			"%w: cannot send credentials to the registry's token service %s because it is not trusted",
 			oci.ErrUnauthorized, realm.Host)
 	}
 	realm.Fragment = ""

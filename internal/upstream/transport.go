@@ -80,7 +80,7 @@ func (g *registry) refreshCAs(used *transports) *transports {
 	}
 	g.transports.Store(fresh)
 	current.closeIdle()
-	g.log.Info("reloaded the CAs after a certificate error")
+	g.log.Info("reloaded the CA certificates after a certificate error")
 	return fresh
 }
 

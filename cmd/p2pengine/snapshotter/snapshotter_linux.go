@@ -101,7 +101,7 @@ func (s *Snapshotter) Prepare(ctx context.Context, key, parent string, opts ...s
 
 	q := p2pengineapi.LayerQuery{Image: info.Labels[imageLabel], Digest: layer}
 	if err := s.commitUnpacked(ctx, key, parent, q, info.Labels); err != nil {
-		s.log.Info("layer falls back to a normal pull", slog.String("image", q.Image),
+		s.log.Info("falling back to a normal pull for this layer", slog.String("image", q.Image),
 			slog.String("layer", layer.String()),
 			slog.Any("reason", err))
 		return mounts, ctx.Err()

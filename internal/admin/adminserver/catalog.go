@@ -42,7 +42,7 @@ func (h *Handler) restoreCatalog(ctx context.Context, r *http.Request) (adminapi
 	case source == adminapi.RestoreBackup:
 		how.Backup = r.Body
 	case r.ContentLength != 0:
-		return nil, fmt.Errorf("%w: a request with a backup needs source=%s",
+		return nil, fmt.Errorf("%w: a request that includes a backup must specify source=%s",
 			adminapi.ErrInvalid, adminapi.RestoreBackup)
 	case source == adminapi.RestoreSetAside:
 		how.SetAside = true

@@ -32,7 +32,7 @@ const (
 	maxChanges     = 16 // all changes except restores and garbage collections
 
 	needsSocket   = "this request is only allowed over the node's unix socket"
-	changeRunning = "another change is running; try again later"
+	changeRunning = "another change is in progress; try again later"
 
 	// writeTimeout is how long a client may take to receive a response that is ready.
 	writeTimeout = 30 * time.Second

@@ -187,7 +187,7 @@ func queryMember(ctx context.Context, farm Farm, m *adminapi.MemberStatus, timeo
 	case err != nil:
 		m.Error = adminapi.Truncate(err.Error())
 	case node.ID != m.ID:
-		m.Error = adminapi.Truncate(fmt.Sprintf("another node responds at its address: %q", node.ID))
+		m.Error = adminapi.Truncate(fmt.Sprintf("a different node responded at this member's address: %q", node.ID))
 	default:
 		setStatus(m, node)
 	}

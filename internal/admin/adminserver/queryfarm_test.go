@@ -164,7 +164,7 @@ func TestQueryFarmReportsInvalidAnswers(t *testing.T) {
 			t.Errorf("b: %+v; want connection refused", b)
 		}
 		if c := byID(t, s, "c"); c.Answered ||
-			c.Node != nil || c.Error != `another node responds at its address: "other"` {
+			c.Node != nil || c.Error != `a different node responded at this member's address: "other"` {
 			t.Errorf("c: %+v; want no answer from another node", c)
 		}
 		if d := byID(t, s, "d"); len(d.Error) > 310 || !strings.HasSuffix(d.Error, "ä...") {

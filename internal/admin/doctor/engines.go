@@ -15,7 +15,10 @@ import (
 // only a warning when another one has it, because the host may not use both.
 func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engineconfig.Mirror) (results []Result) {
 	if len(engines) == 0 {
-		return []Result{{noEngine, Warning, "no container engine is installed", "install one, then run p2pctl setup"}}
+		return []Result{{
+			noEngine, Warning, "no container engine is installed",
+			"install a container engine, then run p2pctl setup",
+		}}
 	}
 	anyUsesMirror := false
 	for _, e := range engines {
@@ -77,7 +80,8 @@ func checkUnreached(engine string, m engineconfig.Mirror, unreached []engineconf
 			r.Hint = "on all hosts, " + u.Fix + "; then restart p2pd, and run p2pctl setup " + engine
 		}
 		if u.NeedsSetup {
-			r.Text = "the farm cannot reach " + u.Registry + ", and " + engine + "'s settings for it are out of date"
+			r.Text = "the farm cannot reach " + u.Registry + ", and " + engine +
+				"'s settings for that registry are out of date"
 			r.Hint = "run sudo p2pctl setup " + engine + " again now; " + r.Hint
 		}
 		if !slices.Contains(m.Upstreams, u.Registry) && !u.IsMirrored && !u.NeedsSetup {
@@ -91,8 +95,8 @@ func checkUnreached(engine string, m engineconfig.Mirror, unreached []engineconf
 func existingMirrorWarning(engine string, x engineconfig.ExistingMirror) Result {
 	return Result{
 		engine, Warning, "the farm does not use the existing mirror " + x.URL + " for " + x.Registry,
-		fmt.Sprintf("on all hosts, add %s to upstreams in p2pd.yaml to use it, or %s to bypass it, "+
-			"and restart p2pd; your users' and the farm's credentials will be sent to the configured url",
+		fmt.Sprintf("on all hosts, add %s to upstreams in p2pd.yaml to use the mirror, or %s to bypass it, "+
+			"then restart p2pd; your users' and the farm's credentials will be sent to the configured url",
 			x.KeepSetting(), x.BypassSetting()),
 	}
 }
@@ -177,8 +181,9 @@ func unmirroredHint(engine string, m engineconfig.Mirror, registry string) strin
 	if engine == "docker" && engineconfig.UsesProxy() {
 		setup += " --proxy"
 	}
-	return fmt.Sprintf("if you trust it, add %q: {} to upstreams in p2pd.yaml on all hosts, and run p2pctl setup %s; "+
-		`if it has no TLS, see "An insecure registry" in engines.md instead`, registry, setup)
+	return fmt.Sprintf(
+		"if you trust the registry, add %q: {} to upstreams in p2pd.yaml on all hosts, and run p2pctl setup %s; "+
+			`if it has no TLS, see "An insecure registry" in engines.md instead`, registry, setup)
 }
 
 func pullAdvice(m engineconfig.Mirror, alias string) string {

@@ -69,7 +69,8 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 		}
 	}
 	reached := len(members) - len(to)
-	hint := "start p2pd there and open that TCP port; if a host is permanently gone, remove it with p2pctl node rm"
+	hint := "start p2pd on the affected hosts and open that TCP port; if a host is permanently gone, " +
+		"remove it with p2pctl node rm"
 	if reached == 0 {
 		hint = "check this host's network first; then " + hint
 	}
@@ -99,7 +100,8 @@ func checkQuorum(c adminapi.CatalogStatus) Result {
 	}
 	return Result{
 		"quorum", OK,
-		fmt.Sprintf("the catalog works and can tolerate the loss of %d of its %d voters", c.Tolerance, len(c.Voters)),
+		fmt.Sprintf(
+			"the catalog is working and can tolerate the loss of %d of its %d voters", c.Tolerance, len(c.Voters)),
 		"",
 	}
 }
@@ -121,7 +123,8 @@ func checkDisk(n adminapi.NodeStatus, minFree int64) Result {
 		}
 	case s.FreeBytes < minFree:
 		return Result{
-			"disk", Warning, text, "the node caches little or nothing: free some space, or lower cache.min_free",
+			"disk", Warning, text,
+			"the node has little or no room to cache layers: free some space, or lower cache.min_free",
 		}
 	case s.Alarm != "":
 		return Result{"disk", Failed, s.Alarm, broken}
@@ -134,15 +137,15 @@ func checkDisk(n adminapi.NodeStatus, minFree int64) Result {
 func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result) {
 	const quotaHint = "configure credentials for this upstream, or wait for the quota to reset"
 	for _, name := range slices.Sorted(maps.Keys(p.Upstreams)) {
-		r, stats := Result{name, OK, "responds; no pull quota reported to this node", ""}, n.Upstream.Upstreams[name]
+		r, stats := Result{name, OK, "reachable; no pull quota reported to this node", ""}, n.Upstream.Upstreams[name]
 		switch problem := p.Upstreams[name]; {
 		case stats.LoginProblem != "":
 			const hint = "check the farm's credentials"
-			r = Result{name, Failed, "responds, but " + stats.LoginProblem, hint}
+			r = Result{name, Failed, "reachable, but " + stats.LoginProblem, hint}
 		case slices.Contains(p.Failing, name):
 			r = Result{
 				name, Failed, problem,
-				"the upstream accepts connections: check its status page, and the proxy if there is one",
+				"the upstream accepts connections: check its status page and any proxy that you use",
 			}
 		case problem != "":
 			r = Result{
@@ -151,12 +154,13 @@ func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result)
 					"if this host has no internet access, set egress: no",
 			}
 		case stats.Cause == adminapi.CauseRateLimit:
-			r = Result{name, Warning, "responds, but " + stats.Problem, quotaHint}
+			r = Result{name, Warning, "reachable, but " + stats.Problem, quotaHint}
 		case stats.Problem != "":
-			const hint = "check its status page, and that this host can reach its CDN and token service"
-			r = Result{name, Warning, "responds, but " + stats.Problem, hint}
+			const hint = "check the upstream's status page, " +
+				"and make sure that this host can reach its CDN and token service"
+			r = Result{name, Warning, "reachable, but " + stats.Problem, hint}
 		case stats.RateLimit > 0 && stats.RateRemaining >= 0:
-			r.Text = fmt.Sprintf("responds; %d of %d pulls were left in the last reported quota",
+			r.Text = fmt.Sprintf("reachable; %d of %d pulls were left in the last reported quota",
 				stats.RateRemaining, stats.RateLimit)
 			if stats.RateRemaining*10 < stats.RateLimit {
 				r.Level, r.Hint = Warning, quotaHint
@@ -173,7 +177,7 @@ func checkCertificate(t adminapi.NodeTrust) Result {
 	case t.Waiting != "":
 		return Result{
 			"certificate", Failed, t.Waiting,
-			"check the join and trust.token_file settings, and that a server is running",
+			"check the join and trust.token_file settings, and make sure that a server is running",
 		}
 	case t.Server:
 		return Result{"certificate", OK, "this node is a server", ""}

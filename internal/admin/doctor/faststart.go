@@ -73,7 +73,8 @@ func checkIDMaps(root string, status imageapi.EngineStatus) []Result {
 	}
 	return []Result{{
 		fastStart, Warning,
-		"this kernel has no id-mapped mounts, so each pod with hostUsers: false first copies its whole image on disk",
+		"this kernel has no id-mapped mounts, " +
+			"so the whole image is copied before each pod with hostUsers: false starts",
 		"use Linux 5.19 or later, then run p2pctl setup containerd --fast-start again",
 	}}
 }

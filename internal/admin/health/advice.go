@@ -17,7 +17,7 @@ type warningKind struct{ name, advice string }
 
 // warningKinds lists all kinds, the most urgent first. A cause comes before its effects.
 var warningKinds = [...]warningKind{
-	{adminapi.WarnJoin, "check this host's token, and that a host listed in the join setting is running"},
+	{adminapi.WarnJoin, "check this host's token, and make sure that a host listed in the join setting is running"},
 	{
 		adminapi.WarnRestore,
 		"run `p2pctl catalog restore [FILE]` on a server, or start empty with `p2pctl catalog restore --empty`",
@@ -28,7 +28,7 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnNetwork, "check this host's own network first, then the other hosts"},
 	{adminapi.WarnServers, "start a server"},
 	{
-		adminapi.WarnUnreachable, "check the host's network and `systemctl status p2pd` there, " +
+		adminapi.WarnUnreachable, "check the host's network and the output of `systemctl status p2pd` on that host, " +
 			"or run `p2pctl node rm` if the host is permanently gone",
 	},
 	{adminapi.WarnBlocked, "replace the containers and remove the image; `p2pctl image inspect` lists the hosts"},
@@ -53,13 +53,13 @@ var warningKinds = [...]warningKind{
 	},
 	{adminapi.WarnEngine, "run `p2pctl doctor` on that host"},
 	{adminapi.WarnTag, "pull the tag on that host"},
-	{adminapi.WarnOutdated, "replace their containers; `p2pctl image inspect` lists the hosts"},
+	{adminapi.WarnOutdated, "replace the outdated containers; `p2pctl image inspect` lists the hosts"},
 	{adminapi.WarnKept, "raise hosted.max_size or cache.max_size on that server"},
 	{adminapi.WarnPin, "pin the tag again without --until, or check that the upstream tag points to the right digest"},
 	{adminapi.WarnTrust, "see `p2pctl node ls`"},
 	{adminapi.WarnAccess, "add a user with `p2pctl user add`; pushes will then require credentials"},
 	{adminapi.WarnPlacement, "set servers.nodeSelector in the chart's values"},
-	{adminapi.WarnRing, "check that gossip.listen is open for UDP and TCP"},
+	{adminapi.WarnRing, "check that the gossip.listen port is open for UDP and TCP"},
 }
 
 // WarningKinds returns all kinds of warnings, the most urgent first.

@@ -38,8 +38,8 @@ func TestTheSummarySaysWhatIsWrongAndWhatToDo(t *testing.T) {
 			},
 			{
 				testMember{node: node{Store: full, WarningsSince: map[string]time.Time{"disk": old}}},
-				"The farm works, but on b, cache reduced to 2 GiB: 14% of the disk is free, cache.min_free is 20%; " +
-					"free disk space", old,
+				"The farm works, but on b, cache reduced to 2 GiB: 14% of the disk is free, " +
+					"but cache.min_free is 20%; free disk space", old,
 			},
 			{
 				b:    testMember{node: node{Upstream: quota}},

@@ -150,9 +150,10 @@ func (s *assessment) checkHostList() {
 	}
 	if !slices.ContainsFunc(s.Members, func(m adminapi.MemberStatus) bool { return m.Server && m.Answered }) {
 		s.warn(adminapi.WarnServers, "",
-			"no server responds: hosted images, pushes and joins do not work, and missing hosts may not be listed")
+			"no server is responding: hosted images, pushes and joins do not work, "+
+				"and the list of missing hosts may be incomplete")
 	} else if s.Catalog != nil && s.Catalog.ID != "" {
-		s.notify(adminapi.WarnCatalog, "", "missing hosts may not be listed: "+s.missing.Err.Error())
+		s.notify(adminapi.WarnCatalog, "", "the list of missing hosts may be incomplete: "+s.missing.Err.Error())
 	}
 }
 
@@ -186,7 +187,7 @@ func (s *assessment) checkHost(n *adminapi.NodeStatus) {
 	cacheIsReduced := d.MaxBytes == 0 || d.BudgetBytes < d.MaxBytes
 	if d.IsLow() && !d.IsFull() && cacheIsReduced {
 		s.notify(adminapi.WarnDisk, n.ID,
-			fmt.Sprintf("cache reduced to %s: %d%% of the disk is free, cache.min_free is %.0f%%",
+			fmt.Sprintf("cache reduced to %s: %d%% of the disk is free, but cache.min_free is %.0f%%",
 				formatBytes(d.BudgetBytes),
 				100*d.FreeBytes/d.DiskBytes, 100*float64(d.MinFreeBytes)/float64(d.DiskBytes)))
 	}

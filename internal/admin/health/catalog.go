@@ -138,7 +138,7 @@ func (s *assessment) checkQuorum() bool {
 		", so pushes and pins fail, and hosted tags may be stale or fail (hosted.stale_tags)")
 	for i, w := range s.Warnings {
 		if w.Kind == adminapi.WarnUnreachable && slices.Contains(missing, w.Member) { // node rm needs a quorum
-			s.Warnings[i].Advice = "check the host's network and `systemctl status p2pd` there"
+			s.Warnings[i].Advice = "check the host's network and the output of `systemctl status p2pd` on that host"
 		}
 	}
 	return true
@@ -185,7 +185,7 @@ const (
 func catalogAdvice(s *adminapi.CatalogStatus, silent, failing []string) string {
 	spare := "it cannot tolerate another voter failure"
 	if s.Tolerance > 0 {
-		spare = fmt.Sprintf("it can only tolerate the loss of %d more of its voters", s.Tolerance)
+		spare = fmt.Sprintf("it can tolerate the loss of only %d more of its voters", s.Tolerance)
 	}
 	switch {
 	case s.State == adminapi.CatalogWaiting:

@@ -13,7 +13,7 @@ const afterReinstall = "; if you have reinstalled the chart with fewer servers, 
 // applies. Several phrases come from errors of other packages, which do not know where the node runs; a test checks
 // that each still occurs.
 var podWording = strings.NewReplacer(
-	"`systemctl status p2pd` there", "its pod with `kubectl describe pod`",
+	"the output of `systemctl status p2pd` on that host", "its pod with `kubectl describe pod`",
 	"`journalctl -u p2pd`", "the `kubectl logs` output for the pod",
 	"journalctl -u p2pd", "kubectl logs for this pod",
 	"run sudo systemctl restart p2pengine", "restart the p2pengine service on the host",

@@ -29,7 +29,7 @@ func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 	case e.NoMirror:
 		s.notify(adminapi.WarnEngine, n.ID, "the engine does not pull through Pullonce")
 	case e.Error != "":
-		s.notify(adminapi.WarnEngine, n.ID, "the engine does not respond to p2pengine: "+e.Error)
+		s.notify(adminapi.WarnEngine, n.ID, "the engine is not responding to p2pengine: "+e.Error)
 	case e.NoSnapshotter:
 		s.notify(adminapi.WarnEngine, n.ID,
 			"the engine does not use p2pengine as its snapshotter, so fast start has no effect")
@@ -38,7 +38,7 @@ func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 			"p2pengine cannot mount unpacked layers, so fast start has no effect: "+e.MountError)
 	case len(e.MissedPins) > 0:
 		s.notify(adminapi.WarnTag, n.ID,
-			"the engine has a different digest for the tag that is pinned to "+firstOf(e.MissedPins))
+			"the engine's local tag has a different digest from the pinned image "+firstOf(e.MissedPins))
 	case isSilent && e.Name == "":
 		s.notify(adminapi.WarnEngine, n.ID,
 			"the engine has sent no requests for a day, so it is probably not configured to use the mirror")

@@ -125,7 +125,8 @@ func (s *assessment) checkCutOffHosts() {
 	}
 	if len(hosts) > 0 {
 		s.notify(adminapi.WarnUpstream, "",
-			"no upstream can be reached from "+someHosts(hosts)+": if that is intended, set egress: no there")
+			"no upstream can be reached from "+someHosts(hosts)+
+				": if that is intended, set egress: no on the affected hosts")
 	}
 }
 

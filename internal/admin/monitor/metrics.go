@@ -31,7 +31,7 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	gauge("p2pd_cache_size_bytes", "Size of the complete blobs in the cache.", float64(s.Store.Bytes), nil)
 	gauge("p2pd_cache_limit_bytes", "Current cache size limit: cache.max_size, or less if disk space is low.",
 		float64(s.Store.BudgetBytes), nil)
-	gauge("p2pd_saved_bytes", "Bytes served minus bytes fetched from upstreams, across restarts. "+
+	gauge("p2pd_saved_bytes", "Bytes served minus bytes fetched from upstreams. The value persists across restarts. "+
 		"Can be negative on a host that downloads for other hosts, so sum it across the farm.",
 		float64(s.Savings.Total.SavedBytes), nil)
 	gauge("p2pd_clock_skew_seconds",

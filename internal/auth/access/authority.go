@@ -47,7 +47,7 @@ const (
 var errWrongLogin = errors.New("wrong user or password")
 
 // ErrUnconfirmed means that no reachable server has a setting, and that there is no leader to confirm its absence.
-var ErrUnconfirmed = errors.New("no reachable server has the setting")
+var ErrUnconfirmed = errors.New("no reachable server has the requested catalog setting")
 
 // Settings reads and writes the settings of the catalog. All methods fail when no server can be reached.
 type Settings interface {
@@ -221,7 +221,7 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 	limit := a.limitOf(node)
 	if !limit.rate.Allow() {
 		if a.limitLog.Allow() {
-			a.log.LogAttrs(ctx, slog.LevelWarn, "rate-limiting login attempts from a member",
+			a.log.LogAttrs(ctx, slog.LevelWarn, "rate-limiting login attempts from a farm member",
 				slog.String("member", node))
 		}
 		return "", &auth.TooManyLoginsError{RetryAfter: time.Second}

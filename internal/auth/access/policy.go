@@ -133,7 +133,7 @@ func allowWithoutLogins(c auth.Caller, g *Grant, action auth.Action) error {
 			"add one with p2pctl user add, or set hosted.anonymous_writes: true on the servers"}
 	case !c.Local:
 		return &auth.DeniedError{Message: "changes from other hosts require a user account, but none exists: " +
-			"add one with p2pctl user add, or push over loopback"}
+			"add one with p2pctl user add, or push through a loopback address"}
 	}
 	return nil
 }
@@ -159,8 +159,8 @@ func (p *Policy) unauthorized(c auth.Caller, g *Grant, path string, action auth.
 	case c.OwnName:
 		e.Challenge = `Basic realm="` + p.prefix + `"`
 	default:
-		e.Message = "log in using the name " +
-			p.prefix + " for this registry, for example: docker login " + p.prefix + ":5000"
+		e.Message = "log in with the host name " +
+			p.prefix + ", for example: docker login " + p.prefix + ":5000"
 	}
 	return e
 }

@@ -97,7 +97,7 @@ func (r *rights) add(prefix string, rule Rule) error {
 	isHosted := hasPath && registry == prefix
 	isUpstream := hasPath && !isHosted && strings.Contains(registry, ".")
 	if !isHosted && !isUpstream && !rule.Match.All {
-		return fmt.Errorf("match must begin with the registry, such as %s/%v", prefix, rule.Match)
+		return fmt.Errorf("the match pattern must begin with the registry name, as in %s/%v", prefix, rule.Match)
 	}
 	if rule.Allow&auth.Deploy != 0 {
 		r.deploy = append(r.deploy, rule)

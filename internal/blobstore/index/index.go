@@ -61,7 +61,7 @@ func Open(path string, log *slog.Logger, full func()) (*Index, error) {
 		return x, nil
 	}
 	if _, statErr := os.Stat(path); statErr == nil {
-		log.Warn("index is corrupt, rebuilding it from the files", slog.Any("error", err))
+		log.Warn("blob index is corrupt, rebuilding it from the stored files", slog.Any("error", err))
 	}
 	return x, x.replace()
 }
@@ -172,7 +172,7 @@ func (x *Index) withDB(f func(*bolt.DB) error) error {
 	}
 	err := boltcheck.Guard(func() error { return f(db) })
 	if errors.Is(err, boltcheck.ErrDamaged) && x.db.CompareAndSwap(db, nil) {
-		x.log.Warn("index is corrupt and will be rebuilt", slog.Any("error", err))
+		x.log.Warn("blob index is corrupt and will be rebuilt", slog.Any("error", err))
 		x.damaged.Store(true)
 	}
 	return err
@@ -270,7 +270,8 @@ func (x *Index) Reopen() bool {
 // they are lost. It returns an error only when the file cannot be closed.
 func (x *Index) Close() error {
 	if err := x.Flush(); err != nil {
-		x.log.Warn("cannot write the index, so the next start will read the files instead", slog.Any("error", err))
+		x.log.Warn("cannot write the blob index; the node will scan the blob files the next time it starts",
+			slog.Any("error", err))
 	}
 	db := x.db.Swap(nil)
 	if db == nil {

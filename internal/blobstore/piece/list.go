@@ -203,11 +203,11 @@ func (l *List) Extend(first int, states []byte) error {
 	size := l.alg.stateSize
 	at := (first - 1) * size
 	if first < 1 || len(states)%size != 0 || at > len(l.states) {
-		return fmt.Errorf("piece list of %s: cannot append checksums at piece %d to the %d known checksums",
+		return fmt.Errorf("piece list of %s: cannot append checksums at piece %d (%d checksums are known)",
 			l.header.Digest, first, len(l.states)/size)
 	}
 	if at+len(states) > (l.Count()-1)*size {
-		return fmt.Errorf("piece list of %s: more checksums than pieces", l.header.Digest)
+		return fmt.Errorf("piece list of %s: there are more checksums than pieces", l.header.Digest)
 	}
 	both := min(len(l.states)-at, len(states))
 	if !bytes.Equal(l.states[at:at+both], states[:both]) {

@@ -127,7 +127,7 @@ func checkDefaultConfigPath(ctx context.Context, e Engine) error {
 	}
 	return fmt.Errorf("setting config_path would make containerd ignore %s: "+
 		"copy the certificate directories that containerd needs to %s, "+
-		"then manually set config_path to that directory", certificates[0], filepath.Join(e.Dir, "certs.d"))
+		"then manually set config_path to the destination directory", certificates[0], filepath.Join(e.Dir, "certs.d"))
 }
 
 // undoContainerd returns the changes that remove the node from all hosts.toml files. They also unset the config_path
@@ -176,7 +176,8 @@ func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	}
 	if path != "" {
 		return "", "", fmt.Errorf(
-			"the imported file %s configures the CRI plugin: first set config_path manually in both files", path)
+			"the imported file %s configures the CRI plugin: "+
+				"first set config_path manually in both that file and config.toml", path)
 	}
 	edited, err = withValue(text, c.hostsDirKey(), dir)
 	return edited, dir, err
@@ -239,5 +240,5 @@ func inspectContainerd(ctx context.Context, e Engine, m Mirror) (prober, error) 
 	return p, nil
 }
 
-const severalDirsAdvice = "containerd 2.1 and later may ignore a config_path with several directories: " +
+const severalDirsAdvice = "containerd 2.1 and later may ignore a config_path that lists several directories: " +
 	"specify only one directory or set use_local_image_pull = true, then restart containerd"

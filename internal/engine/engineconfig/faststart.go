@@ -266,7 +266,8 @@ func (f FastStart) Undo(ctx context.Context, changes []Change) error {
 		return err
 	}
 	if len(changes) > 0 && strings.Contains(mounts.Text, "upperdir="+SnapshotterDir+"/") {
-		return errors.New("containers are running with fast start and cannot be restarted without it: stop them first")
+		return errors.New(
+			"containers are running with fast start and cannot be restarted once it is off: stop the containers first")
 	}
 	if len(changes) == 0 {
 		return f.Engine.Undo(ctx, changes)
@@ -335,7 +336,8 @@ func (f FastStart) Effects() []string {
 			"Docker will depend on p2pengine to start containers.",
 			trust,
 			originals,
-			"Each mounted layer has its own device and inode numbers, so du -x in a container skips its files.",
+			"Each mounted layer has its own device and inode numbers, " +
+				"so du -x in a container skips the files in those layers.",
 			"If hard links in two layers of an image share an inode number, " +
 				"COPY --link and old 32-bit programs will fail with that image.",
 		}

@@ -72,7 +72,7 @@ func (f FastStart) checkImagesAreComplete(ctx context.Context) error {
 	if err != nil || len(incomplete) == 0 {
 		return err
 	}
-	return fmt.Errorf("these images lack their original layers, and would not start with a new snapshotter: %s; "+
+	return fmt.Errorf("these images lack their original layers, so they cannot run after the snapshotter changes: %s; "+
 		"remove them with crictl rmi", strings.Join(incomplete, ", "))
 }
 

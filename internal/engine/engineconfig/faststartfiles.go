@@ -100,7 +100,7 @@ func withoutSnapshotter(text, original string) (string, error) {
 	})
 	if line := snapshotterValue.FindString(text); line != "" && !snapshotterValue.MatchString(original) {
 		return "", fmt.Errorf("containerd would not work with %s once fast start is off: "+
-			"change that setting first", strings.TrimSpace(line))
+			"first remove that setting or select another snapshotter, such as overlayfs", strings.TrimSpace(line))
 	}
 	return text, err
 }
@@ -187,8 +187,8 @@ func (c containerdConfig) checkFastStart(all table, dir string) error {
 	images, _ := lookup(all, imagePath...).(table)
 	// Each snapshotter unpacks an image for itself, and the kubelet does not pull an image again that the node has.
 	if discards, _ := images["discard_unpacked_layers"].(bool); discards {
-		return errors.New("a new snapshotter needs the original layers: " +
-			"set discard_unpacked_layers = false, restart containerd, and remove its existing images")
+		return errors.New("switching snapshotters requires the original layers: " +
+			"set discard_unpacked_layers = false, restart containerd, and remove the existing images")
 	}
 	handlers, _ := lookup(all, handlersPath...).(table)
 	platforms, _ := images["runtime_platforms"].(table)

@@ -89,7 +89,7 @@ func checkReadsDir(ctx context.Context, e Engine) (err error) {
 	}
 	if !requested.Load() {
 		return fmt.Errorf(
-			"%w: containerd does not read %s: set its config_path to only this directory, then restart it",
+			"%w: containerd does not read %s: set its config_path to this directory alone, then restart containerd",
 			ErrInactive, e.Dir)
 	}
 	return nil

@@ -83,7 +83,7 @@ func withSeeds(text string, seeds []string) (string, error) {
 	}
 	var result struct{ Join []string }
 	if yaml.Unmarshal([]byte(edited), &result) != nil || !slices.Equal(result.Join, seeds) {
-		return "", errors.New("cannot edit the join key automatically: remove it or set it manually")
+		return "", errors.New("cannot edit the join setting automatically: remove it or set it manually")
 	}
 	return edited, nil
 }
@@ -98,7 +98,7 @@ func withExpect(text, value string) (string, error) {
 		edited = strings.Join(lines, "\n")
 	}
 	if findExpect(edited).Value != value {
-		return "", errors.New("cannot edit the catalog.expect key automatically: remove it or set it manually")
+		return "", errors.New("cannot edit the catalog.expect setting automatically: remove it or set it manually")
 	}
 	return edited, nil
 }

@@ -119,7 +119,7 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 				return err
 			}
 			routes[i] = Route{
-				Registry: registry, Reach: NotAtAll, Reason: "the engine's pulls do not reach the node" + p.advice,
+				Registry: registry, Reach: NotAtAll, Reason: "the engine's pulls are not reaching the node" + p.advice,
 				NeedsSetup: true,
 			}
 			return nil

@@ -149,7 +149,7 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 func checkProxyUnits(ctx context.Context) error {
 	if !isActive(ctx, "p2pd-ports.service") {
 		return errors.New("the proxy needs p2pd-ports.service, which prevents other users " +
-			"from impersonating the node: install the Pullonce package and start that service")
+			"from impersonating the node: install the Pullonce package and start p2pd-ports.service")
 	}
 	if !isActive(ctx, "docker.service") {
 		return errors.New("the proxy requires Docker to run as docker.service: start that service")

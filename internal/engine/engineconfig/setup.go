@@ -85,7 +85,7 @@ func (m Mirror) Validate() error {
 	a, err := netip.ParseAddrPort(m.Address)
 	if err != nil || !a.Addr().IsLoopback() || a.Addr().Zone() != "" {
 		return fmt.Errorf("the node reported an invalid registry address %q: "+
-			"expected a loopback address without a zone", m.Address)
+			"expected a loopback address without an IPv6 zone", m.Address)
 	}
 	for _, name := range m.all() {
 		if !upstreamPattern.MatchString(name) {

@@ -137,7 +137,7 @@ func (c Config) Validate() error {
 		errs = append(errs, err)
 	}
 	if c.HoldDown <= 0 {
-		errs = append(errs, fmt.Errorf("hold down time must be positive, got %v", c.HoldDown))
+		errs = append(errs, fmt.Errorf("hold-down time must be positive, got %v", c.HoldDown))
 	}
 	if c.Key != nil {
 		errs = append(errs, checkKey(c.Key))

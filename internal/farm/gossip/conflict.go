@@ -29,7 +29,8 @@ func (c *conflict) observe(id, name, address, otherAddress string, after time.Du
 	}
 	c.lastSeen = now
 	c.text = fmt.Sprintf(
-		"the nodes at %s and %s are both %s, possibly because a machine was cloned: rename one of them",
+		"the nodes at %s and %s both identify themselves as %s, possibly because a machine was cloned: "+
+			"rename one of them",
 		min(address, otherAddress), max(address, otherAddress), name)
 }
 

@@ -42,7 +42,8 @@ type expected string
 func (e expected) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
 	info, _ := credentials.RequestInfoFromContext(ctx)
 	if h, ok := info.AuthInfo.(Holder); ok && h.PeerID() != string(e) {
-		return nil, status.Errorf(codes.Unavailable, "reached node %.64q, but the request is for node %.64q",
+		return nil, status.Errorf(codes.Unavailable,
+			"connected to node %.64q, but the request is intended for node %.64q",
 			h.PeerID(), string(e))
 	}
 	return nil, nil

@@ -27,7 +27,7 @@ import (
 )
 
 // ErrClosed is returned by Network.Conn after Close.
-var ErrClosed = fmt.Errorf("connections to peers are closed: %w", oci.ErrUnavailable)
+var ErrClosed = fmt.Errorf("this node has closed its peer connections: %w", oci.ErrUnavailable)
 
 // A Network holds this node's connections to its peers.
 type Network struct {

@@ -19,9 +19,9 @@ type alarm string
 const (
 	tokenFileAlarm   alarm = "trust.token_file cannot be used"
 	enrollmentAlarm  alarm = "cannot obtain a certificate with this node's token"
-	diskAlarm        alarm = "cannot save the certificate or revocations, so a restart would lose them"
+	diskAlarm        alarm = "cannot save the certificate or revocations, so they will be lost on restart"
 	registryAlarm    alarm = "the registry has no certificate"
-	revokedAlarm     alarm = "this node is locked out"
+	revokedAlarm     alarm = "this node is locked out of the farm"
 	foreignSeedAlarm alarm = "this node is isolated"
 )
 

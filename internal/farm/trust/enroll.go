@@ -92,7 +92,8 @@ type joinResult struct {
 func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) {
 	hosts := t.resolve(ctx, t.parts.JoinAddresses())
 	if len(hosts) == 0 {
-		return nil, errors.New("join is empty: set it to one or more hosts in the farm and restart p2pd")
+		return nil, errors.New(
+			"the join setting is empty: add one or more of the farm's hosts to it, then restart p2pd")
 	}
 	var requests sync.WaitGroup
 	defer requests.Wait()

@@ -106,7 +106,7 @@ func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error
 	if !t.issuer.secret.Accepts(tokenID, request.Proof) {
 		return nil, handshake.Refuse(handshake.BadToken, errors.New("the token does not belong to this farm"))
 	}
-	const advice = "create a new one with p2pctl token create"
+	const advice = "create a new token with p2pctl token create"
 	if token.Expired(tokenID) {
 		expiry := token.Expiry(tokenID).Format(time.RFC3339)
 		return nil, handshake.Refuse(handshake.BadToken,
@@ -123,7 +123,7 @@ func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error
 	if t.revocations.has(entry{node: id}) {
 		file := filepath.Join("data_dir", directory, identityFile)
 		return nil, handshake.Refuse(handshake.Revoked,
-			fmt.Errorf("node %s is revoked: to get a new id, delete %s and restart p2pd", id, file))
+			fmt.Errorf("node %s is revoked: to get a new node ID, delete %s and restart p2pd", id, file))
 	}
 	certificate, err := t.issuer.issueNode(key, roleAgent, tokenID)
 	if err != nil {

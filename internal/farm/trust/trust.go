@@ -23,7 +23,7 @@ import (
 // Errors that callers act on.
 var (
 	// ErrSetup means that a setting or a file is wrong, so restarting the node does not help.
-	ErrSetup = errors.New("trust is not set up")
+	ErrSetup = errors.New("node authentication is not set up correctly")
 	// ErrNotServer means that the request needs the farm's secret.
 	ErrNotServer = errors.New("this node is an agent: run the command on a server")
 )

@@ -149,7 +149,8 @@ func (t *tree) makeParents(names []string, modified time.Time) (*erofs.Inode, er
 		child := dir.Children[name]
 		if child == nil {
 			if dir.Mode&setgid != 0 {
-				return nil, errors.New("a directory without its own tar entry would inherit its setgid parent's group")
+				return nil, errors.New(
+					"a directory has no tar entry, so it would inherit the group of its setgid parent directory")
 			}
 			implicit := path.Join(names[:i+1]...)
 			t.implicitDirs = append(t.implicitDirs, []byte(implicit))

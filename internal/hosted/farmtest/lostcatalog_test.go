@@ -265,7 +265,7 @@ func TestStatusNamesAnOldHostThatClosesAFarmInUse(t *testing.T) {
 		old.Start()
 		time.Sleep(time.Minute)
 		s, err := f.Nodes[0].Admin().Status(t.Context(), 5*time.Second)
-		if err != nil || !strings.Contains(s.Summary, "remembers a different catalog") ||
+		if err != nil || !strings.Contains(s.Summary, "previously used a different catalog") ||
 			!strings.Contains(s.Summary, "restore --force") {
 			t.Errorf("status = %q, %v; want the host, and the advice restore --force", s.Summary, err)
 		}

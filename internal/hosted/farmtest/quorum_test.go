@@ -128,7 +128,7 @@ func TestStaleTagsEnd(t *testing.T) {
 		h.Small(4004, "1")
 		f.Nodes[1].Stop()
 		f.Eventually("a warning that tags fail", func() bool {
-			return strings.Contains(h.Node.MustStatus().Catalog.Trouble, "pulls of hosted tags fail")
+			return strings.Contains(h.Node.MustStatus().Catalog.Trouble, "hosted images cannot be pulled by tag")
 		})
 		wantUnavailable(h, http.MethodGet, "/manifests/1", nil, testfarm.AcceptAll...)
 	})

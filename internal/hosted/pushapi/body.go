@@ -75,7 +75,7 @@ func (b *requestBody) Read(p []byte) (int, error) {
 	case err != nil:
 		err = b.readError(err)
 	case b.tooSlow(int64(n), time.Since(begin)):
-		err = fmt.Errorf("%w: less than %d bytes per minute", errTooSlow, minRate)
+		err = fmt.Errorf("%w: received fewer than %d bytes per minute", errTooSlow, minRate)
 	}
 	return n, err
 }

@@ -19,7 +19,7 @@ func (h *Handler) putManifest(w http.ResponseWriter, r *http.Request, p push) er
 		return fmt.Errorf("manifest of %d bytes: %w", r.ContentLength, oci.ErrTooLarge)
 	}
 	if p.Ref.Tag != "" && len(p.tags) > 0 {
-		return wire.BadRequest(wire.CodeTagInvalid, "tag parameters require a digest", "tag")
+		return wire.BadRequest(wire.CodeTagInvalid, "tag parameters are allowed only when pushing by digest", "tag")
 	}
 	raw, err := io.ReadAll(io.LimitReader(p.body, oci.MaxManifestBytes+1))
 	if err != nil {

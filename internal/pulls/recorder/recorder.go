@@ -77,7 +77,8 @@ type Recorder struct {
 // New returns an empty Recorder. origin reports where the node fetched a blob from. The caller must call Close.
 func New(origin func(oci.Digest) pulls.Origin, log *slog.Logger) *Recorder {
 	ended := prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "p2pd_pulls_total", Help: "Finished pulls on this host, by result and by the source of most " +
+		Name: "p2pd_pulls_total", Help: "Finished pulls on this host, " +
+			"by result and by the source that supplied the most " +
 			"bytes (none: no layer was sent).",
 	}, []string{"result", "source"})
 	for _, result := range []string{pulls.OK, pulls.Failed, pulls.Refused, pulls.Cancelled} {

@@ -96,7 +96,7 @@ func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
 		return im.Registry.Hosts(name.Repository)
 	})
 	if len(imports) > maxImports {
-		return nil, invalid("it contains more than %d images from upstream registries", maxImports)
+		return nil, invalid("the file contains more than %d images from upstream registries", maxImports)
 	}
 	if im.Check != nil {
 		if err := im.Check(im.names, im.order); err != nil {

@@ -146,7 +146,7 @@ func unreadable(err error) error {
 	if errors.Is(err, io.ErrUnexpectedEOF) {
 		return invalid("the file is truncated")
 	}
-	return invalid("it is damaged or not a tar file: %w", err)
+	return invalid("the file is damaged or not a tar file: %w", err)
 }
 
 // readLayout reads a tar file, which may be compressed. It passes each blob to store, and returns the entries of
@@ -168,7 +168,7 @@ func readLayout(packed io.Reader, store func(d oci.Digest, size int64, content i
 			return nil, unreadable(err)
 		}
 		if count == maxFiles {
-			return nil, invalid("it has more than %d files", maxFiles)
+			return nil, invalid("the archive contains more than %d files", maxFiles)
 		}
 		if header.Typeflag != tar.TypeReg {
 			continue
@@ -191,7 +191,8 @@ func readLayout(packed io.Reader, store func(d oci.Digest, size int64, content i
 	}
 	if found == nil {
 		return nil,
-			invalid("it has no %s: it is incomplete or not an OCI layout (docker save needs Docker 25 or later)",
+			invalid("%s is missing, "+
+				"so the archive is incomplete or not an OCI layout (docker save needs Docker 25 or later)",
 				indexFile)
 	}
 	return found.Manifests, nil
@@ -216,7 +217,7 @@ func decompressed(r io.Reader) (io.ReadCloser, error) {
 		}
 		return unpacked.IOReadCloser(), nil
 	case bytes.HasPrefix(magic, []byte("\xfd7zXZ\x00")):
-		return nil, invalid("it is compressed with xz: run xz --decompress --stdout FILE | p2pctl image import -")
+		return nil, invalid("the file is compressed with xz: run xz --decompress --stdout FILE | p2pctl image import -")
 	}
 	return io.NopCloser(buffered), nil
 }

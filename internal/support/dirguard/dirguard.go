@@ -15,7 +15,7 @@ import (
 )
 
 // ErrReplaced means that a path no longer refers to the original directory.
-var ErrReplaced = errors.New("was replaced or removed after startup, possibly by mounting a volume")
+var ErrReplaced = errors.New("was replaced or removed after startup, possibly because a volume was mounted over it")
 
 // A Guard remembers which directory a path referred to. The zero Guard passes every check.
 type Guard struct {
