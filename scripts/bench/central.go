@@ -89,7 +89,8 @@ func (c comparison) pull(ctx context.Context, what string, hosts ...*netfarm.Hos
 	size := c.image.UniqueBytes()
 	copies := func(r rollout) float64 { return r.upstreamMB * 1e6 / float64(size) }
 	c.result.add("an image of "+megabytes(size)+": "+what, "s", farm.seconds).compare(withCentral, cache.seconds)
-	c.result.add("… upstream downloads ("+what+")", "copies", copies(farm)).compare(withCentral, copies(cache))
+	c.result.add("copies of the image downloaded from the upstream ("+what+")", "copies", copies(farm)).
+		compare(withCentral, copies(cache))
 	return nil
 }
 

@@ -190,7 +190,7 @@ func (d *distantSite) compare(ctx context.Context, g *engineGroup, sizes []int64
 	label := fmt.Sprintf("%s, %d layers", g.name, len(sizes))
 	what := fmt.Sprintf("first pull from a distant registry: %s, %s", label, megabytes(image.UniqueBytes()))
 	d.result.add(what, "s", first.seconds).compare("without a farm", direct.seconds)
-	d.result.add("… same pull on a second host ("+label+")", "s", second.seconds)
+	d.result.add("pull on a second host after the farm has cached the image ("+label+")", "s", second.seconds)
 	return nil
 }
 

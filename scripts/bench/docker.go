@@ -68,7 +68,7 @@ func measureDockerPull(ctx context.Context, b *bench, r *result) error {
 		what := fmt.Sprintf("`docker pull` from a warm peer: %s in %d files, %s compressed",
 			megabytes(image.Size.Bytes), image.Size.Files, megabytes(image.Image.UniqueBytes()))
 		r.add(what, "s", fromPeer).compare("from a file server on the same host", fromFiles)
-		r.add("… `p2pd`'s share of the host's CPU time", "%", 100*cpu.P2pd/cpu.Host())
+		r.add("`p2pd`'s share of the host's CPU time during `docker pull`", "%", 100*cpu.P2pd/cpu.Host())
 		return nil
 	})
 }

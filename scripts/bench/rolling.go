@@ -63,11 +63,12 @@ func measureRolling(ctx context.Context, b *bench, r *result) error {
 		bound := float64(8*image.UniqueBytes()) / rollingRate
 		what := "rolling deployment of " + megabytes(image.UniqueBytes())
 		r.add(what+": the first host (cold)", "s", cold.seconds).compare(atLinkRate, bound)
-		r.add("… data received by the first host, relative to the data it needed", "%",
+		r.add("rolling deployment: data received by the first host, relative to the data it needed", "%",
 			100*cold.receivedBytes/cold.lackedBytes)
 		r.add(what+": later hosts (warm)", "s", median(seconds)).compare(atLinkRate, bound)
-		r.add("… pull time on the slowest of the later hosts", "s", slowest)
-		r.add("… data received by later hosts, relative to the data they needed", "%", 100*received/lacked)
+		r.add("rolling deployment: slowest pull after the first host", "s", slowest)
+		r.add("rolling deployment: data received by later hosts, relative to the data they needed", "%",
+			100*received/lacked)
 		return nil
 	})
 }

@@ -61,8 +61,8 @@ func measureRollout(ctx context.Context, b *bench, r *result) error {
 // nodeURL is where each host reaches its own node.
 const nodeURL = "http://127.0.0.1:5000"
 
-// fromUpstream is the text of a row that continues the row above it.
-const fromUpstream = "… data downloaded from the upstream"
+// fromUpstream is the label of the row that reports a benchmark's upstream traffic.
+const fromUpstream = "total data that all hosts downloaded from the upstream"
 
 // A rollout is the result of one pull on all hosts.
 type rollout struct {
