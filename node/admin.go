@@ -122,7 +122,8 @@ func (n *Node) openAdmin(ctx context.Context) error {
 	}
 	if n.cfg.AdminListen != "" {
 		if a, err := netip.ParseAddrPort(n.cfg.AdminListen); err == nil && !a.Addr().Unmap().IsLoopback() {
-			n.log.Warn("admin API is reachable from other hosts, so those hosts can list the farm's content",
+			n.log.Warn("admin API is reachable from other hosts, so anyone on those hosts can list the "+
+				"content stored in the farm",
 				slog.String("address", n.cfg.AdminListen), slog.String("change", "admin.listen"))
 		}
 		overTCP := cfg

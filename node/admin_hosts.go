@@ -100,7 +100,7 @@ func (s hostSettings) Leads() bool { return s.n.catalog.Status().Leader == s.n.i
 
 func (s hostSettings) Read(prefix string) ([]catalog.Setting, error) {
 	if s.n.catalog.ID() == "" {
-		return nil, errors.New("this server has no catalog yet")
+		return nil, errors.New("this server has not created or joined the catalog yet")
 	}
 	return slices.Collect(s.n.catalog.Local().Settings(prefix, "")), nil
 }

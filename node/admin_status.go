@@ -260,7 +260,7 @@ func shortError(ctx context.Context, host hostnet.Network, address string, err e
 	conn, err := host.Dial(ctx, "tcp", address, nil)
 	if err == nil {
 		_ = conn.Close()
-		return errors.New("the port accepts connections, but no node is responding")
+		return errors.New("the port accepts connections, but no Pullonce node is responding on it")
 	}
 	if errno, ok := errors.AsType[syscall.Errno](err); ok {
 		return errno

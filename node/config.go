@@ -143,7 +143,7 @@ func (c Config) Validate() error {
 		bad("no listen address is configured for the registry")
 	}
 	if c.Partitions < 1 {
-		bad("partitions must be at least 1, got %d", c.Partitions)
+		bad("the number of partitions must be at least 1, got %d", c.Partitions)
 	}
 	for name, a := range map[string]string{
 		"peer": c.PeerListen, "peer advertise": cmp.Or(c.PeerAdvertise, c.PeerListen),

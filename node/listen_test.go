@@ -115,7 +115,7 @@ func TestErrorsOfUnreachablePeersAreShort(t *testing.T) {
 	}{
 		{"deadline exceeded", gone, dial, "context deadline exceeded"},
 		{"request refused", t.Context(), status.Error(codes.PermissionDenied, "another farm"), "another farm"},
-		{"not a node", t.Context(), dial, "the port accepts connections, but no node is responding"},
+		{"not a node", t.Context(), dial, "the port accepts connections, but no Pullonce node is responding on it"},
 	} {
 		if got := shortError(test.ctx, hostnet.OS{}, open, test.err); got.Error() != test.want {
 			t.Errorf("%s: %q; want %q", test.name, got, test.want)

@@ -54,21 +54,21 @@ func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 		counter(out, "p2pd_transfer_sent_pieces_total", s.PiecesSent, "Pieces sent to peers.")
 		counter(out, "p2pd_transfer_received_pieces_total", s.PiecesReceived, "Pieces received from peers.")
 		counter(out, "p2pd_transfer_pushed_pieces_total", s.Scatters,
-			"Pieces pushed to peers that had not requested them.")
+			"Blob pieces that this node sent to peers proactively, without waiting for a request.")
 		counter(out, "p2pd_transfer_busy_answers_total", s.Busy, "Peer requests rejected because this node was busy.")
 		counter(out, "p2pd_transfer_duplicate_pieces_total", s.Duplicates,
-			"Duplicate piece transfers, including transfers that were cancelled.")
+			"Duplicate transfers of the same blob piece, including transfers that were cancelled.")
 		counter(out, "p2pd_transfer_mismatched_pieces_total", s.Mismatches,
 			"Pieces that failed checksum verification after being received from a peer.")
 		counter(out, "p2pd_transfer_false_lists_total", s.FalseLists,
-			"Piece lists rejected because the assembled blob did not match its digest.")
+			"Lists of piece checksums that were rejected because the assembled blob did not match its digest.")
 		counter(out, "p2pd_transfer_takeover_fetches_total", s.Takeovers,
 			"Downloads that this node took over "+
 				"because the node responsible for the blob was unreachable or could not store it.")
 		counter(out, "p2pd_transfer_fallback_fetches_total", s.Fallbacks,
 			"Direct upstream downloads made because none of the nodes responsible for the blob was reachable.")
 		counter(out, "p2pd_transfer_trial_fetches_total", s.Trials,
-			"Speculative upstream downloads started in parallel with a slow peer transfer.")
+			"Upstream downloads started during a slow peer transfer to test whether the upstream is faster.")
 		counter(out, "p2pd_transfer_passed_through_blobs_total", s.PassedThrough,
 			"Blobs passed to a client without caching, because they could not be written to disk.")
 		counter(out, "p2pd_uncached_range_bytes_total", s.ColdRangeBytes,
@@ -77,7 +77,7 @@ func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 		counter(out, "p2pd_transfer_lost_peers_total", s.Lost, "Number of times a peer was unreachable.")
 		counter(out, "p2pd_transfer_refused_connections_total", s.RefusedConnections,
 			"Connections to the peer port that were rejected because they did not come from farm members.")
-		gauge(out, "p2pd_transfer_swarms", s.Swarms, "Swarms (peer-to-peer blob transfers) that this node is part of.")
+		gauge(out, "p2pd_transfer_swarms", s.Swarms, "Peer-to-peer blob transfers that this node is participating in.")
 		gauge(out, "p2pd_transfer_fetching_blobs", s.Fetching, "Blobs that this node is fetching.")
 	}
 }
@@ -94,13 +94,14 @@ func replicasCollector(r *replicas.Replicator) prometheus.CollectorFunc {
 			"Hosted blobs in the farm that could be lost if one more server fails.")
 		gauge(out, "p2pd_replicas_lost_blobs", s.Lost, "Hosted blobs in the farm with no replica on a running server.")
 		gauge(out, "p2pd_replicas_misplaced_blobs", s.Misplaced,
-			"Hosted blobs kept on this server until they are replicated to their assigned servers.")
+			"Hosted blobs that belong on other servers and are kept on this server until they have been copied there.")
 		gauge(out, "p2pd_replicas_repairing_blobs", s.Repairing, "Hosted blobs that this server still has to fetch.")
 		counter(out, "p2pd_replicas_repaired_total", s.Repaired, "Missing replicas that this server has fetched.")
 		counter(out, "p2pd_replicas_repaired_bytes_total", s.RepairedBytes,
 			"Bytes that this server has downloaded to restore missing replicas.")
 		counter(out, "p2pd_replicas_sent_total", s.Sent,
-			"Replicas successfully sent to other servers during pushes and drains.")
+			"Replicas successfully sent to other servers while an image was being pushed or a server was "+
+				"being drained.")
 		counter(out, "p2pd_replicas_sent_bytes_total", s.SentBytes,
 			"Replica bytes successfully sent to other servers.")
 		counter(out, "p2pd_replicas_failed_total", s.Failed, "Replicas that other servers could not store.")

@@ -82,7 +82,7 @@ func (n *Node) announceTrust() {
 		err = errors.Join(err, n.gossip.SetKey(key))
 	}
 	if err != nil {
-		n.log.Error("cannot update gossip after a change to this node's credentials or revocation list",
+		n.log.Error("cannot apply this node's new credentials or revocation list to the membership protocol",
 			slog.Any("error", err))
 	}
 	n.gossip.ApplyBlocklist()

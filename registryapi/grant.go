@@ -40,7 +40,7 @@ func (h *Handler) serveGranted(w *response, r *http.Request) error {
 	}
 	isContent := q.Kind == wire.KindManifest || q.Kind == wire.KindBlob || q.Kind == wire.KindReferrers
 	if !isContent || !h.cfg.Grants.Covers(secret, q.Repo) {
-		return &auth.DeniedError{Message: "the access granted to p2pengine does not cover this request"}
+		return &auth.DeniedError{Message: "p2pengine has not been granted permission to make this request"}
 	}
 
 	caller := auth.CallerOf(r.Context())

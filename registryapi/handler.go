@@ -138,7 +138,8 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 		w.noChallenge = true // a login would be of no use
 	}
 	if isRelayed(r) && (!h.isHosted(q.Repo) || !q.IsPartOfPush(r.Method)) {
-		return wire.NewError(http.StatusForbidden, wire.CodeDenied, "agents may only relay pushes")
+		return wire.NewError(http.StatusForbidden, wire.CodeDenied,
+			"an agent may only forward requests that are part of pushing a hosted image")
 	}
 	if q.Repo.Upstream != "" {
 		w.Header().Set("OCI-Namespace", q.Repo.Upstream)

@@ -107,8 +107,8 @@ func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 	m := &metrics{
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "p2pd_registry_requests_total",
-			Help: "Completed client requests, by kind and status code (aborted: response truncated; gone: " +
-				"client disconnected).",
+			Help: "Completed client requests, by kind and status code. The code is 'aborted' if the response was " +
+				"truncated, or 'gone' if the client disconnected.",
 		}, []string{"kind", "code"}),
 		bytes: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "p2pd_registry_bytes_total",

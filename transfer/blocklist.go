@@ -115,7 +115,7 @@ func (b *localBlob) parentCallsListFalse(parent string) {
 	if from == parent {
 		b.blocklist.addParent(b.digest, parent)
 	}
-	b.log.Warn("parent node reported that the piece list does not match the digest",
+	b.log.Warn("the node coordinating the download reported that the piece checksums do not match the blob's digest",
 		slog.String("peer", parent), slog.String("sender", from))
 	b.life.end(&search.CorruptPeerDataError{Node: from, Err: &oci.MismatchError{Digest: b.digest, Piece: -1}})
 }

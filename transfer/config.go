@@ -43,7 +43,7 @@ func (c Config) Validate() error {
 		"InlineMax": c.InlineMax, "UpstreamConnections": int64(c.UpstreamConnections),
 	} {
 		if n <= 0 {
-			errs = append(errs, fmt.Errorf("transfer: %s is %d; it must be positive", name, n))
+			errs = append(errs, fmt.Errorf("transfer: %s is %d, but must be positive", name, n))
 		}
 	}
 	return errors.Join(errs...)

@@ -262,7 +262,7 @@ func (h *Handle) ready(ctx context.Context, off int64) error {
 // checkSize returns an error if size differs from the size that was already reported to the client.
 func (h *Handle) checkSize(size int64) error {
 	if h.size > 0 && size != h.size {
-		return fmt.Errorf("%s has %d bytes, but its size was previously reported as %d: %w",
+		return fmt.Errorf("blob %s is %d bytes long, but its size was previously reported as %d bytes: %w",
 			h.want.Digest, size, h.size, oci.ErrUnavailable)
 	}
 	return nil

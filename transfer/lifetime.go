@@ -19,7 +19,7 @@ var (
 	errEnded = oci.FarmError("this node stopped the download")
 	// errPieceLost ends a swarm whose partial file has lost a piece after the digest was proven. Its clients go on with
 	// a new swarm.
-	errPieceLost = fmt.Errorf("%w: a piece on disk is corrupt", errEnded)
+	errPieceLost = fmt.Errorf("%w: a piece of the blob is corrupt on disk", errEnded)
 )
 
 // A lifetime is the context of one swarm, together with the error that has ended it. Any part of the swarm may end it.

@@ -285,7 +285,7 @@ func (b *localBlob) put(data []byte) error {
 	x := b.current()
 	if x.List.Count() != 1 || x.List.Size() != int64(len(data)) {
 		return fmt.Errorf(
-			"%w: the blob that the peer sent in a single message does not match the piece list (%d pieces)",
+			"%w: the peer sent the blob as one piece, which does not match the expected size or piece count (%d)",
 			search.ErrDeclined, x.List.Count())
 	}
 	return x.StorePiece(0, data)
@@ -316,7 +316,7 @@ func (b *localBlob) close() {
 	}
 	cause := b.life.failure()
 	if falseList, ok := errors.AsType[*search.CorruptPeerDataError](cause); ok {
-		b.log.Error("piece list does not match the digest, discarding the downloaded pieces",
+		b.log.Error("piece checksums from a peer do not match the blob's digest, discarding the downloaded pieces",
 			slog.String("peer", falseList.Node))
 	}
 	if _, data := b.content.get(); data.partial != nil && !b.isWhole() {

@@ -180,7 +180,7 @@ func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 		return nil
 	}
 	if c.x != c.local.current() {
-		return fmt.Errorf("%w: the blob's piece list has changed", search.ErrDeclined)
+		return fmt.Errorf("%w: the blob's piece checksums changed during the download", search.ErrDeclined)
 	}
 	if err := c.x.AddMidstates(int(r.GetMidstatesFrom()), r.GetMidstates()); err != nil {
 		if c.local.yieldsToParent(c.x.List) {
@@ -219,7 +219,7 @@ func (c *parentCall) noteHeartbeat(r *transferpb.RegisterReply) error {
 func (c *parentCall) useList(h *transferpb.ListHeader) error {
 	list, err := codec.DecodeList(h)
 	if err == nil && list.Digest() != c.local.digest {
-		err = fmt.Errorf("received the piece list for the wrong blob (%s)", list.Digest())
+		err = fmt.Errorf("received piece checksums for the wrong blob (%s)", list.Digest())
 	}
 	if err != nil {
 		return fmt.Errorf("%w: %w", search.ErrDeclined, err)
@@ -251,7 +251,8 @@ func (c *parentCall) moved(r *transferpb.RegisterReply) error {
 		c.rootPath.addTried(c.parent.ID)
 	}
 	if slices.Contains(c.blocklist.about(c.local.digest), r.GetRedirect()) {
-		return fmt.Errorf("%w: redirected to a node that previously sent corrupt data", search.ErrDeclined)
+		return fmt.Errorf("%w: the request was redirected to a node that previously sent corrupt data",
+			search.ErrDeclined)
 	}
 	return &search.MovedError{Node: r.GetRedirect()}
 }
@@ -268,7 +269,7 @@ func (c *parentCall) receiveInline(ctx context.Context, data []byte) error {
 		return err
 	}
 	if oci.FromBytes(d.Algorithm(), data) != d {
-		c.local.log.Error("parent node sent a blob that does not match the digest", slog.String("peer", c.parent.ID))
+		c.local.log.Error("peer sent a blob that does not match the requested digest", slog.String("peer", c.parent.ID))
 		return c.blameSender(d, c.parent.ID)
 	}
 	return c.local.put(data)

@@ -77,7 +77,8 @@ func (p *passThrough) writeSome(ctx context.Context, w io.Writer, off, end int64
 	}
 	start, n := p.list.Bounds(p.index)
 	if off >= start+n {
-		return off, fmt.Errorf("read blob %s: offset %d is out of range for size %d", p.want.Digest, off, p.list.Size())
+		return off, fmt.Errorf("read blob %s: offset %d is out of range for a blob of %d bytes",
+			p.want.Digest, off, p.list.Size())
 	}
 	written, err := w.Write(p.data[off-start : min(n, end-start)])
 	return off + int64(written), err

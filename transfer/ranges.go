@@ -22,7 +22,7 @@ func (mgr *Manager) OpenColdRange(ctx context.Context, w Want, off, n int64) (_ 
 	}
 	body, err := mgr.upstreams.Open(ctx, w.access(), w.Digest, off, n)
 	if err != nil { // another node may reach the upstream
-		mgr.log.Debug("cannot read a range from the upstream", slog.String("digest", w.Digest.String()),
+		mgr.log.Debug("cannot download part of a blob from the upstream", slog.String("digest", w.Digest.String()),
 			slog.Any("error", err))
 		return nil, false
 	}

@@ -52,7 +52,7 @@ func (b *localBlob) continueWith(found []tracker.Holding) error {
 			b.content.restored.Store(best)
 		}
 		if err := b.useList(best, most.Node.ID); err != nil {
-			return fmt.Errorf("resume with the piece list from %s: %w", most.Node.Label(), err)
+			return fmt.Errorf("resume the download using the piece checksums from %s: %w", most.Node.Label(), err)
 		}
 	}
 	x := b.current()

@@ -138,7 +138,7 @@ func (a *app) command(f func(ctx context.Context, args []string) error) func(*co
 		notAllowed := ok && (refused.Status == http.StatusForbidden || refused.Status == http.StatusUnauthorized)
 		overHTTP := a.client.RequireSocket() != nil
 		if overHTTP && (notAllowed || errors.Is(err, adminclient.ErrNeedsSocket)) {
-			err = fmt.Errorf("%w; use sudo or --socket to connect through the socket, "+
+			err = fmt.Errorf("%w; use sudo or --socket to connect through the node's Unix socket, "+
 				"or run sudo systemctl start p2pd if the node is stopped", err)
 		}
 		return &exitError{exitFailed, err}

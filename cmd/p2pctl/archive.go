@@ -23,9 +23,9 @@ func newExport(a *app) *cobra.Command {
 		Use: "export [IMAGE...]", Short: "Export images to an archive for backup or transfer to another site",
 		Example: "  p2pctl image export nginx:1 team/web:stable --file images.tar\n" +
 			"  p2pctl image export --hosted --imported --file backup.tar",
-		Long: `p2pctl image export writes images, with their signatures and other referrers, to a tar
-file in the OCI image layout. Run it on a server. Content that the farm does not have is
-fetched from the upstreams. A pinned tag is exported at its pinned digest.
+		Long: `p2pctl image export writes images, with their signatures and other attached artifacts (OCI
+referrers), to a tar file in the OCI image layout. Run it on a server. Content that the farm
+does not have is fetched from the upstreams. A pinned tag is exported at its pinned digest.
 
 The file is replaced atomically when the archive is complete, and only its owner can
 read it. The exit code is 3 if the export skipped a referrer or a broken image.`,
@@ -90,7 +90,8 @@ Images from upstream registries are replicated and pinned indefinitely. Any clie
 then pull them without logging in, and the upstream is never contacted. To remove an imported
 image, use p2pctl image rm.
 
-A hosted image is restored as if it had been pushed.
+A hosted image (one that was originally pushed to a farm) is restored as if it had been
+pushed again.
 
 The command lists the tags whose digest changes. If any of them is pinned or hosted, nothing
 is imported unless you pass --replace.`,
@@ -99,10 +100,10 @@ is imported unless you pass --replace.`,
 		}),
 	}
 	cmd.Flags().StringVar(&options.Name, "name", "",
-		"import under this repository or repository:tag instead of the names in the archive")
+		"name to give the imported images, as REPOSITORY or REPOSITORY:TAG (default: the names in the archive)")
 	cmd.Flags().BoolVar(&options.Partial, "partial", false,
 		"accept images even if some of their platforms are missing from the archive")
-	cmd.Flags().BoolVar(&options.Replace, "replace", false, "move pinned and hosted tags to the digests in the archive")
+	cmd.Flags().BoolVar(&options.Replace, "replace", false, "allow the import to overwrite pinned tags and hosted tags")
 	return cmd
 }
 
@@ -167,7 +168,8 @@ func importText(r adminapi.ImageResult) string {
 		out.WriteString("(list truncated)\n")
 	}
 	if hasImports {
-		out.WriteString("Every client of the farm may pull the imported images. To remove them, use p2pctl image rm.\n")
+		out.WriteString(
+			"Any client of the farm can now pull the imported images. To remove them, use p2pctl image rm.\n")
 	}
 	return out.String()
 }

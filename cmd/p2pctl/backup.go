@@ -60,7 +60,7 @@ func (a *app) backUp(ctx context.Context, file string) error {
 // saveToFile atomically replaces file with the output of write, and returns its size in bytes.
 func (a *app) saveToFile(file string, write func(io.Writer) error) (int64, error) {
 	if info, err := os.Stat(file); err == nil && !info.Mode().IsRegular() {
-		return 0, fmt.Errorf("save to %s: not a regular file", file)
+		return 0, fmt.Errorf("cannot save to %s: not a regular file", file)
 	} else if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return 0, fmt.Errorf("save: %w", err)
 	}

@@ -23,10 +23,11 @@ func newBlock(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "block IMAGE|DIGEST", Short: "Block an image on all hosts", Args: cobra.ExactArgs(1),
 		Example: "  p2pctl image block team/web:stable --reason backdoor --no-rollback",
-		Long: `p2pctl image block makes every node reject requests for a digest, regardless of the image name.
-If you specify a tag, it blocks the digest that hosts last received for that tag. Blocking a
-multi-platform index also blocks its platform images in that repository. A blocked image is no
-longer warmed. The exit code is 3 if some members could not be reached.
+		Long: `p2pctl image block makes every node reject requests for a digest, regardless of the image
+name. If you specify a tag, it blocks the digest that hosts last received for that tag.
+Blocking a multi-platform index also blocks its platform images in that repository. The farm
+also stops preloading a blocked image. The exit code is 3 if some members could not be
+reached.
 
 If the image is pinned, you must specify --to or --no-rollback. Without one of these flags,
 the command shows the tag's history and blocks nothing.
@@ -58,7 +59,7 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 	}
 	var late error
 	if len(r.Blocks) > 0 && to != "" {
-		a.inform("no tag was pinned at the image, so --to has no effect; to pin a tag, use p2pctl warm --pin")
+		a.inform("no tag was pinned to the image, so --to has no effect; to pin a tag, use p2pctl warm --pin")
 	}
 	if len(r.Blocks) == 0 {
 		if to == "" {
@@ -66,9 +67,10 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 		}
 		if late = a.rollBackAll(ctx, r.Pins, to); late != nil && !errors.Is(late, errDegraded) {
 			if errors.Is(late, errSameDigest) {
-				return fmt.Errorf("nothing is blocked: %w", late)
+				return fmt.Errorf("the image was not blocked: %w", late)
 			}
-			return fmt.Errorf("nothing is blocked: %w; to block immediately, run p2pctl image block %s --no-rollback",
+			return fmt.Errorf(
+				"the image was not blocked: %w; to block it immediately, run p2pctl image block %s --no-rollback",
 				late, r.Pins[0].Name.ByDigest())
 		}
 		if image := r.Images[0].Name; image.Tag != "" {
@@ -79,7 +81,7 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 		}
 	}
 	if len(r.Blocks) == 0 {
-		return errors.New("nothing is blocked, because a tag is still pinned at the image")
+		return errors.New("the image was not blocked because a tag is still pinned to it")
 	}
 	return cmp.Or(a.print(r, blockedText(r.Result)+a.hostWarnings(r.Failed)), late, degradedIf(len(r.Failed) > 0))
 }
@@ -92,7 +94,7 @@ func (a *app) refuseBlock(ctx context.Context, pins []imageapi.Pin) error {
 			_, _ = io.WriteString(a.stderr, a.historyText(r.Result))
 		}
 	}
-	return usageError("nothing is blocked, because %s is pinned at the image: "+
+	return usageError("the image was not blocked because %s is pinned to it: "+
 		"add --to DIGEST to switch to a good version, or --no-rollback to remove the pin", pins[0].Name.ByTag())
 }
 
@@ -143,9 +145,9 @@ func blockedText(r imageapi.Result) string {
 		fmt.Fprintf(&out, "The block is not yet in effect on %s; see the warnings.\n", plural(len(r.Failed), "member"))
 	}
 	out.WriteString(
-		"\nIf the image has an upstream, " +
-			"engines now pull from that upstream unless a setting or firewall stops them.\n")
-	out.WriteString("Running containers are not stopped. To list their hosts, run:\n")
+		"\nIf the image came from an upstream registry, " +
+			"container engines will now pull it directly from there, unless a setting or firewall stops them.\n")
+	out.WriteString("Running containers are not stopped. To list the hosts that are running this image, run:\n")
 	fmt.Fprintf(&out, "    p2pctl image inspect %s\n", b.Digest)
 	return out.String()
 }
@@ -154,9 +156,10 @@ func newUnblock(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use: "unblock IMAGE|DIGEST", Short: "Unblock an image", Args: cobra.ExactArgs(1),
 		Example: "  p2pctl image unblock team/web:stable",
-		Long: `p2pctl image unblock removes a block. If you specify a tag, it unblocks the digest that was blocked
-under that tag. To unblock a single platform of a multi-platform image, specify that platform's
-digest. Unblocking does not pin or warm the image again. To list blocks, use p2pctl image ls.`,
+		Long: `p2pctl image unblock removes a block. If you specify a tag, it unblocks the digest that the
+tag pointed to when you blocked it. To unblock a single platform of a multi-platform image,
+specify that platform's digest. Unblocking does not pin or warm the image again. To list
+blocks, use p2pctl image ls.`,
 		RunE: a.runForImage(imageapi.Unblock, func(r imageapi.Result) string {
 			return fmt.Sprintf("unblocked %s\n", r.Blocks[0].Digest)
 		}),
@@ -199,7 +202,7 @@ func (a *app) inspectedBlockText(r imageapi.Result) string {
 	}
 	slices.Sort(hosts)
 	if len(hosts) == 0 {
-		return out.String() + "runs   on no host (only hosts with p2pengine are checked)\n"
+		return out.String() + "runs   on none of the checked hosts (only hosts with p2pengine are checked)\n"
 	}
 	return out.String() + "runs   on " + strings.Join(hosts, ", ") + "\n"
 }

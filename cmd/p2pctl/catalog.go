@@ -14,10 +14,11 @@ import (
 
 func newCatalog(a *app) *cobra.Command {
 	cmd := newGroup("catalog", "Show, back up and restore the catalog",
-		`p2pctl catalog shows the state of the catalog. The catalog describes the hosted
-content: repositories, tags and manifests. It also stores pins and users. Every server
-has a replica, and up to five servers vote. Without a quorum of voters, clients cannot
-push, and hosted tags resolve to their last known digest. All other pulls continue.
+		`p2pctl catalog shows the state of the catalog. The catalog describes the hosted content:
+repositories, tags and manifests. It also stores pins and users. Every server has a
+replica, and up to five servers (the voters) vote on changes. If a majority of the
+voters (a quorum) is not available, clients cannot push, and hosted tags resolve to
+their last known digest. All other pulls continue.
 
 If the quorum is lost permanently, use p2pctl catalog restore to recover the catalog.`,
 		&cobra.Command{
@@ -109,7 +110,7 @@ func catalogWarnings(s adminapi.CatalogStatus) []string {
 		if !v.Alive {
 			out = append(out, fmt.Sprintf("voter %s is not responding", v.Label()))
 		} else if v.Problem != "" {
-			out = append(out, fmt.Sprintf("voter %s cannot write the catalog: %s", v.Label(), v.Problem))
+			out = append(out, fmt.Sprintf("voter %s cannot write to the catalog: %s", v.Label(), v.Problem))
 		}
 	}
 	if s.Trouble != "" && !strings.HasPrefix(s.Trouble, s.State) {

@@ -13,7 +13,7 @@ func (a *app) containersSetup(ctx context.Context, e engineconfig.Engine, undo, 
 	path := nodeConfigFile()
 	if undo {
 		change, err := engineconfig.PlanContainersUndo(path)
-		plan := setupPlan{done: "The port for containers is closed."}
+		plan := setupPlan{done: "The port that lets containers pull through the node is now closed."}
 		plan.apply = func(context.Context, []engineconfig.Change) error { return nil }
 		if change.Before != change.After {
 			plan = withNodeChange(plan, change, func(context.Context) error { return nil })

@@ -9,8 +9,9 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
-const existingMirrorAdvice = `p2pctl: warning: the farm bypasses the existing mirror of %s unless the upstream's url
-points to it. To download from the existing mirror, add this to p2pd.yaml:
+const existingMirrorAdvice = `p2pctl: warning: %s already uses a mirror. The farm will bypass that mirror unless the
+upstream's "url" setting points to it. To download from the existing mirror, add this to
+p2pd.yaml:
 
 upstreams:
 %s
@@ -18,8 +19,9 @@ To download directly from the registry, add this instead:
 
 upstreams:
 %s
-Your users' and the farm's registry credentials are sent to url. Set the same value on all
-nodes, and restart them with sudo systemctl restart p2pd.
+The address in the "url" setting receives the registry credentials of both
+your users and the farm. Set the same value on all nodes, and restart them with
+sudo systemctl restart p2pd.
 `
 
 // existingMirrorsText returns the warning that lists both choices for each mirror, or "" if there are no mirrors.
@@ -49,7 +51,8 @@ func (p *setupPlan) skipExistingMirrors(
 			engineconfig.Route{Registry: x.Registry, Reach: engineconfig.NotAtAll, Reason: reason})
 		if slices.Contains(m.Upstreams, x.Registry) {
 			p.failure = cmp.Or(p.failure, fmt.Errorf(
-				"%s was not set up, because %s: set url as shown above, restart p2pd, and repeat this command",
+				"%s was not set up, because %s: add one of the \"url\" settings shown above, restart p2pd, and "+
+					"repeat this command",
 				x.Registry, reason))
 		}
 		m = m.Skip(x.Registry)

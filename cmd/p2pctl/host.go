@@ -38,10 +38,11 @@ the original files. Run it as root. The command is safe to repeat; run it again 
 add an upstream or a registry certificate, or upgrade Docker.
 
 If the engine has an existing mirror that the farm would bypass, setup skips that registry
-and stops with an error. It prints two url settings for p2pd.yaml: one that keeps the
-existing mirror, and one that bypasses it. Likewise, if the node lacks a proxy, mirror or CA
-certificate that it needs to reach a registry, setup skips the registry, prints the missing
-setting, and fails. Skipping a built-in upstream is not an error.
+and stops with an error. It prints two alternative "url" settings for p2pd.yaml: one that
+keeps the existing mirror, and one that bypasses it. Likewise, if the node lacks a proxy,
+mirror or CA certificate that it needs to reach a registry, setup skips the registry, prints
+the missing setting, and fails. However, setup does not fail if it skips only built-in
+upstreams (the registries that are mirrored by default).
 
 setup restarts containerd if its config_path was empty; containers keep running. setup also
 restarts Docker 29.0 to 29.2, because these versions cannot reload safely. If Docker has
@@ -78,9 +79,11 @@ func (o *setupOptions) addFlags(flags *pflag.FlagSet) {
 	flags.BoolVar(&o.proxy, "proxy", false,
 		"also enable the Docker proxy, so that private images and all mirrored registries use the farm (experimental)")
 	flags.BoolVarP(&o.yes, "yes", "y", false, "restart the engine without asking for confirmation")
-	flags.BoolVar(&o.fastStart, "fast-start", false, "mount layers that the servers have unpacked (experimental)")
+	flags.BoolVar(&o.fastStart, "fast-start", false,
+		"start containers sooner by mounting layers that the servers have already unpacked (experimental)")
 	flags.Var(&o.originals, "original-layers",
-		"with --fast-start: keep or skip the original layers; skip makes pulls faster but breaks image save and push")
+		"with --fast-start: \"keep\" or \"skip\" the original layers; with \"skip\", pulls are faster, but you "+
+			"cannot save or push the images")
 	flags.BoolVar(&o.containers, "containers", false, "also allow containers on this host to pull through the node")
 	flags.BoolVar(&o.dryRun, "dry-run", false, "show the changes without applying them")
 	flags.StringVar(&o.reload, "reload", "", "shell `command` to run instead of systemctl to reload the engine")
@@ -114,11 +117,11 @@ func newSetup(a *app) *cobra.Command {
 	cmd.Flags().StringVar(&o.hostsDir, "hosts-dir", os.Getenv(engineconfig.HostsDirEnv),
 		"change only the hosts.toml files in this `directory` (can also be set with "+engineconfig.HostsDirEnv+")")
 	cmd.Flags().StringVar(&o.socket, "containerd-socket", "",
-		"with --hosts-dir: use this `socket` to verify that containerd reads the directory")
+		"with --hosts-dir: path of containerd's `socket`, used to verify that containerd reads that directory")
 	cmd.Flags().StringVar(&o.given.Address, "mirror", "",
-		"mirror `address` (registry.listen) to use if the node is not running yet")
+		"`address` of the node's mirror (its registry.listen setting), for use when the node is not running yet")
 	cmd.Flags().StringSliceVar(&o.given.Upstreams, "upstreams", nil,
-		"with --mirror: registries to pull through the node")
+		"with --mirror: registries whose images should be pulled through the node")
 	cmd.Flags().StringSliceVar(&o.given.Builtin, "builtin-upstreams", oci.BuiltinUpstreams(),
 		"with --mirror: the node's builtin_upstreams setting")
 	cmd.MarkFlagsRequiredTogether("mirror", "upstreams")
@@ -255,7 +258,8 @@ func (a *app) checkUpstreams(
 		err := fmt.Errorf("%s can reach %s, but the node cannot (%s). On all hosts, %s. Then restart p2pd, "+
 			"and repeat this command", e.Name, u.Registry, u.Cause, u.Fix)
 		if u.IsMirrored {
-			err = fmt.Errorf("%w. Until then, the mirror makes pulls slower; to remove it, use setup --undo", err)
+			err = fmt.Errorf(
+				"%w. Until then, the mirror makes pulls slower; to remove it, use p2pctl setup --undo", err)
 		}
 		plan.failure = cmp.Or(plan.failure, err)
 	}
@@ -377,7 +381,7 @@ if a check fails, and 3 if there are only warnings.`,
 		}),
 	}
 	cmd.Flags().StringSliceVar(&names, "engines", nil,
-		"engines to check (default: all installed engines, except containerd if docker is installed)")
+		"container engines to check (default: all installed engines; containerd is skipped if Docker is installed)")
 	cmd.Flags().StringVar(&image, "image", image, `public image for the test pull; "" skips the pull`)
 	_ = cmd.RegisterFlagCompletionFunc("engines",
 		cobra.FixedCompletions(engineNames(), cobra.ShellCompDirectiveNoFileComp))

@@ -21,7 +21,7 @@ func newNode(a *app) *cobra.Command {
 func newNodeList(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use: "ls", Aliases: []string{"list"},
-		Short: "List the farm's hosts, including missing hosts",
+		Short: "List the farm's hosts, including those that are offline",
 		Args:  cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error {
 			list, err := a.client.Hosts(ctx, a.queryTimeout())
@@ -51,9 +51,10 @@ func newNodeRemove(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use:   "rm NAME|ID",
 		Short: "Remove a host that is permanently offline",
-		Long: `p2pctl node rm removes a missing host from the member list and the hash ring, so that
-p2pctl status stops warning about it. This also happens automatically after
-gossip.forget_after, or when a new host joins with the same name. Run it on a server.
+		Long: `p2pctl node rm removes an offline host from the member list and from the hash ring, which
+assigns blobs to nodes. p2pctl status then stops warning that the host is missing. A host is
+also removed automatically after the period set by gossip.forget_after, or when a new host
+joins with the same name. Run it on a server.
 
 A removed host rejoins the farm if it starts again. To ban a compromised host, use
 p2pctl node revoke.`,

@@ -41,7 +41,7 @@ func (a *app) runForImage(c imageapi.Command, text func(imageapi.Result) string)
 func newImageList(a *app) *cobra.Command {
 	var hosted, cached bool
 	cmd := &cobra.Command{
-		Use: "ls", Short: "List images, with their pins and blocks", Example: "  p2pctl image ls --hosted",
+		Use: "ls", Short: "List images and show which are pinned or blocked", Example: "  p2pctl image ls --hosted",
 		Args: cobra.NoArgs,
 		Long: `p2pctl image ls lists the farm's images. The HOSTS column shows how many hosts have all layers for
 at least one platform. The exit code is 3 if a member does not respond.`,
@@ -120,7 +120,7 @@ func newImageInspect(a *app) *cobra.Command {
 			}
 			hosts := strings.Join(i.Hosts, ", ")
 			if len(i.Hosts) > maxNamedHosts {
-				hosts = fmt.Sprintf("%d have all layers; use -o json to list them", len(i.Hosts))
+				hosts = fmt.Sprintf("%d hosts have all layers; use -o json to list them", len(i.Hosts))
 			}
 			text := fmt.Sprintf(
 				"image  %s\nkind   %s\ntags   %s\nsize   %s: %s shared with other images, %s unique\nhosts  %s\n",
@@ -181,7 +181,7 @@ func runningText(e imageapi.Engine) string {
 
 func newImageHistory(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "history IMAGE", Short: "Show a tag's last 20 pins, and its pushes if the tag is hosted",
+		Use: "history IMAGE", Short: "Show a tag's pin history (last 20 pins) and, for a hosted tag, its push history",
 		Args:    cobra.ExactArgs(1),
 		Example: "  p2pctl image history team/web:stable",
 		RunE:    a.runForImage(imageapi.History, a.historyText),
@@ -214,14 +214,16 @@ func (a *app) historyText(r imageapi.Result) string {
 
 func newRetag(a *app) *cobra.Command {
 	return &cobra.Command{
-		Use: "retag IMAGE DIGEST", Short: "Move a hosted tag, and its pin, to another digest", Args: cobra.ExactArgs(2),
+		Use: "retag IMAGE DIGEST", Short: "Point a hosted tag to another digest, and update its pin if it has one",
+		Args:    cobra.ExactArgs(2),
 		Example: "  p2pctl image retag farm.internal/team/api:latest 4f2a9c",
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			return a.showImageCommand(ctx, imageapi.Retag,
 				imageapi.Request{Images: []string{withDigest(args[0], args[1])}}, func(r imageapi.Result) string {
 					name := r.Images[0].Name
 					return fmt.Sprintf(
-						"%s is now %s\n%s\nRunning containers are not updated. Pull the image and restart them:\n%s",
+						"%s is now %s\n%s\nRunning containers are not updated. Pull the image, then restart "+
+							"the containers:\n%s",
 						name.ByTag(), name.Digest, pinLines(r.Pins), pullLines(r, "docker pull "))
 				})
 		}),
@@ -236,7 +238,8 @@ func newImageRemove(a *app) *cobra.Command {
 
 A cached image is deleted from all hosts, and the next pull fetches it from the upstream.
 
-An imported image is removed together with its pin, and its tag follows the upstream again.
+An imported image is removed together with its pin, and its tag is looked up in the upstream
+registry again.
 
 A hosted image is deleted permanently. If you specify a tag and another tag has the same digest,
 only the tag is removed. If you specify a digest, all its tags are removed.`,
@@ -251,7 +254,8 @@ only the tag is removed. If you specify a digest, all its tags are removed.`,
 			case last.Name.Tag != "":
 				return out.String() + "Only the tag was removed: another tag, index or pin still uses the digest.\n"
 			}
-			return out.String() + "Garbage collection frees the space after hosted.gc_grace.\n"
+			return out.String() +
+				"Garbage collection will free the disk space after the grace period (hosted.gc_grace).\n"
 		}),
 	}
 }
@@ -272,7 +276,8 @@ func retentionText(r imageapi.Retention, dryRun bool) string {
 				map[bool]string{true: "remove", false: "keep"}[d.Remove], d.Reason)
 		}
 	}
-	text := fmt.Sprintf("%s %s and %s (hosted.retention); their layers are kept for hosted.gc_grace\n\n",
+	text := fmt.Sprintf("%s %s and %s according to the hosted.retention rules; their layers are kept until the "+
+		"grace period (hosted.gc_grace) expires\n\n",
 		action, plural(r.Tags, "tag"), plural(r.Manifests, "manifest"))
 	if len(t.rows) > 1 {
 		text += t.String() + "\n"

@@ -33,7 +33,7 @@ func newInit(a *app) *cobra.Command {
 	dir := ""
 	cmd := &cobra.Command{
 		Use:   "init",
-		Short: "Generate the two tokens for a new farm",
+		Short: "Generate the server token and an agent token for a new farm",
 		Long: `p2pctl init generates the server token and an agent token for a new farm. It does not need
 or affect a running p2pd. Run it once, on any machine.
 

@@ -58,7 +58,8 @@ join asks for confirmation before restarting an engine. However, it restarts Doc
 
 The exit code is 3 if the host is set up but has a connectivity problem: either it has not
 reached another member, or one of its ports is closed. On the first server of a new farm,
-the exit code is 0 if its own address is a seed.`,
+which has no other member to reach, the exit code is 0 if you list that server's own address
+as a seed.`,
 		Example: "  p2pctl join 10.0.0.11 10.0.0.12 10.0.0.13 --token-file agent.token",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: a.command(func(ctx context.Context, seeds []string) error {
@@ -74,10 +75,12 @@ the exit code is 0 if its own address is a seed.`,
 	o.addFlags(flags)
 	flags.StringVar(&o.tokenFile, "token-file", "", "read the token from this `file`, or - for stdin")
 	flags.BoolVar(&o.server, "server", false, "join as a server (requires the server token)")
-	flags.IntVar(&o.expect, "expect", 0, "with --server: the `number` of servers, if the farm has only one or two")
+	flags.IntVar(&o.expect, "expect", 0,
+		"with --server: total `number` of servers; set this if the farm will have only one or two")
 	flags.BoolVar(&o.force, "force", false,
-		"join even if this turns a server into an agent, or if the host must leave a farm with other members or data")
-	flags.BoolVar(&o.p2pengine, "p2pengine", false, "also enable p2pengine, which p2pctl warm --engine requires")
+		"allow this host to change from a server to an agent, or to leave a farm that still has data or other members")
+	flags.BoolVar(&o.p2pengine, "p2pengine", false,
+		"also enable the p2pengine service (required for p2pctl warm --engine)")
 	flags.StringSliceVar(&o.engines, "engines", nil, "engines to set up (default: the installed engines)")
 	_ = cmd.MarkFlagRequired("token-file")
 	return cmd
@@ -299,8 +302,9 @@ func (a *app) checkMayLeave(ctx context.Context, tok token.Token, dataDir string
 		return fmt.Errorf("this host belongs to another farm, with %d members: add --force to leave it",
 			len(list.Hosts))
 	case slices.ContainsFunc(list.Hosts, func(m member.Member) bool { return m.WrittenCatalog != "" }):
-		return errors.New("this host has pushed images, pins or users that the new farm will not have: " +
-			"add --force to join anyway")
+		return errors.New(
+			"this host stores data (hosted images, pins or users) that will not be carried over to the new farm: " +
+				"add --force to join anyway")
 	}
 	return nil
 }
@@ -339,7 +343,8 @@ func (a *app) checkSeeds(
 	case problem != nil:
 		a.inform("warning: %v", problem)
 	case !check.Accepted && (!check.HasSelf || len(addresses) > 1):
-		a.inform("no other seed has responded yet, so the node will wait for one of %s", strings.Join(addresses, ", "))
+		a.inform("no other seed has responded yet, so the node will wait for one of these "+
+			"addresses to respond: %s", strings.Join(addresses, ", "))
 	}
 	return check, nil
 }
@@ -354,9 +359,11 @@ func (a *app) printJoinPlan(plan engineconfig.Join, engines []engineconfig.Engin
 			case step.containers:
 				result.Effects = append(result.Effects, "Containers would be allowed to pull through the node.")
 			case step.proxy:
-				result.Effects = append(result.Effects, e.Name+" would restart after confirmation to use the proxy.")
+				result.Effects = append(result.Effects,
+					e.Name+" would be restarted to enable the proxy, after you confirm.")
 			case step.fastStart:
-				result.Effects = append(result.Effects, e.Name+" would restart after confirmation to use fast start.")
+				result.Effects = append(result.Effects,
+					e.Name+" would be restarted to enable fast start, after you confirm.")
 			}
 		}
 	}
@@ -366,8 +373,9 @@ func (a *app) printJoinPlan(plan engineconfig.Join, engines []engineconfig.Engin
 	return a.print(result, result.Diff+"* "+strings.Join(result.Effects, "\n* ")+"\nNothing has changed.\n")
 }
 
-var errAlone = errors.New("its node has not reached another member yet: check the seed addresses and that port " +
-	strconv.Itoa(gossip.DefaultPort) + " is open on the seeds. The node keeps trying")
+var errAlone = errors.New(
+	"its node has not reached another member yet: check that the seed addresses are correct and that port " +
+		strconv.Itoa(gossip.DefaultPort) + " is open on the seeds. The node will keep trying")
 
 // checkJoined returns nil when the node has met another member.
 func (a *app) checkJoined(ctx context.Context) error {

@@ -14,8 +14,9 @@ import (
 func newUnkeep(a *app) *cobra.Command {
 	return &cobra.Command{
 		Use: "unkeep IMAGE...", Short: "Stop keeping images warm", Args: cobra.MinimumNArgs(1),
-		Long: `p2pctl unkeep undoes p2pctl warm --keep. The layers stay cached until they are evicted.
-For an image that is listed in warm.keep, remove it from the servers' configuration instead.`,
+		Long: `p2pctl unkeep undoes p2pctl warm --keep. The layers stay cached until they are evicted. If
+the image is listed in the warm.keep setting, remove it from that setting on the servers
+instead of using this command.`,
 		Example: "  p2pctl unkeep team/web:stable",
 		RunE: a.runForImage(imageapi.Unkeep, func(r imageapi.Result) string {
 			var out strings.Builder

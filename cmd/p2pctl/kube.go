@@ -84,7 +84,8 @@ func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) err
 	_, serverErr := client.Token(ctx, serverSecret)
 	_, agentErr := client.Token(ctx, agentSecret)
 	if errors.Is(serverErr, kube.ErrNotFound) && agentErr == nil {
-		return fmt.Errorf("the Secret %s exists, but the matching Secret %s is missing: restore it, or delete both",
+		return fmt.Errorf(
+			"the Secret %s exists, but the matching Secret %s is missing: restore the missing Secret, or delete both",
 			agentSecret, serverSecret)
 	}
 	server, err := keepTokenSecret(ctx, client, serverSecret, token.NewSecret().ServerToken())
@@ -99,7 +100,8 @@ func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) err
 		return err
 	}
 	if agent.IsServer() || agent.Farm() != server.Farm() {
-		return fmt.Errorf("the Secret %s has no agent token for the same farm as %s: delete it to generate a new one",
+		return fmt.Errorf("the Secret %s has no agent token for the same farm as %s: delete the agent Secret so "+
+			"that a new token can be generated",
 			agentSecret, serverSecret)
 	}
 	return nil
@@ -124,7 +126,8 @@ func keepTokenSecret(ctx context.Context, client *kube.Client, secret string, fr
 func newKubeUntaint(a *app) *cobra.Command {
 	wait := time.Minute
 	cmd := &cobra.Command{
-		Use: "untaint NODE KEY", Short: "Remove a taint when the agent at --address is ready, then wait for a signal",
+		Use: "untaint NODE KEY", Short: "Remove a Node's taint once the agent at --address is ready, then keep " +
+			"running until stopped",
 		Args: cobra.ExactArgs(2),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			node, key := args[0], args[1]
@@ -133,7 +136,7 @@ func newKubeUntaint(a *app) *cobra.Command {
 				return err
 			}
 			if err := retryFor(ctx, wait, a.checkReady); err != nil {
-				a.inform("the agent is not ready, so pods may pull from the upstreams: %v", err)
+				a.inform("the agent is not ready, so pods might pull directly from the upstream registries: %v", err)
 			}
 			// After a minute of errors the container exits, which makes them visible, and the kubelet restarts it.
 			if err := retryFor(ctx, time.Minute, func(ctx context.Context) error {

@@ -56,7 +56,7 @@ func newKubePrepare(a *app) *cobra.Command {
 	cmd.Flags().StringVar(&dataDir, "own", "", "`directory` to make accessible only to the p2pd user")
 	cmd.Flags().StringVar(&runDir, "share", "", "`directory` to make accessible to the p2pd user and group")
 	cmd.Flags().StringVar(&dataLabel, "move-label", "", "`KEY=VALUE` label to set on this Node and remove from others")
-	cmd.Flags().StringVar(&service, "join", "", "`Service` whose current endpoints are added to the join setting")
+	cmd.Flags().StringVar(&service, "join", "", "add the current endpoints of this `Service` to the \"join\" setting")
 	return cmd
 }
 

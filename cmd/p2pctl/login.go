@@ -33,7 +33,8 @@ func clientFor(address string) (*adminclient.Client, error) {
 	}
 	caFile := os.Getenv(caFileEnv)
 	if caFile == "" || login.User == "" || login.Password == "" {
-		return nil, fmt.Errorf("an https address requires %s, %s, and %s or %s in the environment",
+		return nil, fmt.Errorf("to connect to an https address, set the environment variables %s and %s, and "+
+			"provide the password with either %s or %s",
 			caFileEnv, userEnv, passwordEnv, passwordFileEnv)
 	}
 	ca, err := os.ReadFile(caFile)

@@ -24,8 +24,8 @@ func newPin(a *app) *cobra.Command {
 		Use:   "pin IMAGE",
 		Short: "Make all hosts resolve a tag to one digest",
 		Long: `p2pctl pin makes all hosts resolve a tag to one digest, even if the tag moves upstream.
-Without --digest, it pins the digest that hosts last received. A pinned hosted tag cannot
-be pushed. p2pctl image ls lists the pins.
+Without --digest, it pins the digest that hosts last received. You cannot push to a hosted
+tag while it is pinned. To list the pins, use p2pctl image ls.
 
 The command returns when all members have stored the pin and the manifests. The exit code
 is 3 if some members were unreachable or if an engine does not pull through Pullonce.

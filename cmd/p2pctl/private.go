@@ -29,7 +29,7 @@ func privateWarning(image oci.Image) string {
 	upstream := image.Repository.Upstream
 	forDocker := "run p2pctl setup docker --proxy on each host"
 	if upstream == oci.DockerHub { // the classic image store has no mirror for other registries
-		forDocker += ", or set mirror_auth: bearer if Docker uses the classic image store"
+		forDocker += ", or set \"mirror_auth: bearer\" if Docker uses the classic image store"
 	}
 	return fmt.Sprintf("%s is private. Docker and Podman do not send credentials to mirrors, so they bypass the pin "+
 		"and pull from the upstream. For Docker, %s. For any engine, add the repository to upstreams.%s.shared, "+

@@ -59,12 +59,12 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 	e, restart, err := e.PlanRestart(ctx, m, mirror)
 	if proxy.RestartsDocker && len(restart.Effects) > 0 { // One confirmation covers both restarts.
 		restart = engineconfig.Restart{
-			Effects: []string{"This Docker version cannot reload safely, so it restarts twice."},
+			Effects: []string{"This Docker version cannot reload safely, so Docker will be restarted twice."},
 		}
 	}
 	var routes []engineconfig.Route
 	plan.changes, plan.effects = slices.Concat(proxy.Changes, mirror), proxy.Effects
-	plan.done, plan.routes = "docker pulls through the proxy.", func() []engineconfig.Route { return routes }
+	plan.done, plan.routes = "docker now pulls through the proxy.", func() []engineconfig.Route { return routes }
 	plan.apply = func(ctx context.Context, _ []engineconfig.Change) error {
 		if err := mayRestart(ctx, proxy); err != nil {
 			return err
@@ -85,7 +85,8 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 // confirm asks a question on the terminal, and returns an error unless the user answers yes.
 func (a *app) confirm(ctx context.Context, question string) error {
 	if !term.IsTerminal(int(os.Stdin.Fd())) {
-		return fmt.Errorf("nothing has changed: cannot ask %q without a terminal; add --yes to confirm", question)
+		return fmt.Errorf(
+			"nothing has changed: the prompt %q cannot be shown without a terminal; add --yes to confirm", question)
 	}
 	_, _ = fmt.Fprintf(a.stderr, "%s [y/N] ", question)
 	answers := make(chan string, 1)

@@ -18,12 +18,13 @@ func newPrune(a *app) *cobra.Command {
 		Use:     "prune",
 		Short:   "Remove old hosted images and unreferenced hosted blobs",
 		Example: "  p2pctl image prune --dry-run",
-		Long: `p2pctl image prune removes the hosted tags and digests that hosted.retention does not keep.
-It then removes unreferenced hosted blobs from all servers. Content that is cached from
-upstreams is not affected.
+		Long: `p2pctl image prune removes the hosted tags and digests that the hosted.retention rules do
+not keep. It then removes unreferenced hosted blobs from all servers. Content that is cached
+from upstreams is not affected.
 
 It is safe to push while the command runs, because blobs that were pushed or used within the
-last hosted.gc_grace are kept. The farm also prunes automatically every hosted.gc_interval.`,
+grace period (hosted.gc_grace) are kept. The farm also prunes automatically, at the interval
+set by hosted.gc_interval.`,
 		Args: cobra.NoArgs,
 		RunE: a.command(func(ctx context.Context, _ []string) error { return a.collectGarbage(ctx, dryRun) }),
 	}

@@ -24,11 +24,12 @@ func newRestore(a *app) *cobra.Command {
 		Long: `p2pctl catalog restore creates a new catalog on the server that p2pctl connects to. All
 other nodes switch to it, including servers that come back later.
 
-Without FILE, it restores from the newest replica on any reachable server. Servers set their
-old catalog aside when their token changes. If no user has written to the current catalog,
-the command restores that old catalog instead. With FILE (- for stdin), it restores from a
-backup, and changes made since the backup are lost. With --empty, it discards all users,
-pins and pushed images.
+Without FILE, it restores from the newest replica on any reachable server. There is one
+exception. When the server token changes, the servers keep a copy of their old catalog. If
+no user has written to the current catalog, the command restores that copy instead.
+
+With FILE (- for stdin), it restores from a backup, and changes made since the backup are
+lost. With --empty, it discards all users, pins and pushed images.
 
 The command lists the new catalog's users and pins. Review them if a server was compromised.`,
 		Args: cobra.MaximumNArgs(1),
@@ -81,7 +82,8 @@ func restoreText(r adminapi.RestoreReport) string {
 	if r.Damage != "" {
 		fmt.Fprintf(&out, "warning: %s\n", printable(r.Damage))
 		fmt.Fprintf(&out, "unreadable log entries skipped: %d\n", r.Skipped)
-		out.WriteString("Changes may be missing, so check the users, their permissions and the pins.\n")
+		out.WriteString("Some changes may be missing from the restored catalog, so check the users, their " +
+			"permissions and the pins.\n")
 	}
 	if len(r.Users)+len(r.Pins) == 0 {
 		return out.String() + "the restored catalog has no users and no pins\n"
@@ -106,7 +108,7 @@ func openBackup(file string) (io.ReadCloser, error) {
 		return nil, fmt.Errorf("restore: %w", err)
 	}
 	if !info.Mode().IsRegular() {
-		return nil, fmt.Errorf("restore from %s: not a regular file", file)
+		return nil, fmt.Errorf("cannot restore from %s: not a regular file", file)
 	}
 	f, err := os.Open(file)
 	if err != nil {

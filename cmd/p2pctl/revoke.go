@@ -28,7 +28,7 @@ To remove a host that is permanently offline but not compromised, use p2pctl nod
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.revokeNode(ctx, args[0], force) }),
 	}
 	cmd.Flags().BoolVar(&force, "force", false,
-		"revoke the node even if it is no longer listed, or is an agent impersonating a server")
+		"revoke the node even if it is no longer in the member list, or if it is an agent impersonating a server")
 	return cmd
 }
 
@@ -52,7 +52,7 @@ func (a *app) revokeNode(ctx context.Context, node string, force bool) error {
 		return err
 	}
 	if r.OpenToken != "" {
-		a.inform("an attacker can still rejoin with this node's token: give the hosts a new one from "+
+		a.inform("an attacker can still rejoin with this node's token: give the remaining hosts a new token from "+
 			"p2pctl token create, then run p2pctl token rm %s", r.OpenToken)
 	}
 	a.explainUsers(ctx, r.ID)

@@ -16,7 +16,7 @@ func newRollback(a *app) *cobra.Command {
 	var to string
 	cmd := &cobra.Command{
 		Use:   "rollback IMAGE",
-		Short: "Pin a tag at its previous digest",
+		Short: "Roll a tag back to its previous digest and pin it",
 		Long: `p2pctl rollback returns a tag to its previous image, as listed by p2pctl image history. Like
 p2pctl warm --pin, it preloads the image and then pins the tag to that image's digest. A
 second rollback undoes the first. If the last deployment used --engine, the rollback also

@@ -22,11 +22,11 @@ By default, p2pctl uses the first of these addresses where a node is listening:
 /run/p2pd/p2pd.sock, /var/lib/p2pd/p2pd.sock, ./.p2pd/p2pd.sock,
 `+defaultHTTP+`.
 
-Over HTTP, p2pctl is read-only, because any local user could impersonate a node on a free
-port. Over a Unix socket, p2pctl trusts the node only if it runs as root, as you, or as the
-owner of /run/p2pd or /var/lib/p2pd.
+Over HTTP, p2pctl runs only read-only commands, because any local user could impersonate a
+node by listening on an unused port. Over a Unix socket, p2pctl trusts the node only if the
+node runs as root, as you, or as the owner of /run/p2pd or /var/lib/p2pd.
 
-To connect from outside the farm, you need the deploy permission. Set --address to a
+To connect from outside the farm, you need the "deploy" permission. Set --address to a
 comma-separated list of servers in the form https://host:port, and set the environment
 variables `+caFileEnv+`, `+userEnv+`, and `+passwordEnv+` or
 `+passwordFileEnv+`. See `+docsDir+`/ci.md.

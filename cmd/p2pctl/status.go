@@ -29,9 +29,9 @@ func newStatus(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "status",
 		Short: "Show the farm's health, its hosts, and the traffic it has saved",
-		Long: `p2pctl status reports whether the farm is healthy and, if not, what to do. It then lists the hosts,
-the pins, and the traffic saved. With more than 50 hosts it shows only 20: those with a problem
-first, then the servers.
+		Long: `p2pctl status reports whether the farm is healthy and, if not, what to do. It then lists the
+hosts, the pins, and the traffic saved. If the farm has more than 50 hosts, only 20 are
+shown: hosts with a problem first, then the servers.
 
   SERVED   bytes that the host's engines have pulled
   FETCHED  bytes that the host has downloaded from upstreams, including for other hosts
@@ -39,10 +39,10 @@ first, then the servers.
 These numbers survive restarts. --wide adds counters that reset when a node restarts:
 
   FROM DISK, FROM PEERS, FROM UPSTREAM
-           bytes that the engines have pulled, by where the node got them during the pull
+           bytes that the engines have pulled, broken down by the source that the node used
   SENT, RECEIVED
            transfers with other nodes
-  SWARMS   blobs that the node is sharing with others now
+  SWARMS   number of blobs that the node is currently sharing with other nodes
   RING     hash of the ring, which decides which node owns which blob. It is the same
            on all nodes, except for a few seconds after a membership change
 
@@ -61,7 +61,8 @@ The exit code is 3 if there is a problem that needs attention.`,
 			return cmp.Or(a.print(s, view.text(s)), degradedIf(s.Degraded))
 		}),
 	}
-	cmd.Flags().BoolVar(&wide, "wide", false, "show all counters, the ring, the trust state and the catalog")
+	cmd.Flags().BoolVar(&wide, "wide", false,
+		"also show all traffic counters, the hash ring, the farm's CA and revocations, and the catalog state")
 	cmd.Flags().BoolVar(&all, "all", false, "show all hosts and warnings, even in a large farm")
 	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "refresh the status every 2 seconds and show transfer rates")
 	return cmd
@@ -134,7 +135,8 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 	line("", false)
 	out.WriteString(pinLines(s.Pins))
 	if s.HiddenPins > 0 {
-		line(plural(s.HiddenPins, "pin")+" not shown: connect through the unix socket to see private names", false)
+		line(plural(s.HiddenPins, "pin")+
+			" not shown: connect through the unix socket to see the names of private images", false)
 	}
 	line(farmLine(s), false)
 	line(savingsLine(s), false)

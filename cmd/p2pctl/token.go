@@ -81,7 +81,8 @@ ID is the part of the token between the first two dots. You can also pass the wh
 		Args: cobra.ExactArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.removeToken(ctx, args[0], yes) }),
 	}
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "lock out agents without asking for confirmation")
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false,
+		"do not ask for confirmation, even if agents still use the token and will be locked out")
 	return cmd
 }
 

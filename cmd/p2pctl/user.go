@@ -22,10 +22,10 @@ import (
 
 func newUser(a *app) *cobra.Command {
 	return newGroup("user", "Manage the farm's users and their permissions",
-		`By default, any client can pull hosted images, but only users can push and delete them. To
-change these permissions, use p2pctl user rights. If no users exist, pushes are accepted only
-on a single node or if hosted.anonymous_writes is set. Users and permissions apply to the
-whole farm.
+		`By default, any client can pull hosted images, but only logged-in users can push and delete
+them. To change these permissions, use p2pctl user rights. If no users exist, pushes are
+accepted only if the farm consists of a single node or if hosted.anonymous_writes is set.
+Users and permissions apply to the whole farm.
 
 Run these commands on a server.`,
 		newUserAdd(a), newUserPasswd(a), newUserRemove(a), newUserList(a), newUserImport(a), newUserRights(a))
@@ -76,7 +76,8 @@ func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
 		return err
 	}
 	if len(list.Users) == 1 && isNew {
-		a.inform("from now on, only users may push to the farm; run p2pctl user rights to see their permissions")
+		a.inform(
+			"from now on, only logged-in users can push to the farm; run p2pctl user rights to see their permissions")
 	}
 	return a.printUsers(list, nil)
 }
@@ -128,9 +129,9 @@ func newUserList(a *app) *cobra.Command {
 	node := ""
 	cmd := &cobra.Command{
 		Use: "ls", Short: "List all users", Args: cobra.NoArgs,
-		Long: `p2pctl user ls lists all users. With --node, it lists only those who have logged in
-through that node in the last 30 days. An attacker who has compromised that host may know
-their passwords. Users of a token service are not listed.`,
+		Long: `p2pctl user ls lists all users. With --node, it lists only those who have logged in through
+that node in the last 30 days. An attacker who has compromised that host may know their
+passwords. Users who log in through an external token service are not listed.`,
 		RunE: a.command(func(ctx context.Context, _ []string) error { return a.printUsers(a.listUsers(ctx, node)) }),
 	}
 	cmd.Flags().StringVar(&node, "node", "", "list only users who have logged in through the node with this name or ID")
@@ -182,7 +183,7 @@ func newUserRights(a *app) *cobra.Command {
 		Long: `p2pctl user rights prints the YAML document that defines user permissions.
 With FILE, it replaces that document:
 
-  rules:                                  # match begins with the registry
+  rules:                                  # each pattern starts with a registry name
   - {match: farm.internal/team/*, who: [alice, ci], allow: [read, write]}
   - {match: farm.internal/team/*, who: "*", allow: read}           # all users
   - {match: farm.internal/public/*, who: anonymous, allow: read}   # any client
@@ -196,12 +197,12 @@ With FILE, it replaces that document:
 
 If any rule matches a repository, only the users listed in the matching rules have access. In
 all other repositories, any client can read, and all users can write and delete. Rules that
-only allow deploy do not restrict access.`,
+grant only the "deploy" permission do not restrict access.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: a.command(func(ctx context.Context, args []string) error { return a.userRights(ctx, args, remove) }),
 	}
 	cmd.Flags().BoolVar(&remove, "remove", false,
-		"turn off access control; hosted.anonymous_writes then determines who can push")
+		"turn off access control; the hosted.anonymous_writes setting then determines who can push")
 	return cmd
 }
 

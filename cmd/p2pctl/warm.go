@@ -36,17 +36,19 @@ type warmOptions struct {
 // addFlags adds the flags that warm and rollback share.
 func (o *warmOptions) addFlags(flags *pflag.FlagSet) {
 	flags.StringVar(&o.hosts, "hosts", "all",
-		"target hosts: all, a percentage such as 50%, zone=NAME, role=agent, or comma-separated host or node names")
+		"hosts to preload the images on: 'all', a percentage such as '50%', 'zone=NAME', 'role=agent', "+
+			"or a comma-separated list of host or node names")
 	flags.BoolVar(&o.engine, "engine", false,
 		"also pull the images into the container engines; requires p2pengine on the hosts")
 	flags.StringVar(&o.parallel, "parallel", "25%",
-		"with --engine: number or percentage of hosts that unpack at the same time")
+		"number or percentage of hosts that unpack the images at the same time when --engine is used")
 	flags.DurationVar(&o.until, "until", 0,
 		"how long to keep the pins and protect the layers from eviction (default: no expiry for pins, 2h for layers)")
 	flags.StringVar(&o.wait, "wait", "95%",
 		"wait until this percentage of hosts have the images; use 0% to skip waiting")
 	flags.DurationVar(&o.timeout, "timeout", 10*time.Minute,
-		"time limit for the whole command; extended by one minute if tags are already being switched")
+		"time limit for the whole command; if it expires while tags are being switched to the new images, "+
+			"the command gets one more minute to finish")
 }
 
 func newWarm(a *app) *cobra.Command {
@@ -56,13 +58,13 @@ func newWarm(a *app) *cobra.Command {
 		Short: "Preload images on the hosts before a deployment",
 		Long: `p2pctl warm downloads images into Pullonce's cache on each host, for that host's platform. With
 --engine, the container engines then pull and unpack the images. No containers are started. Tags
-are resolved at the upstream immediately, regardless of tag_ttl. Hosts that join later are also
-warmed.
+are resolved at the upstream immediately, regardless of the tag_ttl setting. Hosts that join the
+farm later also download the images.
 
 With --pin, the tag keeps its old digest until enough hosts have the new image (see --wait). All
 hosts then switch at the same time. With --engine, the tags in their engines are also updated.
-A failure, a timeout or Ctrl-C leaves the pins unchanged. If p2pctl is killed, the pins revert
-after a minute.
+A failure, a timeout or Ctrl-C leaves the pins unchanged. If p2pctl is killed, the pins return
+to their previous state after a minute.
 
 With --keep, the images stay warm on current and future hosts until you run p2pctl unkeep.
 For a pinned tag, hosts keep the pinned image. For other tags, they follow changes at the
@@ -78,9 +80,9 @@ towards --wait unless you list them in --hosts.`,
 	}
 	o.addFlags(cmd.Flags())
 	cmd.Flags().StringSliceVar(&o.platforms, "platform", nil,
-		"platforms to fetch instead of each host's own, such as linux/arm64")
+		"platforms to download the images for, such as linux/arm64 (default: each host's own platform)")
 	cmd.Flags().BoolVar(&o.pin, "pin", false, "pin the tags when enough hosts have the images")
-	cmd.Flags().BoolVar(&o.keep, "keep", false, "keep the images warm and up to date until you run p2pctl unkeep")
+	cmd.Flags().BoolVar(&o.keep, "keep", false, "keep the images cached and up to date until you run p2pctl unkeep")
 	cmd.MarkFlagsMutuallyExclusive("keep", "until")
 	return cmd
 }

@@ -160,7 +160,7 @@ func TestAFaultOfTheImageEndsTheDeploymentAtOnceWithOneLine(t *testing.T) {
 			d.wantNoTrace()
 		}
 		d.publish(2, v1.Platform{OS: "linux", Architecture: "s390x"})
-		wantCause("the image is not available for platform " + d.Nodes[0].Config.Rollout.Platform +
+		wantCause("the image is not available for the platform " + d.Nodes[0].Config.Rollout.Platform +
 			": it was built for linux/s390x")
 
 		var fault string

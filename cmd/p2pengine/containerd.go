@@ -135,7 +135,7 @@ func (c containerd) addName(ctx context.Context, i image, name string) error {
 			return err
 		}
 		if err := sleep.For(ctx, 10*time.Millisecond); err != nil {
-			return fmt.Errorf("wait for the image %s to appear in CRI: %w", name, err)
+			return fmt.Errorf("the image %s did not appear in containerd's CRI image list: %w", name, err)
 		}
 	}
 }

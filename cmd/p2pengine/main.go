@@ -56,7 +56,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	log, code := slog.New(slog.NewTextHandler(stderr, nil)), 0
 	cmd := &cobra.Command{
 		Use:     "p2pengine",
-		Short:   "Pull images into this host's container engine for p2pctl warm --engine, and mount unpacked layers",
+		Short:   "Preload images into the container engine (p2pctl warm --engine) and mount layers for fast start",
 		Args:    cobra.NoArgs,
 		Version: version.String(),
 		Run: func(cmd *cobra.Command, _ []string) {
@@ -74,11 +74,11 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		"additional UIDs that the node may run as; "+
 			"root, the current user and the owners of /run/p2pd and /var/lib/p2pd are always trusted")
 	flags.StringVar(&o.snapshotter.NodeDir, "node-dir", adminclient.StateDir,
-		"the node's data_dir, from which the snapshotter hard-links layers")
+		"path to the node's data directory (data_dir); the snapshotter creates hard links to the layers in it")
 	flags.StringVar(&o.engineSocket, "engine-socket", "",
 		"path to the Docker, containerd or Podman socket (default: the first standard socket that exists)")
 	flags.StringVar(&o.hostsDir, "hosts-dir", "",
-		"containerd's directory of hosts.toml files (default: from /etc/containerd/config.toml)")
+		"directory that contains containerd's hosts.toml files (default: read from /etc/containerd/config.toml)")
 	flags.StringVar(&o.space.dir, "storage-dir", "",
 		"directory to check for free space before a pull (default: the storage directory that the engine reports)")
 	flags.Float64Var(&o.space.factor, "space-factor", 4,
@@ -91,13 +91,13 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	flags.StringVar(&o.snapshotter.ContainerdSocket, "containerd-socket", "/run/containerd/containerd.sock",
 		"socket of the containerd instance that uses the snapshotter")
 	flags.Var(&o.snapshotter.OriginalLayers, "original-layers",
-		"keep or skip the original layers, which docker save and docker push need "+
-			"(default: skip under CRI, otherwise keep)")
+		"whether to store the original layers, which docker save and docker push need: 'keep' or 'skip' "+
+			"(default: 'skip' for CRI clients such as Kubernetes, otherwise 'keep')")
 	flags.StringVar(&o.snapshotter.InodeNumbers, "inode-numbers", os.Getenv("P2PENGINE_INODE_NUMBERS"),
-		"inode numbering in containers: stable (64-bit) or small; can also be set with P2PENGINE_INODE_NUMBERS "+
-			"(default: stable under CRI, otherwise small)")
+		"inode numbering in containers: 'stable' (64-bit) or 'small'; can also be set with P2PENGINE_INODE_NUMBERS "+
+			"(default: 'stable' for CRI clients such as Kubernetes, otherwise 'small')")
 	flags.BoolVar(&o.purge, "purge", false,
-		"delete all fast start containers and layers, then exit (used by p2pctl setup --undo --fast-start)")
+		"delete all containers and layers that use fast start, then exit (used by p2pctl setup --undo --fast-start)")
 	cmd.SetArgs(args)
 	cmd.SetOut(stdout)
 	cmd.SetErr(stderr)
@@ -114,7 +114,7 @@ func serve(ctx context.Context, o options, log *slog.Logger) error {
 		return purge(ctx, o)
 	}
 	if n := o.snapshotter.InodeNumbers; n != "" && n != snapshotter.StableInodes && n != snapshotter.SmallInodes {
-		return fmt.Errorf("invalid --inode-numbers value %q: must be stable or small", n)
+		return fmt.Errorf("invalid --inode-numbers value %q: must be 'stable' or 'small'", n)
 	}
 	socket, err := filepath.Abs(o.socket)
 	if err != nil {

@@ -24,7 +24,7 @@ func purge(ctx context.Context, o options) error {
 		}
 		if d, isDocker := d.(*docker); isDocker {
 			if err := d.pruneFastStart(ctx); err != nil {
-				return fmt.Errorf("prune fast start data from Docker: %w", err)
+				return fmt.Errorf("cannot remove the fast start data from Docker: %w", err)
 			}
 		}
 	}

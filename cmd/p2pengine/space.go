@@ -33,7 +33,8 @@ func (c spaceCheck) dirs(s setup) []string {
 func (c spaceCheck) check(s setup, compressedBytes int64) error {
 	// Otherwise the worker would pull the warmed images again between the purge and the restart.
 	if c.snapshotterDir != "" && snapshotter.IsPurged(c.snapshotterDir) {
-		return errors.New("fast start is being turned off: if you did not intend this, restart p2pengine")
+		return errors.New("cannot pull images while fast start is being turned off: " +
+			"if you did not mean to turn it off, restart p2pengine")
 	}
 	if c.factor <= 0 {
 		return nil
@@ -49,7 +50,8 @@ func (c spaceCheck) check(s setup, compressedBytes int64) error {
 func checkFree(dir string, needed uint64) error {
 	var fs syscall.Statfs_t
 	if err := syscall.Statfs(dir, &fs); err != nil {
-		return fmt.Errorf("check the engine's free space in %s: %w (see p2pengine's --storage-dir flag)", dir, err)
+		return fmt.Errorf("cannot check the engine's free space in %s: %w (see p2pengine's --storage-dir flag)",
+			dir, err)
 	}
 	free := fs.Bavail * uint64(fs.Bsize)
 	if free < needed {

@@ -124,7 +124,7 @@ func (w *worker) logProblem(text string) {
 	case text == "":
 		w.log.Info("node and engine are reachable again")
 	default:
-		w.log.Warn("node or engine unavailable, retrying", slog.String("error", text))
+		w.log.Warn("cannot reach the node or the container engine; retrying", slog.String("error", text))
 	}
 	w.problem = text
 }

@@ -41,5 +41,5 @@ func (e *DeniedError) Unwrap() error { return oci.ErrDenied }
 type TooManyLoginsError struct{ RetryAfter time.Duration }
 
 func (e *TooManyLoginsError) Error() string {
-	return fmt.Sprintf("too many concurrent or failed logins: try again in %v", e.RetryAfter)
+	return fmt.Sprintf("too many login attempts have failed or are in progress: try again in %v", e.RetryAfter)
 }

@@ -12,7 +12,7 @@ var (
 	// ErrWhole reports that the blob is already whole: open it with Store.Open.
 	ErrWhole = errors.New("blob is already complete")
 	// ErrOtherList reports that the partial blob is open with another piece list. Drop or Fail that one first.
-	ErrOtherList = errors.New("partial blob is already open with a different piece list")
+	ErrOtherList = errors.New("partial blob is already open with a different list of piece checksums")
 	// ErrNotStored reports that the bytes were valid but not stored: the disk is full, broken or read-only, or the
 	// budget is too small.
 	ErrNotStored = disk.ErrNotStored

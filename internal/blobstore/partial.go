@@ -260,7 +260,8 @@ func (p *Partial) losePiece(i int, cause error) {
 		return
 	}
 	p.store.corrupted.Add(1)
-	p.store.log.Warn("piece of a partial blob is corrupt", "digest", p.list.Digest().String(), "piece", i, "error",
+	p.store.log.Warn("found a corrupt piece in a partially downloaded blob", "digest",
+		p.list.Digest().String(), "piece", i, "error",
 		cause)
 	if p.store.cfg.OnCorrupt != nil {
 		p.store.cfg.OnCorrupt(p.list.Digest(), i)

@@ -294,7 +294,7 @@ func (ps *partials) changeMetadata(d oci.Digest, change func(metadata) metadata)
 	}
 	st, err := ps.readState(d)
 	if err != nil {
-		return fmt.Errorf("change metadata of partial blob %s: %w", d, err)
+		return fmt.Errorf("cannot update the metadata of partial blob %s: %w", d, err)
 	}
 	st.metadata = change(st.metadata)
 	if err := ps.dir.Replace(partialPath(d, stateSuffix), st.marshal(), true); err != nil {
@@ -431,7 +431,7 @@ func (ps *partials) readState(d oci.Digest) (partialState, error) {
 	}
 	st, err := parsePartialState(raw)
 	if err == nil && st.list.Digest() != d {
-		err = fmt.Errorf("the state file for partial blob %s contains the wrong digest %s", d, st.list.Digest())
+		err = fmt.Errorf("the state file for partial blob %s belongs to a different blob (%s)", d, st.list.Digest())
 	}
 	return st, err
 }

@@ -99,7 +99,7 @@ func parseRecord(raw []byte) (recordInfo, []byte, bool) {
 // other stored blobs each have their own share of the limits, so unrelated records cannot displace them.
 func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) error {
 	if kind == "" || strings.ContainsRune(kind, 0) || len(kind)+len(key)+1 > index.MaxKeyBytes {
-		return fmt.Errorf("store record: either the kind %q is invalid or the key is too long (%d bytes)",
+		return fmt.Errorf("cannot store the record: either its kind %q is invalid or its key is too long (%d bytes)",
 			kind, len(key))
 	}
 	name := kind + "\x00" + key

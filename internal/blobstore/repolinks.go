@@ -17,7 +17,7 @@ func (s *Store) AddRepoLink(repo oci.Repository, d oci.Digest) error {
 		return m.withRepoLink(repo)
 	})
 	if full {
-		return fmt.Errorf("add another repository link to %s: %w", d, oci.ErrTooLarge)
+		return fmt.Errorf("cannot associate blob %s with any more repositories: %w", d, oci.ErrTooLarge)
 	}
 	return err
 }

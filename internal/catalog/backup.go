@@ -102,8 +102,8 @@ func SetAside(dir string) error {
 	}
 	catalog, view, err := readClosedReplica(dir, id)
 	if err != nil {
-		return fmt.Errorf("back up the previous catalog: %w; "+
-			"to continue without it, move the directory %s elsewhere", err, dir)
+		return fmt.Errorf("cannot back up the previous catalog: %w; "+
+			"to continue without a backup, move the directory %s elsewhere", err, dir)
 	}
 	if view.Written() {
 		err = writeSetAside(dir, catalog, view)
@@ -111,7 +111,7 @@ func SetAside(dir string) error {
 		err = atomicfile.Write(filepath.Join(dir, setAsideNote), nil, 0o600)
 	}
 	if err != nil {
-		return fmt.Errorf("back up the previous catalog: %w", err)
+		return fmt.Errorf("cannot back up the previous catalog: %w", err)
 	}
 	if err := (identity{Raft: newName()}).save(dir, true); err != nil {
 		return err

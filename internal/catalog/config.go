@@ -102,7 +102,7 @@ func (c Config) Validate() error {
 		"snapshot every": c.SnapshotEvery,
 	} {
 		if d < 5*time.Millisecond {
-			errs = append(errs, fmt.Errorf("catalog %s is %v, but must be at least 5ms", name, d))
+			errs = append(errs, fmt.Errorf("the catalog timing setting %q is %v, but must be at least 5ms", name, d))
 		}
 	}
 	if c.Lease > c.Heartbeat {

@@ -135,7 +135,8 @@ func (c *Catalog) mayFound() error {
 	others := c.members.liveServers()
 	if len(others)+1 < c.cfg.Expect {
 		return fmt.Errorf("%d of %d servers are online: start the others, or "+
-			"lower catalog.expect with p2pctl join --expect or P2PD_CATALOG_EXPECT", len(others)+1, c.cfg.Expect)
+			"lower catalog.expect with `p2pctl join --expect` or the P2PD_CATALOG_EXPECT environment variable",
+			len(others)+1, c.cfg.Expect)
 	}
 	foundsAlone := c.cfg.Expect <= 1
 	if founder := c.founder(); founder != c.cfg.Node && !foundsAlone {
@@ -151,7 +152,8 @@ func (c *Catalog) mayFound() error {
 			return fmt.Errorf("the catalog replica on server %s has failed", c.members.nameOf(id))
 		}
 		if reply.GetFounder() != c.cfg.Node && !foundsAlone {
-			return fmt.Errorf("server %s sees a different set of servers", c.members.nameOf(id))
+			return fmt.Errorf("server %s and this server do not yet agree on which servers are online",
+				c.members.nameOf(id))
 		}
 	}
 	return nil

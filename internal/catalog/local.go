@@ -253,7 +253,7 @@ func (l *localReplica) keepBackup(ctx context.Context, view state.View) error {
 	catalog := l.identity().Catalog
 	path := replacedPath(l.cfg.Dir, catalog)
 	if err := writeBackup(path, view.BackupOf(catalog, nil)); err != nil {
-		return fmt.Errorf("back up the replaced catalog: %w", err)
+		return fmt.Errorf("cannot back up the catalog that is being replaced: %w", err)
 	}
 	l.log.LogAttrs(ctx, slog.LevelWarn, "an operator replaced the catalog; the previous catalog was backed up",
 		slog.String("file", path))

@@ -278,7 +278,7 @@ func (s *logStore) StoreLogs(entries []*raft.Log) error {
 		return nil
 	})
 	if err != nil {
-		return fmt.Errorf("store raft log entries from %d: %w", entries[0].Index, err)
+		return fmt.Errorf("cannot store Raft log entries starting at index %d: %w", entries[0].Index, err)
 	}
 	return nil
 }
@@ -301,7 +301,7 @@ func (s *logStore) DeleteRange(low, high uint64) error {
 	for more := true; more; {
 		var err error
 		if more, err = s.deleteSome(low, high); err != nil {
-			return fmt.Errorf("delete raft log entries %d to %d: %w", low, high, err)
+			return fmt.Errorf("cannot delete Raft log entries %d to %d: %w", low, high, err)
 		}
 	}
 	return nil

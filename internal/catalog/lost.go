@@ -47,7 +47,7 @@ func (c *Catalog) updateLost(ctx context.Context) {
 		return
 	}
 	if !lost {
-		c.log.LogAttrs(ctx, slog.LevelInfo, "catalog has been recovered")
+		c.log.LogAttrs(ctx, slog.LevelInfo, "catalog is no longer considered lost")
 		return
 	}
 	c.log.LogAttrs(ctx, slog.LevelError, "catalog is lost", slog.Any("remembered_by", c.missingCatalogs()))
@@ -102,7 +102,7 @@ func (c *Catalog) lostTrouble() string {
 	return fmt.Sprintf(
 		"%s: %s previously used a different catalog, so requests for hosted images fail with status 503. "+
 			"To keep the current catalog, run `p2pctl catalog restore --force`. "+
-			"Restoring from any other source also requires --force", Lost,
+			"To restore a different catalog instead, you must also specify --force", Lost,
 		names[0])
 }
 

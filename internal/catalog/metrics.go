@@ -26,7 +26,7 @@ func newMeters() meters {
 		seconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "p2pd_catalog_request_seconds",
 			Help: "Duration of this node's requests to the catalog, by kind. " +
-				"Stale reads from the node's own replica are not counted.",
+				"Excludes reads that the node serves from its own replica without contacting the leader.",
 			Buckets: []float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2},
 		}, []string{"kind"}),
 		timeouts: prometheus.NewCounterVec(prometheus.CounterOpts{

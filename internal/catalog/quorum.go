@@ -107,7 +107,8 @@ func (c *Catalog) CanLose(id string) error {
 		left += b2i(s.GetNode() != id && works(replies[s.GetNode()], s))
 	}
 	if need := quorumOf(len(voters)); left < need {
-		return fmt.Errorf("the catalog needs %d of its %d voters, and only %d would be left: add a server first",
+		return fmt.Errorf(
+			"the catalog needs %d of its %d voters, but only %d healthy voters would remain: add a server first",
 			need, len(voters), left)
 	}
 	return nil

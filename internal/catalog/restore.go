@@ -21,9 +21,10 @@ var (
 	ErrQuorum = errors.New("the catalog has a quorum, so it was not replaced")
 	// ErrSilentHolder means that the catalog may still work, with only this server cut off from it.
 	ErrSilentHolder = errors.New(
-		"has the catalog, but is unreachable from this server: check the network, or use --force")
+		"has the catalog, but is unreachable from this server: check the network, or use --force to restore anyway")
 	// ErrUnreadableReplica means that a lock, a permission or the like hides a replica which may be the newest.
-	ErrUnreadableReplica = errors.New("cannot read its replica, which may be intact: see p2pctl status, or use --force")
+	ErrUnreadableReplica = errors.New("cannot read its replica, which may be intact: " +
+		"run `p2pctl status` for details, or use --force to restore anyway")
 	// ErrNothingToRestore means that no reachable server has a catalog, so only a backup can help.
 	ErrNothingToRestore = errors.New(
 		"no reachable server has a catalog to restore from: specify a backup file, or use --empty")

@@ -137,7 +137,7 @@ func (l *layer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Con
 	name, node := parseReplicaAddress(address)
 	m, ok := l.farm.Member(node)
 	if !ok || m.PeerAddr == "" {
-		return nil, fmt.Errorf("open stream to %s: no such member", node)
+		return nil, fmt.Errorf("cannot connect to node %s: it is not a farm member with a known address", node)
 	}
 	ctx, cancel := context.WithTimeout(closing{l.closed}, timeout)
 	defer cancel()
@@ -147,7 +147,7 @@ func (l *layer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Con
 	}
 	if there, ok := c.(peerid.Holder); ok && there.PeerID() != node {
 		_ = c.Close()
-		return nil, fmt.Errorf("open stream to %s: its address is now used by a different node", m.Label())
+		return nil, fmt.Errorf("cannot connect to node %s: its address is now used by a different node", m.Label())
 	}
 	if err := l.handshake(c, name, node, timeout); err != nil {
 		_ = c.Close()

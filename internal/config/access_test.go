@@ -90,7 +90,7 @@ func TestContradictionsInCertificatesAndTokensAreReported(t *testing.T) {
 		"registry: {tls: {cert_file: DIR/crt}}": "registry.tls.key_file: is required",
 		"registry: {tls: {mode: files}}":        "registry.tls.cert_file: is required",
 		"registry: {tls: {mode: off, cert_file: DIR/crt, key_file: DIR/key}}": "registry.tls.cert_file: " +
-			"requires registry.tls.mode to be files",
+			"requires registry.tls.mode to be `files`",
 		"registry: {tls: {cert_file: DIR/crt, key_file: DIR/admin}}": "registry.tls.cert_file: tls: ",
 		"registry: {tls: {cert_file: DIR/none, key_file: DIR/key}}":  "no such file",
 		"registry: {tls: {mode: on}}":                                "expected off, files or farm",

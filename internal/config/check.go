@@ -68,7 +68,7 @@ func (l *loader) checkPaths() {
 	if raw, err := os.ReadFile(n.AdminTokenFile); err != nil {
 		l.wrong("admin.token_file", "%v", err)
 	} else if len(bytes.TrimSpace(raw)) < minAdminToken {
-		l.wrong("admin.token_file", "the token in %s could be guessed: use at least %d characters",
+		l.wrong("admin.token_file", "the token in %s is so short that it could be guessed: use at least %d characters",
 			n.AdminTokenFile, minAdminToken)
 	}
 }
@@ -96,9 +96,9 @@ func (l *loader) checkTLS() {
 	for _, s := range []setting{{"registry.tls.cert_file", t.CertFile}, {"registry.tls.key_file", t.KeyFile}} {
 		switch {
 		case t.Mode == node.TLSFiles && s.value == "":
-			l.wrong(s.path, "is required when registry.tls.mode is files")
+			l.wrong(s.path, "is required when registry.tls.mode is set to `files`")
 		case t.Mode != node.TLSFiles && s.value != "":
-			l.wrong(s.path, "requires registry.tls.mode to be files, but it is %s", t.Mode)
+			l.wrong(s.path, "requires registry.tls.mode to be `files`, but the mode is `%s`", t.Mode)
 		}
 	}
 	if t.Mode == node.TLSFiles && t.CertFile != "" && t.KeyFile != "" {
@@ -113,8 +113,9 @@ func (l *loader) checkTLS() {
 		if a, err := netip.ParseAddrPort(text); err == nil && !a.Addr().Unmap().IsLoopback() {
 			l.wrong("registry.listen",
 				"%s is not a loopback address, so other hosts could read and modify unencrypted traffic: "+
-					"set registry.tls.cert_file and key_file, "+
-					"or registry.tls.mode: farm, or registry.tls.mode: off if the network is trusted", text)
+					"set registry.tls.cert_file and registry.tls.key_file, "+
+					"or set `registry.tls.mode: farm`; on a trusted network, you can set `registry.tls.mode: "+
+					"off` instead", text)
 		}
 	}
 }
@@ -174,7 +175,8 @@ func (l *loader) checkUpstreams() {
 	n, upstreams := l.settings.Node, l.settings.upstreams
 	defaultUpstream := n.Registry.Names.Default
 	if upstreams[defaultUpstream] == nil {
-		l.wrong("default_upstream", "%s is not a configured upstream: add it to upstreams", defaultUpstream)
+		l.wrong("default_upstream", "%s is not a configured upstream: add it to the `upstreams` section",
+			defaultUpstream)
 	} else if n.MirrorAuth == node.MirrorAuthBearer && upstreams[defaultUpstream].Client.AuthRealm == "" {
 		l.wrong("mirror_auth",
 			"upstreams.%s.auth_realm is missing: set it to the token service that clients should use",

@@ -278,7 +278,7 @@ func TestEveryFlagIsRead(t *testing.T) {
 func TestTheTokenMustBeValidAndGivenOnce(t *testing.T) {
 	for text, want := range map[string]string{
 		"trust: {token: t, token_file: /nowhere}": "trust.token_file: trust.token is also set",
-		"trust: {token: t}":                       "trust.token: not a token",
+		"trust: {token: t}":                       "trust.token: the value is not a token",
 	} {
 		if _, err := config.Load(config.Sources{File: file(t, text)}); err == nil ||
 			!strings.Contains(err.Error(), want) {

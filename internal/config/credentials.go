@@ -146,11 +146,12 @@ func checkCredential(c credential) (key string, err error) {
 	}
 	switch {
 	case sources != 1:
-		return "", fmt.Errorf("set exactly one of password_file, docker_config, helper or exec; found %d", sources)
+		return "", fmt.Errorf(
+			"set exactly one of `password_file`, `docker_config`, `helper` or `exec`; this entry sets %d", sources)
 	case c.passwordFile != "" && c.username == "":
 		return "", errors.New("username is required when password_file is set")
 	case c.username != "" && c.passwordFile == "" && c.exec == nil:
-		return ".username", errors.New("cannot be combined with docker_config or helper, which supply the username")
+		return ".username", errors.New("cannot be combined with `docker_config` or `helper`, which supply the username")
 	}
 	return "", nil
 }

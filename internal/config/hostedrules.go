@@ -21,7 +21,7 @@ func parsedKey[R, T any](name string, parse parser[T], target func(*R) *T) ruleK
 }
 
 var errNoMatch = errors.New(
-	`match is required: specify a repository pattern without the hosted prefix, such as team/*, or "*" for all`)
+	`"match" is required: specify a repository pattern without the hosted prefix, such as team/*, or "*" for all`)
 
 // retentionSyntax describes the rules in hosted.retention.
 func retentionSyntax() ruleSyntax[hosted.Rule] {
@@ -79,7 +79,7 @@ func onPushSyntax() ruleSyntax[rollout.PushRule] {
 			case r.Match == auth.Pattern{}:
 				return "", errNoMatch
 			case r.Warm == "" && r.Webhook == "":
-				return "", errors.New("the rule has no action: set warm, webhook or both")
+				return "", errors.New("the rule has no action: set \"warm\", \"webhook\" or both")
 			}
 			return "", nil
 		},

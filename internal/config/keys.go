@@ -37,8 +37,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		{
 			Path: "name", Flag: "name", field: single(&n.Name, "text", label(false)), Default: "the host name",
 			Help: "Display name of the node. If the name changes, the node assumes that it was cloned and creates a " +
-				"new identity; a server also backs up and resets its copy of the catalog. Set this key if the host " +
-				"name is not stable, for example in a container.",
+				"new identity. In that case, a server also backs up and resets its copy of the catalog. Set this key " +
+				"if the host name is not stable, for example in a container.",
 		},
 		{
 			Path: "zone", Flag: "zone", field: single(&n.Zone, "text", label(false)),
@@ -48,31 +48,32 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		{
 			Path: "cluster_dns", field: single(&s.ClusterDNS.Server, "ip:port", optional(advertiseAddress)),
 			Help: "DNS server that resolves Kubernetes Service names (names that end in .svc, optionally followed by " +
-				"cluster_domain). All other names use the host's resolver. The Helm chart sets this key.",
+				"the value of `cluster_domain`). All other names use the host's resolver. The Helm chart " +
+				"sets this key.",
 		},
 		{
 			Path: "cluster_domain", field: single(&s.ClusterDNS.Domain, "domain", hostName),
-			Help: "DNS domain of the Kubernetes cluster. Used together with cluster_dns.",
+			Help: "DNS domain of the Kubernetes cluster. Used together with `cluster_dns`.",
 		},
 
 		{
 			Path: "registry.listen", Flag: "registry-listen", field: list(&r.Listen, "ip:port", listenAddress),
-			Help: "Addresses on which the node serves the registry API to container engines. For 127.0.0.1 and " +
-				"0.0.0.0, the node also listens on [::1], so that another program cannot intercept requests to " +
-				"localhost.",
+			Help: "Addresses on which the node serves the registry API to container engines. If the list includes " +
+				"127.0.0.1 or 0.0.0.0, the node also listens on [::1], so that another program cannot intercept " +
+				"requests to localhost.",
 		},
 		{
 			Path: "registry.hosts", field: list(&r.Hosts, "host names", hostName),
-			Help: "Additional host names that clients may use to reach the registry. localhost and the addresses in " +
-				"registry.listen are always allowed. Requests for other names are rejected with status 421 to " +
-				"prevent DNS rebinding attacks.",
+			Help: "Additional host names that clients may use to reach the registry. The name `localhost` and the " +
+				"addresses in `registry.listen` are always allowed. Requests for other names are rejected with " +
+				"status 421 to prevent DNS rebinding attacks.",
 		},
 		{
 			Path: "registry.container_port", Flag: "registry-container-port",
 			field: intField(&r.ContainerPort, 0, 65535),
 			Help: "Registry port for engines and builders that run inside containers on this host. The port is open " +
-				"on all host addresses and does not use TLS. It accepts neither pushes nor connections from other " +
-				"machines. Set to 0 to disable it.",
+				"on all host addresses and does not use TLS. It does not accept pushes, and it rejects all " +
+				"connections from other machines. Set to 0 to disable the port.",
 		},
 		{
 			Path: "registry.shutdown_grace", field: durationField(&n.StopGrace, 0),
@@ -80,11 +81,11 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "registry.tls.mode", field: wordField(&n.RegistryTLS.Mode, node.TLSOff, node.TLSFiles, node.TLSFarm),
-			Default: "none; files if registry.tls.cert_file is set",
-			Help: "TLS mode for the registry's non-loopback addresses. Required if registry.listen includes such an " +
-				"address. `files` uses the certificate in registry.tls.cert_file. `farm` (servers only) uses a " +
-				"certificate from the farm's CA, which clients must trust. `off` disables encryption and is safe " +
-				"only on trusted networks.",
+			Default: "`files` if `registry.tls.cert_file` is set, otherwise unset",
+			Help: "TLS mode for the registry's non-loopback addresses. Required if `registry.listen` includes such " +
+				"an address. The `files` mode uses the certificate in `registry.tls.cert_file`. The `farm` mode, " +
+				"available only on servers, uses a certificate from the farm's CA, which clients must trust. The " +
+				"`off` mode disables encryption and is safe only on trusted networks.",
 		},
 		{
 			Path: "registry.tls.cert_file", field: pathField(&n.RegistryTLS.CertFile),
@@ -93,13 +94,13 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "registry.tls.key_file", field: pathField(&n.RegistryTLS.KeyFile),
-			Help: "PEM file that contains the private key for registry.tls.cert_file.",
+			Help: "PEM file that contains the private key for the certificate in `registry.tls.cert_file`.",
 		},
 
 		{
 			Path: "peer.listen", Flag: "peer-listen", field: single(&n.PeerListen, "ip:port", farmListenAddress),
-			Help: "Address to listen on for connections from other nodes. Use [::]:port or :port to listen on all " +
-				"IPv4 and IPv6 addresses.",
+			Help: "Address to listen on for connections from other nodes. Use `[::]:port` or `:port` to listen on " +
+				"all IPv4 and IPv6 addresses.",
 		},
 		{
 			Path: "peer.advertise", Flag: "peer-advertise", field: single(&n.PeerAdvertise, "ip:port",
@@ -108,15 +109,15 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "peer.encrypt_layers", field: single(&n.Peers.EncryptLayers, "true or false", parseBool),
-			Help: "Experimental. Whether to encrypt layer transfers between nodes. If both nodes set this to false, " +
-				"they transfer large layers unencrypted. This saves CPU, but anyone on the network path can read " +
-				"the layers, including those of private images.",
+			Help: "Experimental. Whether to encrypt layer transfers between nodes. If this key is `false` on both " +
+				"the sending and the receiving node, they transfer large layers unencrypted. This saves CPU, but " +
+				"anyone on the network path can read the layers, including those of private images.",
 		},
 
 		{
 			Path: "gossip.listen", Flag: "gossip-listen", field: single(&n.Gossip.Listen, "ip:port", farmListenAddress),
-			Help: "Address to listen on for gossip (UDP and TCP), which nodes use to discover each other. Use :port " +
-				"to listen on all addresses.",
+			Help: "Address to listen on for gossip (UDP and TCP), which nodes use to discover each other. Omit the " +
+				"IP address, as in `:5946`, to listen on all addresses.",
 		},
 		{
 			Path: "gossip.advertise", Flag: "gossip-advertise", field: single(&n.Gossip.Advertise, "ip:port",
@@ -131,8 +132,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		{
 			Path: "gossip.forget_after", field: durationField(&n.Hosts.ForgetAfter, time.Second),
 			Help: "How long `p2pctl status` continues to list a missing host. If you add and remove hosts " +
-				"frequently, set this to a few minutes on all hosts. With a value below one hour, missing hosts do " +
-				"not raise an alarm.",
+				"frequently, set this to a few minutes on all hosts. If the value is less than one hour, no alarm is " +
+				"raised when a host is missing.",
 		},
 		{
 			Path: "join", Flag: "join", field: list(&n.Gossip.Seeds, "host:port", seedAddress),
@@ -169,15 +170,15 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		{
 			Path: "trust.token", Flag: "token", field: single(&n.Trust.Token, "token", anyText),
 			Help: "Server or agent token (prefer a token file, because other users can see command-line arguments). " +
-				"Cannot be combined with trust.token_file.",
+				"Cannot be combined with `trust.token_file`.",
 		},
 		{
 			Path: "trust.token_file", Flag: "token-file", field: pathField(&n.Trust.TokenFile),
 			Help: "File that contains a server or agent token from `p2pctl init` or `p2pctl token create`. The token " +
-				"determines which farm the node joins and in which role. A new token takes effect within seconds " +
-				"if the node can read the file. Servers need the file at every start and wait until it is " +
-				"available; agents need it only to join. If neither a token nor `join` is set, the node runs as a " +
-				"single-server farm.",
+				"determines which farm the node joins and in which role. A new token takes effect within seconds if " +
+				"the node can read the file. A server needs the file each time it starts, and waits until the file " +
+				"is available. An agent needs the file only to join the farm. If neither a token nor the `join` key " +
+				"is set, the node runs as a single-server farm.",
 		},
 
 		{
@@ -200,13 +201,13 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		{
 			Path: "hosted.min_copies", field: intField(&n.Replicas.MinCopies, 1, 16),
 			Help: "Number of servers that must store a blob before a push or drain succeeds. If the farm has fewer " +
-				"servers, a push requires all of them. Defaults to 1 if hosted.copies is 1. Must be the same on " +
+				"servers, a push requires all of them. Defaults to 1 if `hosted.copies` is 1. Must be the same on " +
 				"all servers.",
 		},
 		{
 			Path: "hosted.max_size", field: shareField(&s.hostedMax),
 			Help: "Maximum disk space for hosted blobs and uploads on this node, in addition to the cache. If set to " +
-				"0, only hosted.min_free applies. Hosted blobs are never evicted.",
+				"0, the only limit is the free space required by `hosted.min_free`. Hosted blobs are never evicted.",
 		},
 		{
 			Path: "hosted.min_free", field: shareField(&s.hostedFree),
@@ -225,8 +226,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Path:  "catalog.expect",
 			field: single(&n.Catalog.Expect, "number", intFrom(0, 100)),
 			Help: "Number of servers that must be connected to each other before they bootstrap the catalog. If set " +
-				"to 0, the node expects three servers when `join` is set, and one otherwise. Set this key if you " +
-				"use `join` with only one or two servers.",
+				"to 0, the node expects three servers when the `join` key is set, and one server otherwise. Set this " +
+				"key if you use `join` with only one or two servers.",
 		},
 		{
 			Path:  "hosted.stale_tags",
@@ -235,14 +236,16 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 				"quorum. After this period, requests for hosted tags fail with status 503.",
 		},
 		{
-			Path:  "hosted.retention",
-			field: rules(&n.Hosted.Retention, "list of rules (JSON in environment variables)", retentionSyntax()),
+			Path: "hosted.retention",
+			field: rules(&n.Hosted.Retention,
+				"list of rules (written as JSON if set in an environment variable)", retentionSyntax()),
 			Help: "[Retention rules](hosted.md#retention) that remove old hosted tags and digests. If there are no " +
 				"rules, all tags and digests are kept. Must be the same on all servers.",
 		},
 		{
-			Path:  "hosted.on_push",
-			field: rules(&n.Rollout.OnPush, "list of rules (JSON in environment variables)", onPushSyntax()),
+			Path: "hosted.on_push",
+			field: rules(&n.Rollout.OnPush,
+				"list of rules (written as JSON if set in an environment variable)", onPushSyntax()),
 			Help: "Rules that preload an image on hosts or call a webhook [after a push](hosted.md#after-a-push). " +
 				"Must be the same on all servers.",
 		},
@@ -276,8 +279,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 
 		{
 			Path: "cache.max_size", Flag: "cache-max-size", field: shareField(&s.cacheMax),
-			Help: "Maximum size of the cache. Downloads in progress can temporarily exceed this limit, but " +
-				"`cache.min_free` still applies.",
+			Help: "Maximum size of the cache. Downloads in progress can temporarily exceed this limit, but the free " +
+				"space requirement in `cache.min_free` still applies.",
 		},
 		{
 			Path: "cache.min_free", field: shareField(&s.cacheFree),
@@ -287,10 +290,10 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		{
 			Path: "cache.floor", field: shareField(&s.cacheFloor),
 			Help: mayChange +
-				"Amount of data that can remain cached when free space is below `cache.min_free`. This allowance " +
-				"applies only while at least 10% of the disk is free. Preloaded and pinned images do not count " +
-				"toward this amount. If set to 0, a node that is low on disk space serves layers without caching " +
-				"them.",
+				"Amount of cached data that the node may keep even when free disk space is below `cache.min_free`. " +
+				"The node ignores this setting when less than 10% of the disk is free. Preloaded and pinned " +
+				"images do not count toward this amount. If set to 0, a node that is low on disk space serves " +
+				"layers without caching them.",
 		},
 
 		{
@@ -307,9 +310,9 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "limits.memory", field: single(&n.Transfer.Budget, sizeUnit, bytesAtLeast(16<<20)),
-			Help: "Maximum memory used to buffer incoming layer data. Outgoing data can use up to an additional 50% " +
-				"of this amount. Blobs that are served without being cached have a separate limit of the same " +
-				"size. Must be at least 16MiB.",
+			Help: "Maximum memory used to buffer incoming layer data. The node can use up to 50% more memory to " +
+				"buffer outgoing data. The same limit applies separately to the buffers for blobs that the node " +
+				"serves without caching them. The value must be at least 16MiB.",
 		},
 
 		{
@@ -320,8 +323,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		{
 			Path: "builtin_upstreams", field: list(&s.builtinUpstreams, "registries", upstreamName),
 			Default: "well-known registries",
-			Help: "Registries that are [mirrored](#which-registries-are-mirrored) without an entry in `upstreams`. " +
-				"Setting this key replaces the default list. Use `[]` to disable the built-in upstreams.",
+			Help: "Registries that are [mirrored](#which-registries-are-mirrored) even if they have no entry in " +
+				"`upstreams`. Setting this key replaces the default list. Use `[]` to disable the built-in upstreams.",
 		},
 		{
 			Path: "egress", field: wordField(&n.Egress, node.EgressYes, node.EgressNo),
@@ -331,9 +334,9 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		{
 			Path: "upstream_fallback", field: switchField(&n.Tracker.UpstreamFallback, "direct", "never"),
 			Help: "What the node does when it cannot reach any other node. With `direct`, it downloads from the " +
-				"upstream itself. With `never`, the pull fails; use this on hosts that must not access the " +
-				"internet. `never` also prevents the node from contacting the upstream directly to fetch byte " +
-				"ranges or refresh stale tags.",
+				"upstream itself. With `never`, the pull fails; use this value on hosts that must not access the " +
+				"internet. Setting `never` also prevents the node from contacting the upstream directly to fetch " +
+				"byte ranges or refresh stale tags.",
 		},
 		{
 			Path: "prefetch", field: single(&n.Mirror.Prefetch, "true or false", parseBool),
@@ -345,9 +348,9 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		{
 			Path: "mirror_auth", field: single(&n.MirrorAuth, "bearer or off", mirrorAuth),
 			Help: mayChange +
-				"If set to `bearer`, the node asks all clients for a token from the default upstream. This lets " +
-				"Docker's classic image store pull that upstream's private images through the farm. See [Bearer " +
-				"authentication](#bearer-authentication).",
+				"If set to `bearer`, the node asks all clients to authenticate with a token issued by the default " +
+				"upstream. This lets Docker's classic image store pull that upstream's private images through " +
+				"the farm. See [Bearer authentication](#bearer-authentication).",
 		},
 
 		{

@@ -372,7 +372,7 @@ func upstreamName(text string) (string, error) {
 func mirrorAuth(text string) (node.MirrorAuth, error) {
 	if text == "auto" {
 		return "", errors.New(
-			`"auto" is not supported: remove it and run p2pctl setup docker --proxy, or set this key to bearer`)
+			`"auto" is not supported: remove it and run p2pctl setup docker --proxy, or set this key to "bearer"`)
 	}
 	return oneOf(node.MirrorAuthBearer, node.MirrorAuthOff)(text)
 }

@@ -23,8 +23,9 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "proxy", field: single(&c.Proxy, "URL", optional(proxyURL)),
-			Default: "the service's HTTPS_PROXY or HTTP_PROXY, except for hosts in NO_PROXY",
-			Help:    "HTTP, HTTPS or SOCKS5 proxy to use for requests to the upstream.",
+			Default: "the value of HTTPS_PROXY or HTTP_PROXY in p2pd's environment, unless the host is listed " +
+				"in NO_PROXY",
+			Help: "HTTP, HTTPS or SOCKS5 proxy to use for requests to the upstream.",
 		},
 		{
 			Path: "no_proxy", field: list(&c.NoProxy, "hosts", anyText),
@@ -56,8 +57,9 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 				"no rule in `credentials`.",
 		},
 		{
-			Path:  "credentials",
-			field: rules(&u.credentials, "list of rules (JSON in environment variables)", credentialSyntax()),
+			Path: "credentials",
+			field: rules(&u.credentials,
+				"list of rules (written as JSON if set in an environment variable)", credentialSyntax()),
 			Help: "Rules that select the farm's credentials for each repository. The first matching rule applies. " +
 				"See [Credentials for upstreams](#credentials-for-upstreams).",
 		},
@@ -75,8 +77,8 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 			Path: "auth_stale", field: durationField(&u.AuthStale, 0),
 			Help: "How long a cached authorization remains valid beyond `auth_ttl` while the upstream is " +
 				"unavailable. The client must present the same password or token, so engines that request a new " +
-				"token for each pull do not benefit. Token authorizations are not extended if the upstream " +
-				"responds with status 429.",
+				"token for each pull do not benefit. If the upstream responds with status 429 (Too Many Requests), " +
+				"the extra time does not apply to clients that use a token.",
 		},
 		{
 			Path: "auth_realm", field: single(&c.AuthRealm, "URL", optional(realmURL)),
@@ -97,8 +99,8 @@ func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 		},
 		{
 			Path: "max_concurrent", field: intField(&c.MaxConcurrent, 1, 10000),
-			Help: "Maximum number of blobs that this node downloads from the upstream concurrently. Other requests " +
-				"have a separate limit of the same size.",
+			Help: "Maximum number of blobs that this node downloads from the upstream concurrently. The same limit " +
+				"applies separately to all other requests to the upstream.",
 		},
 		{
 			Path: "rate", field: rateField(&c.BytesPerSecond),

@@ -62,7 +62,7 @@ func (g *CatalogGuard) Check(current string) error {
 	}
 	return fmt.Errorf("the hosted blobs on this server belong to an earlier catalog: "+
 		"if that catalog was used by this farm, run `p2pctl catalog restore`; "+
-		"otherwise push the images again, write the word %s to the file %s, and restart p2pd", anyCatalog, g.path)
+		"otherwise push the images again, write the word `%s` to the file %s, and restart p2pd", anyCatalog, g.path)
 }
 
 // GuardedCatalog is the part of the catalog that a CatalogGuard uses.
@@ -105,7 +105,7 @@ func (g *CatalogGuard) update(ctx context.Context, c GuardedCatalog) error {
 		return err
 	}
 	if err := atomicfile.WriteDurable(g.path, []byte(current+"\n"), 0o644); err != nil {
-		return fmt.Errorf("save the catalog ID for the hosted blobs: %w", err)
+		return fmt.Errorf("cannot record which catalog the hosted blobs belong to: %w", err)
 	}
 	g.owner.Store(current)
 	return nil

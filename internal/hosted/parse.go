@@ -55,7 +55,7 @@ func ParsePushed(contentType string, raw []byte, ref oci.Reference) (PushedManif
 		return PushedManifest{}, fmt.Errorf("%w: a Docker manifest must have a mediaType field", oci.ErrManifestInvalid)
 	}
 	if m.Manifest.Index() && oci.DetectManifestType(raw) != m.MediaType {
-		return PushedManifest{}, fmt.Errorf("%w: an index must have a mediaType or manifests field",
+		return PushedManifest{}, fmt.Errorf("%w: an index must have a `mediaType` field or a `manifests` field",
 			oci.ErrManifestInvalid)
 	}
 	return m, checkPushed(m, more.SchemaVersion)
@@ -78,7 +78,7 @@ func checkPushed(m PushedManifest, schemaVersion int) error {
 	case len(m.Referrer().ArtifactType) > oci.MaxMediaTypeBytes:
 		bad = fmt.Sprintf("the artifact type is longer than %d bytes", oci.MaxMediaTypeBytes)
 	case m.Manifest.Index() && (m.Manifest.Config != nil || len(m.Manifest.Layers) > 0):
-		bad = "an index must not have a config or layers"
+		bad = "an index must not have a `config` or `layers` field"
 	case !m.Manifest.Index() && len(m.Manifest.Manifests) > 0:
 		bad = "an image manifest must not list other manifests"
 	case !m.Manifest.Index() && m.Manifest.Config == nil:

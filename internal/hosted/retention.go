@@ -186,7 +186,7 @@ func (s *selection) inUse(rule *Rule, d oci.Digest) string {
 	case slices.Contains(s.warm, d):
 		return "is warm or running"
 	case pushed.IsZero() && pulled.IsZero():
-		return "age unknown, so it is counted from the first prune"
+		return "push time is unknown, so its age is measured from the first prune"
 	case s.now.Sub(cmp.Or(pushed, pulled)) < rule.KeepPushed:
 		return "pushed recently"
 	case rule.KeepPulled > 0 && s.now.Sub(pulled) < rule.KeepPulled+s.cfg.pullPrecision():
@@ -214,7 +214,7 @@ func (s *selection) keepTags() {
 		case rule != nil && rule.KeepTags == KeepAll:
 			reason = "the rule has no keep_tags"
 		case rule != nil && newer[rule] < rule.KeepTags:
-			reason = fmt.Sprintf("one of the last %d tags", rule.KeepTags)
+			reason = fmt.Sprintf("one of the %d most recent tags", rule.KeepTags)
 		}
 		newer[rule]++
 		if reason != "" {
@@ -236,7 +236,7 @@ func (s *selection) keepDigests() {
 		case rule.KeepDigests == KeepAll:
 			reason = "the rule for " + of + " has no keep_digests"
 		case newer[image.Tag] < rule.KeepDigests:
-			reason = fmt.Sprintf("one of the last %d digests of %s", rule.KeepDigests, of)
+			reason = fmt.Sprintf("one of the %d most recent digests of %s", rule.KeepDigests, of)
 		}
 		newer[image.Tag]++
 		if reason != "" {
@@ -288,7 +288,7 @@ func (s *selection) keepParts() {
 	}
 	for _, p := range s.pushes {
 		if len(p.Tags) == 0 && s.now.Sub(p.Time) < s.cfg.Grace {
-			s.keep(p.Digest, "pushed without a tag less than hosted.gc_grace ago")
+			s.keep(p.Digest, "pushed without a tag and still within the grace period (hosted.gc_grace)")
 		}
 	}
 }
@@ -314,7 +314,7 @@ func (s *selection) explain() {
 func (s *selection) decide(tag string, d oci.Digest, reason string) {
 	s.decisions = append(s.decisions, imageapi.Decision{
 		Name: oci.Image{Repository: s.repo, Tag: tag, Digest: d}, Remove: reason == "",
-		Reason: cmp.Or(reason, "older than the images that the rule keeps"),
+		Reason: cmp.Or(reason, "older than the images kept by the retention rule"),
 	})
 }
 

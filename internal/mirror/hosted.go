@@ -87,7 +87,8 @@ func (m *Mirror) fetchHostedManifest(ctx context.Context, k cacheKey) (tracker.R
 func (m *Mirror) findHostedManifest(ctx context.Context, k cacheKey) (tracker.Response, error) {
 	d := k.ref.Digest
 	if k.kind != tracker.GetManifest {
-		return tracker.Response{}, fmt.Errorf("%w: hosted repositories do not accept queries of kind %d",
+		return tracker.Response{}, fmt.Errorf(
+			"%w: hosted repositories accept only manifest queries, but this query has type %d",
 			oci.ErrUnsupported, k.kind)
 	}
 	if mediaType, raw, err := m.store.Manifest(d); err == nil {

@@ -65,7 +65,7 @@ func keyOf(q tracker.Query) (cacheKey, error) {
 		k.ref.Digest = q.Reference.Digest
 	}
 	if k.ref == (oci.Reference{}) {
-		return cacheKey{}, fmt.Errorf("invalid reference %q for a query of kind %d: %w",
+		return cacheKey{}, fmt.Errorf("the tag or digest %q is not valid for this type of query (type %d): %w",
 			q.Reference, q.Kind, oci.ErrNotFound)
 	}
 	return k, nil

@@ -24,7 +24,8 @@ const (
 )
 
 var errPasswordWithoutEgress = oci.FarmError(
-	"this host cannot verify a password because it has no upstream access (egress: no); the repository must be shared")
+	"this host cannot verify a password because it has no upstream access (egress: no); it " +
+		"can serve a private repository only if that repository is configured as shared")
 
 // hasPermission reports whether the upstream accepted the caller's credential for repo at the last check.
 func (a *accessControl) hasPermission(caller auth.Caller, repo oci.Repository) bool {

@@ -144,7 +144,7 @@ func (m *Mirror) openStored(repo oci.Repository, d oci.Digest) (Blob, error) {
 	blob, err := m.store.Open(d)
 	if err != nil {
 		if !errors.Is(err, oci.ErrNotFound) {
-			m.log.Warn("cannot read a blob, fetching it again", slog.String("digest", d.String()),
+			m.log.Warn("cannot read a stored blob; downloading it again", slog.String("digest", d.String()),
 				slog.Any("error", err))
 		}
 		return nil, errNotStored

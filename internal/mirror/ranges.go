@@ -103,7 +103,7 @@ func (b *rangeBlob) joinSwarm(ctx context.Context, off int64) (err error) {
 		return err
 	}
 	if size != b.want.Size { // by a longer piece list, a response could be complete without the last piece
-		return fmt.Errorf("%s has %d bytes, but its piece list specifies %d: %w",
+		return fmt.Errorf("blob %s is %d bytes long, but its transfer metadata specifies %d bytes: %w",
 			b.want.Digest, b.want.Size, size, oci.ErrUnavailable)
 	}
 	return nil

@@ -27,7 +27,8 @@ func (l RepoLinks) Add(repo oci.Repository, d oci.Digest, size int64) {
 func (l RepoLinks) Remove(repo oci.Repository, d oci.Digest) {
 	l.cache.remove(blobKey(repo, d))
 	if err := l.cache.store.RemoveRepoLink(repo, d); err != nil {
-		l.cache.log.Warn("cannot remove a repository link", slog.String("digest", d.String()), slog.Any("error", err))
+		l.cache.log.Warn("cannot remove the cached record that a blob or manifest belongs to a repository",
+			slog.String("digest", d.String()), slog.Any("error", err))
 	}
 }
 

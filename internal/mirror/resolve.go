@@ -21,7 +21,7 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 	if q.CachedOnly {
 		e, ok := m.cache.getForOutage(k)
 		if !ok {
-			return tracker.Response{}, fmt.Errorf("look up %q for repository %s in the cache: %w",
+			return tracker.Response{}, fmt.Errorf("the cache has no entry for %q in repository %s: %w",
 				k.ref, k.repo, oci.ErrNotFound)
 		}
 		return e.forPeer(), nil

@@ -132,7 +132,8 @@ func (s *skippedLayers) linkImage(ctx context.Context, repo oci.Repository, imag
 			continue
 		}
 		if err := s.queryOwner(ctx, k); err != nil {
-			s.names.log.Debug("cannot add a repository link for a layer that the client skipped",
+			s.names.log.Debug(
+				"the client skipped a layer, and this node cannot confirm that the layer is in the repository",
 				slog.String("repository", repo.String()),
 				slog.String("digest", blob.Digest.String()), slog.Any("error", err))
 			return

@@ -81,7 +81,7 @@ func (FarmError) Unwrap() error { return ErrUnavailable }
 const (
 	ErrInternalAddress FarmError = "the node blocked a connection to an internal address: " +
 		"if you trust the registry, enable its private_redirects setting"
-	ErrPlainStorage     FarmError = "the node blocked a redirect to a storage server without TLS"
+	ErrPlainStorage     FarmError = "the node blocked a redirect to a storage server that does not use TLS"
 	ErrUntrustedStorage FarmError = "the node does not trust the certificate of the registry's storage server: " +
 		"set the registry's ca_file"
 )

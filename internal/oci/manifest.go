@@ -161,7 +161,7 @@ type longEntry struct{}
 // UnmarshalJSON rejects an entry that is too short to contain a digest.
 func (*longEntry) UnmarshalJSON(raw []byte) error {
 	if len(raw) < hexSize(SHA256) {
-		return errors.New("descriptor has no valid digest")
+		return errors.New("a descriptor's digest is missing or invalid")
 	}
 	return nil
 }

@@ -199,7 +199,7 @@ func (o *Operator) Unblock(ctx context.Context, q imageapi.Request) (out imageap
 	}
 	indexes := p.Blocks.covering(image)
 	if len(indexes) == 0 {
-		return out, fmt.Errorf("look up the block on %s: %w; run p2pctl image ls to list blocked images",
+		return out, fmt.Errorf("cannot unblock %s: %w; run p2pctl image ls to list blocked images",
 			q.Images[0], oci.ErrNotFound)
 	}
 	for _, b := range indexes {

@@ -111,7 +111,7 @@ func invoke[Q, R proto.Message](ctx context.Context, cl *client, m member.Member
 func unmarshalReply[R proto.Message](encoded *emptypb.Empty) (none R, _ error) {
 	raw := encoded.ProtoReflect().GetUnknown()
 	if countFields(raw, none.ProtoReflect().Descriptor()) > maxReplyFields {
-		return none, errors.New("the reply is too large")
+		return none, errors.New("the reply from another node is too large")
 	}
 	r := none.ProtoReflect().New().Interface().(R)
 	if err := proto.Unmarshal(raw, r); err != nil {

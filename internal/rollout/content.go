@@ -20,7 +20,7 @@ const (
 )
 
 // errNoPlatform means that an image does not exist for a platform.
-var errNoPlatform = errors.New("the image is not available for platform")
+var errNoPlatform = errors.New("the image is not available for the platform")
 
 // A content lists the manifests and blobs of an image, for some platforms.
 type content struct {

@@ -218,7 +218,8 @@ func (d *Dispatcher) awaitEngineTags(ctx context.Context, images []oci.Image) er
 		if mustMove && r.Tags[image.ByTag()] != image.Digest {
 			reason := cmp.Or(r.Error, r.Images[image.ByDigest()].Error,
 				"p2pengine will update the tag once the engine has the image")
-			errs = append(errs, fmt.Errorf("the engine's tag %s has not been updated: %s", image.ByTag(), reason))
+			errs = append(errs, fmt.Errorf("the tag %s has not been updated in the container engine: %s",
+				image.ByTag(), reason))
 		}
 	}
 	return errors.Join(errs...)

@@ -40,7 +40,7 @@ func shareIn(text string) (float64, error) {
 		return percent / 100, nil
 	}
 	if strings.ContainsAny(text, "% ") || slices.Contains(strings.Split(text, ","), "") {
-		return 0, fmt.Errorf("%w hosts %.80q: expected all, a percentage such as 50%%, zone=NAME, "+
+		return 0, fmt.Errorf("%w host selection %.80q: expected `all`, a percentage such as 50%%, `zone=NAME`, "+
 			"or comma-separated host names",
 			imageapi.ErrInvalid, text)
 	}
@@ -55,7 +55,7 @@ func parallelLimit(text string, hosts int) (int, error) {
 	}
 	share, err := shareIn(text)
 	if err != nil || share == 0 {
-		return 0, fmt.Errorf("%w parallel %.80q: expected a positive number or a percentage such as 25%%",
+		return 0, fmt.Errorf("%w --parallel value %.80q: expected a positive number or a percentage such as 25%%",
 			imageapi.ErrInvalid, text)
 	}
 	if share == 1 {
@@ -113,7 +113,8 @@ func newSelector(text string, members []member.Member) (selector, error) {
 	}
 	for name := range strings.SplitSeq(text, ",") {
 		if !slices.ContainsFunc(members, selector{Text: name}.selects) {
-			return selector{}, fmt.Errorf("%w hosts: no member matches %.80q; run p2pctl node ls to list the members",
+			return selector{}, fmt.Errorf(
+				"%w host selection: no member matches %.80q; run p2pctl node ls to list the members",
 				imageapi.ErrInvalid, name)
 		}
 	}

@@ -250,7 +250,7 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	// The owner of a layer may have it without the manifest, so this node sends all members the digests of the image.
 	c, _ := readContent(o.heldManifests(ctx), image.Digest, nil)
 	if len(c.sizes) == 0 && image.Tag == "" {
-		return out, fmt.Errorf("look up %s in the cache: %w", image, oci.ErrNotFound)
+		return out, fmt.Errorf("cannot remove %s from the cache: %w", image, oci.ErrNotFound)
 	}
 	if _, err := o.commit(ctx, change{Kind: changeRemove, Images: []oci.Image{image}}); err != nil {
 		return out, err

@@ -145,7 +145,7 @@ func (l *keepRuleSet) decide(v catalog.View, q change) (actions []catalog.Action
 			rules[name], digests[name] = keepRule{warmupJob: w}, image.Digest
 			actions = append(actions, w.store(state.KeepKeys+name))
 		case !exists:
-			return nil, fmt.Errorf("look up %s in the list of images to keep warm: %w", name, oci.ErrNotFound)
+			return nil, fmt.Errorf("cannot remove %s from the list of images to keep warm: %w", name, oci.ErrNotFound)
 		case rules[name].configured:
 			return nil, fmt.Errorf("%w: %s is listed in warm.keep: remove it from the servers' configuration",
 				imageapi.ErrRefused, name)
@@ -270,7 +270,7 @@ func (o *Operator) followKeepRules(ctx context.Context) {
 		before := o.keepRules.setErrors(failed)
 		for name, err := range failed {
 			if before[name] == nil && ctx.Err() == nil {
-				o.log.Warn("cannot update an image that is kept warm, retrying",
+				o.log.Warn("cannot update an image that should be kept warm; retrying",
 					slog.String("image", name), slog.Any("error", err))
 			}
 		}

@@ -63,7 +63,7 @@ func (o *Operator) Pushed(repo oci.Repository, d oci.Digest, tags []string, user
 			rule: rule,
 		}:
 		default:
-			o.log.Warn("hosted.on_push skipped because too many pushes are waiting to be processed",
+			o.log.Warn("skipped the hosted.on_push actions because too many pushes are waiting to be processed",
 				slog.String("repository", repo.String()))
 		}
 	}
@@ -140,7 +140,8 @@ func (o *Operator) checkParts(ctx context.Context, repo oci.Repository, d oci.Di
 			return err
 		}
 		if parts += len(m.Manifests) + len(m.Layers) + 1; parts > maxPushParts {
-			return fmt.Errorf("%w: the image has more than %d manifests and layers", oci.ErrTooLarge, maxPushParts)
+			return fmt.Errorf("%w: the image has more than %d manifests and layers in total",
+				oci.ErrTooLarge, maxPushParts)
 		}
 		for _, child := range m.Manifests {
 			queue = append(queue, child.Digest)

@@ -47,7 +47,8 @@ func (o *Operator) parse(ctx context.Context, q imageapi.Request) (images []oci.
 		return nil, fmt.Errorf("%w: specify between 1 and %d images", imageapi.ErrInvalid, maxImages)
 	}
 	if min(q.Seconds, q.Percent) < 0 || q.Seconds > maxDuration.Seconds() || q.Percent > 100 {
-		return nil, fmt.Errorf("%w: a duration or a percentage is out of range", imageapi.ErrInvalid)
+		return nil, fmt.Errorf("%w: the duration is negative or too long, or the percentage is not between 0 and 100",
+			imageapi.ErrInvalid)
 	}
 	for _, text := range q.Images {
 		image, err := o.resolveName(ctx, text)

@@ -201,7 +201,7 @@ func (p *Pins) alarms() (alarms []string) {
 			continue
 		}
 		alarms = append(alarms, fmt.Sprintf("a pull of the pinned image %s failed at %s, "+
-			"so the engine may have pulled another digest from the upstream",
+			"so the engine may have pulled a different version directly from the upstream",
 			imageapi.ShortDigest(name), at.UTC().Format("15:04 UTC")))
 	}
 	return alarms

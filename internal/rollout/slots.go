@@ -122,7 +122,8 @@ func (s *scheduler) pull(ctx context.Context, w warmupJob) {
 	if w.Parallel > 0 {
 		release, err := s.acquireSlot(ctx, w.Parallel, isOver)
 		if err != nil {
-			s.log.Debug("cannot acquire a slot to unpack an image", slog.Any("error", err))
+			s.log.Debug("cannot get permission from the catalog leader to start unpacking an image",
+				slog.Any("error", err))
 			return
 		}
 		defer release()
@@ -146,7 +147,7 @@ func (s *scheduler) acquireSlot(ctx context.Context, limit int, isUnneeded func(
 	}
 	for acquired := false; !acquired; {
 		if isUnneeded() {
-			return nil, errors.New("the slot for unpacking the image is no longer needed")
+			return nil, errors.New("this host no longer needs to wait for its turn to unpack the image")
 		}
 		if acquired, err = request(ctx, rolloutpb.SlotRequest_ACTION_ACQUIRE); err != nil {
 			return nil, err

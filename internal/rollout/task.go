@@ -236,7 +236,8 @@ func (wr *Warmer) correctSizes(ctx context.Context, repo oci.Repository, c conte
 // checkStored returns an error with the store's alarm if a blob that was just fetched is not on disk.
 func (wr *Warmer) checkStored(d oci.Digest) error {
 	if _, err := wr.parts.Store.Stat(d); err != nil {
-		return fmt.Errorf("there is not enough space, or the disk is failing: %s", wr.parts.Store.Usage().Alarm)
+		return fmt.Errorf("cannot store the image because there is not enough space, or the disk is failing: %s",
+			wr.parts.Store.Usage().Alarm)
 	}
 	return nil
 }
@@ -289,7 +290,7 @@ func (wr *Warmer) checkKeptSpace(g goal, wanted map[oci.Digest]int64) error {
 			missing += size
 		}
 	}
-	return checkFits(missing, free, "hosted.max_size leaves only %s for pinned and running images")
+	return checkFits(missing, free, "the hosted.max_size limit leaves only %s for images that are pinned or in use")
 }
 
 // checkSpace returns errNoSpace if the wanted blobs that are still missing do not fit into capacity bytes, together

@@ -95,7 +95,7 @@ func (l *challengeMemory) hasVaried() bool {
 func (a *authorizer) authorize(ctx context.Context, repository string) (string, error) {
 	switch {
 	case a.malformed:
-		return "", fmt.Errorf("%w: client's authorization scheme is not supported", oci.ErrUnauthorized)
+		return "", fmt.Errorf("%w: the client's authorization scheme is not supported", oci.ErrUnauthorized)
 	case a.clientToken != "":
 		return "Bearer " + a.clientToken, nil
 	}
@@ -137,7 +137,7 @@ func (a *authorizer) retryAfterChallenge(
 ) (string, error) {
 	ch, ok := a.learnChallenge(repository, headers)
 	if !ok {
-		return "", fmt.Errorf("%w: registry offers no supported authentication scheme", oci.ErrUnauthorized)
+		return "", fmt.Errorf("%w: the registry does not offer a supported authentication scheme", oci.ErrUnauthorized)
 	}
 	if a.clientToken != "" {
 		return "", fmt.Errorf("%w: registry rejected the client's token", oci.ErrUnauthorized)
@@ -233,7 +233,8 @@ func (a *authorizer) authorizationFor(
 		}
 		return "Bearer " + token, nil
 	case creds.Username == "" || creds.IdentityToken != "":
-		return "", fmt.Errorf("%w: registry requires Basic credentials, but none are configured", oci.ErrUnauthorized)
+		return "", fmt.Errorf("%w: the registry requires a username and password, but none are configured",
+			oci.ErrUnauthorized)
 	}
 	return basicAuthorization(creds), nil
 }

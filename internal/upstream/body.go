@@ -120,7 +120,7 @@ func (a *response) readError(err error) error {
 	cause := context.Cause(a.ctx)
 	switch {
 	case a.length >= 0 && a.received > a.length:
-		err = fmt.Errorf("response is longer than the declared %d bytes", a.length)
+		err = fmt.Errorf("the response is longer than its declared length of %d bytes", a.length)
 	case err == nil:
 		return nil
 	case err == io.EOF && a.received >= a.length:

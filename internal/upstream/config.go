@@ -121,7 +121,7 @@ func (c Config) Validate() error {
 	}
 	for i, rule := range c.Credentials {
 		if rule.Source == nil || rule.Match == (auth.Pattern{}) {
-			bad("credentials: rule %d must have both a pattern and a source", i+1)
+			bad("credentials: rule %d must have both a repository pattern and a source of credentials", i+1)
 		}
 	}
 	if c.MaxConcurrent < 1 {
@@ -197,5 +197,5 @@ func checkProxy(text string) error {
 	case "http", "https", "socks5", "socks5h":
 		return nil
 	}
-	return fmt.Errorf("proxy: scheme %.20q is not one of http, https, socks5, socks5h", u.Scheme)
+	return fmt.Errorf("proxy: scheme %.20q is not supported; use http, https, socks5 or socks5h", u.Scheme)
 }

@@ -15,8 +15,8 @@ import (
 var ErrNoRange = fmt.Errorf("upstream did not serve the requested range: %w", oci.ErrUnavailable)
 
 var (
-	errNoFirstByte  = errors.New("no response within the timeout")
-	errNoConnection = errors.New("no connection within the timeout")
+	errNoFirstByte  = errors.New("no response was received before the timeout")
+	errNoConnection = errors.New("no connection was established before the timeout")
 	errStalled      = errors.New("stalled")
 	errClosed       = errors.New("response body is closed")
 	errNoToken      = errors.New("get token")
@@ -28,13 +28,13 @@ var (
 )
 
 // ErrStorage is returned with oci.ErrUnavailable when a redirect target refuses a request that the registry allowed.
-var ErrStorage = errors.New("redirect target rejected the request")
+var ErrStorage = errors.New("the registry redirected the request to a server that rejected it")
 
 // ErrStorageDenied is an ErrStorage with status 403, which may concern only this host's address.
 var ErrStorageDenied = fmt.Errorf("%w", ErrStorage)
 
 // ErrLogin marks an error that is due to the farm's credential: the upstream refuses it, or it cannot be read.
-var ErrLogin = errors.New("the farm's credentials are unusable")
+var ErrLogin = errors.New("the farm's credentials were rejected or cannot be read")
 
 // A pathError is an oci.ErrUnavailable for a connection that has failed. Its cause names no repository, so the node's
 // status may show it.

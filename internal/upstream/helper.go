@@ -43,7 +43,8 @@ func (h helperSource) Credentials(ctx context.Context) (Credentials, error) {
 	}
 	var output struct{ Username, Secret string }
 	if json.Unmarshal(out, &output) != nil {
-		return Credentials{}, fmt.Errorf("credential helper %s: look up %s: invalid JSON", h.name, h.host)
+		return Credentials{}, fmt.Errorf("credential helper %s: look up %s: the helper returned invalid JSON",
+			h.name, h.host)
 	}
 	creds := Credentials{Username: output.Username, Password: Secret(output.Secret)}
 	if output.Username == tokenUser {

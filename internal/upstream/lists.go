@@ -137,7 +137,7 @@ func (c *Client) Referrers(
 		noIndex := page.SchemaVersion == 0 && page.Manifests == nil
 		if err != nil || noIndex {
 			return nil, false, c.wrapError(ctx, r.operation,
-				fmt.Errorf("%w: referrers response is not an index", oci.ErrUnavailable))
+				fmt.Errorf("%w: the response from the referrers API is not a valid image index", oci.ErrUnavailable))
 		}
 		size += len(raw)
 		if size > oci.MaxManifestBytes {

@@ -124,9 +124,9 @@ func (c *Client) loginProblem() string {
 		switch {
 		case refused == nil:
 		case refused.creds.Username != "":
-			return "the registry rejects the farm's credentials for user " + refused.creds.Username
+			return "the registry is rejecting the farm's credentials for user " + refused.creds.Username
 		default:
-			return fmt.Sprintf("the registry rejects the farm's credentials for %s", rule.match)
+			return fmt.Sprintf("the registry is rejecting the farm's credentials for %s", rule.match)
 		}
 	}
 	return ""
@@ -178,7 +178,7 @@ func (c *Client) requestCanary(ctx context.Context) error {
 			cause = CauseAddress
 		}
 		c.health.noteRefusesAll()
-		c.health.noteProbeProblem("the registry denies all requests, even for official images", cause)
+		c.health.noteProbeProblem("the registry is denying all requests, even for official images", cause)
 	}
 	if err != nil {
 		return err

@@ -126,7 +126,7 @@ func (c *Client) sendProbe(ctx context.Context) error {
 	if err == nil {
 		discard(resp)
 		if resp.StatusCode == http.StatusForbidden {
-			c.health.noteProbeProblem("the registry denies every request from the host (status 403)", CauseAddress)
+			c.health.noteProbeProblem("the registry is denying every request from the host (status 403)", CauseAddress)
 		}
 		return nil
 	}

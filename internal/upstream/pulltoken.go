@@ -11,7 +11,8 @@ import (
 )
 
 // ErrNoPullToken is returned by Client.PullToken.
-var ErrNoPullToken = errors.New("upstream does not issue pull-only tokens for a single repository")
+var ErrNoPullToken = errors.New(
+	"the upstream does not issue tokens that are restricted to pulling from a single repository")
 
 // PullToken returns a token that allows nothing but pulls from the repository at path, with the permissions of c's
 // identity. Another node can use it, as ClientIdentity("Bearer "+token), without learning the identity's login. It is

@@ -137,7 +137,8 @@ func (c *Client) forIdentity(err error) error {
 	}
 	// A user can get a token that fits only into short requests.
 	if a := c.clientAuthorizer; a != nil && len(a.clientToken) > longToken && !refusal.IsPolicy() {
-		return fmt.Errorf("%w: status %d, possibly because the token is too long (%d bytes)",
+		return fmt.Errorf(
+			"%w: the request was rejected with status %d, possibly because the token is too long (%d bytes)",
 			oci.ErrUnauthorized, refusal.Status, len(a.clientToken))
 	}
 	return &oci.StatusError{Status: refusal.Status} // the message may say what only this identity may know

@@ -144,7 +144,7 @@ func (s *Stream) checkRange(header string) (contentRange, error) {
 	case !ok:
 		return r, fmt.Errorf("%w: response has no valid Content-Range", oci.ErrUnavailable)
 	case r.first != s.offset || tooLong:
-		return r, fmt.Errorf("%w: response has %d bytes at offset %d, but the requested range was %s",
+		return r, fmt.Errorf("%w: the response contains %d bytes starting at offset %d, but the requested range was %s",
 			oci.ErrUnavailable, r.length, r.first, s.request.byteRange)
 	}
 	return r, nil
@@ -186,7 +186,7 @@ func (s *Stream) discardSkipped() error {
 	if s.skip == 0 {
 		return nil
 	}
-	s.client.log.Warn("upstream does not support ranges, discarding unrequested bytes",
+	s.client.log.Warn("upstream does not support range requests, discarding the data before the requested offset",
 		slog.String("digest", s.request.blob.String()), slog.Int64("bytes", s.skip))
 	n, err := io.CopyN(io.Discard, s.body.Load(), s.skip)
 	s.client.counters.discarded.Add(n)

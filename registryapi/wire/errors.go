@@ -120,7 +120,8 @@ func accessResponse(err error) *Error {
 	}
 	if many, ok := errors.AsType[*auth.TooManyLoginsError](err); ok {
 		return &Error{
-			Status: http.StatusTooManyRequests, Code: CodeTooMany, Message: "too many concurrent or failed logins",
+			Status: http.StatusTooManyRequests, Code: CodeTooMany,
+			Message:    "too many login attempts have failed or are in progress",
 			RetryAfter: max(many.RetryAfter, time.Second),
 		}
 	}
@@ -292,7 +293,7 @@ const RetryQuorum = 5 * time.Second
 // noQuorum is the response to pushes, and to reads of tags, while the catalog has no leader.
 var noQuorum = &Error{
 	Status: http.StatusServiceUnavailable, Code: CodeUnavailable,
-	Message:    "the farm's catalog has no quorum, so hosted images cannot be changed or resolved",
+	Message:    "the farm's catalog has no quorum, so hosted images cannot be pushed, deleted or looked up by tag",
 	RetryAfter: RetryQuorum,
 }
 

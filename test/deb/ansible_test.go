@@ -316,7 +316,7 @@ func TestTheRoleRunsAFarm(t *testing.T) {
 			c.run(localize(firstBoot, "https://files.example.com/pullonce.deb", url, "PACKAGE_SHA256", sum,
 				" 10.0.0.13", ""))
 			c.until("", "curl -f http://127.0.0.1:5080/readyz")
-			a.until("registry.example.com is missing on 1 of 3, such as c", "p2pctl status || true")
+			a.until("registry.example.com is missing on 1 of 3 members, such as c", "p2pctl status || true")
 			c.run("docker rmi app:1 && docker pull app:1")
 			mustHaveSentOnce(t)
 		}},

@@ -94,7 +94,8 @@ func TestSystemTheDocumentedStepsRepairAFarmThatLostTwoOfThreeHosts(t *testing.T
 	must(f.Await(ctx, func(ctx context.Context) error {
 		out, _ := left.Control(ctx, p2pctl(t), "status").Output()
 		if !strings.Contains(strings.Join(strings.Fields(string(out)), " "),
-			"hosted tags may be stale or fail (hosted.stale_tags); start p2pd on") {
+			"pulling a hosted image by tag may fail or return an outdated image "+
+				"(see hosted.stale_tags); start p2pd on") {
 			return fmt.Errorf("p2pctl status does not say what is missing:\n%s", out)
 		}
 		return nil

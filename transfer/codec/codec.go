@@ -31,7 +31,8 @@ func DecodeList(h *transferpb.ListHeader) (*piece.List, error) {
 		return nil, err
 	}
 	if len(h.GetNonce()) != 8 {
-		return nil, fmt.Errorf("piece list of %s: invalid nonce length %d", d, len(h.GetNonce()))
+		return nil, fmt.Errorf("the list of piece checksums for %s has a nonce of %d bytes, but 8 bytes are required",
+			d, len(h.GetNonce()))
 	}
 	return piece.FromHeader(piece.Header{
 		Digest: d, Size: h.GetSize(), PieceSize: h.GetPieceSize(), Issuer: h.GetIssuer(), Nonce: [8]byte(h.GetNonce()),

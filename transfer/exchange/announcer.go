@@ -207,7 +207,8 @@ func (a *announcer) join(
 		n.standby, offered = have, nil
 	}
 	if !a.fetcher.AddPeer(n.handle, swarm.PeerInfo{OtherZone: !sameZone, Seeding: first.GetSeeding()}, offered) {
-		return nil, status.Error(codes.ResourceExhausted, "too many peers are connected for this blob")
+		return nil, status.Error(codes.ResourceExhausted,
+			"too many peers are already connected to this node to transfer this blob")
 	}
 	a.fetcher.Load(n.handle, int(first.GetLoad()))
 	a.neighbours.checkHealth(n, a.fetcher)
@@ -234,7 +235,7 @@ func addedPieces(before, after *piece.Bitmap) (pieces []uint32) {
 }
 
 // ErrIncompatibleList means that two nodes cannot check each other's pieces.
-var ErrIncompatibleList = errors.New("this node has a different piece list for the blob")
+var ErrIncompatibleList = errors.New("this node has a different list of piece checksums for the blob")
 
 // compatiblePieces returns the pieces in a neighbour's first message, or an error when this node could not check them.
 // Both piece lists must be the same, or one side must have the whole blob, which proves its list, with pieces of the

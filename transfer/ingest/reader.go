@@ -115,7 +115,7 @@ func (r *Reader) fillGaps(ctx context.Context) error {
 			from, to, ok = x.Gap()
 		}
 		if ok && r.demand.IsHosted() {
-			return fmt.Errorf("fetch from piece %d to the end of %s: %w", from, r.digest, ErrNoHolder)
+			return fmt.Errorf("fetch piece %d and the remaining pieces of blob %s: %w", from, r.digest, ErrNoHolder)
 		}
 		if ok {
 			if err := r.readPieces(ctx, from, to); err != nil {

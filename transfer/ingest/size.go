@@ -46,7 +46,7 @@ func (r *Reader) proveSize(ctx context.Context, list *piece.List) error {
 	}
 	if list != nil && list.Size() != size {
 		r.local.Refute(list)
-		return fmt.Errorf("%s has %d bytes, but its piece list specifies %d: %w",
+		return fmt.Errorf("blob %s is %d bytes long, but its transfer metadata specifies %d bytes: %w",
 			r.digest, size, list.Size(), &oci.MismatchError{Digest: r.digest, Piece: -1})
 	}
 	r.sizeIsProven.Store(true)
@@ -72,7 +72,7 @@ func (r *Reader) issueList(size int64) error {
 // checkMaxSize returns oci.ErrUnavailable when a blob of size bytes is too large for a piece list.
 func checkMaxSize(d oci.Digest, size int64) error {
 	if size > piece.MaxBlobSize {
-		return fmt.Errorf("%s is too large for a piece list (%d bytes): %w", d, size, oci.ErrUnavailable)
+		return fmt.Errorf("blob %s is too large for peer-to-peer transfer (%d bytes): %w", d, size, oci.ErrUnavailable)
 	}
 	return nil
 }

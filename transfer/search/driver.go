@@ -62,7 +62,8 @@ func (s *Searcher) Run(ctx context.Context, req Request) error {
 			if r.err != nil && ctx.Err() != nil {
 				return context.Cause(ctx)
 			}
-			s.Log.Debug("request to a download source completed", slog.String("peer", r.node), slog.Any("error", r.err))
+			s.Log.Debug("finished an attempt to download from a peer or the upstream",
+				slog.String("peer", r.node), slog.Any("error", r.err))
 			m.onResult(r.node, r.err)
 		}
 	}

@@ -66,7 +66,7 @@ func (c Config) Validate() error {
 	positive("StallAfter", int64(c.StallAfter))
 	positive("Patience", int64(c.Patience))
 	if c.FewPeers < 0 {
-		bad = append(bad, fmt.Errorf("FewPeers is %d, must not be negative", c.FewPeers))
+		bad = append(bad, fmt.Errorf("FewPeers is %d, but must not be negative", c.FewPeers))
 	}
 	return errors.Join(bad...)
 }

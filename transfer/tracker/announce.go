@@ -38,8 +38,8 @@ const (
 )
 
 var (
-	errOtherRing = errors.New("the member has a different view of the hash ring")
-	errUnknown   = errors.New("the member has not discovered this node yet")
+	errOtherRing = errors.New("the peer disagrees with this node about which nodes are responsible for which blobs")
+	errUnknown   = errors.New("the peer has not discovered this node yet")
 )
 
 // An announcer tells the owners of this node's blobs that this node has them. An owner gets a full announcement when it

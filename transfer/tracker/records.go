@@ -145,7 +145,8 @@ func (c *Copier) copyFrom(ctx context.Context, m member.Member) error {
 	if errors.Is(err, io.EOF) || status.Code(err) == codes.Unimplemented {
 		return nil
 	}
-	c.t.log.Debug("cannot copy records from a peer", slog.String("peer", m.ID), slog.Any("error", err))
+	c.t.log.Debug("cannot copy cached upstream responses from a peer",
+		slog.String("peer", m.ID), slog.Any("error", err))
 	return err
 }
 

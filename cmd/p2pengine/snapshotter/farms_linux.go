@@ -67,7 +67,7 @@ func (f *farmCheck) check(ctx context.Context, dirs []string) error {
 		}
 		r, err := readRecord(dir)
 		if err != nil {
-			return fmt.Errorf("a layer comes from an unknown farm: %s: %w", removeAdvice, err)
+			return fmt.Errorf("cannot determine which farm unpacked a layer: %s: %w", removeAdvice, err)
 		}
 		records[dir] = r
 	}
@@ -111,7 +111,8 @@ func (f *farmCheck) confirmAll(ctx context.Context, records map[string]record) e
 				delete(records, dir)
 				continue
 			}
-			last = fmt.Errorf("layer %s of %s was unpacked by a farm with different tokens: %w",
+			last = fmt.Errorf(
+				"layer %s of %s was unpacked by another farm, or before this farm's tokens were replaced: %w",
 				r.Query.Digest, r.Query.Image, err)
 			if errors.Is(err, errDiffers) {
 				return last

@@ -71,11 +71,12 @@ func tryMount(dir string) error {
 		return err
 	}
 	if err := ensureMounted(dir); err != nil {
-		return fmt.Errorf("mount EROFS (requires Linux 5.15 or later with the erofs module): %w", err)
+		return fmt.Errorf("cannot mount an EROFS test image (requires Linux 5.15 or later with the erofs module): %w",
+			err)
 	}
 	read, err := os.ReadFile(filepath.Join(target, "file"))
 	if err != nil {
-		return fmt.Errorf("read from EROFS (requires a kernel with CONFIG_EROFS_FS_ZIP): %w", err)
+		return fmt.Errorf("cannot read an EROFS test image (requires a kernel with CONFIG_EROFS_FS_ZIP): %w", err)
 	}
 	if !bytes.Equal(read, content) {
 		return errors.New("the kernel returned corrupt data from an EROFS test image")

@@ -154,7 +154,7 @@ func (s *Snapshotter) withdraw(ctx context.Context, key string) error {
 	request := &snapshotsapi.RemoveSnapshotRequest{Snapshotter: engineconfig.Snapshotter, Key: k.name}
 	_, err = snapshotsapi.NewSnapshotsClient(conn).Remove(namespaces.WithNamespace(ctx, k.namespace), request)
 	if err != nil {
-		return fmt.Errorf("remove the incomplete layer %s from containerd: %w", k.name, err)
+		return fmt.Errorf("cannot remove the incomplete layer %s from containerd: %w", k.name, err)
 	}
 	_ = s.Remove(ctx, key) // or containerd's garbage collection does it
 	return fmt.Errorf("the layer %s is incomplete: %w", k.name, errdefs.ErrNotFound)

@@ -18,7 +18,8 @@ import (
 // first.
 func checkSameFiles(layer p2pengineapi.Layer, lower []string) error {
 	if layer.Whiteouts && len(lower) == 0 {
-		return errors.New("the image's base layer contains whiteouts")
+		return errors.New("the image's base layer contains whiteouts (file deletion markers), " +
+			"so the engine must unpack it")
 	}
 	for _, path := range layer.ImplicitDirs {
 		if err := checkImplicitDir(string(path), lower); err != nil {

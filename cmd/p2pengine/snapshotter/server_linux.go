@@ -51,7 +51,7 @@ func (s *Snapshotter) open(ctx context.Context, cfg Config) (err error) {
 	// The first transaction takes the lock. Only then may this process delete the files and the socket of an earlier
 	// one.
 	if err := s.metadata.WithTransaction(ctx, true, func(context.Context) error { return nil }); err != nil {
-		return fmt.Errorf("lock %s (another p2pengine process may be using it): %w", s.dir, err)
+		return fmt.Errorf("cannot lock %s (another p2pengine process may be using it): %w", s.dir, err)
 	}
 	s.Snapshotter, err = overlay.NewSnapshotter(s.dir, overlay.WithMetaStore(s.metadata), overlay.AsynchronousRemove,
 		overlay.WithRemapIDs)

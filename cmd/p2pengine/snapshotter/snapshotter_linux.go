@@ -272,7 +272,8 @@ func (s *Snapshotter) Mounts(ctx context.Context, key string) ([]mount.Mount, er
 		return mounts, nil
 	}
 	if needed, err := needsXino(own, lower); needed || err != nil {
-		s.log.Warn("mounting with xino=on because hard links in different layers may share an inode number",
+		s.log.Warn("enabling the overlayfs option xino=on, "+
+			"because hard-linked files in different layers may share an inode number",
 			slog.String("snapshot", key), slog.Any("error", err))
 		mounts[0].Options = append(mounts[0].Options, "xino=on")
 	}
@@ -291,7 +292,7 @@ func (s *Snapshotter) mountLayers(dirs []string) error {
 			return fmt.Errorf("the layer file in %s is missing: %s, then pull the images again", dir, removeAdvice)
 		}
 		if err := ensureMounted(dir); err != nil {
-			return fmt.Errorf("mount the unpacked layer in %s: %w", dir, err)
+			return fmt.Errorf("cannot mount the unpacked layer in %s: %w", dir, err)
 		}
 	}
 	return nil

@@ -197,7 +197,7 @@ func post[T any, P documentPointer[T]](
 		return response, err
 	}
 	if cause := source.err.Load(); cause != nil {
-		return response, fmt.Errorf("read the data to send: %w", *cause)
+		return response, fmt.Errorf("cannot read the data to send to the node: %w", *cause)
 	}
 	if ctx.Err() != nil {
 		return response, ctx.Err()

@@ -96,11 +96,13 @@ func (c *Client) BackUpCatalog(ctx context.Context, w io.Writer) (int64, error) 
 	case ctx.Err() != nil:
 		return n, ctx.Err()
 	case limited.Err() != nil:
-		return n, fmt.Errorf("back up from %s: nothing received for %v after %d bytes", c.address, backupStall, n)
+		return n, fmt.Errorf("the backup from %s stalled for %v after %d bytes had been received",
+			c.address, backupStall, n)
 	case err != nil:
-		return n, fmt.Errorf("back up from %s: interrupted after %d bytes: %w", c.address, n, err)
+		return n, fmt.Errorf("the backup from %s was interrupted after %d bytes: %w", c.address, n, err)
 	case res.Trailer.Get(adminapi.DigestTrailer) != adminapi.FormatDigest(sum):
-		return n, fmt.Errorf("back up from %s: checksum mismatch after %d bytes: the backup is damaged or incomplete",
+		return n, fmt.Errorf("the backup from %s is damaged or incomplete: "+
+			"the %d bytes received do not match the checksum",
 			c.address, n)
 	}
 	return n, nil

@@ -92,7 +92,7 @@ func (h *Handler) audit(r *http.Request, response adminapi.Response, failure err
 // client. Otherwise any user could flood the log until older records are rotated out.
 func (h *Handler) auditWrongToken(r *http.Request, inARow int) {
 	if bits.OnesCount(uint(inARow)) == 1 {
-		h.writeAudit(r, auditRecord{Error: fmt.Sprintf("wrong admin token (%d in a row)", inARow)})
+		h.writeAudit(r, auditRecord{Error: fmt.Sprintf("wrong admin token (consecutive failed attempts: %d)", inARow)})
 	}
 }
 

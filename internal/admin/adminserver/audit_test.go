@@ -70,7 +70,8 @@ func TestAuditLogHasWrongTokensButCannotBeFlooded(t *testing.T) {
 		raw, err := os.ReadFile(cfg.Audit.Path)
 		log := string(raw)
 		if strings.Count(log, "\n") != 7 ||
-			!strings.Contains(log, "wrong admin token (64 in a row)") || strings.Contains(log, "guess") {
+			!strings.Contains(log, "wrong admin token (consecutive failed attempts: 64)") ||
+			strings.Contains(log, "guess") {
 			t.Errorf("audit log = %s, %v; want 7 records of 100 wrong tokens, without the token", log, err)
 		}
 	})

@@ -222,7 +222,7 @@ func TestBackupWithoutItsChecksumFails(t *testing.T) {
 			w.Header().Set("Content-Digest", trailer)
 		}))
 		if _, err := c.BackUpCatalog(t.Context(), io.Discard); err == nil ||
-			!strings.Contains(err.Error(), "checksum mismatch") {
+			!strings.Contains(err.Error(), "do not match the checksum") {
 			t.Errorf("BackUpCatalog() with %s sum = %v; want an error", name, err)
 		}
 	}

@@ -48,7 +48,7 @@ const maxIDBytes = 64
 func nodeIDParam(r *http.Request) (string, error) {
 	id := r.URL.Query().Get("id")
 	if id == "" || len(id) > maxIDBytes || !utf8.ValidString(id) || strings.ContainsFunc(id, unicode.IsControl) {
-		return "", badRequest("id must be a node ID of at most %d bytes", maxIDBytes)
+		return "", badRequest("the 'id' parameter must be a node ID of at most %d bytes", maxIDBytes)
 	}
 	return id, nil
 }

@@ -66,7 +66,7 @@ func (h *Handler) createToken(_ context.Context, r *http.Request) (adminapi.Resp
 func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	id := r.URL.Query().Get("id")
 	if !token.IsID(id) {
-		return nil, badRequest("id must be an agent token ID (the second part of the token)")
+		return nil, badRequest("the 'id' parameter must be an agent token ID (the second part of the token)")
 	}
 	result := &adminapi.Revocation{ID: id}
 	for _, m := range h.node.Members() {
@@ -104,7 +104,8 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (adminapi.Res
 	}
 	if m.Server && !force {
 		return nil,
-			fmt.Errorf("%w: %s is a server and has the farm's secret: create new tokens with p2pctl init, and give "+
+			fmt.Errorf("%w: %s is a server and has the farm's secret: "+
+				"to revoke its access, create new tokens with p2pctl init, and give "+
 				"them to all hosts. If it is only impersonating a server, use --force", adminapi.ErrRefused, m.Label())
 	}
 

@@ -34,7 +34,7 @@ func (h *Handler) setUsers(ctx context.Context, r *http.Request) (adminapi.Respo
 func (h *Handler) removeUser(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	name := r.URL.Query().Get("id")
 	if name == "" {
-		return nil, badRequest("id must be a username")
+		return nil, badRequest("the 'id' parameter must be a username")
 	}
 	if err := h.node.RemoveUser(ctx, name); err != nil {
 		return nil, err

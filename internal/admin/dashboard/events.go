@@ -49,7 +49,7 @@ func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, er
 		if err != nil {
 			return nil, &adminapi.Error{
 				Status: http.StatusBadRequest, Code: "bad_request",
-				Message: "invalid image parameter: use a name from the images event",
+				Message: "invalid 'image' parameter: use an image name listed in this stream's 'images' event",
 			}
 		}
 		topics["swarm"] = func(ctx context.Context) (any, time.Duration, error) { return d.swarm(ctx, who, image) }

@@ -150,7 +150,8 @@ func checkPorts(ctx context.Context, addresses ...string) Result {
 		c, err := (&net.Dialer{Timeout: portTimeout}).DialContext(ctx, "tcp", address)
 		if err != nil {
 			return Result{
-				"ports", Failed, err.Error(), "check this host's firewall, peer.advertise and gossip.advertise",
+				"ports", Failed, err.Error(),
+				"check this host's firewall and its peer.advertise and gossip.advertise settings",
 			}
 		}
 		_ = c.Close()

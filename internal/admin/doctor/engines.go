@@ -95,8 +95,9 @@ func checkUnreached(engine string, m engineconfig.Mirror, unreached []engineconf
 func existingMirrorWarning(engine string, x engineconfig.ExistingMirror) Result {
 	return Result{
 		engine, Warning, "the farm does not use the existing mirror " + x.URL + " for " + x.Registry,
-		fmt.Sprintf("on all hosts, add %s to upstreams in p2pd.yaml to use the mirror, or %s to bypass it, "+
-			"then restart p2pd; your users' and the farm's credentials will be sent to the configured url",
+		fmt.Sprintf("on all hosts, add %s under 'upstreams' in p2pd.yaml to use the mirror, or %s to bypass it, "+
+			"then restart p2pd; the URL that you configure will receive "+
+			"both your users' credentials and the farm's credentials",
 			x.KeepSetting(), x.BypassSetting()),
 	}
 }
@@ -163,7 +164,7 @@ func checkRegistries(
 			continue
 		}
 		results = append(results, Result{
-			engine, Notice, registry + ": not mirrored, but the engine has images from it",
+			engine, Notice, registry + ": not mirrored, but the engine has images from this registry",
 			unmirroredHint(engine, m, registry),
 		})
 	}
@@ -183,9 +184,9 @@ func unmirroredHint(engine string, m engineconfig.Mirror, registry string) strin
 	}
 	return fmt.Sprintf(
 		"if you trust the registry, add %q: {} to upstreams in p2pd.yaml on all hosts, and run p2pctl setup %s; "+
-			`if it has no TLS, see "An insecure registry" in engines.md instead`, registry, setup)
+			`if it does not use TLS, see "An insecure registry" in engines.md instead`, registry, setup)
 }
 
 func pullAdvice(m engineconfig.Mirror, alias string) string {
-	return "to use the farm, pull its images as " + m.Address + "/" + alias + "/IMAGE"
+	return "to download from this registry through the farm, pull its images as " + m.Address + "/" + alias + "/IMAGE"
 }

@@ -69,14 +69,14 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 		}
 	}
 	reached := len(members) - len(to)
-	hint := "start p2pd on the affected hosts and open that TCP port; if a host is permanently gone, " +
+	hint := "start p2pd on the affected hosts and open the TCP ports shown; if a host is permanently gone, " +
 		"remove it with p2pctl node rm"
 	if reached == 0 {
 		hint = "check this host's network first; then " + hint
 	}
 	if own, _ := netip.ParseAddrPort(n.Addresses.Peer); reached == 0 && own.Addr().IsLoopback() {
 		hint = "this node advertises " + n.Addresses.Peer +
-			": check peer.listen and gossip.listen, which need [::] for IPv6"
+			": check peer.listen and gossip.listen; on an IPv6 network, both must use the address [::]"
 	}
 	add("to members", Failed, to, len(members), "respond", "do not respond", hint)
 	add("from members", Failed, from, reached, "reach this node", "cannot reach this node",
@@ -84,7 +84,8 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 	add("gossip", Failed, udp, reached, "respond over UDP", "do not respond over UDP",
 		"open the gossip port for UDP on both hosts")
 	add("clocks", Warning, clocks, reached, "are within "+maxSkew.String()+" of this host's clock",
-		"differ from this host's clock", "check the time synchronisation on both hosts with timedatectl")
+		"have clocks that differ from this host's clock",
+		"check the time synchronisation on both hosts with timedatectl")
 	return results
 }
 
@@ -115,7 +116,7 @@ func checkDisk(n adminapi.NodeStatus, minFree int64) Result {
 		humanize.IBytes(uint64(s.FreeBytes)), humanize.IBytes(uint64(minFree)))
 	switch {
 	case s.FreeBytes < 0:
-		return Result{"disk", Failed, cmp.Or(s.Alarm, "the free space is unknown"), broken}
+		return Result{"disk", Failed, cmp.Or(s.Alarm, "cannot determine the free disk space"), broken}
 	case n.LacksHostedSpace():
 		return Result{
 			"disk", Warning, humanize.IBytes(uint64(s.FreeBytes)) + " free, less than hosted.min_free",
@@ -145,13 +146,13 @@ func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result)
 		case slices.Contains(p.Failing, name):
 			r = Result{
 				name, Failed, problem,
-				"the upstream accepts connections: check its status page and any proxy that you use",
+				"the upstream accepts connections, but requests fail: check its status page and any proxy that you use",
 			}
 		case problem != "":
 			r = Result{
 				name, Failed, problem,
 				"check DNS and the upstream's url, proxy and ca_file settings; " +
-					"if this host has no internet access, set egress: no",
+					"if this host has no internet access, set 'egress: no' in its configuration",
 			}
 		case stats.Cause == adminapi.CauseRateLimit:
 			r = Result{name, Warning, "reachable, but " + stats.Problem, quotaHint}
@@ -160,7 +161,7 @@ func checkUpstreams(n adminapi.NodeStatus, p adminapi.Probes) (results []Result)
 				"and make sure that this host can reach its CDN and token service"
 			r = Result{name, Warning, "reachable, but " + stats.Problem, hint}
 		case stats.RateLimit > 0 && stats.RateRemaining >= 0:
-			r.Text = fmt.Sprintf("reachable; %d of %d pulls were left in the last reported quota",
+			r.Text = fmt.Sprintf("reachable; the upstream last reported %d of %d pulls left in its quota",
 				stats.RateRemaining, stats.RateLimit)
 			if stats.RateRemaining*10 < stats.RateLimit {
 				r.Level, r.Hint = Warning, quotaHint
@@ -197,7 +198,7 @@ func checkInternet(n adminapi.NodeStatus, p adminapi.Probes) Result {
 	}
 	return Result{
 		"internet", Failed, "no server can reach an upstream",
-		"servers need upstream access to resolve tags: unless the upstream itself is down, " +
-			"give the server token to a host with internet access",
+		"servers need upstream access to resolve tags: check whether the upstream is down; if it is not, " +
+			"give the server token to a host with internet access to make it a server",
 	}
 }

@@ -48,17 +48,21 @@ func judgeSnapshotter(status imageapi.EngineStatus) Result {
 	switch {
 	case status.NoSnapshotter:
 		return Result{
-			fastStart, Warning, "no effect, because the engine does not use p2pengine as its snapshotter",
-			"on the host, install the package and run p2pctl setup containerd --fast-start, or start p2pengine",
+			fastStart, Warning,
+			"fast start has no effect, because the engine does not use p2pengine as its snapshotter",
+			"on the host, install the Pullonce package and run p2pctl setup containerd --fast-start; " +
+				"if you have already done so, start p2pengine",
 		}
 	case !status.FastStart:
 		return Result{
-			fastStart, Warning, "on, but p2pengine has not reported to the node", "see journalctl -u p2pengine",
+			fastStart, Warning, "on, but p2pengine has not reported its status to the node",
+			"see journalctl -u p2pengine",
 		}
 	case status.MountError != "":
 		return Result{
 			fastStart, Warning,
-			"on, but the engine unpacks every layer, because p2pengine cannot mount layers: " + status.MountError,
+			"on, but the engine has to unpack every layer itself, " +
+				"because p2pengine cannot mount layers: " + status.MountError,
 			"use a kernel with CONFIG_EROFS_FS_ZIP and loop devices, then restart p2pengine",
 		}
 	}
@@ -73,8 +77,8 @@ func checkIDMaps(root string, status imageapi.EngineStatus) []Result {
 	}
 	return []Result{{
 		fastStart, Warning,
-		"this kernel has no id-mapped mounts, " +
-			"so the whole image is copied before each pod with hostUsers: false starts",
+		"this kernel does not support ID-mapped mounts, " +
+			"so the whole image is copied every time you start a pod that sets 'hostUsers: false'",
 		"use Linux 5.19 or later, then run p2pctl setup containerd --fast-start again",
 	}}
 }

@@ -17,12 +17,12 @@ type warningKind struct{ name, advice string }
 
 // warningKinds lists all kinds, the most urgent first. A cause comes before its effects.
 var warningKinds = [...]warningKind{
-	{adminapi.WarnJoin, "check this host's token, and make sure that a host listed in the join setting is running"},
+	{adminapi.WarnJoin, "check this host's token, and make sure that a host listed in the 'join' setting is running"},
 	{
 		adminapi.WarnRestore,
 		"run `p2pctl catalog restore [FILE]` on a server, or start empty with `p2pctl catalog restore --empty`",
 	},
-	{adminapi.WarnReplica, "keep that server's files, and do not stop any other server"},
+	{adminapi.WarnReplica, "do not delete that server's data, and do not stop any other server"},
 	{adminapi.WarnVersion, "upgrade the older hosts, one release at a time"},
 	{adminapi.WarnQuorum, "start p2pd on these servers, or check the network between them and this host"},
 	{adminapi.WarnNetwork, "check this host's own network first, then the other hosts"},
@@ -31,7 +31,11 @@ var warningKinds = [...]warningKind{
 		adminapi.WarnUnreachable, "check the host's network and the output of `systemctl status p2pd` on that host, " +
 			"or run `p2pctl node rm` if the host is permanently gone",
 	},
-	{adminapi.WarnBlocked, "replace the containers and remove the image; `p2pctl image inspect` lists the hosts"},
+	{
+		adminapi.WarnBlocked,
+		"replace the containers that use the blocked image, and remove the image; " +
+			"`p2pctl image inspect` lists the affected hosts",
+	},
 	{adminapi.WarnDisk, "free disk space on that host, or lower cache.min_free"},
 	{adminapi.WarnAlarm, "read `journalctl -u p2pd` on that host"},
 	{adminapi.WarnCatalog, "run `p2pctl catalog`"},
@@ -43,8 +47,8 @@ var warningKinds = [...]warningKind{
 	{adminapi.WarnBypass, "list the same registries in the configuration of all hosts"},
 	{
 		adminapi.WarnUnmirrored,
-		"mirror only registries that you trust: any container can trigger this notice, " +
-			"and an upstream can read private layers",
+		"mirror only registries that you trust, because an upstream registry can read private layers; " +
+			"any container can trigger this notice, so it does not mean that the registry is safe",
 	},
 	{
 		adminapi.WarnPrivate,
@@ -52,8 +56,8 @@ var warningKinds = [...]warningKind{
 			"for other engines, add the repositories to upstreams.NAME.shared",
 	},
 	{adminapi.WarnEngine, "run `p2pctl doctor` on that host"},
-	{adminapi.WarnTag, "pull the tag on that host"},
-	{adminapi.WarnOutdated, "replace the outdated containers; `p2pctl image inspect` lists the hosts"},
+	{adminapi.WarnTag, "pull the tag on that host to get the pinned image"},
+	{adminapi.WarnOutdated, "replace the outdated containers; `p2pctl image inspect` lists the affected hosts"},
 	{adminapi.WarnKept, "raise hosted.max_size or cache.max_size on that server"},
 	{adminapi.WarnPin, "pin the tag again without --until, or check that the upstream tag points to the right digest"},
 	{adminapi.WarnTrust, "see `p2pctl node ls`"},

@@ -38,7 +38,7 @@ func TestTheSummarySaysWhatIsWrongAndWhatToDo(t *testing.T) {
 			},
 			{
 				testMember{node: node{Store: full, WarningsSince: map[string]time.Time{"disk": old}}},
-				"The farm works, but on b, cache reduced to 2 GiB: 14% of the disk is free, " +
+				"The farm works, but on b, the cache was reduced to 2 GiB: only 14% of the disk is free, " +
 					"but cache.min_free is 20%; free disk space", old,
 			},
 			{

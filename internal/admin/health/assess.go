@@ -110,7 +110,7 @@ func (s *assessment) checkMember(m adminapi.MemberStatus) {
 	switch {
 	case m.Node.LacksHostedSpace():
 		s.warn(adminapi.WarnDisk, m.ID, "the disk is full, with "+formatBytes(m.Node.Store.FreeBytes)+
-			" free, less than hosted.min_free: this server cannot store pushed images")
+			" free, which is less than hosted.min_free, so this server cannot store pushed images")
 		s.Warnings[len(s.Warnings)-1].Advice = "free disk space on that host, or lower hosted.min_free"
 	case m.Node.Store.IsFull():
 		s.warn(adminapi.WarnDisk, m.ID, fullDiskText(m.Node.Store))
@@ -150,7 +150,7 @@ func (s *assessment) checkHostList() {
 	}
 	if !slices.ContainsFunc(s.Members, func(m adminapi.MemberStatus) bool { return m.Server && m.Answered }) {
 		s.warn(adminapi.WarnServers, "",
-			"no server is responding: hosted images, pushes and joins do not work, "+
+			"no server is responding: hosted images are unavailable, pushes fail, new hosts cannot join, "+
 				"and the list of missing hosts may be incomplete")
 	} else if s.Catalog != nil && s.Catalog.ID != "" {
 		s.notify(adminapi.WarnCatalog, "", "the list of missing hosts may be incomplete: "+s.missing.Err.Error())
@@ -187,7 +187,7 @@ func (s *assessment) checkHost(n *adminapi.NodeStatus) {
 	cacheIsReduced := d.MaxBytes == 0 || d.BudgetBytes < d.MaxBytes
 	if d.IsLow() && !d.IsFull() && cacheIsReduced {
 		s.notify(adminapi.WarnDisk, n.ID,
-			fmt.Sprintf("cache reduced to %s: %d%% of the disk is free, but cache.min_free is %.0f%%",
+			fmt.Sprintf("the cache was reduced to %s: only %d%% of the disk is free, but cache.min_free is %.0f%%",
 				formatBytes(d.BudgetBytes),
 				100*d.FreeBytes/d.DiskBytes, 100*float64(d.MinFreeBytes)/float64(d.DiskBytes)))
 	}

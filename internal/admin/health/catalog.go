@@ -135,7 +135,8 @@ func (s *assessment) checkQuorum() bool {
 		return false
 	}
 	s.warn(adminapi.WarnQuorum, "", "no quorum without "+firstOf(missing)+
-		", so pushes and pins fail, and hosted tags may be stale or fail (hosted.stale_tags)")
+		", so you cannot push images or change pins; "+
+		"pulling a hosted image by tag may fail or return an outdated image (see hosted.stale_tags)")
 	for i, w := range s.Warnings {
 		if w.Kind == adminapi.WarnUnreachable && slices.Contains(missing, w.Member) { // node rm needs a quorum
 			s.Warnings[i].Advice = "check the host's network and the output of `systemctl status p2pd` on that host"
@@ -175,9 +176,10 @@ func AssessCatalog(s *adminapi.CatalogStatus, self adminapi.NodeStatus) {
 }
 
 const (
-	withoutCatalog = "In the meantime, pulls continue, but pushes and hosted tags fail with status 503."
-	withoutQuorum  = "In the meantime, pushes fail with status 503. " +
-		"Pulls continue, and hosted tags remain available for the duration of hosted.stale_tags."
+	withoutCatalog = "In the meantime, requests to push an image or to pull a hosted image by tag " +
+		"fail with status 503. Other pulls continue to work."
+	withoutQuorum = "In the meantime, pushes fail with status 503. " +
+		"Pulls continue, and hosted tags remain available for the period set in hosted.stale_tags."
 )
 
 // catalogAdvice tells the operator how to fix the catalog, or returns "" if there is nothing to fix. silent names the

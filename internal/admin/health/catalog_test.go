@@ -96,15 +96,16 @@ func TestMembersWithTheSameCatalogProblemShareOneWarning(t *testing.T) {
 				with("a", 1, voter, adminapi.Hosted{Copies: 3, BelowCopies: 2, Repairing: 1}),
 				with("b", 1, voter, adminapi.Hosted{Copies: 3, BelowCopies: 1}),
 			},
-			true, `["copies : hosted blobs with fewer than 3 copies: 2; being replicated: 1"]`,
+			true,
+			`["copies : the farm has fewer than 3 copies of 2 of its hosted blobs, and is replicating 1 of them"]`,
 		},
 		{
 			"last copies",
 			[]testMember{with("a", 1, voter, adminapi.Hosted{Copies: 3, BelowCopies: 3, LastCopy: 2, Lost: 1})},
 			true,
-			`["copies : hosted blobs with no copy on a running server: 1; ` +
+			`["copies : no running server has a copy of 1 of the hosted blobs; ` +
 				`start the missing servers, or push the affected images again" ` +
-				`"copies : hosted blobs that could be lost if one more server fails: 2"]`,
+				`"copies : 2 of the hosted blobs could be lost if one more server fails"]`,
 		},
 		{
 			"no users",

@@ -16,12 +16,12 @@ func (s *assessment) checkHosted() {
 	}
 	if h.Lost > 0 {
 		s.warn(adminapi.WarnCopies, "", fmt.Sprintf(
-			"hosted blobs with no copy on a running server: %d; "+
+			"no running server has a copy of %d of the hosted blobs; "+
 				"start the missing servers, or push the affected images again", h.Lost))
 	}
 	if h.LastCopy > 0 {
 		s.warn(adminapi.WarnCopies, "",
-			fmt.Sprintf("hosted blobs that could be lost if one more server fails: %d", h.LastCopy))
+			fmt.Sprintf("%d of the hosted blobs could be lost if one more server fails", h.LastCopy))
 	}
 	hasFullServer := slices.ContainsFunc(s.Members, func(m adminapi.MemberStatus) bool {
 		if !m.Server || m.Node == nil {
@@ -31,7 +31,7 @@ func (s *assessment) checkHosted() {
 	})
 	if h.BelowCopies > h.Lost+h.LastCopy && !hasFullServer {
 		s.warn(adminapi.WarnCopies, "",
-			fmt.Sprintf("hosted blobs with fewer than %d copies: %d; being replicated: %d",
+			fmt.Sprintf("the farm has fewer than %d copies of %d of its hosted blobs, and is replicating %d of them",
 				h.Copies, h.BelowCopies, h.Repairing))
 	}
 	if h.Open {

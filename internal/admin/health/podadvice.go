@@ -22,7 +22,7 @@ var podWording = strings.NewReplacer(
 	"run `p2pctl doctor` on that host", "run `p2pctl doctor` with `kubectl exec` in the agent's pod on that host",
 	"start empty with `p2pctl catalog restore --empty`",
 	"start empty with `p2pctl catalog restore --empty`. "+
-		"Until then no server is ready, so the disruption budget blocks `kubectl drain`",
+		"No server is ready until you restore the catalog, so the pod disruption budget blocks `kubectl drain`",
 	"run `p2pctl catalog`", "run `p2pctl catalog`"+afterReinstall,
 	"between them and this host", "between them and this host"+afterReinstall,
 	"restart p2pd", "delete the pod with kubectl",
@@ -33,12 +33,12 @@ var podWording = strings.NewReplacer(
 	"start the others", "check the others with `kubectl get pods`",
 	"set the registry's ca_file", "set caBundleConfigMap in the chart's values",
 	"the upstream's url, proxy and ca_file settings",
-	"the upstream's url, as well as proxy and caBundleConfigMap in the chart's values",
-	"lower catalog.expect with p2pctl join --expect or P2PD_CATALOG_EXPECT",
+	"the upstream's `url` setting and the chart values `proxy` and `caBundleConfigMap`",
+	"lower catalog.expect with `p2pctl join --expect` or the P2PD_CATALOG_EXPECT environment variable",
 	"lower servers.replicas in the chart's values",
 	"lower catalog.expect", "lower servers.replicas in the chart's values",
 	", or lower cache.min_free", "", // with less free space, the kubelet would evict pods
-	"the configuration of all hosts", "config in the chart's values",
+	"the configuration of all hosts", "the `config` section of the chart's values",
 )
 
 // Advise returns text as the operator of the node n should read it: in a pod, advice about systemd is replaced with

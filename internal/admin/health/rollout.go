@@ -64,7 +64,8 @@ func (s *assessment) checkKept(n *adminapi.NodeStatus) {
 		kind, add = "pinned", s.warn
 	}
 	add(adminapi.WarnKept, n.ID,
-		fmt.Sprintf("the %s image %s is not kept: %s", kind, firstOf(digests), n.Unkept[0].Reason))
+		fmt.Sprintf("this server cannot keep a copy of the %s image %s: %s",
+			kind, firstOf(digests), n.Unkept[0].Reason))
 }
 
 // firstOf joins the first three texts with commas, and appends the number of remaining ones.
@@ -85,7 +86,8 @@ func (s *assessment) checkPinEnds() {
 		}
 	}
 	if !next.At.IsZero() && next.At.Sub(s.AskedAt) < pinEndNotice {
-		s.notify(adminapi.WarnPin, "", fmt.Sprintf("the pin to %s expires at %s, after which the tag can change",
+		s.notify(adminapi.WarnPin, "", fmt.Sprintf(
+			"the pin to %s expires at %s, after which the tag may resolve to a different image",
 			next.Digest, formatTime(next.At)))
 	}
 }
@@ -131,6 +133,6 @@ func (s *assessment) checkOutdated() {
 	}
 	for _, d := range slices.Sorted(maps.Keys(outdated)) {
 		s.notify(adminapi.WarnOutdated, "",
-			fmt.Sprintf("%d of %d hosts run an older version than the pinned %s", outdated[d], all[d], d))
+			fmt.Sprintf("%d of %d hosts are running an older version of the pinned image %s", outdated[d], all[d], d))
 	}
 }

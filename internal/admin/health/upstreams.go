@@ -63,12 +63,13 @@ func (r *upstreamReport) degrades() bool {
 // upstreamAdvice replaces the usual advice for the causes that have nothing to do with the connection.
 var upstreamAdvice = map[string]string{
 	adminapi.CauseAddress: "find out why the upstream or a proxy rejects that host's IP address, " +
-		"or set egress: no on that host",
+		"or set `egress: no` on that host",
 	adminapi.CauseOutage: "check the upstream's status page; the farm continues to serve cached images",
-	adminapi.CauseCertificate: "if the certificate is valid, add its CA to the registry's ca_file or to the host; " +
+	adminapi.CauseCertificate: "if the certificate is valid, " +
+		"add its CA to the registry's ca_file or to the host's trust store; " +
 		"a restart is required only if the ca_file path changes",
 	adminapi.CauseRateLimit: "add credentials for the upstream to p2pd.yaml and restart p2pd, " +
-		"or pin the tag to a digest from `p2pctl image ls` with `p2pctl pin --digest`",
+		"or look up the image's digest with `p2pctl image ls` and pin the tag with `p2pctl pin --digest`",
 }
 
 // checkUpstreams adds a warning or a notice for each upstream whose requests fail on some members.
@@ -126,7 +127,7 @@ func (s *assessment) checkCutOffHosts() {
 	if len(hosts) > 0 {
 		s.notify(adminapi.WarnUpstream, "",
 			"no upstream can be reached from "+someHosts(hosts)+
-				": if that is intended, set egress: no on the affected hosts")
+				": if that is intended, set `egress: no` on the affected hosts")
 	}
 }
 
@@ -156,7 +157,7 @@ func (s *assessment) checkUpstreamNames() {
 		}
 	}
 	for _, text := range missingUpstreams(configured, mirrored) {
-		s.warn(adminapi.WarnBypass, "", "the upstreams setting differs between members: "+text)
+		s.warn(adminapi.WarnBypass, "", "the `upstreams` setting differs between members: "+text)
 	}
 	if texts := missingUpstreams(builtin, mirrored); len(texts) > 0 {
 		s.notify(adminapi.WarnBypass, "", "builtin_upstreams differs between members: "+texts[0])
@@ -175,7 +176,7 @@ func missingUpstreams(names []string, mirrored map[string][]string) (texts []str
 			}
 		}
 		if len(lacking) > 0 {
-			texts = append(texts, fmt.Sprintf("%s is missing on %d of %d, such as %s",
+			texts = append(texts, fmt.Sprintf("%s is missing on %d of %d members, such as %s",
 				name, len(lacking), len(mirrored), slices.Min(lacking)))
 		}
 		if len(texts) == maxDifferences {
@@ -245,5 +246,6 @@ func (s *assessment) checkEgress() {
 		report = s.warn
 	}
 	report(adminapi.WarnUpstream, "",
-		"no server has access to the upstreams: hosts without egress cannot pull new images")
+		"no server has access to the upstreams, "+
+			"so hosts that have no upstream access of their own cannot pull new images")
 }

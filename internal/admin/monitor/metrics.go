@@ -32,11 +32,11 @@ func (m *Monitor) Collect(ch chan<- prometheus.Metric) {
 	gauge("p2pd_cache_limit_bytes", "Current cache size limit: cache.max_size, or less if disk space is low.",
 		float64(s.Store.BudgetBytes), nil)
 	gauge("p2pd_saved_bytes", "Bytes served minus bytes fetched from upstreams. The value persists across restarts. "+
-		"Can be negative on a host that downloads for other hosts, so sum it across the farm.",
+		"It can be negative on a host that downloads for other hosts, so sum it across the farm.",
 		float64(s.Savings.Total.SavedBytes), nil)
 	gauge("p2pd_clock_skew_seconds",
 		"How far this host's clock is ahead of the catalog leader's clock. "+
-			"Measured once an hour, and once a minute while it is off by 10 s or more.",
+			"Measured once an hour, or once a minute while the clocks differ by 10 seconds or more.",
 		time.Duration(m.skew.Load()).Seconds(), nil)
 	pinLeft := math.NaN()
 	if !s.NextPinEnd.At.IsZero() {

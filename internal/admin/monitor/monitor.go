@@ -71,7 +71,8 @@ func New(file string, parts Parts, log *slog.Logger) *Monitor {
 	if err != nil {
 		m.history = history{Own: adminapi.Savings{Since: time.Now().UTC()}}
 		if !errors.Is(err, fs.ErrNotExist) {
-			log.Warn("cannot read bandwidth savings statistics, counting from zero", slog.Any("error", err))
+			log.Warn("cannot read the bandwidth savings statistics; the counters will restart from zero",
+				slog.Any("error", err))
 		}
 	}
 	return m

@@ -537,9 +537,9 @@ func FuzzGrant(f *testing.F) {
 
 func TestInvalidRightsAreRefused(t *testing.T) {
 	for text, want := range map[string]string{
-		"rules: [{match: a, who: [b]}]":             "rule 1: a rule requires the keys match, who and allow",
+		"rules: [{match: a, who: [b]}]":             "rule 1: a rule requires the keys `match`, `who` and `allow`",
 		"rules: [{match: a*, who: b, allow: read}]": "rule 1: invalid pattern",
-		"rules: [{match: a, who: '', allow: read}]": "rule 1: the who list contains an empty user name",
+		"rules: [{match: a, who: '', allow: read}]": "rule 1: the `who` list contains an empty user name",
 		"rules: [{match: a, who: b, allow: [read, all]}]": `rule 1: unknown permission "all": ` +
 			"expected read, write, delete or deploy",
 		"rules: [{match: a, who: b, allow: read, x: y}]":   "x",

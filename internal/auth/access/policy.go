@@ -129,11 +129,13 @@ func allowWithoutLogins(c auth.Caller, g *Grant, action auth.Action) error {
 	case action&^(auth.Read|auth.List) == 0:
 		return nil
 	case g.ReadOnly:
-		return &auth.DeniedError{Message: "changing hosted images requires a user account, but none exists: " +
-			"add one with p2pctl user add, or set hosted.anonymous_writes: true on the servers"}
+		return &auth.DeniedError{Message: "pushing or deleting hosted images requires a user account, " +
+			"but none exists: " +
+			"add one with `p2pctl user add`, or set `hosted.anonymous_writes: true` on the servers"}
 	case !c.Local:
-		return &auth.DeniedError{Message: "changes from other hosts require a user account, but none exists: " +
-			"add one with p2pctl user add, or push through a loopback address"}
+		return &auth.DeniedError{Message: "pushing or deleting images from another host requires a user account, " +
+			"but none exists: " +
+			"add one with `p2pctl user add`, or push through a loopback address"}
 	}
 	return nil
 }

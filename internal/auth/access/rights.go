@@ -21,7 +21,7 @@ type rights struct {
 }
 
 // DefaultRights is the document of a farm that has users, but no rules yet.
-const DefaultRights = `# Everybody may read. Users may also write and delete.
+const DefaultRights = `# Anyone can pull images. Logged-in users can also push and delete them.
 rules: []
 `
 
@@ -97,7 +97,7 @@ func (r *rights) add(prefix string, rule Rule) error {
 	isHosted := hasPath && registry == prefix
 	isUpstream := hasPath && !isHosted && strings.Contains(registry, ".")
 	if !isHosted && !isUpstream && !rule.Match.All {
-		return fmt.Errorf("the match pattern must begin with the registry name, as in %s/%v", prefix, rule.Match)
+		return fmt.Errorf("the `match` pattern must begin with the registry name, as in %s/%v", prefix, rule.Match)
 	}
 	if rule.Allow&auth.Deploy != 0 {
 		r.deploy = append(r.deploy, rule)
@@ -122,8 +122,8 @@ func (r *rights) add(prefix string, rule Rule) error {
 func (d ruleDocument) parse() (Rule, error) {
 	if d.Match == nil || d.Who == nil || d.Allow == nil {
 		return Rule{}, errors.New(
-			"a rule requires the keys match, who and allow, " +
-				"such as {match: farm.internal/team/*, who: alice, allow: read}")
+			"a rule requires the keys `match`, `who` and `allow`, " +
+				"for example {match: farm.internal/team/*, who: alice, allow: read}")
 	}
 	var r Rule
 	var err error
@@ -132,7 +132,7 @@ func (d ruleDocument) parse() (Rule, error) {
 	}
 	for _, name := range *d.Who {
 		if name == "" {
-			return r, errors.New("the who list contains an empty user name")
+			return r, errors.New("the `who` list contains an empty user name")
 		}
 		r.Who = append(r.Who, name)
 	}

@@ -98,7 +98,7 @@ func checkKey(k jose.JSONWebKey) error {
 		return errors.New("unsupported key type: expected an ECDSA, RSA or Ed25519 public key")
 	}
 	if k.Use != "" && k.Use != "sig" {
-		return fmt.Errorf("unsupported key use %.20q: expected a signing key (sig)", k.Use)
+		return fmt.Errorf("the key's `use` field is %.20q: expected `sig`, which indicates a signing key", k.Use)
 	}
 	return nil
 }

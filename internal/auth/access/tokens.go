@@ -67,8 +67,8 @@ type tokenGrant struct {
 func newTokens(service TokenService) (*tokens, error) {
 	for _, text := range []string{service.Realm, service.Service, service.Issuer} {
 		if text == "" || strings.ContainsAny(text, "\"\\") || auth.HasControl(text) {
-			return nil, errors.New("realm, service, issuer and keys are required; " +
-				"realm, service and issuer must not contain quotes, backslashes or control characters")
+			return nil, errors.New("the settings `realm`, `service`, `issuer` and `keys` are required; " +
+				"`realm`, `service` and `issuer` must not contain quotes, backslashes or control characters")
 		}
 	}
 	if u, err := url.Parse(service.Realm); err != nil ||

@@ -37,7 +37,8 @@ func (h *Hasher) Next() int { return h.next }
 // returns an *oci.MismatchError.
 func (h *Hasher) Piece(data []byte) error {
 	if _, n := h.list.Bounds(h.next); h.next >= h.list.Count() || int64(len(data)) != n {
-		return fmt.Errorf("hash piece %d of %s: unexpected length of %d bytes", h.next, h.list.Digest(), len(data))
+		return fmt.Errorf("cannot hash piece %d of blob %s: the piece has an unexpected length (%d bytes)",
+			h.next, h.list.Digest(), len(data))
 	}
 	_, _ = h.hash.Write(data)
 	h.next++

@@ -81,7 +81,8 @@ func (h Header) Validate() error {
 		h.Size == 0 && h.Digest != oci.FromBytes(h.Digest.Algorithm(), nil):
 		return fmt.Errorf("invalid blob size %d for %s", h.Size, h.Digest)
 	case h.Count() > maxSmallPieces && h.PieceSize < SizeFor(h.Size):
-		return fmt.Errorf("too many small pieces (%d pieces of %d bytes) for %s", h.Count(), h.PieceSize, h.Digest)
+		return fmt.Errorf("the piece list specifies too many small pieces (%d pieces of %d bytes each) for blob %s",
+			h.Count(), h.PieceSize, h.Digest)
 	case len(h.Issuer) > maxIssuer || !utf8.ValidString(h.Issuer):
 		return fmt.Errorf("invalid piece list issuer %.64q for %s", h.Issuer, h.Digest)
 	}
@@ -203,7 +204,8 @@ func (l *List) Extend(first int, states []byte) error {
 	size := l.alg.stateSize
 	at := (first - 1) * size
 	if first < 1 || len(states)%size != 0 || at > len(l.states) {
-		return fmt.Errorf("piece list of %s: cannot append checksums at piece %d (%d checksums are known)",
+		return fmt.Errorf("cannot add checksums for blob %s starting at piece %d: "+
+			"they are malformed or do not follow the %d checksums already known",
 			l.header.Digest, first, len(l.states)/size)
 	}
 	if at+len(states) > (l.Count()-1)*size {

@@ -355,7 +355,7 @@ func (s *state) loadRepoLink(p *catalogpb.RepoLink) error {
 		repository: p.GetRepository(), digest: d, size: p.GetSize(), index: p.GetIndex(), time: p.GetTime(),
 	}
 	if l.index == 0 {
-		return errors.New("repository link has no log index")
+		return errors.New("the record that associates a blob with a repository has no Raft log index")
 	}
 	if old, ok := s.repoLinks.get(l); ok && old.index != 0 {
 		return errDuplicate
@@ -421,7 +421,7 @@ func (s *state) loadSetting(p *catalogpb.Setting) error {
 		return err
 	}
 	if len(c.Value) == 0 || p.GetIndex() == 0 {
-		return errors.New("setting is missing its value or log index")
+		return errors.New("a setting in the snapshot is missing its value or its Raft log index")
 	}
 	if _, ok := s.settings.get(settingItem{key: c.Key}); ok {
 		return errDuplicate

@@ -43,7 +43,7 @@ func (w *nodeWatch) run(ctx context.Context) {
 		}
 		for w.isSilent(ctx) {
 			if !w.isFrozen.Swap(true) {
-				w.log.Warn("pulls bypass the node because it is not responding")
+				w.log.Warn("pulls are bypassing the node because it is not responding")
 			}
 		}
 		if w.isFrozen.Swap(false) {

@@ -52,7 +52,7 @@ func socketOwner(local, remote netip.AddrPort) (user uint32, err error) {
 
 	response, err := queryKernel(request)
 	if err != nil {
-		return 0, fmt.Errorf("look up the client's socket: %w", err)
+		return 0, fmt.Errorf("cannot look up the client's socket: %w", err)
 	}
 	// The kernel reports root for a socket that its process has closed, and may report a listener on the same port.
 	if response.State != unix.BPF_TCP_ESTABLISHED || response.Inode == 0 {

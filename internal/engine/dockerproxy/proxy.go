@@ -50,8 +50,8 @@ func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 	plain.Proxy = func(r *http.Request) (*url.URL, error) { return p.dialer.parentFor(r.URL) }
 	p.plain = p.forward("http", "", plain)
 	if err := cmp.Or(configErr, certificateErr); err != nil {
-		log.Error("cannot load the proxy configuration or certificate, so pulls bypass the farm: "+
-			"run p2pctl setup docker --proxy", slog.Any("error", err))
+		log.Error("cannot load the proxy configuration or certificate, so pulls will bypass the farm: run p2pctl "+
+			"setup docker --proxy", slog.Any("error", err))
 		return p
 	}
 

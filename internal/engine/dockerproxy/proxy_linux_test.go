@@ -375,7 +375,7 @@ func TestAFrozenNodeIsLeftOutUntilItResponds(t *testing.T) {
 	thaw := sync.OnceFunc(w.frozen.Unlock)
 	defer thaw()
 	first.Go(func() { _, _, _ = send(client, "GET", "https://"+mirrored+path, "") })
-	w.log.await(t, "pulls bypass the node")
+	w.log.await(t, "pulls are bypassing the node")
 	mustServe(t, client, "GET", "https://"+mirrored+path, "", "registry "+path+" token")
 	w.log.await(t, `reason="the node is not responding" total=1`)
 

@@ -176,8 +176,8 @@ func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	}
 	if path != "" {
 		return "", "", fmt.Errorf(
-			"the imported file %s configures the CRI plugin: "+
-				"first set config_path manually in both that file and config.toml", path)
+			"the imported file %s configures the CRI plugin: set config_path manually in both that file and "+
+				"config.toml, then try again", path)
 	}
 	edited, err = withValue(text, c.hostsDirKey(), dir)
 	return edited, dir, err

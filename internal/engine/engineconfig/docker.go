@@ -108,7 +108,7 @@ func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 	case e.isProxied(i, registry) && !hasDefault: // with a mirror, Docker tries each request without its login first
 		return "this registry is configured to use the registry proxy"
 	case registry == oci.DockerHub && !own.Exists && !hasDefault:
-		return "Docker Hub uses the registry-mirrors setting"
+		return "the mirror for Docker Hub is configured through the registry-mirrors setting"
 	case mayBeInsecure(registry, config.Insecure):
 		return "adding a mirror would make Docker ignore insecure-registries for this registry"
 	}
@@ -280,7 +280,7 @@ func (e Engine) CheckDockerInfo(response []byte, m Mirror) error {
 // check returns ErrInactive unless i lists m as the first mirror, and the hosts.toml files that dockerd reads do too.
 func (i dockerInfo) check(e Engine, m Mirror) error {
 	if mirrors := i.RegistryConfig.Mirrors; !startsWith(mirrors, m) {
-		return fmt.Errorf("%w: docker info lists the mirrors %q", ErrInactive, mirrors)
+		return fmt.Errorf("%w: the mirrors that Docker reports are %q", ErrInactive, mirrors)
 	}
 	return i.hosts(e).check(m, i.withHostsFile(e, m, m.Upstreams)...)
 }

@@ -198,7 +198,8 @@ func (f FastStart) Check(ctx context.Context) error {
 	if f.isDocker() {
 		info, err := queryDocker(ctx)
 		if err == nil && info.Driver != Snapshotter {
-			return fmt.Errorf("docker info reports the storage driver %q", info.Driver)
+			return fmt.Errorf("the storage driver that Docker reports is %q, not the fast start "+
+				"snapshotter", info.Driver)
 		}
 		return err
 	}
@@ -217,8 +218,8 @@ func (f FastStart) Apply(ctx context.Context, changes []Change) error {
 			return err
 		}
 		if info.ContainersRunning > 0 {
-			return errors.New("containers are running, and Docker cannot restart them " +
-				"after the storage driver changes: stop them first")
+			return errors.New("containers are running, and Docker will not be able to restart them after the storage " +
+				"driver changes: stop them first")
 		}
 	} else if !f.IsSetUp() {
 		if err := f.checkImagesAreComplete(ctx); err != nil {
@@ -267,7 +268,8 @@ func (f FastStart) Undo(ctx context.Context, changes []Change) error {
 	}
 	if len(changes) > 0 && strings.Contains(mounts.Text, "upperdir="+SnapshotterDir+"/") {
 		return errors.New(
-			"containers are running with fast start and cannot be restarted once it is off: stop the containers first")
+			"containers are running with fast start and cannot be restarted after fast start is turned off: stop the " +
+				"containers first")
 	}
 	if len(changes) == 0 {
 		return f.Engine.Undo(ctx, changes)
@@ -319,13 +321,15 @@ func (f FastStart) Effects() []string {
 	const trust = "This host will trust the farm's servers to provide the correct image contents, " +
 		"because it cannot verify unpacked layers against the image digest."
 	if f.isDocker() {
-		originals := "Pulls will also wait for the original layers, which docker save and docker push need."
+		originals := "Pulls will also wait for the original layers to download, because docker save and docker push " +
+			"need those layers."
 		if f.OriginalLayers == SkipOriginals {
-			originals = "Warning: without the original layers, docker save writes incomplete archives " +
-				"without reporting an error, docker push fails, and docker images may omit pulled images."
+			originals = "Warning: without the original layers, \"docker save\" writes incomplete archives without " +
+				"reporting an error, \"docker push\" fails, and the output of \"docker images\" may omit pulled images."
 		}
 		images := "Docker will switch storage drivers. You must pull your images and create your containers again. " +
-			"Existing images and containers remain on disk and become available again after --undo."
+			"Existing images and containers remain on disk and become available again if you turn fast start off " +
+			"with --undo."
 		if f.IsSetUp() {
 			images = "Before you save or push an image that was pulled with --original-layers=skip, " +
 				"remove it and pull it again."
@@ -336,10 +340,10 @@ func (f FastStart) Effects() []string {
 			"Docker will depend on p2pengine to start containers.",
 			trust,
 			originals,
-			"Each mounted layer has its own device and inode numbers, " +
-				"so du -x in a container skips the files in those layers.",
-			"If hard links in two layers of an image share an inode number, " +
-				"COPY --link and old 32-bit programs will fail with that image.",
+			"Each mounted layer has its own device and inode numbers, so running \"du -x\" in a container will skip " +
+				"the files in those layers.",
+			"If hard-linked files in two layers of an image have the same inode number, old 32-bit programs and the " +
+				"Dockerfile instruction \"COPY --link\" will fail with that image.",
 		}
 	}
 	return []string{
@@ -357,9 +361,10 @@ func (f FastStart) UndoEffects() []string {
 			"containerd and Docker will restart. " +
 				"The images and containers that you had before enabling fast start will be available again.",
 			data,
-			"Images and build cache stored while fast start was on will also be deleted. " +
-				"Push or save any locally built images first.",
+			"Any images and build cache entries that were stored while fast start was on will also be deleted. Push " +
+				"or save any locally built images first.",
 		}
 	}
-	return []string{"containerd will restart. Images that lack their original layers will be removed.", data}
+	return []string{"containerd will restart. Images that were pulled without their original layers will " +
+		"be removed.", data}
 }

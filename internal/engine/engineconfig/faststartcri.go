@@ -41,7 +41,7 @@ func (f FastStart) checkCRI(ctx context.Context) error {
 			return nil
 		}
 	}
-	return errors.New("containerd's CRI plugin does not use the snapshotter " + Snapshotter)
+	return errors.New("containerd's CRI plugin is not using the snapshotter " + Snapshotter)
 }
 
 // releaseCRI prepares the CRI plugin for the loss of the snapshotter.

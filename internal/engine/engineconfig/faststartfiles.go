@@ -99,8 +99,8 @@ func withoutSnapshotter(text, original string) (string, error) {
 		return slices.Contains(s.header, Snapshotter) && lookup(before, s.header...) == nil
 	})
 	if line := snapshotterValue.FindString(text); line != "" && !snapshotterValue.MatchString(original) {
-		return "", fmt.Errorf("containerd would not work with %s once fast start is off: "+
-			"first remove that setting or select another snapshotter, such as overlayfs", strings.TrimSpace(line))
+		return "", fmt.Errorf("the setting %s would break containerd after fast start is turned off: first remove "+
+			"that setting or select another snapshotter, such as overlayfs", strings.TrimSpace(line))
 	}
 	return text, err
 }
@@ -196,8 +196,8 @@ func (c containerdConfig) checkFastStart(all table, dir string) error {
 		for _, name := range slices.Sorted(maps.Keys(byHandler)) {
 			own, _ := lookup(byHandler, name, snapshotterKey).(string)
 			if own != "" && own != Snapshotter {
-				return fmt.Errorf("the runtime handler %s uses the snapshotter %s, "+
-					"which needs the original layers that fast start skips", name, own)
+				return fmt.Errorf("the runtime handler %s uses the snapshotter %s, which needs the original image "+
+					"layers, but fast start does not download them", name, own)
 			}
 		}
 	}

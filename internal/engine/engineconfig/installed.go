@@ -21,7 +21,7 @@ func IsInstalled(name string) bool {
 }
 
 var (
-	errPodmanWrapper = errors.New("the docker command is Podman's wrapper: run p2pctl setup podman")
+	errPodmanWrapper = errors.New("the docker command is a wrapper for Podman: run p2pctl setup podman")
 	execsPodman      = regexp.MustCompile(`(?m)^exec \S*\bpodman\b`)
 )
 

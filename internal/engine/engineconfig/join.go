@@ -83,7 +83,7 @@ func withSeeds(text string, seeds []string) (string, error) {
 	}
 	var result struct{ Join []string }
 	if yaml.Unmarshal([]byte(edited), &result) != nil || !slices.Equal(result.Join, seeds) {
-		return "", errors.New("cannot edit the join setting automatically: remove it or set it manually")
+		return "", errors.New("cannot edit the \"join\" setting automatically: remove it or set it manually")
 	}
 	return edited, nil
 }

@@ -153,7 +153,7 @@ const (
 	probePoll    = 50 * time.Millisecond
 )
 
-var errProbeTimeout = fmt.Errorf("the node received no request within %s", probeTimeout)
+var errProbeTimeout = fmt.Errorf("the node received no request from the test pull within %s", probeTimeout)
 
 // A pullFunc makes an engine pull an image, and calls begin when the engine starts to do so.
 type pullFunc func(ctx context.Context, image string, begin func()) error

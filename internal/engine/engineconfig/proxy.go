@@ -225,7 +225,8 @@ func (e Engine) proxiedRegistry(
 		authorities = append(authorities, host.authorities(dir)...)
 	}
 	if len(clientCertificates) > 0 {
-		return registry, fmt.Errorf("it uses a client certificate from %s", clientCertificates[0])
+		return registry, fmt.Errorf("connections to the registry use a client "+
+			"certificate from %s", clientCertificates[0])
 	}
 	slices.Sort(authorities)
 	for _, path := range slices.Compact(authorities) {

@@ -91,7 +91,7 @@ func withMirror(own table, registry string, m Mirror) (table, error) {
 	maps.Copy(entry, own)
 	// A mirror must not bypass an operator who has blocked the registry, or has redirected it to another one.
 	if blocked, _ := entry["blocked"].(bool); blocked || entry["location"] != registry {
-		return nil, fmt.Errorf("%s is blocked or redirected: add the mirrors manually", registry)
+		return nil, fmt.Errorf("the registry configuration blocks or redirects %s: add the mirrors manually", registry)
 	}
 	others := slices.DeleteFunc(mirrorsOf(entry), func(t table) bool { return m.serves(registry, locationOf(t)) })
 	entry["prefix"] = registry

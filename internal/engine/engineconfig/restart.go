@@ -66,7 +66,8 @@ func (e Engine) withRestart(ctx context.Context, info dockerInfo) (Engine, Resta
 	e.Reload = "systemctl reset-failed docker && systemctl restart docker"
 	e.beforeUndo = nil // Unlike a reload, a restart clears the mirrors when the key is missing.
 
-	reason := "Reloading Docker " + info.ServerVersion + " would break new containers (fixed in 29.3.0)."
+	reason := "Reloading Docker " + info.ServerVersion + " would break new containers because of a bug that is fixed " +
+		"in Docker 29.3.0."
 	isInSwarm := info.Swarm.LocalNodeState != "" && info.Swarm.LocalNodeState != "inactive"
 	return e, Restart{
 		Effects:      append([]string{reason}, info.restartEffects()...),

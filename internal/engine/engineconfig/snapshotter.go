@@ -28,7 +28,7 @@ const (
 func (o *OriginalLayers) Set(text string) error {
 	value := OriginalLayers(text)
 	if value != KeepOriginals && value != SkipOriginals {
-		return errors.New("must be keep or skip")
+		return errors.New("must be \"keep\" or \"skip\"")
 	}
 	*o = value
 	return nil

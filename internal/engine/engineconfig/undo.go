@@ -104,10 +104,10 @@ func (r record) removeMirrors(remove func(text string) (string, error), paths ..
 // Without an earlier Apply there are no changes. PlanUndo fails while fast start or the proxy is set up.
 func (e Engine) PlanUndo() ([]Change, error) {
 	if f, ok := e.FastStart(); ok && f.IsSetUp() {
-		return nil, fmt.Errorf("%s uses fast start: run p2pctl setup %[1]s --fast-start --undo first", e.Name)
+		return nil, fmt.Errorf("%s is still using fast start: run p2pctl setup %[1]s --fast-start --undo first", e.Name)
 	}
 	if e.Name == "docker" && UsesProxy() {
-		return nil, errors.New("docker uses the registry proxy: run p2pctl setup docker --proxy --undo first")
+		return nil, errors.New("docker is still using the registry proxy: run p2pctl setup docker --proxy --undo first")
 	}
 	r, file, err := e.readRecord()
 	if err != nil || !file.Exists {

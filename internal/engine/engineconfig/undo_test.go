@@ -181,7 +181,7 @@ func TestUndoOfFastStartKeepsLaterEdits(t *testing.T) {
 	_, f := hostWith(t, "containerd", map[string]string{configFile: "version = 2\n"})
 	turnOn(t, f)
 	editFile(t, f.path(configFile), "runtime_type", "snapshotter = 'pullonce'\nruntime_type")
-	if _, err := f.PlanUndo(); err == nil || !strings.Contains(err.Error(), "would not work") {
+	if _, err := f.PlanUndo(); err == nil || !strings.Contains(err.Error(), "would break containerd") {
 		t.Errorf("PlanUndo while a handler names the snapshotter = %v; want an error", err)
 	}
 }

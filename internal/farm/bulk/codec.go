@@ -103,7 +103,7 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 		return fmt.Errorf("unmarshal message header: %w", err)
 	}
 	if data.Len()-skip != size {
-		return fmt.Errorf("message declares %d bytes of data, but contains %d", size, data.Len()-skip)
+		return fmt.Errorf("message declares %d bytes of data, but contains %d bytes", size, data.Len()-skip)
 	}
 	b.Data = withoutFirst(data, skip)
 	return nil
@@ -140,7 +140,7 @@ func parseHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, er
 		if number == dataField && kind == protowire.BytesType {
 			length, m := protowire.ConsumeVarint(front[at+n:])
 			if m < 0 || length > uint64(data.Len()) {
-				return nil, 0, 0, fmt.Errorf("parse message header: invalid data length")
+				return nil, 0, 0, fmt.Errorf("the message header contains an invalid data length")
 			}
 			return front[:at], int(length), at + n + m, nil
 		}

@@ -91,7 +91,7 @@ func (d *Drainer) Start(ctx context.Context) {
 		return
 	}
 	d.stop()
-	d.setProgress(Progress{Waiting: "the node has left the ring"})
+	d.setProgress(Progress{Waiting: "the farm has stopped assigning blobs to this node"})
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	var running sync.WaitGroup
 	running.Go(func() { d.run(ctx) })
@@ -164,7 +164,7 @@ func (d *Drainer) handOver(ctx context.Context) error {
 	if err := d.awaitQuorum(ctx); err != nil {
 		return err
 	}
-	d.setProgress(Progress{Waiting: "other servers have the hosted images"})
+	d.setProgress(Progress{Waiting: "the hosted images have been copied to other servers"})
 	if err := d.parts.HandOver(ctx); err != nil {
 		return fmt.Errorf("cannot move hosted images to other servers: %w", err)
 	}
@@ -180,7 +180,7 @@ func (d *Drainer) awaitQuorum(ctx context.Context) error {
 		return err == nil
 	})
 	if err != nil {
-		return fmt.Errorf("the catalog needs this server: %w", err)
+		return fmt.Errorf("the catalog needs this server to maintain quorum: %w", err)
 	}
 	return nil
 }

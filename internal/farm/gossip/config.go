@@ -137,7 +137,7 @@ func (c Config) Validate() error {
 		errs = append(errs, err)
 	}
 	if c.HoldDown <= 0 {
-		errs = append(errs, fmt.Errorf("hold-down time must be positive, got %v", c.HoldDown))
+		errs = append(errs, fmt.Errorf("gossip.hold_down must be positive, got %v", c.HoldDown))
 	}
 	if c.Key != nil {
 		errs = append(errs, checkKey(c.Key))
@@ -167,7 +167,8 @@ func (t Timings) validate() error {
 		}
 	}
 	if t.SuspicionMult < 1 {
-		errs = append(errs, fmt.Errorf("suspicion multiplier must be at least 1, got %d", t.SuspicionMult))
+		errs = append(errs, fmt.Errorf("the multiplier for the gossip failure detection timeout must be at "+
+			"least 1, got %d", t.SuspicionMult))
 	}
 	return errors.Join(errs...)
 }

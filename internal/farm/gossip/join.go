@@ -272,7 +272,7 @@ func (g *Gossip) Snapshot() []byte {
 func (g *Gossip) Merge(snapshot []byte) error {
 	var s gossippb.Snapshot
 	if err := proto.Unmarshal(snapshot, &s); err != nil {
-		return fmt.Errorf("merge a peer's member list: %w", err)
+		return fmt.Errorf("cannot decode a peer's member list: %w", err)
 	}
 	var unknown []string
 	for id, address := range s.GossipAddresses {

@@ -27,7 +27,7 @@ var stateToWire = map[member.State]gossippb.State{
 // encodeMeta encodes what a live member announces about itself, with the given number of padding bytes.
 func encodeMeta(m member.Member, padding int) ([]byte, error) {
 	if !m.Alive() {
-		return nil, fmt.Errorf("a member cannot advertise the state %q", m.State)
+		return nil, fmt.Errorf("cannot announce a member in the state %q: only live members can be announced", m.State)
 	}
 	if err := validateMember(m); err != nil {
 		return nil, err
@@ -45,7 +45,7 @@ func encodeMeta(m member.Member, padding int) ([]byte, error) {
 func decodeMeta(id, gossipAddr string, raw []byte) (member.Member, error) {
 	var meta gossippb.Meta
 	if err := proto.Unmarshal(raw, &meta); err != nil {
-		return member.Member{}, errors.New("metadata is not from a Pullonce node")
+		return member.Member{}, errors.New("the member's metadata was not created by a Pullonce node")
 	}
 	return fromWire(id, gossipAddr, &meta)
 }

@@ -189,7 +189,7 @@ func (c *checkedConn) Read(b []byte) (int, error) {
 	if differs(0, encryptedMessage) || differs(versionOffset, encryptionVersion) {
 		c.rejections.count(foreignStream, c.RemoteAddr().String())
 		_ = c.Close()
-		return 0, errors.New("received data that is not encrypted gossip")
+		return 0, errors.New("received data that is not an encrypted gossip message")
 	}
 	c.offset += n
 	return n, err

@@ -149,7 +149,7 @@ func TestValidateReturnsAllProblems(t *testing.T) {
 		t.Fatal("New of a bad config = nil; want an error")
 	}
 	for _, want := range []string{
-		"node id", "gossip advertise address", `seed "a:b:c"`, "hold-down", "key has 5 bytes", "probe interval",
+		"node id", "gossip advertise address", `seed "a:b:c"`, "hold_down", "key has 5 bytes", "probe interval",
 	} {
 		if !strings.Contains(err.Error(), want) {
 			t.Errorf("New of a bad config = %v; want %q in it", err, want)

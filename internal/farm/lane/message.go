@@ -130,5 +130,5 @@ func (c *conn) expectEnd() error {
 	if errors.Is(err, io.EOF) {
 		return nil
 	}
-	return errors.Join(errors.New("expected the stream to end after the message"), err)
+	return errors.Join(errors.New("the stream did not end cleanly after the message"), err)
 }

@@ -37,7 +37,7 @@ func Default() Config {
 // Validate returns an error when Self has no id or no address.
 func (c Config) Validate() error {
 	if c.Self.ID == "" || c.Self.PeerAddr == "" {
-		return errors.New("peers: node id and address are required")
+		return errors.New("peers: a node ID and an address are required")
 	}
 	return nil
 }

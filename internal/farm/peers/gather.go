@@ -125,7 +125,7 @@ func (s service) Forward(r *peerspb.ForwardRequest, stream grpc.ServerStreamingS
 	request := &emptypb.Empty{} // it keeps all fields as unknown ones
 	err := proto.Unmarshal(r.GetRequest(), request)
 	if err != nil || len(r.GetNodes()) > maxForwarded || s.n.opts.Member == nil {
-		return status.Error(codes.InvalidArgument, "this request cannot be forwarded")
+		return status.Error(codes.InvalidArgument, "this node cannot forward the request to other nodes")
 	}
 	var sending sync.Mutex
 	var calls sync.WaitGroup

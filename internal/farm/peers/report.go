@@ -9,7 +9,7 @@ import (
 // maxReportValues limits the values in a report. A value of two bytes can take hundreds in memory.
 const maxReportValues = 1 << 18
 
-var errLargeReport = errors.New("the report is too large")
+var errLargeReport = errors.New("the report from another node is too large")
 
 // DecodeReport decodes the JSON of another member into v. It refuses a report that is too large or cannot be encoded
 // again, because that would break the response that covers all members.

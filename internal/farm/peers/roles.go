@@ -96,7 +96,7 @@ var rules = map[string]Rule{
 }
 
 // errStreamWithAgent refuses a stream. Streams carry Raft, so both ends must be servers.
-var errStreamWithAgent = errors.New("only servers take part in Raft")
+var errStreamWithAgent = errors.New("a Raft connection is allowed only between two servers")
 
 // Calls returns the gRPC names of all calls between nodes, such as "/pullonce.peers.Peers/Ping", sorted.
 func Calls() []string { return slices.Sorted(maps.Keys(rules)) }
@@ -117,7 +117,7 @@ func isServer(info credentials.AuthInfo) bool {
 func authorize(ctx context.Context, call string) error {
 	rule, known := rules[call]
 	if !known {
-		return status.Errorf(codes.PermissionDenied, "no role is allowed to call %s", call)
+		return status.Errorf(codes.PermissionDenied, "neither servers nor agents are allowed to call %s", call)
 	}
 	if !rule.FromServer {
 		return nil
@@ -156,7 +156,8 @@ type checkCallee struct{}
 func (checkCallee) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
 	request, _ := credentials.RequestInfoFromContext(ctx)
 	if rules[request.Method].ToServer && !isServer(request.AuthInfo) {
-		return nil, status.Errorf(codes.Unavailable, "%s requires a server, but the peer is an agent", request.Method)
+		return nil, status.Errorf(codes.Unavailable, "%s can only be called on a server, but the peer is an agent",
+			request.Method)
 	}
 	return nil, nil
 }

@@ -19,7 +19,7 @@ type alarm string
 const (
 	tokenFileAlarm   alarm = "trust.token_file cannot be used"
 	enrollmentAlarm  alarm = "cannot obtain a certificate with this node's token"
-	diskAlarm        alarm = "cannot save the certificate or revocations, so they will be lost on restart"
+	diskAlarm        alarm = "cannot save the certificate or revocation list, so changes will be lost on restart"
 	registryAlarm    alarm = "the registry has no certificate"
 	revokedAlarm     alarm = "this node is locked out of the farm"
 	foreignSeedAlarm alarm = "this node is isolated"
@@ -68,7 +68,8 @@ func (t *Trust) Joined() error {
 	if t.credentials.Load() != nil && !aloneInOwnFarm {
 		return nil
 	}
-	reason := cmp.Or(t.alarms.get(enrollmentAlarm), errors.New("it is requesting a certificate from the join hosts"))
+	reason := cmp.Or(t.alarms.get(enrollmentAlarm), errors.New(
+		"it is requesting a certificate from the hosts in its join list"))
 	if t.token.IsZero() {
 		reason = t.tokenAdvice()
 	}
@@ -82,12 +83,12 @@ func (t *Trust) Joined() error {
 func (t *Trust) tokenAdvice() error {
 	if t.lacksServerToken() { // new tokens would make another farm
 		place := cmp.Or(t.cfg.TokenFile, "trust.token_file")
-		return fmt.Errorf("it was previously a server and is waiting for its server token in %s: "+
+		return fmt.Errorf("it was previously a server, but its server token is missing from %s: "+
 			"copy the token from another server", place)
 	}
-	const howToMake = "create one with p2pctl token create on a server, or with p2pctl init for a new farm"
+	const howToMake = "to create a token, run `p2pctl token create` on a server, or `p2pctl init` for a new farm"
 	if t.cfg.TokenFile == "" {
-		return errors.New("it has no token: set --token-file (trust.token_file); " + howToMake)
+		return errors.New("it has no token: set --token-file or trust.token_file; " + howToMake)
 	}
 	return fmt.Errorf("it is waiting for a token in %s; %s", t.cfg.TokenFile, howToMake)
 }
@@ -164,7 +165,8 @@ func (t *Trust) findOtherFarm(ctx context.Context) error {
 			_ = conn.Close()
 		}
 		if errors.Is(err, errOtherFarm) {
-			return fmt.Errorf("join host %s belongs to another farm: give both hosts tokens from the same farm",
+			return fmt.Errorf(
+				"join host %s belongs to another farm: that host and this node must use tokens from the same farm",
 				address)
 		}
 	}

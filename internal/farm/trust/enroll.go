@@ -93,7 +93,7 @@ func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) 
 	hosts := t.resolve(ctx, t.parts.JoinAddresses())
 	if len(hosts) == 0 {
 		return nil, errors.New(
-			"the join setting is empty: add one or more of the farm's hosts to it, then restart p2pd")
+			"the `join` setting is empty: add one or more of the farm's hosts to it, then restart p2pd")
 	}
 	var requests sync.WaitGroup
 	defer requests.Wait()
@@ -140,7 +140,7 @@ func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) 
 		}
 		queue = slices.DeleteFunc(queue, func(address string) bool { return tried[address] })
 	}
-	return nil, fmt.Errorf("cannot obtain a certificate from the join hosts: %w", failure)
+	return nil, fmt.Errorf("cannot obtain a certificate from any host in the join list: %w", failure)
 }
 
 // weight ranks an error by how much it tells an operator; higher is more informative.

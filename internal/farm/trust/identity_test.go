@@ -86,7 +86,7 @@ func TestADamagedTokenFileCostsNoMemberItsFarm(t *testing.T) {
 				t.Errorf("%v, file %q: farm %s, server %v; want the same, false", tok, text, h.Farm(), h.IsServer())
 			}
 			if waits := strings.Contains(fmt.Sprint(h.Joined()),
-				"waiting for its server token"); waits != tok.IsServer() {
+				"its server token is missing"); waits != tok.IsServer() {
 				t.Errorf("%v: Joined() with the file %q = %v; want that only a server waits", tok, text, h.Joined())
 			}
 			if wantAlarm := isDamaged || tok.IsServer(); (len(h.Alarms()) > 0) != wantAlarm {

@@ -19,7 +19,7 @@ func (t *Trust) Collector() prometheus.Collector {
 		started: describe("p2pd_trust_started_handshakes_total",
 			"TLS handshakes started, including failed handshakes.",
 			"direction"),
-		revocations: describe("p2pd_revocations", "Revoked nodes and tokens known to this node."),
+		revocations: describe("p2pd_revocations", "Number of nodes and tokens in this node's revocation list."),
 	}
 }
 

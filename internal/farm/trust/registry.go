@@ -22,7 +22,7 @@ const (
 
 // Agents get no registry certificates, because no server can verify which names an agent's host has.
 var errRegistryOnAgent = errors.New(
-	"only servers can set registry.tls.mode to farm: set registry.tls.mode to files on this node")
+	"only servers can set registry.tls.mode to `farm`: set it to `files` on this node")
 
 // registryCertificate is the certificate that a server's registry presents to clients. It is kept only in memory,
 // because the server can always sign another.

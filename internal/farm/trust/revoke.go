@@ -47,7 +47,7 @@ func (t *Trust) revoke(ctx context.Context, e entry) (int, error) {
 		return 0, ErrNotServer
 	}
 	if e == (entry{}) {
-		return 0, errors.New("revoke: a node or token ID is required")
+		return 0, errors.New("specify the ID of the node or token to revoke")
 	}
 	signed, err := t.issuer.sign(e)
 	if err != nil {

@@ -93,7 +93,8 @@ func (t *Trust) checkSeed(ctx context.Context, address string) (_ SeedCheck, isS
 	case errors.Is(err, errRefused), errors.Is(err, errOtherFarm):
 		return SeedCheck{Refusal: fmt.Errorf("%s: %w", address, err)}, isServer
 	case speaksAnotherProtocol(err):
-		return SeedCheck{Refusal: fmt.Errorf("%s is not a node's gossip port: %w", address, err)}, isServer
+		return SeedCheck{Refusal: fmt.Errorf("%s is not the gossip address of a Pullonce node: %w",
+			address, err)}, isServer
 	case err != nil:
 		return SeedCheck{}, isServer
 	}

@@ -178,7 +178,7 @@ func (t *Trust) Save() error {
 	if t.ChangedFarm() {
 		t.log.Warn("node left its previous farm because its token belongs to a different farm")
 		if err := writeState(t.cfg, revocationsFile, nil); err != nil {
-			return fmt.Errorf("clear the previous farm's revocations: %w", err)
+			return fmt.Errorf("cannot clear the previous farm's revocation list: %w", err)
 		}
 	}
 	if t.before.Key != nil && t.before.ID != t.identity.ID {

@@ -220,7 +220,8 @@ func encodeXattrs(xattrs map[string]string) ([]byte, error) {
 		b = padTo(append(b, rest+xattrs[name]...), 4)
 	}
 	if inodeSize+len(b) > blockSize { // ext4 has about the same limit
-		return nil, fmt.Errorf("%w: a file has %d bytes of extended attributes", ErrTooLarge, len(b))
+		return nil, fmt.Errorf("%w: a file's extended attributes (%d bytes) do not fit in one block",
+			ErrTooLarge, len(b))
 	}
 	return b, nil
 }

@@ -86,7 +86,7 @@ func decompress(r *bufio.Reader) (io.ReadCloser, error) {
 	return io.NopCloser(r), nil
 }
 
-var errBomb = fmt.Errorf("the layer expands to more than %d MiB plus %d times its compressed size",
+var errBomb = fmt.Errorf("the decompressed layer exceeds the size limit (%d MiB plus %d times its compressed size)",
 	baseBytes>>20, maxRatio)
 
 // A limitedReader fails after a number of bytes, and when stop returns an error.

@@ -111,7 +111,7 @@ func TestHostileLayersAreRefusedAfterBoundedWork(t *testing.T) {
 		size   int
 		header func(int) tar.Header
 	}{
-		{"expands to more", 1000, func(int) tar.Header { return tar.Header{Name: "zeros", Size: 1 << 50} }},
+		{"compressed size", 1000, func(int) tar.Header { return tar.Header{Name: "zeros", Size: 1 << 50} }},
 		{"image is too large", claimedSize, func(i int) tar.Header {
 			return tar.Header{Name: fmt.Sprint(i), Size: 4000}
 		}},
@@ -182,7 +182,7 @@ func sparseArchive(t *testing.T, size int64) []byte {
 func TestTheHolesOfSparseFilesCountForTheLimit(t *testing.T) {
 	archive := sparseArchive(t, 1<<30)
 	if _, _, err := convert(t.Context(), bytes.NewReader(archive), len(archive)); err == nil ||
-		!strings.Contains(err.Error(), "expands to more") {
+		!strings.Contains(err.Error(), "compressed size") {
 		t.Errorf("Convert = %v; want a refusal", err)
 	}
 }

@@ -150,7 +150,7 @@ func (t *tree) makeParents(names []string, modified time.Time) (*erofs.Inode, er
 		if child == nil {
 			if dir.Mode&setgid != 0 {
 				return nil, errors.New(
-					"a directory has no tar entry, so it would inherit the group of its setgid parent directory")
+					"a directory has no tar entry, which is unsupported when its parent directory has the setgid bit")
 			}
 			implicit := path.Join(names[:i+1]...)
 			t.implicitDirs = append(t.implicitDirs, []byte(implicit))

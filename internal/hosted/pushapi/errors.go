@@ -42,7 +42,7 @@ var pushFailures = []struct {
 	{
 		blobstore.ErrNotStored,
 		wire.NewError(http.StatusInsufficientStorage, wire.CodeUnavailable,
-			"no space left for hosted content on the server: see hosted.max_size and hosted.min_free"),
+			"no space left for hosted content on the server: check its hosted.max_size and hosted.min_free settings"),
 	},
 	{blobstore.ErrTooManyUploads, busy},
 	{blobstore.ErrBusy, busy},

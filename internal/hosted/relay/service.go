@@ -39,7 +39,7 @@ func (s *service) Pass(stream grpc.ClientStreamingServer[relaypb.PassRequest, re
 	head := first.GetHead()
 	target, err := url.ParseRequestURI(string(head.GetUri()))
 	if err != nil {
-		return status.Error(codes.InvalidArgument, "the request has no valid path")
+		return status.Error(codes.InvalidArgument, "the forwarded request has an invalid URL path")
 	}
 	b := newBody(stream)
 	defer func() { _ = b.Close() }()

@@ -22,7 +22,7 @@ const (
 )
 
 // ErrTooFew means that too few servers have confirmed a replica.
-var ErrTooFew = errors.New("too few servers have a replica")
+var ErrTooFew = errors.New("too few servers have a replica of the content")
 
 // MarkUsed records that blob d is being pushed to this server, so that no collection removes an older replica
 // meanwhile.

@@ -47,8 +47,8 @@ var outages = map[string]outage{
 	"unreachable": {begin: func(f *testfarm.Farm) { f.HubHost.Disconnect() }, status: "no "},
 	"500":         {begin: hubFault(hub.Fault{Do: hub.Status, Status: 500}), status: "server error"},
 	"503":         {begin: hubFault(hub.Fault{Do: hub.Status, Status: 503}), status: "server error"},
-	"401 to all":  {begin: hubFault(hub.Fault{Do: hub.Status, Status: 401}), status: "denies all requests"},
-	"403 to all":  {begin: hubFault(hub.Fault{Do: hub.Status, Status: 403}), status: "denies all requests"},
+	"401 to all":  {begin: hubFault(hub.Fault{Do: hub.Status, Status: 401}), status: "denying all requests"},
+	"403 to all":  {begin: hubFault(hub.Fault{Do: hub.Status, Status: 403}), status: "denying all requests"},
 	"a web page":  {begin: hubFault(hub.Fault{Do: hub.LoginPage}), status: "fail"},
 	"DNS failure": {begin: failDNS, status: "no such host"},
 	"429 for GET": {

@@ -109,7 +109,8 @@ func TestTheStatusNamesAnUpstreamThatSomeHostsLack(t *testing.T) {
 				c.Mirror.Upstreams[name] = mirror.DefaultUpstream(name)
 			}
 		}})
-		const want = "the upstreams setting differs between members: registry.example.com is missing on 1 of 2, " +
+		const want = "the `upstreams` setting differs between members: " +
+			"registry.example.com is missing on 1 of 2 members, " +
 			"such as node-0;"
 		if s, _ := testfarm.StatusAt(t, f.Nodes[0], ""); !s.Degraded ||
 			len(s.Warnings) != 1 || !strings.Contains(s.Summary, want) {

@@ -171,7 +171,7 @@ func TestTheStatusAdvisesEgressNoForAHostBehindAFirewall(t *testing.T) {
 		m.Network.Cut(m.Agent.Host, m.HubHost)
 		testfarm.PullAt(m.T, testfarm.AppRepo, testfarm.PutOwnedBy(m.T, m.Farm, m.Agent, 4745, mib), m.Nodes...)
 		m.Eventually("the advice", func() bool {
-			const advice = "from node-1: if that is intended, set egress: no"
+			const advice = "from node-1: if that is intended, set `egress: no`"
 			return strings.Contains(testfarm.WarningsOf(m.T, m.Farm, adminapi.WarnUpstream), advice)
 		})
 	})

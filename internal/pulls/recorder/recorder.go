@@ -79,7 +79,7 @@ func New(origin func(oci.Digest) pulls.Origin, log *slog.Logger) *Recorder {
 	ended := prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "p2pd_pulls_total", Help: "Finished pulls on this host, " +
 			"by result and by the source that supplied the most " +
-			"bytes (none: no layer was sent).",
+			"bytes. The source is `none` if no layer was sent.",
 	}, []string{"result", "source"})
 	for _, result := range []string{pulls.OK, pulls.Failed, pulls.Refused, pulls.Cancelled} {
 		for _, source := range []string{pulls.None, pulls.Disk, pulls.Peer, pulls.Upstream} {
@@ -295,7 +295,7 @@ func (r *Recorder) end(p *record, force bool) {
 	r.ended.WithLabelValues(pull.Result, pull.Bytes.Source()).Inc()
 	layers := make([]string, len(pull.Layers))
 	for i, l := range pull.Layers {
-		layers[i] = fmt.Sprintf("%.19s %s, %d B from %s, %.3f s, %.1f MiB/s, waited for %s",
+		layers[i] = fmt.Sprintf("%.19s %s, %d bytes from %s in %.3f s (%.1f MiB/s), waited for %s",
 			l.Digest, l.Result, l.Bytes,
 			strings.Join(append([]string{l.Source}, l.Peers...), " "), l.Seconds, l.Rate(), l.WaitedFor)
 	}

@@ -87,7 +87,7 @@ func TestAPullHasItsTagAndTheSourceOfEachLayer(t *testing.T) {
 		last := time.Now()
 		if line := <-h.log; time.Since(last) != 10*time.Second || !strings.Contains(line, "image=docker.io/a/b:v1 ") ||
 			!strings.Contains(line, "seconds=180 disk=5 peer=5 upstream=5") ||
-			!strings.Contains(line, "5 B from peer b, 60.000 s") {
+			!strings.Contains(line, "5 bytes from peer b in 60.000 s") {
 			t.Errorf("log after %v: %s; want the tag and the sources after 10s", time.Since(last), line)
 		}
 		want := []pulls.Layer{

@@ -224,7 +224,7 @@ func (x *Export) wantedIn(
 		wanted[child.Digest] = true
 	}
 	if len(wanted) == 0 {
-		return nil, fmt.Errorf("select manifests from the index: %w", oci.ErrNotFound)
+		return nil, fmt.Errorf("the image index has no manifests that can be exported: %w", oci.ErrNotFound)
 	}
 	return wanted, nil
 }
@@ -295,7 +295,7 @@ func (x *Export) Write(ctx context.Context, w io.Writer) error {
 	}
 	const otherFiles = 2
 	if len(names) > maxIndexBytes || len(x.files)+otherFiles > maxFiles {
-		return fmt.Errorf("%w: an archive of %d images and %d files exceeds the import limits; export fewer images",
+		return fmt.Errorf("%w: an archive of %d images and %d files would be too large to import; export fewer images",
 			oci.ErrTooLarge, len(x.entries), len(x.files))
 	}
 	out := tar.NewWriter(w)

@@ -96,7 +96,7 @@ func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
 		return im.Registry.Hosts(name.Repository)
 	})
 	if len(imports) > maxImports {
-		return nil, invalid("the file contains more than %d images from upstream registries", maxImports)
+		return nil, invalid("the archive contains more than %d images from upstream registries", maxImports)
 	}
 	if im.Check != nil {
 		if err := im.Check(im.names, im.order); err != nil {
@@ -324,7 +324,7 @@ func (im *Import) add(image oci.Image, isImage bool) error {
 		im.tags[image.ByTag()] = image.Digest
 		im.names = append(im.names, image)
 	case earlier != image.Digest:
-		return invalid("two images would be imported with the same name %s", image.ByTag())
+		return invalid("cannot import two different images under the same name (%s)", image.ByTag())
 	}
 	return im.place(image.ByDigest())
 }

@@ -72,7 +72,7 @@ func (e *entry) UnmarshalJSON(raw []byte) error {
 		return err
 	}
 	if e.Digest.IsZero() {
-		return errors.New("an image has no digest")
+		return errors.New("an image in the archive's index has no digest")
 	}
 	return nil
 }

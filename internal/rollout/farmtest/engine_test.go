@@ -306,7 +306,8 @@ func TestStatusNamesAPinnedImageThatDoesNotFitIntoTheHostedSize(t *testing.T) {
 		f.Eventually("the warning", func() bool {
 			got := testfarm.WarningsOf(t, f, adminapi.WarnKept)
 			return strings.Contains(got,
-				second.Digest.String()[:19]+" (docker.io/"+testfarm.Web+":other) is not kept") &&
+				second.Digest.String()[:19]+" (docker.io/"+testfarm.Web+":other): ") &&
+				strings.Contains(got, "cannot keep a copy of the pinned image") &&
 				strings.Contains(got, "hosted.max_size")
 		})
 		if got := testfarm.UpstreamBytes(f, second.Layers[0].Digest); got != 0 {

@@ -30,7 +30,8 @@ type Orders struct {
 func (o Orders) Validate() error {
 	for _, order := range o.Images {
 		if order.Image.Digest.IsZero() || order.Image.Tag != "" {
-			return fmt.Errorf("the node requested an invalid image %s: expected a digest and no tag", order.Image)
+			return fmt.Errorf("the node requested an invalid image %s: the reference must include a digest "+
+				"and must not include a tag", order.Image)
 		}
 		for _, tag := range order.Tags {
 			if err := oci.CheckTag(tag); err != nil {
@@ -40,7 +41,7 @@ func (o Orders) Validate() error {
 	}
 	for _, pin := range o.Pins {
 		if pin.Digest.IsZero() || pin.Tag == "" {
-			return fmt.Errorf("the node reported an invalid pin %s: expected a tag and a digest", pin)
+			return fmt.Errorf("the node reported an invalid pin %s: a pin must include both a tag and a digest", pin)
 		}
 	}
 	return nil

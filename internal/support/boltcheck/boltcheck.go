@@ -141,7 +141,7 @@ func Walk(bucket *bolt.Bucket, visit func(key, value []byte) error) error {
 	return Guard(func() error {
 		return bucket.ForEach(func(key, value []byte) error {
 			if len(key) > bolt.MaxKeySize || bytes.Compare(previous, key) >= 0 || bucket.Get(key) == nil {
-				return fmt.Errorf("%w: a key is out of order", ErrDamaged)
+				return fmt.Errorf("%w: a key in the database is out of order", ErrDamaged)
 			}
 			previous = key
 			return visit(key, value)

@@ -32,7 +32,7 @@ func (OS) CheckOnHost(client, local netip.Addr) error {
 	case r.isLocal:
 		return nil
 	case r.hasGateway:
-		return fmt.Errorf("the client is behind a router on interface %s", r.device)
+		return fmt.Errorf("the client is not on this host: it is reached through a router on interface %s", r.device)
 	case !containerInterface.MatchString(r.device):
 		return fmt.Errorf("%s is not a known container interface", r.device)
 	}

@@ -140,7 +140,7 @@ func TestContainersOfAnEarlierPinAreANotice(t *testing.T) {
 		}
 		time.Sleep(time.Minute)
 		wantFirstLine(t, f.Nodes[0], false,
-			"^The farm works, but 1 of 2 hosts run an older version .*"+testfarm.WebStable)
+			"^The farm works, but 1 of 2 hosts are running an older version .*"+testfarm.WebStable)
 	})
 }
 

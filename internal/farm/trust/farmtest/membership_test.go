@@ -33,7 +33,7 @@ func TestSeedsAreCheckedBeforeAHostJoins(t *testing.T) {
 			{f.AgentToken, []string{server, agent}, ""},
 			{token.NewSecret().NewAgentToken(time.Time{}), []string{server}, "another farm"},
 			{removed, []string{server, agent}, "was removed"},
-			{f.AgentToken, []string{f.Nodes[0].Host.IP().String() + ":5947"}, "not a node's gossip port"},
+			{f.AgentToken, []string{f.Nodes[0].Host.IP().String() + ":5947"}, "not the gossip address"},
 		} {
 			got, err := trust.CheckSeeds(t.Context(), f.Outside, c.token, c.seeds)
 			if err != nil || got.Accepted != (c.refusal == "") ||
@@ -94,7 +94,7 @@ func TestAServerWithoutItsTokenServesPullsAndLosesNothing(t *testing.T) {
 		n.Start()
 		time.Sleep(time.Hour) // in case a timer cleans up
 		testfarm.ManifestAt(t, n, "library/waiting", i)
-		if !testfarm.HasAlarm(n, "waiting for its server token") {
+		if !testfarm.HasAlarm(n, "its server token is missing") {
 			t.Errorf("alarms = %q; want one about the server token", n.MustStatus().Alarms)
 		}
 		n.ChangeToken(f.ServerToken)

@@ -95,7 +95,7 @@ func TestBeyondLoopbackTheRegistryShowsACertificateOfTheFarm(t *testing.T) {
 			}
 		}
 		agent := f.AddAgent(testfarm.WithRegistryTLS)
-		if !testfarm.HasAlarm(agent, "only servers can set registry.tls.mode to farm") {
+		if !testfarm.HasAlarm(agent, "only servers can set registry.tls.mode to `farm`") {
 			t.Errorf("alarms of an agent = %q; want one about registry.tls.mode", agent.MustStatus().Alarms)
 		}
 		if res, err := client.Get("https://" + testfarm.RegistryOverTLS(agent) + "/v2/"); err == nil {

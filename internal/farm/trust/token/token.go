@@ -34,7 +34,7 @@ var (
 
 // The errors never quote the text, because it may be a secret.
 var (
-	errNoToken = errors.New("not a token: a token begins with " +
+	errNoToken = errors.New("the value is not a token: tokens begin with " +
 		serverPrefix + " or " + agentPrefix + "; p2pctl init creates both kinds")
 	errDamaged = errors.New("the token is incomplete or mistyped")
 )
