@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/gossip"
 )
 
-// findAddress fills in the advertised addresses that are not configured, using the address of each listener. For a
-// listener on all addresses, it uses the one from which this host reaches the farm.
+// findAddress defaults each advertised address to its listen address. It replaces a wildcard with the local address
+// used to reach the farm.
 func (n *Node) findAddress(ctx context.Context) {
 	advertise := func(address string) string {
 		a, err := netip.ParseAddrPort(address)
@@ -28,8 +28,8 @@ func (n *Node) findAddress(ctx context.Context) {
 	n.cfg.Gossip.Advertise = advertise(cmp.Or(n.cfg.Gossip.Advertise, n.cfg.Gossip.Listen))
 }
 
-// forRoute returns the configuration for finding the route. Both ports advertise its address, so a peer port that is
-// limited to IPv4 limits the route too.
+// forRoute returns the configuration for route discovery. The gossip and peer ports advertise the same IP address, so
+// an IPv4-only peer port restricts the route to IPv4.
 func (c Config) forRoute() gossip.Config {
 	cfg := c.Gossip
 	if peer, _ := netip.ParseAddrPort(c.PeerListen); peer.Addr().Is4() {
@@ -38,8 +38,8 @@ func (c Config) forRoute() gossip.Config {
 	return cfg
 }
 
-// awaitNewAddress returns ErrRestart when the result of findAddress is out of date, because memberlist cannot change
-// its address. It returns nil when ctx ends.
+// awaitNewAddress returns ErrRestart when the address chosen by findAddress changes, because memberlist cannot switch
+// addresses while running. It returns nil when ctx is done.
 func (n *Node) awaitNewAddress(ctx context.Context) error {
 	if n.route == nil {
 		return nil

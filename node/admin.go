@@ -25,11 +25,10 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// An adminBackend implements adminserver.Backend: it passes the requests of operators to the node's parts, and converts
-// their results.
+// An adminBackend implements adminserver.Backend by delegating to the node's components.
 type adminBackend struct{ n *Node }
 
-// attachAdmin adds what operators use: the list of hosts, the monitor, the admin API and the server of the metrics.
+// attachAdmin adds the host list, the monitor, the admin API and the metrics server.
 func (n *Node) attachAdmin(ctx context.Context) error {
 	n.openHosts()
 	n.openMonitor()
@@ -40,33 +39,35 @@ func (n *Node) attachAdmin(ctx context.Context) error {
 	return n.openMetricsServer(ctx)
 }
 
-// portRetry is the pause between two attempts to listen on an address that another program has.
+// portRetry is the interval between attempts to listen on an address that is in use.
 const portRetry = 2 * time.Second
 
 // An adminServer serves the admin API or the metrics on one address.
 type adminServer struct {
 	server   *http.Server
-	listener net.Listener // nil if another program had the address at Open
+	listener net.Listener // nil if the address was in use during Open
 	address  string
-	alarm    string      // says what is missing without the address
-	waiting  atomic.Bool // another program still has the address
+	alarm    string      // describes the unavailable service
+	waiting  atomic.Bool // the address is still in use
 }
 
-// serve blocks until the server is shut down. Without a listener, it first waits until the address is free or ctx ends.
+// serve blocks until the server is shut down. If there is no listener, it first waits until the address is free or ctx
+// is done.
 func (a *adminServer) serve(ctx context.Context, cfg Config) error {
 	l := a.listener
 	for l == nil {
 		if sleep.For(ctx, portRetry) != nil {
 			return nil
 		}
-		l, _ = cfg.listenTCP(ctx, a.address) // the alarm stays after any error
+		l, _ = cfg.listenTCP(ctx, a.address) // on error, keep the alarm and retry
 	}
 	a.waiting.Store(false)
 	return ignoreClosed(a.server.Serve(l))
 }
 
-// listenAdmin opens the listeners for server on the address configured under key. Because pulls do not need them and
-// any user of the host can take a free port, an address in use only raises an alarm, which names the missing service.
+// listenAdmin opens listeners for server on the address configured under key. If the address is in use, it raises an
+// alarm that identifies the unavailable service instead of failing, because pulls do not need these listeners and any
+// local user can occupy a free port.
 func (n *Node) listenAdmin(ctx context.Context, server *http.Server, key, configured, service string) error {
 	for _, address := range hostnet.WithLocalhost(configured) {
 		l, err := n.cfg.listenTCP(ctx, address)
@@ -89,7 +90,7 @@ func (n *Node) listenAdmin(ctx context.Context, server *http.Server, key, config
 	return nil
 }
 
-// portAlarms returns an alarm for each address that the node waits for.
+// portAlarms returns an alarm for each address still in use by another program.
 func (n *Node) portAlarms() (alarms []string) {
 	for _, a := range n.admin {
 		if a.waiting.Load() {
@@ -99,8 +100,8 @@ func (n *Node) portAlarms() (alarms []string) {
 	return alarms
 }
 
-// openAdmin opens the listeners of the admin API and creates a server for each. Only the unix socket serves profiles:
-// the mode of its file says who may read them.
+// openAdmin opens the admin API's listeners and creates their servers. Profiles are served only on the Unix socket,
+// where file permissions control access.
 func (n *Node) openAdmin(ctx context.Context) error {
 	cfg := adminserver.Default()
 	cfg.Version, cfg.Socket = n.cfg.Version, n.cfg.AdminSocket
@@ -169,7 +170,7 @@ func (n *Node) openMetricsServer(ctx context.Context) error {
 	return n.listenAdmin(ctx, server, "metrics.listen", n.cfg.MetricsListen, "metrics")
 }
 
-// openMonitor creates the parts that record savings and the changes of operators.
+// openMonitor creates the savings monitor and the audit log.
 func (n *Node) openMonitor() {
 	n.audit = &adminserver.AuditLog{Path: filepath.Join(n.cfg.DataDir, auditFile), Guard: n.store.UnlessDiskHangs}
 	n.monitor = monitor.New(filepath.Join(n.cfg.DataDir, savingsFile), monitor.Parts{
@@ -180,7 +181,7 @@ func (n *Node) openMonitor() {
 	n.tasks = append(n.tasks, n.monitor.Run)
 }
 
-// clockSkew returns how far this host's clock is ahead of that of the catalog's leader.
+// clockSkew returns how far the local clock is ahead of the catalog leader's.
 func (n *Node) clockSkew(ctx context.Context) (time.Duration, error) {
 	leader, ok := n.gossip.Member(n.catalog.Status().Leader)
 	if !ok {

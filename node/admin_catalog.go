@@ -28,7 +28,6 @@ func (o adminBackend) CatalogStatus() adminapi.CatalogStatus {
 	return out
 }
 
-// nodeCatalog converts the status of the catalog for the admin API.
 func (o adminBackend) nodeCatalog(s catalog.Status) *adminapi.NodeCatalog {
 	if s.State == catalog.NoQuorum && s.Trouble == "" {
 		s.Trouble = s.NoQuorumWarning(o.n.hosted.StaleTagsLeft() > 0)
@@ -44,8 +43,8 @@ func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
 	return o.adminError(o.n.catalog.Backup(ctx, w))
 }
 
-// RestoreCatalog replaces the catalog, and pauses garbage collection: the operator needs time to notice what the new
-// one lacks.
+// RestoreCatalog replaces the catalog and pauses garbage collection, giving the operator time to notice missing
+// content.
 func (o adminBackend) RestoreCatalog(ctx context.Context, how adminapi.Restore) (adminapi.RestoreReport, error) {
 	restored, err := o.n.catalog.Restore(ctx, catalog.RestoreOptions{
 		Backup: how.Backup, SetAside: how.SetAside, Empty: how.Empty, Force: how.Force,
@@ -68,8 +67,7 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, how adminapi.Restore) 
 	return report, nil
 }
 
-// adminError converts an error of the catalog to the matching error of the admin API, and returns other errors
-// unchanged.
+// adminError maps catalog errors to admin API errors. Other errors are returned unchanged.
 func (o adminBackend) adminError(err error) error {
 	switch {
 	case errors.Is(err, catalog.ErrNoQuorum):
@@ -87,8 +85,8 @@ func (o adminBackend) adminError(err error) error {
 	return err
 }
 
-// whyNoQuorum returns the cause of err, which matches catalog.ErrNoQuorum. Before the farm has a catalog, what the node
-// is waiting for says more than the request's own error, which may be just a timeout.
+// whyNoQuorum explains a catalog.ErrNoQuorum error. If the farm has no catalog yet, it reports what the node is waiting
+// for, because err may be just a timeout.
 func (o adminBackend) whyNoQuorum(err error) string {
 	if s := o.n.catalog.Status(); s.State == catalog.WaitingForCatalog && s.Catalog == "" {
 		return health.Advise(adminapi.NodeStatus{InPod: o.n.cfg.InPod}, s.Trouble)
@@ -96,8 +94,8 @@ func (o adminBackend) whyNoQuorum(err error) string {
 	return strings.Replace(err.Error(), catalog.ErrNoQuorum.Error()+": ", "", 1)
 }
 
-// CollectGarbage applies hosted.retention, and then removes the hosted blobs that no manifest needs from all servers.
-// With dryRun it removes nothing. The report has the result or the error of each server.
+// CollectGarbage applies hosted.retention and then deletes unreferenced hosted blobs from all servers. If dryRun is
+// true, nothing is deleted. The report includes each server's result or error.
 func (o adminBackend) CollectGarbage(ctx context.Context, dryRun bool) (adminapi.GarbageReport, error) {
 	retention, err := o.n.operator.Retain(ctx, dryRun)
 	if err != nil {

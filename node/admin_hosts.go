@@ -52,8 +52,8 @@ func (o adminBackend) DrainProgress(ctx context.Context, id string) (adminapi.Dr
 	return adminapi.Drain(p), err
 }
 
-// drainAt starts, cancels or watches the drain of the node id, which may be this one, and returns its progress. Its
-// errors are those of the admin API.
+// drainAt starts, cancels or watches a drain on node id, which may be the local node. It returns the drain's progress
+// or an admin API error.
 func (n *Node) drainAt(ctx context.Context, id string, action drain.Action) (drain.Progress, error) {
 	if id == n.id {
 		return n.drainer.Do(ctx, action)
@@ -81,7 +81,6 @@ func (n *Node) drainAt(ctx context.Context, id string, action drain.Action) (dra
 	return p, nil
 }
 
-// openHosts creates the keeper of the list of hosts.
 func (n *Node) openHosts() {
 	n.hosts = hosts.New(n.cfg.Hosts, hosts.Parts{
 		Self: n.gossip.Self(), Gossip: n.gossip, Settings: hostSettings{n}, Conn: n.conn,

@@ -36,12 +36,12 @@ func (o adminBackend) RunImageCommand(
 	return result, o.imageError(err)
 }
 
-// imageError converts the error of a command for images to the matching error of the admin API.
+// imageError maps an image command's error to an admin API error.
 func (o adminBackend) imageError(err error) error {
 	if errors.Is(err, adminapi.ErrInvalid) {
 		return err
 	}
-	if errors.Is(err, oci.ErrDenied) || errors.Is(err, oci.ErrUnsupported) { // by an upstream, or a block
+	if errors.Is(err, oci.ErrDenied) || errors.Is(err, oci.ErrUnsupported) { // from an upstream or a block rule
 		return fmt.Errorf("%w: %w", adminapi.ErrRefused, err)
 	}
 	return o.adminError(err)
@@ -67,7 +67,7 @@ func (o adminBackend) Pins(ctx context.Context, private bool) (pins []imageapi.P
 	ctx, cancel := context.WithTimeout(ctx, publicTimeout)
 	defer cancel()
 	hasEnded := func(p imageapi.Pin) bool { return !p.Until.IsZero() && time.Now().After(p.Until) }
-	all := slices.DeleteFunc(o.n.rollout.KnownPins(), hasEnded) // an idle node learns of the end late
+	all := slices.DeleteFunc(o.n.rollout.KnownPins(), hasEnded) // an idle node may still list expired pins
 	pins = slices.DeleteFunc(all, func(p imageapi.Pin) bool {
 		return !private && !o.knownPublic(ctx, p.Name.Repository)
 	})
@@ -93,7 +93,7 @@ func (o adminBackend) Pulls(ctx context.Context, id string, q pulls.Query) ([]pu
 	if !ok {
 		return nil, fmt.Errorf("node %q: %w", id, adminapi.ErrUnknownID)
 	}
-	q.Private = q.Private && o.n.server // an agent sees the private names of its own host only
+	q.Private = q.Private && o.n.server // agents may see private names only for their own host
 	var list []pulls.Pull
 	raw, err := o.n.network.Pulls(ctx, m, q)
 	if err == nil {
@@ -105,14 +105,13 @@ func (o adminBackend) Pulls(ctx context.Context, id string, q pulls.Query) ([]pu
 	return list[:min(len(list), pulls.Kept)], nil
 }
 
-// ownPulls returns the pulls of this host that q selects.
 func (o adminBackend) ownPulls(ctx context.Context, q pulls.Query) []pulls.Pull {
 	ctx, cancel := context.WithTimeout(ctx, publicTimeout)
 	defer cancel()
 	return o.n.pulls.List(q, func(repo oci.Repository) bool { return o.knownPublic(ctx, repo) })
 }
 
-// pullsJSON returns the pulls of this host for another member.
+// pullsJSON encodes this host's pulls for another member.
 func (o adminBackend) pullsJSON(ctx context.Context, q pulls.Query) ([]byte, error) {
 	return json.Marshal(o.ownPulls(ctx, q))
 }

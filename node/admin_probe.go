@@ -16,11 +16,11 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// probeSpacing is the time between the probes of two members, so that a large farm causes no burst of handshakes.
+// probeSpacing staggers probes to avoid a burst of handshakes in a large farm.
 const probeSpacing = 2 * time.Millisecond
 
-// maxProbedAgents limits the agents that Probe tests. A probe is about this node's own connections, so no other node
-// can make it.
+// maxProbedAgents limits how many agents Probe tests. Probes test this node's own connections, so they cannot be
+// delegated.
 const maxProbedAgents = 100
 
 // sampleMembers returns all servers and a random sample of the agents, sorted by ID.
@@ -40,7 +40,7 @@ func sampleMembers(members []member.Member) []member.Member {
 	return sample
 }
 
-// Probe tests the connections to members and upstreams. A node with egress: no contacts no upstream.
+// Probe tests connectivity to members and, unless egress is disabled, to upstreams.
 func (o adminBackend) Probe(ctx context.Context) adminapi.Probes {
 	n := o.n
 	var names []string
@@ -88,7 +88,7 @@ func (o adminBackend) ReachedBy(ctx context.Context, id string) (bool, error) {
 	return o.n.network.PingBack(ctx, m)
 }
 
-// probeMember tests gossip over UDP, the member's peer port and clock, and the way back to this node.
+// probeMember checks m's UDP gossip, peer port and clock, and whether m can connect back to this node.
 func (o adminBackend) probeMember(ctx context.Context, m member.Member) adminapi.MemberProbe {
 	p := adminapi.MemberProbe{Member: m, UDP: o.n.gossip.RespondsOverUDP(ctx, m)}
 	offset, err := o.n.network.ClockOffset(ctx, m)

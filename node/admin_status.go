@@ -29,7 +29,7 @@ import (
 // NodeStatus returns the status of this node, including its savings. It calls no other node.
 func (o adminBackend) NodeStatus() adminapi.NodeStatus { return o.n.monitor.Status() }
 
-// FarmSavings sums the savings of all members. A member that is missing from s counts with its last report.
+// FarmSavings sums the savings of all members, using the last report for any member missing from s.
 func (o adminBackend) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 	return o.n.monitor.FarmSavings(s)
 }
@@ -92,7 +92,7 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 	s.PinCount, s.NextPinEnd = len(n.pins.KnownPins()), n.pins.NextPinEnd()
 	alarms := slices.Concat([]string{usage.Alarm}, n.trust.Alarms(), n.portAlarms(), n.rollout.Alarms(),
 		[]string{n.gossip.Conflict()}, n.hostedAlarms())
-	if !s.Store.IsFull() { // or these are its consequences
+	if !s.Store.IsFull() { // a full store would cause these alarms too
 		alarms = append(alarms, n.rollout.FetchAlarms()...)
 		if err := n.replicas.RepairError(); err != nil {
 			alarms = append(alarms, err.Error())
@@ -102,7 +102,6 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 	return s
 }
 
-// hostedStatus returns the figures of the hosted content, as this node sees it.
 func (o adminBackend) hostedStatus() *adminapi.Hosted {
 	n := o.n
 	s, content := n.replicas.Stats(), n.catalog.Local()
@@ -120,12 +119,12 @@ func (o adminBackend) hostedStatus() *adminapi.Hosted {
 
 // hasPushedContent reports whether the catalog has a repository that clients pushed. Imported images do not count.
 func hasPushedContent(v catalog.View) bool {
-	const afterImports = oci.ImportPaths + "~" // sorts behind all their paths
+	const afterImports = oci.ImportPaths + "~" // sorts after every import path
 	first := v.Repositories("", 1)
 	return len(first) > 0 && (!strings.HasPrefix(first[0], oci.ImportPaths) || len(v.Repositories(afterImports, 1)) > 0)
 }
 
-// hostedAlarms returns the problems with the replicas and the rights on this server.
+// hostedAlarms returns this server's replica and permission problems.
 func (n *Node) hostedAlarms() []string {
 	var alarms []string
 	if id := n.catalog.ID(); n.server && id != "" {
@@ -142,7 +141,7 @@ func (n *Node) hostedAlarms() []string {
 	return alarms
 }
 
-// served returns how much this node has sent to clients from one kind of source since its start.
+// served returns the totals served to clients from source s since startup.
 func (o adminBackend) served(s transfer.Source) adminapi.Source {
 	served := o.n.mirror.Served(s)
 	return adminapi.Source{Bytes: served.Bytes, Requests: served.Requests}
@@ -169,8 +168,7 @@ func isSameHost(a, b string) bool {
 	return strings.EqualFold(strings.TrimSuffix(a, ":443"), strings.TrimSuffix(b, ":443"))
 }
 
-// upstreamStatus returns the counters of each upstream and their sums. A rate limit of -1 means that the upstream has
-// sent none.
+// upstreamStatus returns per-upstream counters and their totals. A rate limit of -1 means that none was reported.
 func (o adminBackend) upstreamStatus() adminapi.Upstream {
 	u := adminapi.Upstream{
 		NoEgress: !o.n.gossip.Self().Egress, Upstreams: make(map[string]adminapi.UpstreamStats),
@@ -201,8 +199,8 @@ func (o adminBackend) upstreamStatus() adminapi.Upstream {
 // Members returns all members that gossip knows, including this node.
 func (o adminBackend) Members() []member.Member { return o.n.gossip.Members() }
 
-// StatusOf requests the status of another member, and compares its clock with that of this host. The error is a short
-// text for the operator.
+// StatusOf fetches another member's status and measures its clock offset. Errors are shortened for display to
+// operators.
 func (o adminBackend) StatusOf(ctx context.Context, id string) (adminapi.NodeStatus, error) {
 	n := o.n
 	m, ok := n.gossip.Member(id)
@@ -244,11 +242,11 @@ func decodeStatus(id string, report peers.StatusReport) (adminapi.NodeStatus, er
 	return s, nil
 }
 
-// maxReportedProblems limits the texts in each list of a member's status. Each text becomes a warning with advice.
+// maxReportedProblems limits each problem list in a member's status. Every entry becomes a warning with advice.
 const maxReportedProblems = 50
 
-// shortError converts err, which a gRPC call to address returned, to an error with a short text for the operator. gRPC
-// describes a failed connection in a long text only, so shortError dials address again to get the cause.
+// shortError converts the error from a gRPC call to address into a short message for operators. gRPC reports connection
+// failures only as verbose text, so shortError redials to find the cause.
 func shortError(ctx context.Context, host hostnet.Network, address string, err error) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)

@@ -29,8 +29,8 @@ func (o adminBackend) UsersThrough(ctx context.Context, node string) ([]string, 
 	return users, o.adminError(err)
 }
 
-// SetUsers adds the users in lines of user:hash, or changes their passwords. If the farm has no rights yet, SetUsers
-// stores the default ones, which turns access control on. A wrong line gives adminapi.ErrInvalid, and nothing changes.
+// SetUsers adds or updates users from user:hash lines. If the farm has no permissions document, it stores the default
+// one, which enables access control. If a line is malformed, it returns adminapi.ErrInvalid and changes nothing.
 func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte) error {
 	users, err := access.ParseHtpasswd(htpasswd)
 	if err != nil {
@@ -39,9 +39,9 @@ func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte) error {
 	if len(users) == 0 {
 		return fmt.Errorf("%w: the request contains no users", adminapi.ErrInvalid)
 	}
-	// The rights come first: without them no login is needed.
+	// Store the permissions first, because authentication is not enforced without them.
 	err = o.apply(ctx, catalog.SwapSetting{Key: access.RightsKey, Value: []byte(access.DefaultRights)})
-	if err != nil && !errors.Is(err, catalog.ErrChanged) { // ErrChanged: there are rights already
+	if err != nil && !errors.Is(err, catalog.ErrChanged) { // ErrChanged means that permissions already exist
 		return err
 	}
 	for _, name := range slices.Sorted(maps.Keys(users)) {
@@ -53,7 +53,7 @@ func (o adminBackend) SetUsers(ctx context.Context, htpasswd []byte) error {
 	return nil
 }
 
-// RemoveUser removes a user. The error is adminapi.ErrUnknownID when there is none.
+// RemoveUser removes a user. It returns adminapi.ErrUnknownID if the user does not exist.
 func (o adminBackend) RemoveUser(ctx context.Context, name string) error {
 	hash, err := o.n.catalog.Setting(ctx, access.UserKeys+name, false)
 	if err != nil {
@@ -65,14 +65,14 @@ func (o adminBackend) RemoveUser(ctx context.Context, name string) error {
 	return o.apply(ctx, catalog.SetSetting{Key: access.UserKeys + name})
 }
 
-// Rights returns the farm's document of rights, or nil when the farm has no access control.
+// Rights returns the farm's permissions document, or nil if access control is disabled.
 func (o adminBackend) Rights(ctx context.Context) ([]byte, error) {
 	document, err := o.n.catalog.Setting(ctx, access.RightsKey, false)
 	return document, o.adminError(err)
 }
 
-// SetRights replaces the farm's document of rights. An empty document ends access control, and an invalid one gives
-// adminapi.ErrInvalid.
+// SetRights replaces the farm's permissions document. An empty document disables access control. It returns
+// adminapi.ErrInvalid if the document is invalid.
 func (o adminBackend) SetRights(ctx context.Context, document []byte) error {
 	if err := access.CheckRights(o.n.cfg.Hosted.Prefix, document); err != nil {
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
@@ -80,7 +80,7 @@ func (o adminBackend) SetRights(ctx context.Context, document []byte) error {
 	return o.apply(ctx, catalog.SetSetting{Key: access.RightsKey, Value: document})
 }
 
-// apply commits an action to the catalog for an operator. A refusal of the action is an error too.
+// apply commits an operator's action to the catalog. It also returns an error if the action is rejected.
 func (o adminBackend) apply(ctx context.Context, action catalog.Action) error {
 	result, err := o.n.catalog.Apply(ctx, "", action)
 	if err == nil {

@@ -15,7 +15,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// openDataDir creates the data directory and records which directory it is, before anything is read from it.
+// openDataDir creates the data directory and records its identity before anything is read from it.
 func (n *Node) openDataDir() (err error) {
 	if err := os.MkdirAll(n.cfg.DataDir, 0o750); err != nil {
 		return fmt.Errorf("create data directory: %w", err)
@@ -40,7 +40,7 @@ func (n *Node) openStore() (err error) {
 			n.tracker.BlobChanged(d)
 		}
 	}
-	cfg.OnSpare = cfg.OnEvict // the owner has forgotten this copy, so it is announced again
+	cfg.OnSpare = cfg.OnEvict // re-announce the copy, which the owner no longer tracks
 	cfg.MayEvict = func(ctx context.Context, digests []oci.Digest) []oci.Digest {
 		if n.tracker == nil {
 			return nil
@@ -51,7 +51,7 @@ func (n *Node) openStore() (err error) {
 	return err
 }
 
-// openTransfer creates the parts that fetch blobs: the clients of the upstreams, the tracker and the transfer manager.
+// openTransfer creates the upstream clients, the tracker and the transfer manager.
 func (n *Node) openTransfer(self member.Member) (err error) {
 	n.cfg.Mirror.Server = n.server
 	n.upstreams, err = mirror.OpenUpstreams(n.cfg.Mirror, n.store, n.log)
@@ -77,7 +77,6 @@ func (n *Node) openTransfer(self member.Member) (err error) {
 	return err
 }
 
-// openMirror creates the mirror, which serves pulls.
 func (n *Node) openMirror() {
 	n.mirror = mirror.New(n.cfg.Mirror, mirror.Parts{
 		Store: n.store, Upstreams: n.upstreams, Owners: n.tracker, Swarms: n.transfers, Joined: n.directory.joined,
@@ -89,7 +88,7 @@ func (n *Node) openMirror() {
 	}
 }
 
-// copyRecords runs the copier once this server knows the others.
+// copyRecords runs the copier once this server has joined the farm.
 func (n *Node) copyRecords(ctx context.Context) error {
 	if err := chans.Wait(ctx, n.gossip.Joined()); err != nil {
 		return err

@@ -13,11 +13,11 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout"
 )
 
-// usualServers is the default of catalog.expect on a node that has `join`.
+// usualServers is the default for catalog.expect when join is configured.
 const usualServers = 3
 
-// attachCatalog adds the catalog, in which the features keep what servers must agree on, and the authority that checks
-// logins and rights for it.
+// attachCatalog adds the catalog, which holds the servers' replicated state, and the authority that checks credentials
+// and permissions for it.
 func (n *Node) attachCatalog() (err error) {
 	n.authority = access.NewAuthority(n.cfg.Hosted.Prefix, accessSettings{n}, n.takesAnonymousWrites, n.log)
 	cfg := n.cfg.Catalog
@@ -53,12 +53,12 @@ func (n *Node) attachCatalog() (err error) {
 	return nil
 }
 
-// announceVersions tells the agents by gossip which state this server has.
+// announceVersions gossips this server's catalog and plan versions to the agents.
 func (n *Node) announceVersions(catalogVersion, planVersion uint64) {
 	n.directory.announce(func(m *member.Member) { m.CatalogVersion, m.PlanVersion = catalogVersion, planVersion })
 }
 
-// announceWritten tells the servers by gossip which catalog this node remembers.
+// announceWritten uses gossip to tell the servers which catalog ID this node has recorded.
 func (n *Node) announceWritten(id string) {
 	if n.gossip.Self().WrittenCatalog != id {
 		n.directory.announce(func(m *member.Member) { m.WrittenCatalog = id })

@@ -7,9 +7,9 @@ import (
 	"time"
 )
 
-// A MirrorAuth says whether /v2/ sends clients to the token service of the default upstream. Docker gives a mirror a
-// token only after such a challenge. Because it then needs the token service for every pull, the challenge is not sent
-// while that service is down.
+// A MirrorAuth controls whether /v2/ directs clients to the default upstream's token service. Docker sends a token to a
+// mirror only after such a challenge. Every pull then depends on the token service, so the challenge is omitted while
+// that service is down.
 type MirrorAuth string
 
 // The values of MirrorAuth.
@@ -18,8 +18,8 @@ const (
 	MirrorAuthOff    MirrorAuth = "off"
 )
 
-// tokenServiceWait is how long /v2/ waits for the token service. Docker waits 15 s for /v2/. It is long, because Docker
-// misses a private pin when a slow service counts as down.
+// tokenServiceWait is how long /v2/ waits for the token service; Docker's own timeout is 15 s. The value is generous
+// because treating a slow service as down makes Docker bypass pins on private images.
 const tokenServiceWait = 5 * time.Second
 
 // baseChallenge implements registryapi.Config.BaseChallenge. The challenge is built from the configuration alone,
@@ -29,7 +29,7 @@ func (n *Node) baseChallenge(r *http.Request) string {
 	if n.cfg.MirrorAuth != MirrorAuthBearer || u.AuthRealm == "" || n.cfg.Egress == EgressNo {
 		return ""
 	}
-	// A cached "yes" would fail pulls when an outage begins, and a cached "no" would miss a pin when it ends.
+	// Don't cache this check: a stale result would fail pulls at the start of an outage and bypass pins after it.
 	if !n.mirror.TokenServiceResponds(r.Context(), n.cfg.Registry.Names.Default, tokenServiceWait) {
 		n.log.Warn("token service is not responding, so the engine will pull private images from the upstream",
 			slog.String("auth_realm", u.AuthRealm))

@@ -30,34 +30,35 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// Config is the configuration of a node: that of all its packages, and what the node itself needs. Open sets those
-// fields that follow from others, such as the node's ID and the directories of the packages.
+// Config configures a node and all of its components. Open fills in derived fields, such as the node ID and each
+// component's directory.
 type Config struct {
 	DataDir string // directory for everything that the node stores
-	Name    string // of the node; under another name the data directory gets a new identity. Default "": the host name
+	Name    string // node name; changing it gives the node a new identity. Default: the host name
 	Zone    string // location of the host. Default "": none
-	Version string // of the program. Default "dev"
+	Version string // program version. Default "dev"
 
-	// Network is the network of the host. The node opens all its sockets through it. Default: hostnet.OS.
+	// Network is used to open all of the node's sockets. Default: hostnet.OS.
 	Network hostnet.Network
 
-	// Registry configures the server for container engines. RegistryTLS says how it is encrypted.
+	// Registry configures the server for container engines, and RegistryTLS configures its encryption.
 	Registry    registryapi.Config
 	RegistryTLS RegistryTLS
-	// ListenRegistry opens the listeners of Registry.Listen; its parameters are those of net.Listen. It may return a
-	// socket that clients have connected to already. Default nil: Network.Listen.
+	// ListenRegistry opens the Registry.Listen addresses, like net.Listen. It may return a socket with pending
+	// connections. If nil, Network.Listen is used.
 	ListenRegistry func(network, address string) (net.Listener, error)
 
 	PeerListen string // "ip:port" for connections from other nodes. Default "[::]:5947"
-	// "ip:port" at which other nodes reach PeerListen; port 0 stands for its port. Default "": see findAddress.
+	// PeerAdvertise is the "ip:port" at which other nodes reach PeerListen. Port 0 means the listener's port. If empty,
+	// it is derived from PeerListen; see findAddress.
 	PeerAdvertise  string
-	DiskBytes      int64  // size of the file system with DataDir, for the status; 0: unknown
-	MetricsListen  string // "ip:port" of a server that has only /metrics. Default "": none
+	DiskBytes      int64  // size of DataDir's file system, for status reports; 0 if unknown
+	MetricsListen  string // "ip:port" that serves only /metrics. Default "": disabled
 	AdminListen    string // "ip:port" of the admin API over HTTP; "": none. Default "127.0.0.1:5080"
 	AdminSocket    string // path of the admin API's unix socket. Default "": none
 	AdminTokenFile string // file with the token required for changes over HTTP. Default "": HTTP is read-only
 
-	Partitions int // of the ring; the same on all nodes, and never changed. Default 4096
+	Partitions int // number of ring partitions; must match on all nodes and never change. Default 4096
 	Trust      trust.Config
 	Gossip     gossip.Config
 	Hosts      hosts.Config
@@ -67,47 +68,46 @@ type Config struct {
 	Transfer   transfer.Config
 	Mirror     mirror.Config
 	Hosted     hosted.Config
-	Replicas   replicas.Config // Grace is that of Hosted, RepairDelay the HoldDown of Gossip
+	Replicas   replicas.Config // Grace and RepairDelay are set from Hosted.Grace and Gossip.HoldDown
 	Catalog    catalog.Config
 	Rollout    rollout.Config
 
 	Egress Egress // whether the node may contact the upstreams. Default EgressYes
 	// MirrorAuth has an effect only if the default upstream has an AuthRealm. Default MirrorAuthOff.
 	MirrorAuth MirrorAuth
-	// AnonymousWrites lets a farm with tokens take pushes without a login, while it has no users. Default false.
+	// AnonymousWrites allows unauthenticated pushes to a farm that has tokens but no users. Default false.
 	AnonymousWrites bool
-	// FastStartExclude lists the repositories whose unpacked layers this host does not get. Default: none.
+	// FastStartExclude lists repositories for which this host does not fetch unpacked layers. Default: none.
 	FastStartExclude []string
-	// HostFiles is the root directory of the host, in which the node checks whether the engine is set up. Default nil:
-	// no check.
+	// HostFiles is the host's root directory, used to check the engine's configuration. If nil, the check is skipped.
 	HostFiles fs.FS
-	// HostsDir is the directory of hosts.toml files that the chart has set up. It replaces HostFiles. Default nil.
+	// HostsDir holds the hosts.toml files installed by the Helm chart. If non-nil, it is checked instead of HostFiles.
 	HostsDir fs.FS
-	// InPod says that the node runs in Kubernetes, so that its advice names kubectl.
+	// InPod indicates that the node runs in Kubernetes, so advice to operators refers to kubectl.
 	InPod bool
-	// OnAnyNode says that Kubernetes may start this server on any node.
+	// OnAnyNode indicates that Kubernetes may schedule this server on any node.
 	OnAnyNode bool
-	// StopGrace is the time that responses in progress get to finish when the node stops. Default 20 s.
+	// StopGrace is how long active responses have to finish during shutdown. Default 20 s.
 	StopGrace time.Duration
 }
 
-// RegistryTLS says how the registry encrypts connections that do not come over loopback.
+// RegistryTLS configures TLS for the registry's non-loopback connections.
 type RegistryTLS struct {
 	Mode              TLSMode // "" means TLSOff
 	CertFile, KeyFile string  // certificate chain and key in PEM, for mode TLSFiles
 }
 
-// A TLSMode says which certificate the registry uses.
+// A TLSMode selects the registry's certificate.
 type TLSMode string
 
 // The values of TLSMode.
 const (
 	TLSOff   TLSMode = "off"
 	TLSFiles TLSMode = "files" // the certificate in RegistryTLS.CertFile
-	TLSFarm  TLSMode = "farm"  // a certificate of the farm's CA
+	TLSFarm  TLSMode = "farm"  // a certificate issued by the farm's CA
 )
 
-// An Egress says whether a node may contact the upstreams.
+// An Egress specifies whether a node may contact upstreams.
 type Egress string
 
 // The values of Egress.
@@ -165,7 +165,7 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// complete returns c with the fields filled in that follow from other fields.
+// complete returns c with its derived fields filled in.
 func (c Config) complete() Config {
 	if c.Name == "" {
 		c.Name = hostName()
@@ -178,7 +178,7 @@ func (c Config) complete() Config {
 	c.Registry.Names.Upstreams = slices.Sorted(maps.Keys(c.Mirror.Upstreams))
 	c.Gossip.Network, c.Registry.Network, c.Rollout.Network = c.Network, c.Network, c.Network
 	c.Peers.Dial = peers.Dialer(c.Network)
-	c.Mirror.Upstreams = maps.Clone(c.Mirror.Upstreams) // the caller's map stays as it is
+	c.Mirror.Upstreams = maps.Clone(c.Mirror.Upstreams) // don't modify the caller's map
 	for name, u := range c.Mirror.Upstreams {
 		u.Client.Network = c.Network
 		c.Mirror.Upstreams[name] = u
@@ -188,7 +188,7 @@ func (c Config) complete() Config {
 
 // hostName returns the host's name without its domain, which DHCP may change.
 func hostName() string {
-	name, _ := os.Hostname() // a node without a name is shown by its id
+	name, _ := os.Hostname() // on error, the node's ID is displayed instead
 	name, _, _ = strings.Cut(name, ".")
 	return name
 }

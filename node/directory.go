@@ -18,34 +18,34 @@ import (
 // A new node waits for its farm before it serves pulls alone, because without the ring it would fetch content from the
 // upstream that other nodes already have.
 const (
-	// joinTimeout is the wait while the seeds are absent or refuse this node. Slow seeds get up to timing.JoinWait.
+	// joinTimeout is how long to wait if the seeds are unreachable or reject this node. Slow seeds get up to
+	// timing.JoinWait.
 	joinTimeout = 3 * time.Second
 	joinCheck   = 250 * time.Millisecond
 )
 
-// A directory knows the members of the farm and the ring. It computes a new ring whenever gossip reports a change of
-// the members. The packages that talk to other nodes use it through their own interfaces. Goroutines may share it.
+// A directory tracks the farm's members and recomputes the ring whenever gossip reports a membership change. Other
+// packages use it through their own interfaces. It is safe for concurrent use.
 type directory struct {
 	gossip *gossip.Gossip
 	log    *slog.Logger
-	// isEnrolling reports whether this node waits for a live host to respond to its request for a certificate.
+	// isEnrolling reports whether a certificate request to a live host is pending.
 	isEnrolling func() bool
-	// onChange are called after each change of the members.
+	// onChange holds callbacks to run after each membership change.
 	onChange []func()
 
 	view      atomic.Pointer[ring.View]
-	joined    chan struct{} // closed when the ring is known, or the wait for it is over
+	joined    chan struct{} // closed when the ring is known or the wait times out
 	closeOnce sync.Once     // closes joined
 
-	updating sync.Mutex // one update at a time
+	updating sync.Mutex // serializes update
 	builder  *ring.Builder
 
 	othersMu      sync.Mutex
 	others        []member.Member
-	othersVersion uint64 // of gossip
+	othersVersion uint64 // gossip version at which others was computed
 }
 
-// newDirectory returns a directory with the ring of the members that g knows now.
 func newDirectory(g *gossip.Gossip, isEnrolling func() bool, partitions int, log *slog.Logger) *directory {
 	d := &directory{
 		gossip: g, isEnrolling: isEnrolling, log: log, joined: make(chan struct{}),
@@ -55,7 +55,7 @@ func newDirectory(g *gossip.Gossip, isEnrolling func() bool, partitions int, log
 	return d
 }
 
-// run updates the ring and calls d.onChange after each change of the members, until ctx ends.
+// run updates the ring and calls d.onChange after each membership change, until ctx is done.
 func (d *directory) run(ctx context.Context) error {
 	for {
 		select {
@@ -80,7 +80,7 @@ func (d *directory) activate(ctx context.Context) error {
 	}
 	d.update() // before other nodes treat this node as an owner, it must know the ring
 	if err := d.gossip.UpdateSelf(func(m *member.Member) {
-		if m.State == member.Joining { // else an operator drains it already
+		if m.State == member.Joining { // otherwise it is already draining
 			m.State = member.Active
 		}
 	}); err != nil {
@@ -91,7 +91,7 @@ func (d *directory) activate(ctx context.Context) error {
 	return nil
 }
 
-// limitJoinWait lets pulls begin without the farm when joining takes too long. Time in which a seed works on this
+// limitJoinWait lets pulls proceed without the farm if joining takes too long. Time that a seed spends handling this
 // node's request does not count towards joinTimeout.
 func (d *directory) limitJoinWait(ctx context.Context) error {
 	defer d.setJoined()
@@ -113,12 +113,12 @@ func (d *directory) limitJoinWait(ctx context.Context) error {
 
 func (d *directory) setJoined() { d.closeOnce.Do(func() { close(d.joined) }) }
 
-// waitJoined blocks until this node knows the ring, or has waited long enough for it.
+// waitJoined blocks until the ring is known or the join wait times out.
 func (d *directory) waitJoined(ctx context.Context) error {
 	return chans.Wait(ctx, d.joined)
 }
 
-// update computes the ring from the present members, and announces its hash.
+// update recomputes the ring and announces its hash.
 func (d *directory) update() {
 	d.updating.Lock()
 	defer d.updating.Unlock()
@@ -139,12 +139,12 @@ func (d *directory) announce(change func(*member.Member)) {
 	}
 }
 
-// setImpaired announces by gossip whether other nodes should avoid this one, because its disk fails.
+// setImpaired gossips whether other nodes should avoid this node because its disk is failing.
 func (d *directory) setImpaired(impaired bool) {
 	d.announce(func(m *member.Member) { m.Impaired = impaired })
 }
 
-// View returns the present ring. It never blocks.
+// View returns the current ring. It never blocks.
 func (d *directory) View() *ring.View { return d.view.Load() }
 
 // Lookup returns the member with that ID. It returns false when there is none, or when its peer address is unknown.
@@ -156,8 +156,8 @@ func (d *directory) Lookup(id string) (member.Member, bool) {
 	return m, true
 }
 
-// Others returns the live members other than this node whose peer address is known. Pulls call it, so all callers share
-// one slice until the members change. They must not modify it.
+// Others returns all other live members with a known peer address. Because it is on the pull path, the slice is cached
+// until membership changes. Callers must not modify it.
 func (d *directory) Others() []member.Member {
 	d.othersMu.Lock()
 	defer d.othersMu.Unlock()
@@ -167,10 +167,10 @@ func (d *directory) Others() []member.Member {
 	return d.others
 }
 
-// Version returns a number that changes with every change of a member.
+// Version returns a number that changes whenever any member does.
 func (d *directory) Version() uint64 { return d.gossip.Version() }
 
-// findOthers returns the members of Others for which keep returns true. It copies no other member.
+// findOthers is like Others but copies only the members for which keep returns true.
 func (d *directory) findOthers(keep func(*member.Member) bool) []member.Member {
 	me := d.gossip.Self().ID
 	return d.gossip.Find(func(m *member.Member) bool { return keep(m) && m.ID != me && m.Alive() && m.PeerAddr != "" })

@@ -1,20 +1,20 @@
-// Package node assembles one Pullonce node. It creates all packages, connects them, and starts and stops them in
-// the right order. All other logic is in the packages themselves.
+// Package node assembles a Pullonce node. Open builds a Node from a Config, and Node.Run starts and stops its
+// components in dependency order. All other logic is in the components' own packages. Start reading with:
 //
-//	node.go        Open creates the cache from the bottom up, and then attaches the rest
-//	run.go         Run starts the parts, and says in which order they stop and why
+//	node.go        Open builds the cache from the bottom up, then attaches the features
+//	run.go         Run starts the components and documents the shutdown order
 //
 // The cache:
 //
-//	trust.go       the node's id and role, and the change to another farm
+//	trust.go       node identity, role, and switching farms
 //	farm.go        gossip and connections to peers; directory.go updates the ring
 //	blobs.go       the store, the tracker, transfers and the mirror
-//	drain.go       how the node leaves service
+//	drain.go       taking the node out of service
 //	registry.go    the server for container engines; registrytls.go has its certificate
 //
-// What attaches to it, each in one function:
+// The features, each added by one attach function:
 //
-//	catalog.go     the state that servers agree on
+//	catalog.go     state replicated between servers
 //	hosted.go      the private registry: pushed content, its replicas and its users
 //	faststart.go   unpacked layers
 //	rollout.go     deployments: pins and warm images

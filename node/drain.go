@@ -7,7 +7,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// openDrain creates the node's drainer. The features have added to n.drainParts what a server must hand over.
+// openDrain creates the drainer. The features must already have added their hooks to n.drainParts, which tell the
+// drainer what a server must hand over.
 func (n *Node) openDrain() {
 	parts := n.drainParts
 	parts.Leave, parts.Return, parts.Idle, parts.Grace = n.leaveRing, n.returnToRing, n.transfers.Idle, n.cfg.StopGrace

@@ -52,7 +52,7 @@ func (n *Node) openNetwork(self member.Member) (err error) {
 	return err
 }
 
-// conn returns the gRPC connection to a peer address. The first call on the connection dials.
+// conn returns the gRPC connection to a peer address. It is dialed on first use.
 func (n *Node) conn(address string) (grpc.ClientConnInterface, error) { return n.network.Conn(address) }
 
 // openPeerServer creates the gRPC server for other nodes, with the services of the cache.
@@ -65,8 +65,8 @@ func (n *Node) openPeerServer() {
 	n.peerServer = s
 }
 
-// isServer reports whether a node says in gossip that it is a server. It is only a hint for routing queries, and never
-// grants a permission.
+// isServer reports whether a node advertises itself as a server in gossip. This is only a routing hint and must not be
+// used for authorization.
 func (n *Node) isServer(id string) bool {
 	m, ok := n.gossip.Member(id)
 	return ok && m.Server

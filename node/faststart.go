@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// attachFastStart adds the parts that make unpacked layers, and send them to the snapshotter of this host.
+// attachFastStart adds the components that unpack layers and send them to the local snapshotter.
 func (n *Node) attachFastStart() {
 	images := n.mirror.Images()
 	n.unpacker = unpack.New(unpack.Parts{
@@ -30,7 +30,7 @@ func (n *Node) attachFastStart() {
 	n.tasks = append(n.tasks, n.unpacker.Run)
 }
 
-// announceFastStart tells the farm by gossip whether this host mounts unpacked layers.
+// announceFastStart gossips whether this host mounts unpacked layers.
 func (n *Node) announceFastStart(r p2pengineapi.Report) {
 	mounts := r.FastStart && r.MountError == "" && !r.OtherSnapshotter
 	if n.gossip.Self().FastStart != mounts {

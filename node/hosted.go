@@ -60,7 +60,7 @@ func (n *Node) newPushHandler() *pushapi.Handler {
 		return pushapi.New(n.cfg.Registry, n.hosted, n.policy, servers)
 	}
 	relay.Register(n.peerServer, n.registry.count(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		n.registry.handler.ServeRelayed(w, r) // looked up for each request, because it is created later
+		n.registry.handler.ServeRelayed(w, r) // late binding: the handler does not exist yet
 	})))
 	return pushapi.New(n.cfg.Registry, n.hosted, n.policy, nil)
 }
@@ -89,7 +89,7 @@ func (c replicasCatalog) HaveRepoLinks(ctx context.Context, digests []oci.Digest
 // accessSettings implements access.Settings with the catalog, which may be opened later.
 type accessSettings struct{ n *Node }
 
-// Setting returns the value of a setting, or nil when there is none. With stale, it may lack the latest writes.
+// Setting returns a setting's value, or nil if it is unset. If stale is true, recent writes may be missing.
 func (s accessSettings) Setting(ctx context.Context, key string, stale bool) ([]byte, error) {
 	value, err := s.n.catalog.Setting(ctx, key, stale)
 	if !errors.Is(err, catalog.ErrNoQuorum) {
@@ -102,8 +102,7 @@ func (s accessSettings) Setting(ctx context.Context, key string, stale bool) ([]
 	return value, err
 }
 
-// Settings returns the values of all settings whose keys begin with prefix, by key. With stale, it may lack the latest
-// writes.
+// Settings returns all settings whose keys begin with prefix. If stale is true, recent writes may be missing.
 func (s accessSettings) Settings(ctx context.Context, prefix string, stale bool) (map[string][]byte, error) {
 	list, err := s.n.catalog.Settings(ctx, prefix, stale)
 	values := make(map[string][]byte, len(list))

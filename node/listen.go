@@ -17,7 +17,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// An AddressError says that the node cannot listen on an address, and which key of the configuration has the address.
+// An AddressError records a failure to listen on an address, and the configuration key that specifies it.
 type AddressError struct {
 	Key, Address string
 	Err          error
@@ -25,7 +25,7 @@ type AddressError struct {
 
 func (e *AddressError) Error() string {
 	if errors.Is(e.Err, syscall.EADDRINUSE) {
-		flag := strings.NewReplacer(".", "-", "_", "-").Replace(e.Key) // this holds for all keys of addresses
+		flag := strings.NewReplacer(".", "-", "_", "-").Replace(e.Key) // all address flags follow this pattern
 		return fmt.Sprintf("address %s is in use by another program; change %s (--%s)", e.Address, e.Key, flag)
 	}
 	return fmt.Sprintf("listen on %s (%s): %v", e.Address, e.Key, e.Err)
@@ -41,8 +41,8 @@ func addressError(key, address string, err error) error {
 	return &AddressError{key, address, err}
 }
 
-// Busy returns an *AddressError for each address that the node needs and another program uses now, joined into one
-// error. Open and Run would report only the first one. Do not call it while a node with this configuration is open.
+// Busy returns a joined error with an *AddressError for each required address that is in use. Open and Run report only
+// the first conflict. Do not call Busy while a node with this configuration is open.
 func (c Config) Busy(ctx context.Context) error {
 	var errs []error
 	try := func(key, address string, listen func(context.Context, string) (net.Listener, error)) {
@@ -65,13 +65,12 @@ func (c Config) Busy(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// isAbsent reports whether listening has failed because the host lacks an address that hostnet.WithLocalhost has added
-// to the configured ones. Not every host has IPv6, and then no other user can listen on ::1 either.
+// isAbsent reports whether err means that the host lacks an address added by hostnet.WithLocalhost. This is safe to
+// ignore: on a host without IPv6, no other user can listen on ::1 either.
 func isAbsent(address string, configured []string, err error) bool {
 	return err != nil && !errors.Is(err, syscall.EADDRINUSE) && !slices.Contains(configured, address)
 }
 
-// listenRegistry opens a listener for an address of the registry.
 func (c Config) listenRegistry(ctx context.Context, address string) (net.Listener, error) {
 	if c.ListenRegistry != nil {
 		return c.ListenRegistry(network("tcp", address), address)
@@ -92,9 +91,8 @@ func (c Config) listenTCPIfUDPIsFree(ctx context.Context, address string) (net.L
 	return c.listenTCP(ctx, address)
 }
 
-// network returns the network name to listen on an address with: protocol ("tcp" or "udp"), with a 4 or a 6 for the
-// version of the address. Without it Go would listen on all IPv6 addresses, too, for 0.0.0.0. The address [::] means
-// both versions.
+// network appends "4" or "6" to protocol ("tcp" or "udp") to match the address family. Without the suffix, Go would
+// also listen on IPv6 for 0.0.0.0. The address [::] remains dual-stack.
 func network(protocol, address string) string {
 	a, err := netip.ParseAddrPort(address)
 	switch {
@@ -106,8 +104,8 @@ func network(protocol, address string) string {
 	return protocol + "6"
 }
 
-// pullAddress returns the registry's address for the names of images. It says localhost only if the node holds that,
-// because another user could listen there.
+// pullAddress returns the registry address to use in image references. It uses localhost only if the node listens
+// there, because another user could otherwise bind that address.
 func pullAddress(listen []string) string {
 	for _, address := range listen {
 		if a, err := netip.ParseAddrPort(address); err == nil && hostnet.IsLocalhost(a.Addr()) {
@@ -128,14 +126,14 @@ func beyondLoopback(listeners ...net.Listener) []string {
 	return open
 }
 
-// listenUnix listens on the unix socket of the admin API. It creates the directory, and replaces the socket of a
-// process that has ended, but not that of a running node.
+// listenUnix listens on the admin API's Unix socket, creating its directory if necessary. It replaces a stale socket
+// but fails if a running node is using it.
 func listenUnix(ctx context.Context, host hostnet.Network, path string) (net.Listener, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return nil, fmt.Errorf("create directory for admin.socket: %w", err)
 	}
-	// This node has locked its data directory, so a socket that accepts connections belongs to a node with another
-	// directory. A cancelled probe would look like a dead socket.
+	// This node holds the data directory lock, so a live socket must belong to a node with a different directory.
+	// Ignore cancellation, which would make a live socket look stale.
 	probe, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 	defer cancel()
 	if c, err := host.Dial(probe, "unix", path, nil); err == nil {

@@ -12,7 +12,7 @@ import (
 // A hostNamer is a log handler that replaces the IDs of members with their names.
 type hostNamer struct {
 	slog.Handler
-	// names is a copy, by ID, because gossip also logs while it holds its lock.
+	// names maps IDs to names. It is a copy because gossip logs while holding its lock.
 	names *atomic.Pointer[map[string]string]
 }
 

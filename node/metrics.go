@@ -9,14 +9,14 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// newMetrics returns the registry for the metrics of all packages, with those of the Go runtime and of the process.
+// newMetrics returns a registry with the Go runtime and process collectors.
 func newMetrics() *prometheus.Registry {
 	r := prometheus.NewRegistry()
 	r.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return r
 }
 
-// registerMetrics adds the metrics of the cache's parts that do not register their own.
+// registerMetrics registers collectors for the cache components that do not register their own.
 func (n *Node) registerMetrics() {
 	n.metrics.MustRegister(
 		n.trust.Collector(), n.gossip.Collector(), upstreamCollector(n.upstreams), transferCollector(n.transfers),
@@ -42,7 +42,6 @@ func (out sampleSink) send(kind prometheus.ValueType, name string, value float64
 	out.ch <- prometheus.MustNewConstMetric(prometheus.NewDesc(name, help, nil, out.labels), kind, value)
 }
 
-// transferCollector exports the statistics of the transfer manager as metrics.
 func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 	return func(ch chan<- prometheus.Metric) {
 		out, s := sampleSink{ch: ch}, m.Stats()
@@ -82,7 +81,6 @@ func transferCollector(m *transfer.Manager) prometheus.CollectorFunc {
 	}
 }
 
-// replicasCollector exports the statistics about replicas of hosted blobs as metrics.
 func replicasCollector(r *replicas.Replicator) prometheus.CollectorFunc {
 	return func(ch chan<- prometheus.Metric) {
 		out, s := sampleSink{ch: ch}, r.Stats()

@@ -21,7 +21,7 @@ type registryServer struct {
 	handler    *registryapi.Handler
 	http       *http.Server
 	requests   requestCounter
-	accepted   requestCounter // connections whose first request has not ended, and listeners that may accept more
+	accepted   requestCounter // open listeners, plus connections yet to finish their first request
 
 	certificate *registryapi.Certificate // nil unless RegistryTLS.Mode is TLSFiles
 }
@@ -56,7 +56,6 @@ func (s *registryServer) listen(ctx context.Context, cfg Config, log *slog.Logge
 	return nil
 }
 
-// all returns all open listeners.
 func (s *registryServer) all() []net.Listener {
 	if s.containers == nil {
 		return s.listeners
@@ -98,11 +97,11 @@ func (s *registryServer) serve(cfg registryapi.Config, run func(task func() erro
 	}
 }
 
-// firstRequestGrace is how long a node that stops waits for the first request of a new connection.
+// firstRequestGrace is how long shutdown waits for a new connection's first request.
 const firstRequestGrace = 5 * time.Second
 
-// stopAccepting closes the listeners, and waits until each connection has had its first request, for at most
-// firstRequestGrace or until ctx ends. http.Server.Shutdown would close such connections without a response.
+// stopAccepting closes the listeners and waits for each connection to finish its first request, until firstRequestGrace
+// elapses or ctx is done. http.Server.Shutdown would close such connections without a response.
 func (s *registryServer) stopAccepting(ctx context.Context) {
 	s.closeListeners()
 	ctx, cancel := context.WithTimeout(ctx, firstRequestGrace)
@@ -110,8 +109,7 @@ func (s *registryServer) stopAccepting(ctx context.Context) {
 	s.accepted.waitIdle(ctx)
 }
 
-// closeListeners makes clients send their next request to the next process. It also ends connections that are kept
-// alive.
+// closeListeners closes the listeners and disables keep-alives, so that further requests go to the next process.
 func (s *registryServer) closeListeners() {
 	s.http.SetKeepAlivesEnabled(false)
 	for _, l := range s.all() {
@@ -119,14 +117,13 @@ func (s *registryServer) closeListeners() {
 	}
 }
 
-// A requestCounter counts the requests in progress. The zero value has none.
+// A requestCounter counts requests in progress. The zero value is ready to use.
 type requestCounter struct {
 	mu    sync.Mutex
 	count int
-	idle  chan struct{} // closed when count becomes 0; nil while nobody waits
+	idle  chan struct{} // closed when count reaches 0; nil if there are no waiters
 }
 
-// add changes the number of requests.
 func (c *requestCounter) add(n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -137,7 +134,7 @@ func (c *requestCounter) add(n int) {
 	}
 }
 
-// waitIdle blocks until no request is in progress, or ctx ends.
+// waitIdle blocks until no request is in progress or ctx is done.
 func (c *requestCounter) waitIdle(ctx context.Context) {
 	c.mu.Lock()
 	if c.count == 0 {

@@ -16,8 +16,8 @@ import (
 // maxRegistryNames keeps the registry's certificate small on a host with many addresses.
 const maxRegistryNames = 32
 
-// openRegistryTLS gives the registry the certificate that registry.tls.mode selects. In mode TLSFarm an agent has
-// none, so it refuses clients on other hosts.
+// openRegistryTLS configures the certificate selected by registry.tls.mode. In TLSFarm mode, agents have no certificate
+// and therefore reject remote clients.
 func (n *Node) openRegistryTLS() (err error) {
 	cfg := &n.cfg.Registry
 	switch t := n.cfg.RegistryTLS; t.Mode {
@@ -33,7 +33,7 @@ func (n *Node) openRegistryTLS() (err error) {
 	return nil
 }
 
-// updateRegistryNames signs a certificate for the registry's present names and addresses, in mode TLSFarm.
+// updateRegistryNames issues a certificate for the registry's current names and addresses in TLSFarm mode.
 func (n *Node) updateRegistryNames() error {
 	if n.cfg.RegistryTLS.Mode != TLSFarm {
 		return nil
@@ -62,10 +62,9 @@ func (n *Node) updateRegistryNames() error {
 	return nil
 }
 
-// registryNames returns the names by which clients beyond loopback can reach the registry: localhost, the configured
-// host names, and the addresses of the listeners. A listener on all addresses stands for own, the addresses of this
-// host. Addresses beyond maxRegistryNames are returned in omitted. Without a listener beyond loopback there are no
-// names.
+// registryNames returns the names for the registry's certificate: localhost, the configured host names and the listener
+// addresses. A wildcard listener expands to own, the host's addresses. Addresses in excess of maxRegistryNames are
+// returned in omitted. If all listeners are on loopback, names is nil.
 func registryNames(cfg Config, listeners []net.Listener, own []netip.Addr) (names []string, omitted []netip.Addr) {
 	names = append([]string{"localhost"}, cfg.Registry.Hosts...)
 	if cfg.Hosted.Prefix != "" {
@@ -113,7 +112,7 @@ func listenAddress(l net.Listener) netip.Addr {
 	return a.Addr().Unmap().WithZone("")
 }
 
-// hostAddresses returns the IP addresses of this host: global ones and those of loopback, but no link-local ones.
+// hostAddresses returns the host's global unicast and loopback addresses, excluding link-local addresses.
 func hostAddresses(host hostnet.Network) ([]netip.Addr, error) {
 	all, err := host.Addresses()
 	var out []netip.Addr

@@ -59,6 +59,6 @@ func (n *Node) lacksMirror() bool {
 	case engineconfig.WasOverwritten(n.cfg.HostFiles, port, upstreams):
 		return true
 	}
-	const trustedFor = 24 * time.Hour // a request proves more than a missing entry does
+	const trustedFor = 24 * time.Hour // a recent request outweighs a missing mirror entry
 	return time.Since(n.pulls.LastRequest()) > trustedFor && engineconfig.LacksMirror(n.cfg.HostFiles, port)
 }

@@ -15,14 +15,13 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peers"
 )
 
-// peerGrace is how long pieces on their way to other nodes may take when the node stops. Those nodes have other
-// sources.
+// peerGrace is how long uploads to peers have to finish during shutdown. It is short because peers have other sources.
 const peerGrace = time.Second
 
-// Run runs the node until ctx ends, and returns nil when everything has stopped and the node is closed. It stops
-// earlier with ErrRestart when the node has another token or address, and with the error of gossip, a listener or a
-// background task. The process then exits, and its supervisor restarts it, so tasks must handle transient errors and
-// disk failures themselves.
+// Run runs the node until ctx is done, then shuts it down, closes it and returns nil. It returns early with ErrRestart
+// if the token or address changes, or with the error if gossip, a listener or a background task fails. A failure makes
+// the process exit and be restarted by its supervisor, so tasks must handle transient errors and disk failures
+// themselves.
 func (n *Node) Run(ctx context.Context) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
@@ -57,21 +56,21 @@ func (n *Node) Run(ctx context.Context) error {
 	})
 	n.serve(ctx, servers)
 
-	// The order of shutdown: each part stops when nothing uses it any more.
-	// First the servers, so that no new request arrives; gossip tells the farm at once.
+	// Stop each component after everything that uses it. The servers stop first so that no new requests arrive, and
+	// gossip notifies the farm immediately.
 	err := servers.Wait()
-	n.drainer.Close()                      // a drain uses all that follows
-	n.pulls.Close()                        // no pull is left to record
-	n.mirror.Stop()                        // no client waits for its requests to upstreams any more
-	err = errors.Join(err, stopFarm())     // the catalog and the replicas talk over the connections of transfer
-	err = errors.Join(err, stopTransfer()) // the last pieces go to the store
-	n.network.Close()                      // nobody talks to other nodes any more
-	err = errors.Join(err, stopStore())    // nothing writes to the disk any more
-	return errors.Join(err, n.Close())     // last the lock of the data directory, for the next process
+	n.drainer.Close()                      // a drain uses all of the components below
+	n.pulls.Close()                        // all pulls have finished
+	n.mirror.Stop()                        // no clients are waiting for upstream requests
+	err = errors.Join(err, stopFarm())     // the catalog and replicas use the transfer connections
+	err = errors.Join(err, stopTransfer()) // writes the remaining pieces to the store
+	n.network.Close()                      // all peer traffic has stopped
+	err = errors.Join(err, stopStore())    // all disk writes have finished
+	return errors.Join(err, n.Close())     // finally, unlock the data directory for the next process
 }
 
-// newStage returns functions that run tasks and that stop all of them. The tasks outlive ctx: only stop ends their
-// context. A task that fails calls onFailure. stop blocks until all tasks have returned, and returns the first failure.
+// newStage returns functions to start and stop a group of tasks. Tasks are cancelled only by stop, not by ctx.
+// onFailure is called if a task fails. stop waits for all tasks to return and returns the first error.
 func newStage(
 	ctx context.Context, log *slog.Logger, onFailure func(),
 ) (run func(task func(context.Context) error), stop func() error) {
@@ -80,7 +79,7 @@ func newStage(
 	run = func(task func(context.Context) error) {
 		tasks.Go(func() error {
 			if err := task(ctx); err != nil && !errors.Is(err, context.Canceled) {
-				// The shutdown takes a while.
+				// Log now, because shutdown delays the returned error.
 				log.LogAttrs(ctx, slog.LevelError, "background task failed", slog.Any("error", err))
 				onFailure()
 				return err
@@ -95,8 +94,8 @@ func newStage(
 	return run, stop
 }
 
-// serve starts the servers of the registry and of the admin API as soon as the packages behind them run. It returns
-// without serving when ctx ends before.
+// serve starts the registry and admin servers once their dependencies are running. It returns without serving if ctx is
+// done first.
 func (n *Node) serve(ctx context.Context, servers *errgroup.Group) {
 	for _, started := range []<-chan struct{}{n.transfers.Started(), n.gossip.Started()} {
 		select {
@@ -119,8 +118,8 @@ func (n *Node) serve(ctx context.Context, servers *errgroup.Group) {
 func (n *Node) stopServers(ctx context.Context) {
 	grace, cancel := context.WithTimeout(ctx, n.cfg.StopGrace)
 	defer cancel()
-	// The registry still accepts clients, so that they need not wait for the next process. It stops before the last
-	// quarter of the grace, because the end of the grace would cut their requests off.
+	// Keep accepting clients so that they need not wait for the next process. Stop accepting before the last quarter of
+	// the grace period, when new requests would risk being interrupted.
 	lastAccept := time.AfterFunc(n.cfg.StopGrace*3/4, n.registry.closeListeners)
 	defer lastAccept.Stop()
 	n.registry.requests.waitIdle(grace)
@@ -141,10 +140,10 @@ func (n *Node) stopServers(ctx context.Context) {
 		})
 	}
 	stopping.Wait()
-	n.registry.requests.waitIdle(ctx) // http.Server.Close does not wait for them
+	n.registry.requests.waitIdle(ctx) // http.Server.Close does not wait for handlers
 }
 
-// ignoreClosed returns err, or nil if err only says that the server was stopped.
+// ignoreClosed returns err, or nil if err only indicates that the server was stopped.
 func ignoreClosed(err error) error {
 	if errors.Is(err, http.ErrServerClosed) || errors.Is(err, grpc.ErrServerStopped) || errors.Is(err, net.ErrClosed) {
 		return nil

@@ -16,9 +16,9 @@ import (
 )
 
 var (
-	// ErrRestart is returned by Run when the node has another token or address. The caller opens the node again.
+	// ErrRestart is returned by Run when the node's token or address changes. The caller should reopen the node.
 	ErrRestart = errors.New("the node must restart because its token or address has changed")
-	// ErrTrustSetup means that a setting or a file of trust is wrong. Starting the node again does not help.
+	// ErrTrustSetup indicates an invalid trust setting or file. Restarting the node will not fix it.
 	ErrTrustSetup = trust.ErrSetup
 )
 
@@ -62,10 +62,9 @@ func (n *Node) adoptDataDir() error {
 	return n.trust.Save()
 }
 
-// forgetFarm deletes everything that the node learned from the old farm's servers. It keeps blobs, because their
-// digests prove them.
+// forgetFarm deletes everything learned from the old farm's servers. It keeps blobs, which are verified by digest.
 func (n *Node) forgetFarm() error {
-	n.store.DropRecords() // what the old servers have said about upstreams
+	n.store.DropRecords() // upstream metadata supplied by the old servers
 	var errs []error
 	for _, name := range []string{addressesFile, planFile, savingsFile} {
 		errs = append(errs, os.RemoveAll(filepath.Join(n.cfg.DataDir, name)))
@@ -88,7 +87,7 @@ func (n *Node) announceTrust() {
 	n.gossip.ApplyBlocklist()
 }
 
-// awaitNewToken returns ErrRestart when the token file has another token, and nil when ctx ends.
+// awaitNewToken returns ErrRestart when the token in the token file changes, or nil when ctx is done.
 func (n *Node) awaitNewToken(ctx context.Context) error {
 	if n.trust.WatchToken(ctx) {
 		return ErrRestart
@@ -96,8 +95,8 @@ func (n *Node) awaitNewToken(ctx context.Context) error {
 	return nil
 }
 
-// joinAddresses returns the gossip addresses at which an agent can enroll: those in join, and those of members that it
-// has met.
+// joinAddresses returns the gossip addresses at which an agent can enroll: the configured seeds and previously seen
+// members.
 func (n *Node) joinAddresses() []string {
 	known := gossip.ReadAddresses(n.cfg.Gossip.AddressFile)
 	addresses := slices.Concat(n.cfg.Gossip.Seeds, known)

@@ -19,17 +19,17 @@ import (
 // fetches or changes anything, so no other code needs to check permissions. Allow must be safe for concurrent use.
 type Authorizer interface {
 	// Allow returns nil if the client may perform r. Otherwise it returns the error for the client: an
-	// *auth.UnauthorizedError, an *auth.DeniedError, an *auth.TooManyLoginsError, or oci.ErrNotFound where the
-	// existence of the repository is a secret. Any other error means that the decision could not be made now.
+	// *auth.UnauthorizedError, an *auth.DeniedError, an *auth.TooManyLoginsError, or oci.ErrNotFound to hide the
+	// repository's existence. Any other error means that the decision could not be made.
 	Allow(ctx context.Context, r auth.Request) error
 }
 
-// authorize returns nil when the client may send the GET or HEAD r, and otherwise the error for the client. The
-// decision may take Config.FirstByteTimeout.
+// authorize checks access for a GET or HEAD request and returns the error to send to the client, if any. It times out
+// after Config.FirstByteTimeout without progress.
 func (h *Handler) authorize(w *response, r *http.Request, q wire.Request) error {
 	upstreamUpload := q.Kind == wire.KindUpload && !h.isHosted(q.Repo)
 	if q.Repo == (oci.Repository{}) || upstreamUpload {
-		return nil // /v2/ and _catalog name no repository and check credentials themselves; upstreams have no uploads
+		return nil // /v2/ and _catalog check credentials themselves; upstreams have no uploads
 	}
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()
@@ -39,7 +39,7 @@ func (h *Handler) authorize(w *response, r *http.Request, q wire.Request) error 
 	})
 }
 
-// Allow is the Authorizer of all repositories, whether hosted or not.
+// Allow implements Authorizer for both hosted and upstream repositories.
 func (h *Handler) Allow(ctx context.Context, r auth.Request) error {
 	var authorizer Authorizer = h.registry
 	if h.isHosted(r.Repository) {
@@ -79,13 +79,13 @@ func (h *Handler) withCaller(r *http.Request) (*http.Request, error) {
 	// Check the remote address too, because a host can forward outside traffic to its own loopback.
 	c.Local = overLoopback(r) && c.Address.Unmap().IsLoopback() && !h.isFromContainer(r)
 	if isRelayed(r) {
-		c.Local = true // the agent has checked that; it counts only in a farm without users
+		c.Local = true // checked by the agent; matters only in a farm without users
 	}
 	return r.WithContext(mirror.WithRequest(r.Context(), c)), nil
 }
 
-// mayUseCredential reports whether the client's credential may be used for the repository of q. After the challenge of
-// /v2/, Podman sends its token for the default upstream with every name, and another upstream must not get that token.
+// mayUseCredential reports whether the client's credential may be used for the repository of q. After a challenge from
+// /v2/, Podman sends the default upstream's token for every repository. That token must not leak to other upstreams.
 func (h *Handler) mayUseCredential(r *http.Request, q wire.Request) bool {
 	if !h.cfg.DefaultUpstreamTokens {
 		return true
@@ -103,14 +103,14 @@ func withoutCredential(r *http.Request) *http.Request {
 	return r.WithContext(auth.WithCaller(r.Context(), caller))
 }
 
-// overLoopback reports whether the connection of r ends at a loopback address.
+// overLoopback reports whether r was received on a loopback address.
 func overLoopback(r *http.Request) bool {
 	local, ok := r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr)
 	return ok && local.IP.IsLoopback()
 }
 
 // authorizationOf parses the Authorization header, and returns "" when there is none. It rejects a repeated header,
-// because programs disagree on which of two values counts.
+// because implementations disagree on which value to use.
 func authorizationOf(header http.Header) (auth.Credential, error) {
 	lines := header["Authorization"]
 	switch len(lines) {
@@ -139,8 +139,8 @@ func (h *Handler) authorizationError(r *http.Request, err error) error {
 }
 
 // login checks the credential of a request for /v2/, and returns an error if the client must log in. A client that uses
-// the farm's own name needs a valid login if the farm has users. Under any other name it may be using this node as a
-// mirror of Docker Hub, so login never sends a Basic challenge, to which dockerd would respond with the Docker Hub
+// the farm's own name needs valid credentials if the farm has users. Under any other name it may be using this node as
+// a mirror of Docker Hub, so login never sends a Basic challenge, to which dockerd would respond with the Docker Hub
 // password. It only sends the Bearer challenge of Config.BaseChallenge, if any.
 func (h *Handler) login(r *http.Request) error {
 	c := auth.CallerOf(r.Context())
@@ -161,8 +161,9 @@ func (h *Handler) login(r *http.Request) error {
 	return nil
 }
 
-// sendsUpstreamLogin reports whether the client of q responds to a challenge with its login for the upstream of q.
-// That is known only if the parameter ns names the upstream. Docker Hub is excluded, to keep its passwords off mirrors.
+// sendsUpstreamLogin reports whether the client would answer a challenge with its credentials for q's upstream. This is
+// known only if the ns parameter identifies the upstream. Docker Hub is excluded, so that its passwords are never sent
+// to a mirror.
 func (h *Handler) sendsUpstreamLogin(q wire.Request) bool {
 	switch q.Repo.Upstream {
 	case "", oci.DockerHub, h.cfg.Names.HostedPrefix:
@@ -172,7 +173,7 @@ func (h *Handler) sendsUpstreamLogin(q wire.Request) bool {
 }
 
 // withholdsLogin reports whether r comes from Docker with the containerd image store, which uses this node as a mirror.
-// It never gives a mirror its login, so a challenge would only make it retry with anonymous tokens.
+// That client never sends credentials to a mirror, so a challenge would only make it retry with anonymous tokens.
 func (h *Handler) withholdsLogin(r *http.Request, q wire.Request) bool {
 	if q.Query.NS == "" || q.Repo.Upstream == "" || q.Repo.Upstream == h.cfg.Names.HostedPrefix {
 		return false

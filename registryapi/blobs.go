@@ -58,8 +58,8 @@ func (h *Handler) blob(w *response, r *http.Request, q wire.Request) error {
 	return h.sendBlob(ctx, s, b, selected)
 }
 
-// sendBlob sends the status, the headers and the selected bytes of b. When it returns an error, nothing of the response
-// has been sent. After a later error it logs the error and panics with http.ErrAbortHandler, which closes the
+// sendBlob sends the status, the headers and the selected bytes of b. When it returns an error, nothing has been sent.
+// If it fails after the response has started, it logs the error and panics with http.ErrAbortHandler, which closes the
 // connection.
 func (h *Handler) sendBlob(ctx context.Context, s *blobWriter, b mirror.Blob, selected selection) error {
 	var err error
@@ -106,8 +106,8 @@ func (h *Handler) awaitFirstByte(ctx context.Context, s *blobWriter, b mirror.Bl
 	return err
 }
 
-// statBlob handles HEAD of a blob with its size, without fetching the blob. If cached is true, the client already has
-// the blob and gets status 304.
+// statBlob responds to a HEAD or conditional request for a blob. If cached is true, the client already has the blob and
+// receives status 304.
 func (h *Handler) statBlob(w *response, r *http.Request, q wire.Request, etag string, cached bool) error {
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()
@@ -125,8 +125,8 @@ func (h *Handler) statBlob(w *response, r *http.Request, q wire.Request, etag st
 	return nil
 }
 
-// redirectToStorage sends the client to where the upstream keeps a blob, and reports whether it could. An error would
-// fail the pull, because Podman does not leave a mirror that has served the manifest.
+// redirectToStorage redirects the client to the upstream's blob storage and reports whether it succeeded. Returning an
+// error would fail the pull, because Podman does not fall back once a mirror has served the manifest.
 func (h *Handler) redirectToStorage(w *response, r *http.Request, q wire.Request, cause error) bool {
 	if h.cfg.BlobLocation == nil {
 		return false
@@ -141,10 +141,9 @@ func (h *Handler) redirectToStorage(w *response, r *http.Request, q wire.Request
 	return true
 }
 
-// blobType is the media type of all blobs in responses.
 const blobType = "application/octet-stream"
 
-// blobHeader sets the headers of a response about the blob q.Digest with a body of n bytes.
+// blobHeader sets the headers for a blob response with an n-byte body.
 func blobHeader(header http.Header, q wire.Request, etag string, n int64) {
 	setDigestHeaders(header, q.Digest, etag)
 	header.Set("Accept-Ranges", "bytes")

@@ -24,27 +24,26 @@ const (
 // errOverrun is returned when a Blob writes more bytes than requested.
 var errOverrun = errors.New("the blob data exceeds the requested length")
 
-// blobWriter writes the body of a blob response. It sends the headers with the first byte, limits the time without
-// progress of the source and of the client separately, and never sends more bytes than announced.
+// blobWriter writes the body of a blob response. It sends the headers with the first byte, applies separate stall
+// timeouts to the source and the client, and never sends more bytes than announced.
 type blobWriter struct {
 	w         *response
 	control   *http.ResponseController
 	setHeader func()             // sets the headers of a successful response
-	status    int                // of a successful response
-	watchdog  *progress.Watchdog // runs while the next bytes are awaited; it cancels the context of WriteRange
+	status    int                // status code on success
+	watchdog  *progress.Watchdog // cancels WriteRange if the source stalls
 
 	stallTimeout  time.Duration
 	clientTimeout time.Duration
 
-	remaining  int64 // bytes of the body not written yet
-	part       int64 // those of them that belong to the part that is being written
+	remaining  int64 // bytes left in the body
+	part       int64 // bytes left in the current part
 	started    bool
 	clientGone bool // the client has disconnected or stopped reading
 }
 
-// start sends the status and headers; after the first call it does nothing. n is the number of bytes that the caller
-// will write next. Unless these are the whole rest of the body, start flushes the headers, so that the client gets them
-// at once.
+// start sends the status and headers on its first call. n is the size of the caller's next write. Unless that write
+// completes the body, start flushes the headers so that the client receives them immediately.
 func (s *blobWriter) start(n int64) error {
 	if s.started {
 		return nil
@@ -64,8 +63,7 @@ func (s *blobWriter) extendDeadline() {
 	_ = s.control.SetWriteDeadline(time.Now().Add(s.clientTimeout)) // fails only with a test's ResponseRecorder
 }
 
-// ignoreUnsupported returns nil when a ResponseWriter does not support an operation, as a test's ResponseRecorder
-// does.
+// ignoreUnsupported filters out http.ErrNotSupported, which occurs with a ResponseRecorder in tests.
 func ignoreUnsupported(err error) error {
 	if errors.Is(err, http.ErrNotSupported) {
 		return nil
@@ -140,14 +138,14 @@ func (s *blobWriter) ReadFrom(src io.Reader) (int64, error) {
 		limited = &io.LimitedReader{R: src, N: s.part}
 	}
 	if !isFile(limited.R) {
-		return io.Copy(struct{ io.Writer }{s}, src) // Write measures the time of source and client separately
+		return io.Copy(struct{ io.Writer }{s}, src) // Write times the source and the client separately
 	}
 	if limited.N > s.part {
 		return 0, errOverrun
 	}
 	s.watchdog.Pause()
 	defer s.watchdog.Restart(s.stallTimeout)
-	// Sends the headers separately: sendFile must know the number of sent file bytes.
+	// Flush the headers first, because sendFile needs an exact count of the file bytes sent.
 	if err := s.start(-1); err != nil {
 		s.clientGone = true
 		return 0, err
@@ -160,7 +158,7 @@ func (s *blobWriter) ReadFrom(src io.Reader) (int64, error) {
 		limited.N -= n
 		s.count(n)
 		if err != nil || n < want {
-			return sent, err // n < want without an error: end of src
+			return sent, err // a short write without an error means EOF
 		}
 	}
 	return sent, nil

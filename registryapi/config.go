@@ -19,14 +19,14 @@ type Config struct {
 	Network hostnet.Network
 	// Names converts the names in requests into repositories. Required.
 	Names oci.Names
-	// Listen lists the addresses that the server listens on, as host:port. Requests may have them as Host header. An
+	// Listen lists the addresses that the server listens on, as host:port. They are accepted in the Host header. An
 	// unspecified address (0.0.0.0, [::] or no host) permits every IP address.
 	Listen []string
-	// Hosts lists further permitted names in the Host header, without port. localhost and loopback addresses are always
-	// permitted. Other names are rejected, which prevents access by web pages through DNS rebinding.
+	// Hosts lists additional names to accept in the Host header, without ports. localhost and loopback addresses are
+	// always permitted. Other names are rejected, which prevents access by web pages through DNS rebinding.
 	Hosts []string
-	// ContainerPort is the port for the containers of this host, see ContainerListener. Its clients can only read, and
-	// never count as local. Default 0: none.
+	// ContainerPort is the port for this host's containers; see ContainerListener. Its clients have read-only access
+	// and are never treated as local. Default 0: disabled.
 	ContainerPort int
 
 	// FirstByteTimeout is the time without progress after which a client gets an error instead of a response. Default
@@ -42,8 +42,9 @@ type Config struct {
 	IdleTimeout time.Duration
 	// MaxHeaderBytes limits the size of a request's headers. Default 64 KiB.
 	MaxHeaderBytes int
-	// MaxConnections limits the open connections over loopback, and separately all others. One remote IPv4 address
-	// or IPv6 /64 network may have 256 of them. At a limit, the oldest idle connection is closed. Default 4096.
+	// MaxConnections limits open connections. It applies separately to loopback and remote connections. Each remote
+	// IPv4 address or IPv6 /64 network is also limited to 256. When a limit is reached, the oldest idle connection is
+	// closed. Default 4096.
 	MaxConnections int
 
 	// Pulls records the requests for manifests and blobs. Default nil: they are not recorded.
@@ -54,21 +55,22 @@ type Config struct {
 	// then get a token from the upstream's token service. It does not apply to requests to the farm's own host name.
 	// Default nil: none.
 	BaseChallenge func(*http.Request) string
-	// DefaultUpstreamTokens says that clients may have got a challenge from BaseChallenge. The credential of a request
-	// without the parameter ns then goes to no other upstream than Names.Default. Default false.
+	// DefaultUpstreamTokens indicates that clients may have received a challenge from BaseChallenge. If set,
+	// credentials in requests without an ns parameter are forwarded only to Names.Default. Default false.
 	DefaultUpstreamTokens bool
-	// Grants recognizes the pulls that this node has ordered. Default nil: there are none.
+	// Grants authorizes pulls initiated by this node. It may be nil.
 	Grants Grants
 	// OnLocalLogin is called when a client on this host has read a manifest with a credential or a grant. It may be
 	// nil.
 	OnLocalLogin func(oci.Repository, auth.Caller)
-	// BlobLocation returns where the upstream keeps a blob that has failed with cause, a refused redirect, so that
-	// the client can fetch it there. Default nil: the client gets the error.
+	// BlobLocation returns a blob's upstream storage URL, so that the client can download it directly after this node
+	// has rejected a redirect. cause is the error from that rejection. If BlobLocation is nil, the client receives the
+	// error.
 	BlobLocation func(
 		ctx context.Context, method string, repo oci.Repository, d oci.Digest, cause error,
 	) (string, error)
-	// OnUnknownUpstream is called when a client wants to pull an image of a registry that Names does not serve. It may
-	// be nil.
+	// OnUnknownUpstream is called when a client requests an image from a registry that Names does not serve. It may be
+	// nil.
 	OnUnknownUpstream func(registry string)
 	// TLS is used for all connections except those over loopback, see Listener. Default nil: no TLS.
 	TLS *tls.Config

@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// ContainerListener wraps the listener of Config.ContainerPort, so that it closes the connections of other machines.
+// ContainerListener wraps the listener for Config.ContainerPort to reject connections from other machines.
 func ContainerListener(cfg Config, l net.Listener, log *slog.Logger) net.Listener {
 	logLimit := rate.NewLimiter(errorLogRate, errorLogBurst)
 	return &containerListener{Listener: l, network: cfg.Network, log: log, logLimit: logLimit}
@@ -53,7 +53,7 @@ func (h *Handler) isFromContainer(r *http.Request) bool {
 	return ok && h.cfg.ContainerPort != 0 && local.Port == h.cfg.ContainerPort
 }
 
-// allowsHost reports whether the Host header of r names this node.
+// allowsHost reports whether the Host header of r identifies this node.
 func (h *Handler) allowsHost(r *http.Request) bool {
 	if h.hosts.allow(r.Host) {
 		return true
@@ -61,8 +61,8 @@ func (h *Handler) allowsHost(r *http.Request) bool {
 	return h.isFromContainer(r) && namesHostOfContainer(r.Host)
 }
 
-// namesHostOfContainer reports whether a Host header is an IP address, or a name that engines give to the host of a
-// container. DNS rebinding works with neither.
+// namesHostOfContainer reports whether a Host header is an IP address, or a name that engines use for a container's
+// host. Neither is vulnerable to DNS rebinding.
 func namesHostOfContainer(host string) bool {
 	name := strings.ToLower(withoutPort(host))
 	_, err := netip.ParseAddr(name)

@@ -1,20 +1,21 @@
-// Package registryapi serves the Registry API to container engines: the OCI distribution specification 1.1 with
-// Docker's additions. A Handler serves pulls from a Registry. features.go declares how pushes and deployments attach to
-// it.
+// Package registryapi serves the Registry API to container engines. It implements the OCI distribution specification
+// 1.1 with Docker's extensions. A [Handler] serves pulls from a [Registry], and supports pushes and deployments through
+// [Hosting] and [Grants]. Start reading at [Handler.ServeHTTP].
 //
-// No request may hang, because clients never fall back to the upstream while a request is still open. Slowness alone,
-// however, does not fail a request (see package progress). A pull fails after Config.FirstByteTimeout without progress.
-// The connection is closed if the content makes no progress for Config.StallTimeout, or if the client reads nothing for
-// Config.ClientTimeout. An in-flight upstream request or fetch extends the first two limits to its own. The response
-// for a blob that fails verification is never completed, and nothing is appended to it.
+// Requests must not hang, because clients never fall back to the upstream while a request is still open. Slowness
+// alone, however, does not fail a request (see package progress). A pull fails after Config.FirstByteTimeout without
+// progress. The connection is closed if the content makes no progress for Config.StallTimeout, or if the client reads
+// nothing for Config.ClientTimeout. An in-flight upstream request or fetch extends the first two limits to its own
+// timeout. If a blob fails verification, the response is aborted and nothing is appended to it.
 //
-// Errors make the client fall back to the upstream immediately: 404 for content that the farm cannot serve correctly
-// (Docker schema 1, lists without usable pages), 503 for content that it cannot serve now, both without Retry-After.
-// The mirror never challenges for a password, because dockerd would send the user's password for Docker Hub. Only
-// requests to the farm's own host name get such a challenge.
+// Error responses are chosen to make the client fall back to the upstream immediately: 404 for unsupported content
+// (Docker schema 1, lists with unusable pagination) and 503 for temporarily unavailable content, both without
+// Retry-After. The mirror normally suppresses Basic challenges, because dockerd would respond with the user's Docker
+// Hub password. It sends them only for the farm's own host name, for grants, and when the ns parameter identifies an
+// upstream other than Docker Hub.
 //
-// Content is sent unchanged: no compression, and no conversion between manifest types. The kernel sends a blob that
-// is a plain file (sendfile, see Blob).
+// Content is sent unchanged, without compression or manifest conversion. Blobs stored as plain files are sent with
+// sendfile (see mirror.Blob).
 //
-// Package wire chooses the status and error code of every failure. A Handler is safe for concurrent use.
+// Package wire chooses the HTTP status and error code for every failure. A Handler is safe for concurrent use.
 package registryapi

@@ -10,28 +10,28 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// Hosting serves what only the farm's own repositories have: users, pushes and lists. Their manifests and blobs are
-// read through the Registry. The context of each request carries its auth.Caller. When Push or Read returns an error,
-// it has sent nothing.
+// Hosting implements the features specific to hosted repositories: users, pushes and lists. Their manifests and blobs
+// are read through the Registry. The context of each request carries its auth.Caller. When Push or Read returns an
+// error, it has sent nothing.
 type Hosting interface {
 	Authorizer
-	// Login returns nil when the caller's credential is valid, or when the farm has no users. Its errors are those of
-	// Allow.
+	// Login returns nil when the caller's credential is valid, or when the farm has no users. It returns the same
+	// errors as Allow.
 	Login(ctx context.Context, c auth.Caller) error
-	// Push authorizes and handles a request that changes something.
+	// Push authorizes and handles a write request.
 	Push(w http.ResponseWriter, r *http.Request, q wire.Push) error
-	// Read gets every authorized GET and HEAD first, and reports whether it has handled it.
+	// Read is called first for every authorized GET or HEAD request, and reports whether it handled the request.
 	Read(w http.ResponseWriter, r *http.Request, q wire.Request) (handled bool, err error)
 }
 
-// Grants open repositories for the pulls that this node has ordered from its own engine.
+// Grants authorizes the pulls that this node has instructed its own container engine to perform.
 type Grants interface {
-	// IsClaimed reports whether r claims to be such a pull. ns is its query parameter of that name.
+	// IsClaimed reports whether r claims to have a grant. ns is the value of the ns query parameter.
 	IsClaimed(r *http.Request, ns string) bool
-	// Parse returns the secret of a claim, and its URL with the repository's usual name. If the client has yet to send
-	// the secret, the error is an *auth.UnauthorizedError with the challenge.
+	// Parse returns the grant secret in r and the request URL rewritten to use the regular repository name. If the
+	// secret is missing, it returns an *auth.UnauthorizedError with a challenge.
 	Parse(r *http.Request, ns string) (secret string, u *url.URL, err error)
-	// Covers reports whether secret is the grant for repo.
+	// Covers reports whether secret grants access to repo.
 	Covers(secret string, repo oci.Repository) bool
 }
 
@@ -41,8 +41,8 @@ type relayedKey struct{}
 // ServeRelayed handles a request that an agent has relayed to this server. It rejects requests that are not part of a
 // push.
 //
-// Because the agent may be compromised, the client's login is checked as for any other request. In a farm without
-// users, the agent alone checks that the client is on its loopback.
+// Because the agent may be compromised, the client's credentials are checked as for any other request. In a farm
+// without users, the agent alone checks that the client connected over loopback.
 func (h *Handler) ServeRelayed(w http.ResponseWriter, r *http.Request) {
 	h.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), relayedKey{}, true)))
 }

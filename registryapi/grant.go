@@ -23,7 +23,8 @@ func nsOf(r *http.Request) string {
 	return q.NS
 }
 
-// serveGranted handles a GET or HEAD that claims a grant. Only the grant decides access, so the upstream may be down.
+// serveGranted handles a GET or HEAD that claims a grant. Access depends only on the grant, so it works even if the
+// upstream is down.
 func (h *Handler) serveGranted(w *response, r *http.Request) error {
 	secret, u, err := h.cfg.Grants.Parse(r, nsOf(r))
 	if err != nil {
@@ -44,7 +45,7 @@ func (h *Handler) serveGranted(w *response, r *http.Request) error {
 	}
 
 	caller := auth.CallerOf(r.Context())
-	caller.Authorization, caller.Granted = "", true // no credential of this request may reach an upstream
+	caller.Authorization, caller.Granted = "", true // never forward this request's credentials upstream
 	r = r.WithContext(mirror.WithRequest(r.Context(), caller))
 	h.beginRecording(w, r, q)
 	if q.Kind == wire.KindBlob {

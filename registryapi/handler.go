@@ -18,14 +18,14 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// untilFirstByte returns the context of a pull, which ends after Config.FirstByteTimeout without progress. All calls
-// that one pull makes before it responds share this time.
+// untilFirstByte returns a context that is cancelled after Config.FirstByteTimeout without progress. The timeout is
+// shared by all calls made before the response starts.
 func (h *Handler) untilFirstByte(w *response, r *http.Request) (context.Context, context.CancelFunc) {
 	ctx, watchdog := w.meter.Watch(r.Context(), h.cfg.FirstByteTimeout, wire.ErrNoFirstByte)
 	return ctx, watchdog.Stop
 }
 
-// Handler serves the Registry API to container engines. New creates one.
+// Handler serves the Registry API to container engines. Use New to create a Handler.
 type Handler struct {
 	cfg                Config
 	registry           Registry
@@ -59,9 +59,9 @@ func New(cfg Config, registry Registry, log *slog.Logger, reg prometheus.Registe
 	}, nil
 }
 
-// ServeHTTP handles one request of a container engine. After an error it sends the OCI error response; if the body of a
-// blob was already being sent, it closes the connection instead. Do not call it through an http.ServeMux, which would
-// change the path: the path must be as the client sent it.
+// ServeHTTP handles a request from a container engine. After an error it sends the OCI error response; if the body of a
+// blob was already being sent, it closes the connection instead. Do not call it through an http.ServeMux, which
+// rewrites paths; the handler needs the original path.
 func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
 	if r.Method == http.MethodGet && r.URL.Path == livePath && r.ContentLength == 0 {
 		return
@@ -83,14 +83,13 @@ func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// livePath serves liveness probes with status 200. /v2/ is unsuitable because it can require a login.
+// livePath serves liveness probes with status 200. /v2/ is unsuitable because it can require authentication.
 const livePath = "/livez"
 
 var apiVersion = []string{"registry/2.0"}
 
 // serve checks the host name, the origin, the credential and the permission of r, and calls the handler for its
-// endpoint. When it returns an error, nothing of the response has been sent, and the caller must send the error
-// response.
+// endpoint. When it returns an error, nothing has been sent, and the caller must send the error response.
 func (h *Handler) serve(w *response, r *http.Request) error {
 	pull := r.Method == http.MethodGet || r.Method == http.MethodHead
 	takesPushes := h.cfg.Hosting != nil && !h.isFromContainer(r)
@@ -131,11 +130,12 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 		return h.parseFailure(q, err)
 	}
 	w.anyChallenge = h.sendsUpstreamLogin(q)
-	// Docker resolves a name with HEAD. Without a challenge there, it reports this node's 401 for a misspelled name.
+	// Docker resolves names with HEAD. Keep that challenge, or Docker would report this node's 401 for a misspelled
+	// name.
 	w.noChallenge = h.withholdsLogin(r, q) && r.Method != http.MethodHead
 	if !h.mayUseCredential(r, q) {
 		r = withoutCredential(r)
-		w.noChallenge = true // a login would be of no use
+		w.noChallenge = true // credentials would be discarded anyway
 	}
 	if isRelayed(r) && (!h.isHosted(q.Repo) || !q.IsPartOfPush(r.Method)) {
 		return wire.NewError(http.StatusForbidden, wire.CodeDenied,
@@ -172,12 +172,11 @@ func (h *Handler) read(w *response, r *http.Request, q wire.Request) error {
 		return h.tags(w, r, q)
 	case wire.KindReferrers:
 		return h.referrers(w, r, q)
-	default: // includes _catalog of a mirror, which does not know all repositories of its upstreams
+	default: // includes _catalog, because a mirror cannot list upstream repositories
 		return wire.NewError(http.StatusNotFound, wire.CodeUnsupported, "no such endpoint")
 	}
 }
 
-// isHosted reports whether repo is a hosted repository.
 func (h *Handler) isHosted(repo oci.Repository) bool {
 	return h.cfg.Hosting != nil && repo.Upstream == h.cfg.Names.HostedPrefix
 }
@@ -208,8 +207,8 @@ func (h *Handler) base(w *response, r *http.Request) error {
 	return nil
 }
 
-// withFirstByteTimeout returns the request's context with Config.FirstByteTimeout, for calls that must end before the
-// response starts.
+// withFirstByteTimeout returns the request's context with Config.FirstByteTimeout, for calls that must complete before
+// the response starts.
 func (h *Handler) withFirstByteTimeout(r *http.Request) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(r.Context(), h.cfg.FirstByteTimeout, wire.ErrNoFirstByte)
 }
@@ -236,7 +235,7 @@ func (h *Handler) writeError(w *response, r *http.Request, err error) {
 	f.Write(w)
 }
 
-// finish counts and logs a request after its end.
+// finish records metrics and logs for a completed request.
 func (h *Handler) finish(w *response, r *http.Request) {
 	h.metrics.inFlight.Dec()
 	h.metrics.observe(w)
@@ -248,7 +247,7 @@ func (h *Handler) finish(w *response, r *http.Request) {
 	}
 }
 
-// setDigestHeaders sets the headers of content that its digest identifies: it can be cached forever.
+// setDigestHeaders sets the headers for content addressed by digest, which can be cached indefinitely.
 func setDigestHeaders(header http.Header, d oci.Digest, etag string) {
 	header.Set("Docker-Content-Digest", d.String())
 	header.Set("Etag", etag)
@@ -260,5 +259,4 @@ var (
 	staleWarning = []string{`299 - "the upstream did not respond; this is its last cached response"`}
 )
 
-// etagOf returns the ETag header for content with digest d: the digest in quotes.
 func etagOf(d oci.Digest) string { return `"` + d.String() + `"` }

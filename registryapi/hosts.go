@@ -17,7 +17,8 @@ type hostFilter struct {
 	knownHeaders map[string]bool // complete accepted headers, as a fast path for most requests
 	names        map[string]bool
 	addrs        map[netip.Addr]bool
-	// The server listens on all addresses; accepting any IP address is safe, because only names can be rebound.
+	// anyAddr is set if the server listens on all addresses. Accepting any IP address is safe, because DNS rebinding
+	// requires a name.
 	anyAddr bool
 }
 
@@ -65,8 +66,8 @@ func (h *hostFilter) addListen(address string) error {
 	return nil
 }
 
-// allow reports whether the Host header names this node: one of its host names, an address that it listens on, or a
-// loopback address. The port may differ. Other names are rejected, because a web page could use them to reach this
+// allow reports whether the Host header identifies this node: one of its host names, an address that it listens on, or
+// a loopback address. The port may differ. Other names are rejected, because a web page could use them to reach this
 // node.
 func (h *hostFilter) allow(host string) bool {
 	if h.knownHeaders[host] {
@@ -97,7 +98,7 @@ func (h *Handler) namesFor(r *http.Request) oci.Names {
 	return names
 }
 
-// isSelf reports whether address also refers to this node for the client of r. The port must be that of the request,
+// isSelf reports whether address also refers to this node for the client of r. The port must match the request's port,
 // because another port may belong to another registry. A loopback address counts only for clients on this host.
 func (h *Handler) isSelf(r *http.Request, address string) bool {
 	name, host := withoutPort(address), withoutPort(r.Host)

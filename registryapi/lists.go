@@ -10,13 +10,13 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// tags handles GET of a page of a repository's tags.
+// tags serves one page of a repository's tags.
 func (h *Handler) tags(w *response, r *http.Request, q wire.Request) error {
 	n, err := wire.PageSize(q.Query.N)
 	if err != nil {
 		return err
 	}
-	if q.Query.N != "" && n == 0 { // the specification's empty page
+	if q.Query.N != "" && n == 0 { // the specification requires an empty list for n=0
 		return wire.WriteJSON(w, "application/json", wire.TagList(q.Name, []string{}))
 	}
 	ctx, cancel := h.untilFirstByte(w, r)
@@ -34,8 +34,7 @@ func (h *Handler) tags(w *response, r *http.Request, q wire.Request) error {
 	return wire.WriteJSON(w, "application/json", page.Raw)
 }
 
-// referrers handles GET of the referrers of q.Digest in an upstream repository, with an OCI index of the
-// manifests whose subject is q.Digest. It does not support lists of several pages.
+// referrers serves an OCI index of the upstream manifests whose subject is q.Digest. Pagination is not supported.
 func (h *Handler) referrers(w *response, r *http.Request, q wire.Request) error {
 	ctx, cancel := h.untilFirstByte(w, r)
 	defer cancel()
@@ -56,8 +55,7 @@ func (h *Handler) referrers(w *response, r *http.Request, q wire.Request) error 
 }
 
 // setLinkHeaderFromUpstream translates the upstream's Link header into one for the same path on this node, because the
-// upstream's URL would lead the client past the mirror. An empty linkHeader marks the last page, for which it sets
-// nothing.
+// upstream's URL would bypass the mirror. An empty linkHeader marks the last page, for which it sets nothing.
 func setLinkHeaderFromUpstream(header http.Header, path string, q wire.Query, linkHeader string) error {
 	if linkHeader == "" {
 		return nil

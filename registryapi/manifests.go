@@ -47,7 +47,7 @@ func (h *Handler) manifest(w *response, r *http.Request, q wire.Request) error {
 	header.Set("Content-Length", strconv.FormatInt(m.Size, 10))
 	w.WriteHeader(http.StatusOK)
 	if !head {
-		_, _ = w.Write(m.Raw) // fails only when the client has gone
+		_, _ = w.Write(m.Raw) // fails only if the client has disconnected
 	}
 	return nil
 }
@@ -96,7 +96,7 @@ func isExcluded(parameters string) bool {
 	return false
 }
 
-// reportLogin calls Config.OnLocalLogin if r has read a manifest of repo from this host, with a login or a grant.
+// reportLogin calls Config.OnLocalLogin if r came from this host with credentials or a grant.
 func (h *Handler) reportLogin(r *http.Request, repo oci.Repository) {
 	c := auth.CallerOf(r.Context())
 	hasLogin := c.Authorization != "" || c.Granted

@@ -18,8 +18,8 @@ const (
 	probeHold = 5 * time.Second
 )
 
-// serveProbe handles r and returns true if r is a probe, or asks whether one has arrived: see oci.ProbePrefix. Neither
-// reveals any content, so they need no access check.
+// serveProbe handles probes and probe status queries (see oci.ProbePrefix), and reports whether r was one of them.
+// Neither reveals any content, so no access check is needed.
 func (h *Handler) serveProbe(w http.ResponseWriter, r *http.Request) bool {
 	isRead := r.Method == http.MethodGet || r.Method == http.MethodHead
 	if !isRead || !strings.Contains(r.URL.Path, oci.ProbePrefix) || r.ContentLength != 0 || !h.allowsHost(r) {
@@ -35,7 +35,7 @@ func (h *Handler) serveProbe(w http.ResponseWriter, r *http.Request) bool {
 	if err != nil || q.Kind != wire.KindManifest || !strings.HasPrefix(q.Repo.Path, oci.ProbePrefix) {
 		return false
 	}
-	// A clone does not keep the whole request line in memory.
+	// Clone the strings to avoid retaining the whole request line.
 	h.probes.Set(oci.Repository{Upstream: strings.Clone(q.Repo.Upstream), Path: strings.Clone(q.Repo.Path)}, struct{}{})
 	_ = sleep.For(r.Context(), probeHold)
 	wire.NotFound(wire.KindManifest).Write(w)

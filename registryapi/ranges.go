@@ -17,9 +17,8 @@ type byteSpan struct {
 	suffix      int64 // number of bytes at the end of the blob, if first is -1
 }
 
-// requestedSpans returns the ranges in the Range header in their order, or nil when the response must be the whole
-// blob: without a Range header, with a unit other than bytes, and when If-Range names another version. For an invalid
-// header it returns a range that no blob can satisfy.
+// requestedSpans returns the ranges in the Range header, in order. It returns nil, meaning the whole blob, if the
+// header is absent, the unit is not bytes, or If-Range does not match. An invalid header yields an unsatisfiable range.
 func requestedSpans(header http.Header, etag string) []byteSpan {
 	values := header["Range"]
 	if len(values) == 0 {
@@ -82,8 +81,7 @@ func parseByteSpan(text string) (byteSpan, bool) {
 	return byteSpan{first: first, last: last}, ok && first <= last
 }
 
-// within returns the offset and the number of the bytes that s selects in a blob of the given size. ok is false when s
-// selects no byte, so that the response must be 416.
+// within returns the offset and length of s in a blob of the given size. ok is false if s is unsatisfiable.
 func (s byteSpan) within(size int64) (off, n int64, ok bool) {
 	if s.first < 0 {
 		n = min(s.suffix, size)
@@ -95,18 +93,17 @@ func (s byteSpan) within(size int64) (off, n int64, ok bool) {
 	return s.first, min(s.last, size-1) - s.first + 1, true
 }
 
-// A selection is the parts of a blob that a response contains.
+// A selection describes the parts of a blob included in a response.
 type selection struct {
-	size  int64         // of the blob
-	parts []mirror.Span // in the order of the response; only an empty blob has a part without a byte
+	size  int64         // total blob size
+	parts []mirror.Span // in response order; each is non-empty unless the blob is empty
 	// boundary separates the parts of a multipart response. It is "" for any other response.
 	boundary string
 }
 
-// selectSpans returns the bytes that spans select in a blob of the given size. Several ranges make a multipart response
-// with one part for each, except for those that select no byte. ok is false when no range selects one: the response
-// must be 416. ok is also false when the ranges overlap so much that they select more than twice the blob (RFC 9110,
-// section 14.2).
+// selectSpans resolves spans against a blob of the given size. Multiple ranges produce a multipart response, omitting
+// unsatisfiable ranges. ok is false, and the response must be 416, if no range is satisfiable or overlapping ranges
+// total more than twice the blob's size (RFC 9110, section 14.2).
 func selectSpans(spans []byteSpan, size int64) (s selection, ok bool) {
 	s.size = size
 	var total int64
@@ -147,7 +144,7 @@ func (s selection) contentRange(i int) string {
 		strconv.FormatInt(p.Off, 10) + "-" + strconv.FormatInt(p.Off+p.N-1, 10) + "/" + strconv.FormatInt(s.size, 10)
 }
 
-// length returns the number of bytes of the whole response.
+// length returns the size of the response body in bytes.
 func (s selection) length() int64 {
 	n := int64(len(s.separator(len(s.parts))))
 	for i, p := range s.parts {

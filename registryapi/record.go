@@ -14,13 +14,13 @@ import (
 // maxEngineName limits the bytes of a User-Agent that are recorded.
 const maxEngineName = 40
 
-// A recording holds the state with which a response reports its request to Config.Pulls.
+// A recording holds the state needed to report a request to Config.Pulls.
 type recording struct {
 	request  recorder.Request
-	manifest bool                    // the request is for a manifest, and is not reported yet
+	manifest bool                    // a manifest request that has not been reported yet
 	hosted   bool                    // the repository has no upstream
 	blobDone func(recorder.Response) // nil unless the request is for a layer of a pull
-	err      error                   // why the request has failed
+	err      error                   // why the request failed
 }
 
 // beginRecording stores the client and the image name of a manifest or blob request in w, for the later report to
@@ -46,7 +46,7 @@ func (h *Handler) beginRecording(w *response, r *http.Request, q wire.Request) {
 	}
 }
 
-// recordManifest reports a request for a manifest, unless it is reported already.
+// recordManifest reports a manifest request at most once.
 func (h *Handler) recordManifest(w *response, outcome recorder.Response) {
 	if w.pull.manifest {
 		w.pull.manifest = false
@@ -54,8 +54,8 @@ func (h *Handler) recordManifest(w *response, outcome recorder.Response) {
 	}
 }
 
-// endRecording reports the outcome of the request of w to Config.Pulls: OK, cancelled, failed or refused. It does
-// nothing when beginRecording has ignored the request, or when recordManifest has reported it already.
+// endRecording reports the request's outcome to Config.Pulls, unless beginRecording ignored the request or
+// recordManifest has already reported it.
 func (h *Handler) endRecording(w *response) {
 	outcome := recorder.Response{Result: pulls.OK, Err: w.pull.err, FirstByte: w.firstByteAfter}
 	switch {

@@ -17,18 +17,18 @@ type response struct {
 	http.ResponseWriter
 	start time.Time
 	pull  recording
-	meter progress.Meter // of what the client waits for
+	meter progress.Meter // tracks the work that the client is waiting for
 
 	clientTimeout time.Duration
 
-	anyChallenge   bool // the client may also get a Basic challenge
-	noChallenge    bool // the client cannot meet any challenge
+	anyChallenge   bool // Basic challenges are also allowed
+	noChallenge    bool // suppress all challenges
 	kind           wire.Kind
 	status         int // 0 until the header is written
 	firstByteAfter time.Duration
 	bytes          int64
 	bytesCounter   prometheus.Counter // counts bytes while they are sent
-	aborted        bool               // the response was cut short
+	aborted        bool               // the response was truncated
 	clientGone     bool               // the client disconnected before the end
 }
 
@@ -38,13 +38,13 @@ func (w *response) WriteHeader(status int) {
 		w.status = status
 		w.firstByteAfter = time.Since(w.start)
 	}
-	if w.firstByteAfter > time.Second { // the wait must not use up the client's time for reading
+	if w.firstByteAfter > time.Second { // exclude the wait from the client's write deadline
 		_ = http.NewResponseController(w.ResponseWriter).SetWriteDeadline(time.Now().Add(w.clientTimeout))
 	}
 	w.ResponseWriter.WriteHeader(status)
 }
 
-// Write sends p, and status 200 before it if no status was sent yet.
+// Write sends p, first writing status 200 if no status has been sent.
 func (w *response) Write(p []byte) (int, error) {
 	if w.status == 0 {
 		w.WriteHeader(http.StatusOK)
@@ -72,8 +72,8 @@ func (w *response) count(n int64) {
 // Unwrap returns the server's ResponseWriter for http.ResponseController.
 func (w *response) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
-// code returns the response's status for metrics, such as "200". It returns "gone" when the client left before the end,
-// and "aborted" when this node ended the response early.
+// code returns the response's status for metrics, such as "200". It returns "gone" when the client disconnected early,
+// and "aborted" when this node aborted the response.
 func (w *response) code() string {
 	noResponse := w.status == 0 && !w.clientGone
 	switch {
@@ -95,14 +95,13 @@ type metrics struct {
 	inFlight  prometheus.Gauge
 	firstByte *prometheus.HistogramVec
 
-	// Metrics with labels for the most common responses, looked up once.
+	// Cached label lookups for the most common responses.
 	okRequests      [wire.KindCount]prometheus.Counter
 	bytesByKind     [wire.KindCount]prometheus.Counter
 	firstByteByKind [wire.KindCount]prometheus.Observer
 }
 
-// newMetrics creates the metrics of the registry API and registers them with reg; nil registers
-// nothing.
+// newMetrics creates the metrics and registers them with reg, unless it is nil.
 func newMetrics(reg prometheus.Registerer) (*metrics, error) {
 	m := &metrics{
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts{

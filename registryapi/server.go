@@ -25,7 +25,8 @@ func NewServer(cfg Config, handler http.Handler, log *slog.Logger) *http.Server 
 		Handler:           handler,
 		Protocols:         protocols,
 		ReadHeaderTimeout: cfg.ReadHeaderTimeout,
-		// Blobs extend this deadline while they make progress. There is no ReadTimeout: it would end long uploads.
+		// Blobs extend this deadline while they make progress. There is no ReadTimeout, because it would abort long
+		// uploads.
 		WriteTimeout:                 cfg.FirstByteTimeout + cfg.ClientTimeout,
 		IdleTimeout:                  cfg.IdleTimeout,
 		MaxHeaderBytes:               cfg.MaxHeaderBytes,
@@ -35,10 +36,10 @@ func NewServer(cfg Config, handler http.Handler, log *slog.Logger) *http.Server 
 	}
 }
 
-// maxPerAddress limits the connections of one remote address.
+// maxPerAddress limits the number of connections per remote address.
 const maxPerAddress = 256
 
-// groupsOf returns the limits for a connection. Connections over loopback have their own, so that remote clients
+// groupsOf returns the limits for a connection. Loopback connections have a separate limit, so that remote clients
 // cannot lock out the host's engine.
 func (c Config) groupsOf(conn net.Conn) []connlimit.Group {
 	if OnLoopback(conn.LocalAddr()) {
@@ -52,7 +53,7 @@ func (c Config) groupsOf(conn net.Conn) []connlimit.Group {
 	return []connlimit.Group{{Name: auth.Network(tcp.AddrPort().Addr()).String(), Limit: maxPerAddress}, remote}
 }
 
-// Rate per second and burst for log entries about failed connections, which keep remote clients from filling the disk.
+// The rate (per second) and burst limits for logging failed connections prevent remote clients from filling the disk.
 const (
 	errorLogRate  = 0.1
 	errorLogBurst = 20
@@ -65,7 +66,6 @@ type limitedLog struct {
 	skipped atomic.Int64 // lines since the last logged one
 }
 
-// errorLog returns a logger for http.Server.ErrorLog.
 func errorLog(to *slog.Logger) *log.Logger {
 	return log.New(&limitedLog{log: to, limit: rate.NewLimiter(errorLogRate, errorLogBurst)}, "", 0)
 }

@@ -13,9 +13,9 @@ import (
 	"github.com/pullonce/pullonce/internal/support/filesum"
 )
 
-// Listener returns l with TLS according to cfg.TLS. It returns l unchanged on a loopback address, where engines use
-// plain HTTP. It does not offer HTTP/2: all limits of the server apply to connections, and a failed response is ended
-// by closing its connection.
+// Listener wraps l with TLS if cfg.TLS is set. Loopback listeners use plain HTTP, as engines expect, unless the server
+// also listens on 0.0.0.0 with the same port. HTTP/2 is not offered, because the server's limits apply to connections
+// and it aborts a failed response by closing the connection.
 func Listener(cfg Config, l net.Listener) net.Listener {
 	// 0.0.0.0 includes 127.0.0.1, and clients of localhost must find the same protocol on ::1.
 	_, port, _ := net.SplitHostPort(l.Addr().String())
@@ -35,16 +35,16 @@ func OnLoopback(address net.Addr) bool {
 	return ok && tcp.IP.IsLoopback()
 }
 
-// checkInterval is the shortest time between two checks of the certificate files for changes.
+// checkInterval is the minimum interval between checks for changed certificate files.
 const checkInterval = 10 * time.Second
 
-// Certificate is a TLS certificate with its key, read from two files. After a change of the files, new connections
-// use the new certificate. If the new files are invalid, the old certificate stays in use.
+// Certificate is a TLS certificate with its key, read from two files. When the files change, new connections use the
+// new certificate. If the new files are invalid, the old certificate stays in use.
 type Certificate struct {
 	certFile, keyFile string
 	log               *slog.Logger
 	current           atomic.Pointer[tls.Certificate]
-	files             atomic.Pointer[filesum.Sum] // of the files that were read last
+	files             atomic.Pointer[filesum.Sum] // checksum of the last files loaded
 	lastCheck         atomic.Int64                // time of the last check, in nanoseconds since opened
 	opened            time.Time
 }

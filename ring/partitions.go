@@ -5,12 +5,12 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// Parameters of the consistent hash. With the number of partitions they determine the owner of every blob: a change
-// moves nearly every blob of every farm. testdata/golden.txt detects a change.
+// These parameters and the partition count determine the owner of every blob. Changing them reassigns nearly all blobs
+// in every farm; testdata/golden.txt guards against this.
 const (
 	loadFactor = 1.25
-	// virtualNodes is low because the library sorts all virtual nodes again for each member. loadFactor keeps the
-	// balance.
+	// virtualNodes is low because the library sorts all virtual nodes again for each member. loadFactor keeps the ring
+	// balanced.
 	virtualNodes = 20
 )
 
@@ -36,10 +36,10 @@ func assignPartitions(partitions int, ids []string) []string {
 	return owners
 }
 
-// memberID implements consistent.Member, whose String method returns the ID.
+// memberID implements consistent.Member.
 type memberID string
 
-// hasher implements consistent.Hasher by xxhash.
+// hasher implements consistent.Hasher using xxhash.
 type hasher struct{}
 
 func (n memberID) String() string { return string(n) }

@@ -13,10 +13,10 @@ type Key uint64
 // KeyOf returns the Key of a name.
 func KeyOf(name string) Key { return Key(xxhash.Sum64String(name)) }
 
-// Compare is a comparison function for member IDs, which sorts the member that k prefers first.
+// Compare orders two member IDs by descending rendezvous weight for k, so that the preferred member sorts first.
 func (k Key) Compare(a, b string) int { return cmp.Compare(k.weight(b), k.weight(a)) }
 
-// weight mixes k with a member's ID by the finalizer of SplitMix64.
+// weight mixes k with a member's ID using the SplitMix64 finalizer.
 func (k Key) weight(id string) uint64 {
 	x := uint64(k) ^ xxhash.Sum64String(id)
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9

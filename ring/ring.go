@@ -1,23 +1,23 @@
 // Package ring determines which member of the farm owns a digest.
 //
 // A digest belongs to one of a fixed number of partitions, and each partition to one member. The assignment is
-// consistent hashing with bounded loads, computed by buraksezer/consistent with xxhash. The same members give the
-// same ring on every node, in whatever order they joined. A [Builder] follows the farm's members and creates an
-// immutable [View] after every change.
+// consistent hashing with bounded loads, computed by buraksezer/consistent with xxhash. Nodes with the same member list
+// compute the same ring, regardless of join order. A [Builder] tracks farm membership and creates an immutable [View]
+// after every change. Start reading at [View.Owner].
 //
-// Only the 128 members with the lowest hash of their ID own partitions, and only 32 of each zone act as its gateways
-// (ADR 27). This keeps the cost of a ring constant in a farm of any size, and most joins into a large farm move
-// nothing.
+// Only the 128 members with the lowest ID hashes own partitions, and only 32 per zone act as gateways (ADR 27). This
+// keeps the cost of a ring constant in a farm of any size, and adding a member to a large farm rarely reassigns
+// partitions.
 //
 // The owner of a blob fetches it from the upstream. A member without egress cannot reach an upstream, so it owns
-// nothing while any member has egress. If no member has egress, all members share the ring: they may still hold the
-// blob.
+// nothing while any member has egress. If no member has egress, all members share the ring, because they may still hold
+// the blob.
 //
 // Every other choice uses rendezvous hashing ([Key]): the successor of a lost owner, the gateway of a zone, and the
 // owner among a few members. A View therefore needs only one table, which it builds on first use, and losing a member
-// rebuilds nothing.
+// does not require a rebuild.
 //
-// Package gossip determines who is a member. Builder and View are safe for concurrent use.
+// Package gossip determines membership. Builder and View are safe for concurrent use.
 package ring
 
 import (
@@ -32,15 +32,14 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// The maximum numbers of members that own partitions, and of gateways in one zone. All nodes of a farm must use the
-// same numbers.
+// Limits on the number of partition owners and of gateways per zone. All nodes in a farm must use the same values.
 const (
 	maxOwners   = 128
 	maxGateways = 32
 )
 
-// DefaultPartitions is a number of partitions for farms of any size. It must never change during a
-// farm's life, because another number moves every blob.
+// DefaultPartitions is a partition count suitable for farms of any size. A farm's partition count must never change,
+// because that would reassign nearly every blob.
 const DefaultPartitions = 4096
 
 // Builder creates a View for each set of members.
@@ -65,8 +64,8 @@ func NewBuilder(partitions int) *Builder {
 func (b *Builder) View() *View { return b.view.Load() }
 
 // Update computes the View for the given members, in any order, makes it the current one and returns it. It ignores
-// members without an ID. If several members have the same ID, it uses one of them, the same on every node. When no ID,
-// zone or egress has changed, it returns the current View.
+// members without an ID. If several members have the same ID, it picks the same one on every node. When no ID, zone or
+// egress has changed, it returns the current View.
 func (b *Builder) Update(members []member.Member) *View {
 	nodes := normalize(members)
 	b.updateMu.Lock()
@@ -80,7 +79,7 @@ func (b *Builder) Update(members []member.Member) *View {
 	return v
 }
 
-// newView returns the View of members, which normalize must have returned.
+// newView returns a View of members, which must already be normalized.
 func (b *Builder) newView(members []node, epoch uint64) *View {
 	v := &View{partitions: b.partitions, members: members, epoch: epoch, ranked: rank(members)}
 	v.table = sync.OnceValue(func() []string { return assignPartitions(v.partitions, v.Owners()) })
@@ -103,11 +102,11 @@ func rank(members []node) []*node {
 	return ranked
 }
 
-// A node holds the fields of a member that the ring depends on. A change of any other field does not change the View.
+// A node holds the fields of a member that the ring depends on. Other fields do not affect the View.
 type node struct {
 	ID, Zone string
 	Egress   bool
-	hash     uint64 // of ID
+	hash     uint64 // hash of ID
 }
 
 func (n node) member() member.Member { return member.Member{ID: n.ID, Zone: n.Zone, Egress: n.Egress} }

@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// View is the ring for one set of members. It never changes. Its methods return the ID of a member, or "" when no
-// member qualifies.
+// View is an immutable ring for one set of members. Its owner lookups return the ID of a member, or "" when no member
+// qualifies.
 type View struct {
 	partitions int
 	members    []node  // sorted by ID
@@ -25,8 +25,8 @@ type View struct {
 	epoch uint64
 }
 
-// Owners returns the members that own partitions when the lost members do not count, sorted by ID. They have egress,
-// unless no member has.
+// Owners returns the sorted IDs of the members eligible to own partitions, excluding lost members. Only members with
+// egress are eligible, unless there are none.
 func (v *View) Owners(lost ...string) []string {
 	if ids := v.first(maxOwners, lost, hasEgress); len(ids) > 0 {
 		return ids
@@ -38,7 +38,7 @@ func hasEgress(n *node) bool { return n.Egress }
 
 func anyNode(*node) bool { return true }
 
-// first returns the sorted IDs of the limit first members by rank that qualify and are not lost.
+// first returns the sorted IDs of up to limit highest-ranked members that qualify and are not lost.
 func (v *View) first(limit int, lost []string, qualifies func(*node) bool) []string {
 	var ids []string
 	for _, n := range v.ranked {
@@ -53,9 +53,9 @@ func (v *View) first(limit int, lost []string, qualifies func(*node) bool) []str
 	return ids
 }
 
-// choose returns the member that key prefers, of the limit first members by rank that qualify. It skips lost members,
-// and moves on to the next limit members only when all are lost. Otherwise the member that moves up for a lost one
-// would take keys from live ones.
+// choose selects a member by rendezvous hashing for key. It divides the qualifying members, in rank order, into groups
+// of size limit and chooses from the first group. It skips lost members, and moves to the next group only if the whole
+// group is lost. Replacing lost members individually would let the replacement take keys from live members.
 func (v *View) choose(key Key, limit int, lost []string, qualifies func(*node) bool) string {
 	best, seen := "", 0
 	for _, n := range v.ranked {
@@ -79,7 +79,7 @@ func (v *View) choose(key Key, limit int, lost []string, qualifies func(*node) b
 // Owner returns the member that owns the blob d and fetches it from the upstream.
 func (v *View) Owner(d oci.Digest) string { return v.OwnerOf(d.String()) }
 
-// OwnerOf returns the owner of any other key, such as a repository and tag.
+// OwnerOf returns the owner of an arbitrary key, such as a repository and tag.
 func (v *View) OwnerOf(key string) string { return v.PartitionOwner(v.PartitionOf(key)) }
 
 // OwnerWithout returns the owner of d or, if that is lost, its successor. The result is one of Owners(lost...), and the
@@ -88,7 +88,7 @@ func (v *View) OwnerWithout(d oci.Digest, lost ...string) string {
 	return v.OwnerOfWithout(d.String(), lost...)
 }
 
-// OwnerOfWithout is OwnerWithout for any other key.
+// OwnerOfWithout is like OwnerWithout, but takes an arbitrary key.
 func (v *View) OwnerOfWithout(key string, lost ...string) string {
 	if owner := v.OwnerOf(key); !slices.Contains(lost, owner) {
 		return owner
@@ -165,7 +165,6 @@ func (v *View) Member(id string) (member.Member, bool) {
 	return v.members[i].member(), true
 }
 
-// computeHash returns the result of Hash.
 func (v *View) computeHash() uint64 {
 	members := v.members
 	if len(members) > maxOwners {
@@ -188,7 +187,7 @@ func (v *View) computeHash() uint64 {
 	return h.Sum64()
 }
 
-// appendText appends the length of s and s itself, so that no two sequences of texts give the same bytes.
+// appendText appends s with a length prefix, so that a sequence of strings is encoded unambiguously.
 func appendText(buf []byte, s string) []byte {
 	return append(binary.AppendUvarint(buf, uint64(len(s))), s...)
 }

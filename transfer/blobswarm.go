@@ -19,19 +19,19 @@ import (
 type state int
 
 const (
-	opening  state = iota // the node opens what its disk has of the blob
-	serving               // it has some pieces, and nobody here wants the others
-	fetching              // it searches for a source, and gets pieces from other nodes
-	reading               // it is the root of the swarm, and reads the missing pieces from the upstream
-	storing               // it has every piece, and moves the blob into the store
-	seeding               // it serves the whole blob
+	opening  state = iota // opening any copy of the blob on disk
+	serving               // serving existing pieces without fetching the rest
+	fetching              // searching for a source and fetching pieces from peers
+	reading               // downloading missing pieces from the upstream as the swarm's root
+	storing               // committing the completed blob to the store
+	seeding               // serving the whole blob
 )
 
 // nearlyDone is the share of pieces above which a fetch is completed even if no client is waiting.
 const nearlyDone = 0.9
 
-// A blobSwarm is this node's membership in the swarm of one blob. The goroutine of run owns its life: only that one
-// changes the state, and the node's role follows from it.
+// A blobSwarm is this node's membership in the swarm for one blob. Only the run goroutine changes the state, which
+// determines the node's role.
 type blobSwarm struct {
 	*resources
 	digest oci.Digest
@@ -43,28 +43,28 @@ type blobSwarm struct {
 	rootPath *rootPath
 	local    *localBlob
 	children children
-	reader   atomic.Pointer[upstreamRead] // not nil in the state reading
-	// fromUpstream is set while this node reads the upstream, and stays set if that completes the blob.
+	reader   atomic.Pointer[upstreamRead] // non-nil in the reading state
+	// fromUpstream is set during an upstream download, and stays set if the download completes the blob.
 	fromUpstream atomic.Bool
 
-	// Events for run.
+	// Events received by run.
 	ticks      chan struct{}      // the swarm is due for a check
-	readers    chan *upstreamRead // the fetch begins to read the upstream; nil: it has stopped
-	registered chan bool          // the fetch has registered with a node; true: one in another zone
-	// Events of run.
-	delays chan search.Delay // for the search: its sources are too slow
-	stored chan struct{}     // closed when the whole blob is in the store, or the store has refused it
+	readers    chan *upstreamRead // an upstream download started, or stopped if nil
+	registered chan bool          // the fetch registered with a parent; true if it is in another zone
+	// Events sent by run.
+	delays chan search.Delay // tells the search that its sources are too slow
+	stored chan struct{}     // closed once the store has accepted or rejected the blob
 	closed chan struct{}     // closed when the blob's files are closed
 
-	// Only run uses these.
+	// Accessed only by run.
 	state      state
 	gateway    bool
-	fetchBegan time.Time // zero before the state fetching
+	fetchBegan time.Time // zero until the fetching state is entered
 	crawl      crawlWatch
 	download   downloadWatch
 }
 
-// newBlobSwarm returns the swarm of a blob. It does nothing before run is called, and ends with the context node.
+// newBlobSwarm returns a swarm for d. The swarm is idle until run is called, and stops when node is cancelled.
 func newBlobSwarm(node context.Context, r *resources, d oci.Digest) *blobSwarm {
 	s := &blobSwarm{
 		resources: r, digest: d, log: r.log.With(slog.String("digest", d.String())), node: node,
@@ -80,8 +80,8 @@ func newBlobSwarm(node context.Context, r *resources, d oci.Digest) *blobSwarm {
 	return s
 }
 
-// run takes the swarm through its states, and returns when its files are closed. previous is the channel closed of the
-// blob's last swarm, or nil.
+// run drives the state machine and returns once the swarm's files are closed. If non-nil, previous is closed when the
+// blob's previous swarm has closed its files.
 func (s *blobSwarm) run(previous <-chan struct{}) {
 	s.life.end(s.live(previous))
 	s.local.close()
@@ -91,7 +91,7 @@ func (s *blobSwarm) run(previous <-chan struct{}) {
 	close(s.closed)
 }
 
-// live returns the error that ends the swarm.
+// live runs each state in turn and returns the error that stopped the swarm.
 func (s *blobSwarm) live(previous <-chan struct{}) error {
 	if err := s.during(opening, func(ctx context.Context) error { return s.open(ctx, previous) }); err != nil {
 		return err
@@ -111,8 +111,8 @@ func (s *blobSwarm) live(previous <-chan struct{}) error {
 	return s.during(seeding, func(ctx context.Context) error { return chans.Wait(ctx, nil) })
 }
 
-// during enters a state and runs its step. It handles the swarm's events until the step returns, because a step may
-// wait for the network, or for a disk that hangs.
+// during enters state next and runs step. It keeps handling events until step returns, because a step may block on the
+// network or a hung disk.
 func (s *blobSwarm) during(next state, step func(context.Context) error) error {
 	s.enter(next)
 	done := make(chan error)
@@ -136,7 +136,7 @@ func (s *blobSwarm) during(next state, step func(context.Context) error) error {
 	}
 }
 
-// enter changes the state, and tells the exchange and the registered nodes the role that follows from it.
+// enter changes the state and reports the resulting role to the exchange and the registered nodes.
 func (s *blobSwarm) enter(next state) {
 	s.state, s.download = next, downloadWatch{}
 	s.rootPath.setOwnPace(pace{})
@@ -178,15 +178,15 @@ func (s *blobSwarm) commit(context.Context) error {
 	return nil
 }
 
-// check ends the swarm if it is no longer used. While the blob is incomplete, it also looks for a frozen disk and for
+// check stops the swarm if it is no longer used. While the blob is incomplete, it also detects a frozen disk and
 // stalled or slow sources, so that the fetch can fail over.
 func (s *blobSwarm) check() {
-	if s.life.hasEnded() { // its step waits for a disk that hangs
+	if s.life.hasEnded() { // the current step is blocked on a hung disk
 		return
 	}
 	x := s.local.current()
 	if x != nil {
-		x.Notify() // neighbours may have fallen silent
+		x.Notify() // neighbours may have become unresponsive
 		if s.isInUse(x) {
 			s.demand.keepFor(0)
 		}
@@ -212,7 +212,7 @@ func (s *blobSwarm) check() {
 	}
 }
 
-// checkOldPieces ends the waits that pieces of an interrupted download cause.
+// checkOldPieces keeps pieces restored from an interrupted download from blocking readers indefinitely.
 func (s *blobSwarm) checkOldPieces(x *exchange.Exchange) {
 	if !s.fetchBegan.IsZero() && time.Since(s.fetchBegan) >= timing.Unproven {
 		s.local.reach(s.local.listed, s.local.released)
@@ -236,10 +236,10 @@ func (s *blobSwarm) isInUse(x *exchange.Exchange) bool {
 	return false
 }
 
-// checkNeighbours makes a root read the pieces from the upstream that its neighbours have but fail to send.
+// checkNeighbours makes the root fall back to the upstream for pieces that its neighbours have but fail to send.
 func (s *blobSwarm) checkNeighbours(x *exchange.Exchange) {
 	patience := 2*s.peers.Patience() + s.peers.CPUDelay()
-	if s.demand.IsHosted() { // there is no upstream, so this ends the fetch
+	if s.demand.IsHosted() { // without an upstream, a stall fails the fetch
 		patience = timing.Silence
 	}
 	if x != nil && !s.store.Hangs() && time.Since(s.life.meter().Report().Moved) > patience {
@@ -248,8 +248,8 @@ func (s *blobSwarm) checkNeighbours(x *exchange.Exchange) {
 	s.reader.Load().CheckGaps()
 }
 
-// checkDownload makes a root tell the registered nodes when its download is too slow, so that its successor tries the
-// upstream.
+// checkDownload measures the root's download. A slow download is reported to the registered nodes, so that the
+// successor can start a trial.
 func (s *blobSwarm) checkDownload(x *exchange.Exchange) {
 	reader := s.reader.Load()
 	flow := s.upstreams.Flow(s.demand.Access().Repository)
@@ -265,7 +265,7 @@ func (s *blobSwarm) checkDownload(x *exchange.Exchange) {
 	s.rootPath.setOwnPace(s.download.pace)
 }
 
-// checkParent tells the search when the swarm of another root has stalled or is too slow.
+// checkParent notifies the search if a swarm rooted at another node has stalled or is too slow.
 func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 	chain, p := s.rootPath.chain()
 	if len(chain) == 0 {
@@ -274,7 +274,7 @@ func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 	delay := search.Delay{Node: chain[len(chain)-1]}
 	hasLimit := p.throttled || s.peers.Download.Rate() > 0
 	report := s.life.meter().Report()
-	report.Timeout += timing.Silence // a root that waits for the upstream gets the time to report its error
+	report.Timeout += timing.Silence // give the root time to report an upstream timeout
 	switch {
 	case time.Now().After(report.Deadline(timing.Silence)):
 		root, _ := s.members.Lookup(delay.Node)
@@ -282,7 +282,7 @@ func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 	case p.slowDownload:
 		delay.Rate, delay.InDownload = float64(p.downloadRate), true
 	case x == nil || hasLimit || s.demand.IsHosted(), s.exchanges.IsBacklogged():
-		// The rate says nothing about the root here: a backlog, for example, delays this node's own requests.
+		// In these cases a low rate is not the root's fault. A backlog, for example, delays this node's own requests.
 		s.crawl = crawlWatch{}
 		return
 	default:
@@ -292,10 +292,10 @@ func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 		}
 	}
 	if delay.Stalled == nil && !delay.IsUpstreamUnresponsive() && s.peers.IsShortOfCPU() {
-		return // the fault may be this host's
+		return // this host may be the bottleneck
 	}
 	select {
 	case s.delays <- delay:
-	default: // the search is busy, and the next check tells it again
+	default: // the search is busy; retry at the next check
 	}
 }

@@ -12,18 +12,18 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// A blocklist remembers, for each blob, the nodes that this node must not register with for a short time. The tracker
-// remembers those that have sent wrong bytes.
+// A blocklist records, for each blob, the nodes that this node temporarily avoids registering with. Nodes that sent
+// corrupt data are recorded in the tracker.
 type blocklist struct {
 	tracker *tracker.Tracker
-	parents *recent.Set[suspect] // could not deliver; the cause may be their upstream or their disk
-	unable  *recent.Set[suspect] // have said that they cannot fetch the blob; their pieces still count
-	// Blobs of which a list was false, so that no restored one is used: all hosts of an interrupted download have the
-	// same.
+	parents *recent.Set[suspect] // failed to deliver, possibly because of their upstream or disk
+	unable  *recent.Set[suspect] // reported that they cannot fetch the blob; their pieces remain usable
+	// refuted holds blobs that had a corrupt piece list. Restored lists are not used for these blobs, because all hosts
+	// in an interrupted download saved the same list.
 	refuted *recent.Set[oci.Digest]
 }
 
-// A suspect is a node that has failed with one blob.
+// A suspect is a node that failed to deliver a particular blob.
 type suspect struct {
 	digest oci.Digest
 	node   string
@@ -38,7 +38,7 @@ func newBlocklist(t *tracker.Tracker) *blocklist {
 
 func (b *blocklist) addParent(of oci.Digest, node string) { b.parents.Add(suspect{of, node}) }
 
-// about returns the nodes that this node avoids for the blob of.
+// about returns the nodes to avoid for the given blob.
 func (b *blocklist) about(of oci.Digest) []string {
 	nodes := b.tracker.Distrusted(of)
 	for _, s := range b.parents.Keys() {
@@ -49,8 +49,8 @@ func (b *blocklist) about(of oci.Digest) []string {
 	return nodes
 }
 
-// blameSender adds the node that sent a false piece list to the blocklist, and returns a CorruptPeerDataError.
-// node is "" if the list did not come from a peer.
+// blameSender blocklists the node that sent a corrupt piece list and returns a CorruptPeerDataError. node is "" if the
+// list did not come from a peer.
 func (r *resources) blameSender(d oci.Digest, node string) error {
 	r.traffic.FalseLists.Add(1)
 	if node != "" {
@@ -59,10 +59,10 @@ func (r *resources) blameSender(d oci.Digest, node string) error {
 	return &search.CorruptPeerDataError{Node: node, Err: &oci.MismatchError{Digest: d, Piece: -1}}
 }
 
-// ReceivedWrongPiece implements exchange.Observer. A wrong piece is the sender's fault, except in two cases that show
-// the piece list to be false. If this node is registered with the sender, it fails over to the next source.
+// ReceivedWrongPiece implements exchange.Observer. A mismatch is blamed on the piece's sender, except in two cases that
+// show the piece list itself is corrupt. If the sender is a parent, this node fails over to the next source.
 func (b *localBlob) ReceivedWrongPiece(list *piece.List, i int, node string) {
-	chainIsOpen := i == list.Count()-1 && node == b.listSender() // the list's own sender cannot close it
+	chainIsOpen := i == list.Count()-1 && node == b.listSender() // the list's own sender has no valid last piece
 	parentDisagrees := b.yieldsToParent(list) && b.rootPath.find(node) != nil
 	if chainIsOpen || parentDisagrees {
 		b.piecesDoNotLeadToDigest(list)
@@ -73,8 +73,8 @@ func (b *localBlob) ReceivedWrongPiece(list *piece.List, i int, node string) {
 	}
 }
 
-// yieldsToParent reports whether list counts as false when a parent contradicts it. A restored list does, unless this
-// node is reading the upstream, which will show the truth.
+// yieldsToParent reports whether to treat list as corrupt when a parent contradicts it. This applies to a restored
+// list, unless this node is the root and can check the list against the upstream's data.
 func (b *localBlob) yieldsToParent(list *piece.List) bool {
 	return b.content.isRestored(list) && !b.isRoot()
 }
@@ -88,23 +88,23 @@ func (b *localBlob) piecesDoNotLeadToDigest(list *piece.List) {
 	}
 	sender := b.listSender()
 	if b.content.isRestored(list) {
-		sender = "" // it has sent the same header, but maybe not the false midstates
+		sender = "" // it sent the same header, but not necessarily the corrupt midstates
 		b.blocklist.refuted.Add(b.digest)
 	}
 	b.life.end(b.blameSender(b.digest, sender))
 }
 
-// listSender returns the node that has sent the piece list, or "" when the list is this node's own or comes from its
-// disk. The issuer that a list names proves nothing: any node can forge it.
+// listSender returns the node that sent the piece list, or "" if the list was issued locally or loaded from disk. The
+// list's issuer field cannot be trusted, because any node can forge it.
 func (b *localBlob) listSender() string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.listFrom
 }
 
-// parentCallsListFalse ends the swarm because the parent says that its piece list does not lead to the digest. The
-// pieces are deleted, and the clients start again. When the list came from that parent, another node issues the next
-// one. A node that reads the upstream itself ignores the parent.
+// parentCallsListFalse stops the swarm after a parent reports that its piece list does not match the digest. The pieces
+// are deleted and clients start over. If the list came from that parent, a different node issues the next list. A root
+// ignores the report.
 func (b *localBlob) parentCallsListFalse(parent string) {
 	list, _ := b.content.get()
 	if list == nil || b.isRoot() || b.life.failure() != nil {

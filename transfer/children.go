@@ -12,7 +12,7 @@ import (
 // children are the nodes that have registered with this one for a blob. See swarm.Tree.
 type children struct {
 	mu   sync.Mutex
-	tree *swarm.Tree[string] // nil before the first
+	tree *swarm.Tree[string] // nil until the first child registers
 }
 
 // admit decides whether this node serves the sender of q itself. If not, it returns a reply that delegates the sender

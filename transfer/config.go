@@ -16,13 +16,13 @@ import (
 type Config struct {
 	Self member.Member // this node
 
-	Outstanding int   // pieces that are requested at once for one blob, at least. Default: 8
-	UploadSlots int   // pieces that are sent at once for one blob, at least. Default: 8
-	Budget      int64 // bytes of pieces on their way to this node, over all blobs. Default: 64 MiB
-	InlineMax   int64 // bytes of the largest blob that the owner sends in its first reply. Default: 256 KiB
+	Outstanding int   // initial limit on concurrent piece requests per blob; may grow. Default: 8
+	UploadSlots int   // initial limit on concurrent piece uploads per blob; may grow. Default: 8
+	Budget      int64 // limit on incoming bytes in flight, across all blobs. Default: 64 MiB
+	InlineMax   int64 // size in bytes of the largest blob sent inline in a Register reply. Default: 256 KiB
 
-	// UpstreamConnections is how many ranges of one blob are read at once when one connection does not saturate the
-	// network link. Default: 4.
+	// UpstreamConnections is the number of ranges of a blob to download concurrently when one connection does not
+	// saturate the network link. Default: 4.
 	UpstreamConnections int
 }
 
@@ -31,8 +31,8 @@ func Default() Config {
 	return Config{Outstanding: 8, UploadSlots: 8, Budget: 64 << 20, InlineMax: 256 << 10, UpstreamConnections: 4}
 }
 
-// Validate returns one error with all invalid settings, or nil. Self needs an id and an address, and all numbers must
-// be positive.
+// Validate returns an error listing all invalid settings, or nil. Self must have an ID and an address, and all numbers
+// must be positive.
 func (c Config) Validate() error {
 	var errs []error
 	if c.Self.ID == "" || c.Self.PeerAddr == "" {
@@ -56,23 +56,22 @@ type Parts struct {
 	Tracker  *tracker.Tracker
 	Members  Members
 	Upstream ingest.Upstream
-	// Connections returns how many ranges of one blob of a repository may be read at once. 0 means that its upstream
-	// does not support ranges, and a negative result that its upstream is not configured. Nil means
-	// Config.UpstreamConnections for all.
+	// Connections returns the maximum number of concurrent range requests per blob for a repository. It returns 0 if
+	// the upstream does not support ranges, and a negative number if the upstream is not configured. If Connections is
+	// nil, Config.UpstreamConnections is used.
 	Connections func(oci.Repository) int
-	// Hosted reports whether a repository belongs to the farm itself and has no upstream. The caller has checked that
-	// the blob exists in it. Nil means that there are none.
+	// Hosted reports whether a repository is hosted by the farm and has no upstream. Callers of Get must first check
+	// that such a repository contains the blob. If Hosted is nil, no repository is hosted.
 	Hosted      func(oci.Repository) bool
-	Credentials tracker.Credentials // nil means that there are none
-	// SetImpaired announces member.Member.Impaired of this node. It may be nil.
+	Credentials tracker.Credentials // optional
+	// SetImpaired, if non-nil, publishes this node's member.Member.Impaired flag.
 	SetImpaired func(bool)
 }
 
 // Members provides the membership of the farm.
 type Members interface {
 	tracker.Members
-	// Snapshot returns what this node knows of the members, for a node with another ring. Merge adds the snapshot of
-	// another node.
+	// Snapshot encodes this node's member list for a peer whose ring differs. Merge applies a peer's snapshot.
 	Snapshot() []byte
 	Merge(snapshot []byte)
 }

@@ -19,7 +19,7 @@ import (
 type content struct {
 	r         *resources
 	digest    oci.Digest
-	checkDisk func(error) error // sees the result of each write
+	checkDisk func(error) error // called with the result of each write
 
 	restored atomic.Pointer[piece.List] // see isRestored
 
@@ -28,12 +28,11 @@ type content struct {
 	files iolock.Mutex
 
 	mu   sync.Mutex
-	list *piece.List // nil until the blob has one
+	list *piece.List // nil until known
 	data blobData
 }
 
-// blobData is where the pieces of a blob are: in a partial blob or in a whole one. At most one
-// field is set.
+// blobData is the storage for a blob's pieces. At most one field is set.
 type blobData struct {
 	partial *blobstore.Partial
 	blob    *blobstore.Blob
@@ -51,7 +50,6 @@ func (d blobData) close() {
 // isWhole reports whether the data is a whole blob. A partial blob is not, even with all pieces.
 func (d blobData) isWhole() bool { return d.blob != nil }
 
-// pieces returns the pieces that the data has.
 func (d blobData) pieces(list *piece.List) *piece.Bitmap {
 	switch {
 	case d.isWhole():
@@ -69,8 +67,8 @@ func (c *content) get() (*piece.List, blobData) {
 	return c.list, c.data
 }
 
-// isRestored reports whether list comes from the file of an interrupted download, on this node or on another. It may
-// hold a wrong byte of the upstream, so it proves nothing against another node, and nobody is to blame for it.
+// isRestored reports whether list was restored from an interrupted download, on this node or a peer. Such a list may be
+// based on corrupt upstream data, so no node is blamed for sending or contradicting it.
 func (c *content) isRestored(list *piece.List) bool { return c.restored.Load() == list }
 
 // set replaces the piece list and the data, and returns the old data. The caller holds files exclusively and closes the
@@ -83,7 +81,7 @@ func (c *content) set(list *piece.List, data blobData) blobData {
 	return old
 }
 
-// close closes the files. The piece list stays.
+// close closes the files but keeps the piece list.
 func (c *content) close() {
 	c.files.Lock()
 	defer c.files.Unlock()
@@ -94,8 +92,8 @@ func (c *content) close() {
 	data.close()
 }
 
-// ReadPiece returns piece i of list in a buffer that the caller recycles. The error is exchange.ErrOtherList when the
-// blob has another list now.
+// ReadPiece returns piece i of list in a buffer that the caller must recycle. It returns exchange.ErrOtherList if list
+// has been replaced.
 func (c *content) ReadPiece(ctx context.Context, list *piece.List, i int) (*[]byte, error) {
 	c.files.RLock()
 	defer c.files.RUnlock()
@@ -121,8 +119,8 @@ func (c *content) ReadPiece(ctx context.Context, list *piece.List, i int) (*[]by
 	return buf, nil
 }
 
-// OpenPiece returns a file at the start of piece i of list, which the caller closes. It returns nil if only ReadPiece
-// can deliver the piece.
+// OpenPiece returns a file positioned at piece i of list, or nil if the piece must be read with ReadPiece. The caller
+// must close the file.
 func (c *content) OpenPiece(list *piece.List, i int) (f *os.File) {
 	c.files.RLock()
 	defer c.files.RUnlock()
@@ -140,7 +138,7 @@ func (c *content) OpenPiece(list *piece.List, i int) (f *os.File) {
 	return f
 }
 
-// WritePiece stores piece i of list, which must have been checked. parts are its bytes in order.
+// WritePiece stores the concatenation of parts as piece i of list. The piece must already be verified.
 func (c *content) WritePiece(list *piece.List, i int, parts ...[]byte) error {
 	c.files.RLock()
 	defer c.files.RUnlock()
@@ -163,8 +161,8 @@ func (c *content) IsWhole() bool {
 	return data.isWhole()
 }
 
-// discard ends a partial blob after a failed fetch. Its readers get cause. The pieces are kept for a later fetch,
-// unless they do not lead to the digest.
+// discard aborts a partial blob after a failed fetch. If cause is a digest mismatch, the pieces are deleted. Otherwise
+// they are kept for a later fetch, and readers receive cause.
 func discard(partial *blobstore.Partial, cause error) {
 	if oci.IsMismatch(cause) {
 		partial.Drop()

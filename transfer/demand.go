@@ -17,18 +17,18 @@ import (
 // clients of this node, and the registered nodes that have not stored the blob yet.
 type demand struct {
 	hosted   func(oci.Repository) bool
-	onWanted func() // is called when wanted is set
+	onWanted func() // called when wanted is set
 
-	started     chan struct{} // closed when the blob must be fetched, and not only served
+	started     chan struct{} // closed once the blob must be fetched rather than just served
 	firstWanted chan struct{} // closed when wanted is set
-	wanted      atomic.Bool   // a client, here or on another node, waits for the blob: it is not only fetched ahead
+	wanted      atomic.Bool   // a local or remote client is waiting, so this is not just a prefetch
 
 	mu       sync.Mutex
 	accesses []ingest.Access // repositories and tokens to try, in order
-	refused  int             // how many of accesses the upstream has rejected; the next one is in use
+	refused  int             // number of failed accesses, and the index of the current one
 	// Repositories that the upstream or the catalog has confirmed to this node as containing the blob.
 	confirmed []oci.Repository
-	size      int64 // bytes, as a manifest says; 0 when not known
+	size      int64 // size in bytes from the manifest; 0 if unknown
 	users     int
 	lastUsed  time.Time
 	closed    bool
@@ -38,8 +38,8 @@ func newDemand(hosted func(oci.Repository) bool, onWanted func()) *demand {
 	return &demand{hosted: hosted, onWanted: onWanted, started: make(chan struct{}), firstWanted: make(chan struct{})}
 }
 
-// add adds a user until release is called. It returns false when the demand is closed, or when the upstream has refused
-// all earlier users. The caller then needs a new swarm.
+// add registers a user, who must later call release. It returns false if the demand is closed or the upstream has
+// rejected all earlier users, in which case the caller needs a new swarm.
 func (d *demand) add(w Want) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -65,7 +65,6 @@ func (d *demand) add(w Want) bool {
 	return true
 }
 
-// release removes a user that add has added.
 func (d *demand) release() {
 	d.keepFor(0)
 	d.mu.Lock()
@@ -73,7 +72,7 @@ func (d *demand) release() {
 	d.users--
 }
 
-// keepFor counts the blob as used for some time from now.
+// keepFor marks the blob as in use for the given duration.
 func (d *demand) keepFor(duration time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -82,7 +81,7 @@ func (d *demand) keepFor(duration time.Duration) {
 	}
 }
 
-// closeIfIdle closes the demand if it has had no user for some time, and reports whether it did.
+// closeIfIdle closes the demand if it has been unused for longer than duration, and reports whether it is closed.
 func (d *demand) closeIfIdle(duration time.Duration) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -90,7 +89,7 @@ func (d *demand) closeIfIdle(duration time.Duration) bool {
 	return d.closed
 }
 
-// closeUnlessStarted closes the demand if nobody wants the blob fetched, and reports whether it did.
+// closeUnlessStarted closes the demand if no fetch has been requested, and reports whether it is closed.
 func (d *demand) closeUnlessStarted() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -111,7 +110,7 @@ func (d *demand) markWanted() {
 // Wanted implements ingest.Demand.
 func (d *demand) Wanted() *atomic.Bool { return &d.wanted }
 
-// Access returns the repository and token with which the blob is fetched now. It is empty until the demand has started.
+// Access returns the repository and token currently used for the fetch, or the zero value before the fetch starts.
 func (d *demand) Access() ingest.Access {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -154,14 +153,14 @@ func hasSameCredential(a, b ingest.Access) bool {
 	return a.Token == b.Token && usesLocalLogins(a) == usesLocalLogins(b)
 }
 
-// isRepositoryError reports whether err is about the repository through which a blob is fetched, or about the rights of
-// the client. The blob may still be fetched through another repository or for another client. That includes a hosted
-// blob that no node has, because an upstream may have the same digest.
+// isRepositoryError reports whether err is specific to the repository or the client's permissions, so that the fetch
+// may succeed for another repository or client. This includes a hosted blob that no node has, because an upstream may
+// have the same digest.
 func isRepositoryError(err error) bool {
 	return oci.IsRejection(err) || errors.Is(err, ingest.ErrNoHolder)
 }
 
-// Confirm records that the upstream has sent the blob through repo, which proves that repo contains it.
+// Confirm records that repo contains the blob, because the upstream served it from there.
 func (d *demand) Confirm(repo oci.Repository) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -174,8 +173,8 @@ func (d *demand) addConfirmed(repo oci.Repository) {
 	}
 }
 
-// origin returns what the store records about the blob's source. Another node can name any repository, so only a
-// confirmed one is in it.
+// origin returns the source to record in the store. It omits an unconfirmed repository, because a peer can specify any
+// repository.
 func (d *demand) origin() blobstore.Origin {
 	repo := d.Access().Repository
 	d.mu.Lock()

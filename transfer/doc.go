@@ -1,22 +1,24 @@
-// Package transfer moves blobs between the nodes of a farm, and from the upstream into it.
+// Package transfer downloads blobs from upstream registries and distributes them among the nodes of a farm.
 //
-// A client calls Manager.Get and reads the blob through the returned Handle. The nodes that want the same blob form a
-// swarm. The blob's owner reads the upstream, issues the piece list, introduces the nodes to each other and scatters
-// the pieces, sending each to one node. The nodes then exchange verified pieces as scheduled by package swarm. When the
-// owner is silent or down, its successor takes over and reads only the pieces that no live node has (ADR 39).
+// A client calls Manager.Get and reads the blob through the returned Handle. Nodes that want the same blob form a
+// swarm. The swarm's root, normally the blob's owner, downloads the blob, issues the piece list, introduces the nodes
+// to each other and scatters the pieces, sending each to one node. The nodes then exchange verified pieces as scheduled
+// by package swarm. If the owner is unresponsive or down, its successor takes over and downloads only the pieces that
+// no live node has (ADR 39).
 //
-// docs/protocol.md specifies the states and the calls. Start reading in blobswarm.go, which has the states, and go on
-// with fetch.go. takeover.go and trial.go replace a lost or slow root, and passthrough.go serves clients when the node
-// cannot store a blob.
+// docs/protocol.md specifies the states and RPCs. Start with the state machine in blobswarm.go, then read fetch.go.
+// takeover.go and trial.go replace an unreachable or slow root, and passthrough.go serves clients when the node cannot
+// store a blob.
 //
-// A blob's swarm has these parts, each of which uses only those below it:
+// A swarm is built from these layers, each of which depends only on the layers below it:
 //
-//   - Handle and registration are its users: a client of this node, and another node.
-//   - blobSwarm owns the state, and starts the parts below.
-//   - An ingest.Reader reads missing pieces from the upstream; parentCall registers with another node.
-//   - localBlob is the node's copy of the blob. It has an exchange.Exchange, which moves the pieces of one piece list,
-//     and a content, which is a partial or a whole file.
-//   - demand records who needs the blob, rootPath the path to the root, and lifetime why the swarm has ended.
+//   - Handle and registration represent its users: a local client and a peer, respectively.
+//   - blobSwarm runs the state machine and starts the components below.
+//   - ingest.Reader downloads missing pieces from the upstream; parentCall registers with a peer.
+//   - localBlob is the node's copy of the blob. Its exchange.Exchange transfers the pieces of one piece list, and its
+//     content holds the partial or whole file.
+//   - demand tracks who needs the blob, rootPath tracks the path to the root, and lifetime records why the swarm
+//     stopped.
 //
 // Package search orders the sources, and package mirror implements the pull itself. A Manager is safe for concurrent
 // use.

@@ -19,11 +19,11 @@ import (
 
 var errNoEgress = oci.FarmError("no node with access to the upstream can be reached")
 
-// fetch blocks until every piece is here and checked. The search decides where they come from: from the swarm that
-// another node leads (fetchFrom), or from the upstream (fetchHere). When the upstream refuses or fails the request for
-// one client, fetch tries the repository and credential of the next.
+// fetch blocks until every piece has been received and verified. The search chooses between another node's swarm
+// (fetchFrom) and the upstream (fetchHere). If the upstream request fails for one client, fetch tries the next client's
+// repository and credentials.
 func (s *blobSwarm) fetch(ctx context.Context) error {
-	if s.local.isUnconfirmed() && s.blocklist.refuted.Has(s.digest) { // its file is probably from the same download
+	if s.local.isUnconfirmed() && s.blocklist.refuted.Has(s.digest) { // probably the same corrupt list
 		s.local.piecesDoNotLeadToDigest(s.local.current().List)
 		return s.life.failure()
 	}
@@ -52,18 +52,19 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 		if !s.demand.nextAccess(err) {
 			return err
 		}
-		// After a 403, each registered node goes on to other nodes itself. Doing that for it would cause a storm.
+		// After a 403, each registered node fails over on its own. Also failing over on its behalf would cause a
+		// request storm.
 		staysHere = errors.Is(localErr, oci.ErrDenied) && s.demand.Access().Node != ""
 	}
 	return nil
 }
 
-// thisNode is the search.Request.Owner of a search that calls no other node.
+// thisNode implements search.Request.Owner for a local-only search.
 func (r *resources) thisNode(*ring.View, []string) string { return r.cfg.Self.ID }
 
-// ownerOf returns the function that names a blob's owner for a search. Only one node of each zone, the gateway, fetches
-// the blob from an owner in another zone; the other nodes of the zone fetch it from the gateway. When only this node
-// can read the blob from the upstream, it counts as the owner.
+// ownerOf returns the search.Request.Owner function for a blob. If the owner is in another zone, only this zone's
+// gateway contacts it, and the other nodes fetch from the gateway. If only this node can download the blob, it acts as
+// the owner.
 func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) func(*ring.View, []string) string {
 	me := r.cfg.Self
 	if _, err := r.pullToken(ctx, a); err != nil { // there is no token that another node could use
@@ -72,7 +73,7 @@ func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) 
 	return func(view *ring.View, without []string) string {
 		owner := view.OwnerWithout(d, without...)
 		m, ok := view.Member(owner)
-		// The next gateway would only come back to this node.
+		// The next gateway would just redirect back to this node.
 		upstreamFailedHere := slices.Contains(without, me.ID) && !r.store.Unwritable()
 		if !ok || m.Zone == me.Zone || upstreamFailedHere {
 			return owner
@@ -87,7 +88,7 @@ func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) 
 // fetchFrom registers with node m and gets the blob from its swarm. It implements search.Request.Remote. Errors that
 // may be specific to m are converted so that the search fails over to another source.
 func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []string) error {
-	// That node cannot fetch the blob, and has itself requested it from this one.
+	// m cannot fetch the blob and has already requested it from this node.
 	if s.blocklist.unable.Has(suspect{s.digest, m.ID}) {
 		return search.ErrDeclined
 	}
@@ -105,20 +106,20 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 			return fmt.Errorf("%w: the token has expired", search.ErrInterrupted)
 		}
 	}
-	if isRepositoryError(err) && tokenErr != nil { // the upstream may tell this node something else
+	if isRepositoryError(err) && tokenErr != nil { // the upstream may accept this node's credentials
 		return fmt.Errorf("%w: %v", search.ErrDeclined, err) //nolint:errorlint // it is not the upstream's response
 	}
 	if _, blamed := errors.AsType[*search.CorruptPeerDataError](err); oci.IsMismatch(err) && !blamed {
 		return fmt.Errorf("%s reported: %w: %w",
-			m.Label(), oci.ErrUnavailable, err) // another node may get the right bytes
+			m.Label(), oci.ErrUnavailable, err) // another node may receive intact data
 	}
 	return err
 }
 
-// fetchHere gets the blob as its owner, or in place of the owner: it continues with what other nodes have, and reads
+// fetchHere fetches the blob as its owner or in the owner's place. It reuses the pieces that peers have and downloads
 // the rest from the upstream. It implements search.Request.Local.
 func (s *blobSwarm) fetchHere(ctx context.Context, a search.Attempt) error {
-	if a.Trial != nil { // a trial beside a slow swarm
+	if a.Trial != nil {
 		return s.tryUpstream(ctx, *a.Trial, a.Slow)
 	}
 	if err := s.store.CheckWritable(); err != nil {
@@ -132,7 +133,7 @@ func (s *blobSwarm) fetchHere(ctx context.Context, a search.Attempt) error {
 	if err != nil {
 		return err
 	}
-	if !s.hasEgress() && !s.demand.IsHosted() && s.rootPath.parent() != "" { // it can only wait for that node
+	if !s.hasEgress() && !s.demand.IsHosted() && s.rootPath.parent() != "" { // only the parent can supply the blob
 		claim.Release(false)
 		return errNoEgress
 	}
@@ -146,8 +147,8 @@ func (s *blobSwarm) fetchHere(ctx context.Context, a search.Attempt) error {
 	return s.readUpstream(ctx, claim, s.newReader())
 }
 
-// readUpstream reads the pieces that no other node can deliver, and releases the claim. It returns a MovedError when
-// another node takes over meanwhile.
+// readUpstream downloads the pieces that no peer can supply, then releases the claim. It returns a MovedError if
+// another node takes over.
 func (s *blobSwarm) readUpstream(ctx context.Context, claim *tracker.Claim, reader *ingest.Reader) error {
 	ctx, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
@@ -157,7 +158,7 @@ func (s *blobSwarm) readUpstream(ctx context.Context, claim *tracker.Claim, read
 	if err != nil && !s.local.isWhole() {
 		s.fromUpstream.Store(false)
 	}
-	if errors.Is(err, oci.ErrUnavailable) && !s.demand.IsHosted() { // other nodes learn only the kind of the error
+	if errors.Is(err, oci.ErrUnavailable) && !s.demand.IsHosted() { // peers see only the error's kind
 		s.log.Warn("cannot download a blob from the upstream", slog.Any("error", err))
 	}
 	s.readers <- nil
@@ -175,7 +176,7 @@ func (s *blobSwarm) newReader() *ingest.Reader {
 	return s.upstreams.NewReader(s.digest, readerTarget{s.local}, s.demand)
 }
 
-// A readerTarget is a localBlob as an ingest.Blob.
+// A readerTarget adapts a localBlob to ingest.Blob.
 type readerTarget struct{ local *localBlob }
 
 func (t readerTarget) Exchange() *exchange.Exchange   { return t.local.current() }

@@ -17,10 +17,10 @@ import (
 	"github.com/pullonce/pullonce/transfer/search"
 )
 
-// A Handle lets one client read a blob while it is being fetched, or after that. It is not safe for concurrent use.
+// A Handle lets one client read a blob during or after its fetch. It is not safe for concurrent use.
 //
-// Its methods block for as long as any source remains. If the disk cannot store the blob, the Handle leaves the swarm
-// and passes the rest through.
+// Its methods keep waiting as long as any source remains. If the disk cannot store the blob, the Handle leaves the
+// swarm and streams the rest without storing it.
 type Handle struct {
 	manager *Manager
 	want    Want
@@ -29,30 +29,30 @@ type Handle struct {
 	reader  *blobReader  // nil until the first write
 	size    int64        // as reported to the client; 0 until then
 	sent    bool         // the client may have received bytes
-	list    *piece.List  // of the last bytes from a swarm; nil before the first
+	list    *piece.List  // piece list of the last bytes sent from a swarm, if any
 
 	wasWhole bool // this node had the whole blob when the client asked
 }
 
 // A blobReader reads the blob's file for one client. One of whole and partial is set.
 type blobReader struct {
-	x       *exchange.Exchange // of the piece list that the file belongs to
+	x       *exchange.Exchange // exchange for the file's piece list
 	whole   *blobstore.Reader
 	partial *blobstore.PartialReader
 }
 
-// A Source says where the bytes for a client come from.
+// A Source identifies where a client's data comes from.
 type Source int
 
-// The sources of a client's bytes.
+// Possible values of Source.
 const (
 	FromDisk Source = iota
 	FromPeer
 	FromUpstream
 )
 
-// Source returns where the blob comes from. The end of the fetch does not change that, because a small blob is whole
-// before its client gets the first byte.
+// Source returns where the blob comes from. The result does not change to FromDisk when the fetch completes, because a
+// small blob completes before its client receives the first byte.
 func (h *Handle) Source() Source {
 	switch {
 	case h.through != nil:
@@ -86,12 +86,12 @@ func (h *Handle) Ready(ctx context.Context, off int64) error {
 	return h.do(ctx, func(ctx context.Context) error { return h.ready(ctx, off) })
 }
 
-// WriteRange writes n bytes from off to w as they arrive. w gets an *os.File when it can read from one, so that
-// sendfile can be used.
+// WriteRange writes n bytes starting at off to w as they arrive. If w can read directly from an *os.File, it is passed
+// one so that sendfile can be used.
 //
-// The last piece is held back until the whole digest is verified. Earlier pieces are only checked against their piece
-// list, which may be false. Because all bytes of one Handle belong to the same list, a client that receives the whole
-// blob receives the right one, in any order of ranges.
+// The last piece is withheld until the digest is verified. Earlier pieces are checked only against the piece list,
+// which may be corrupt. Because a Handle serves all bytes from the same list, a client that receives the whole blob has
+// the correct data, regardless of the order of its ranges.
 func (h *Handle) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	end := off + n
 	return h.do(ctx, func(ctx context.Context) error {
@@ -113,7 +113,7 @@ func (h *Handle) Done(ctx context.Context) error {
 	})
 }
 
-// Stored blocks until the store has accepted or rejected the whole blob. Only a Handle with Want.Ahead may call it.
+// Stored blocks until the store has accepted or rejected the whole blob. It may be called only if Want.Ahead was set.
 func (h *Handle) Stored(ctx context.Context) error {
 	return h.do(ctx, func(ctx context.Context) error { return h.swarm.life.await(ctx, h.swarm.stored) })
 }
@@ -132,7 +132,7 @@ const maxRetries = 3
 
 // do runs an operation, and retries it after errors that a different source or a pass-through can fix.
 func (h *Handle) do(ctx context.Context, operation func(context.Context) error) error {
-	// The search decides when a source has failed, and not the client's timeout.
+	// Extend the client's timeout so that the search decides when a source has failed.
 	defer progress.From(ctx).Open(timing.GiveUp)()
 	for retries := 0; ; retries++ {
 		err := h.try(ctx, operation)
@@ -173,8 +173,8 @@ func (h *Handle) try(ctx context.Context, operation func(context.Context) error)
 	return err
 }
 
-// prepareRetry prepares another attempt after err, and reports whether one is possible. Once the client has received a
-// byte, only the same piece list may be used, because a new list proves nothing about the bytes of the old one.
+// prepareRetry prepares another attempt after err and reports whether one is possible. Once the client has received
+// data, the piece list must not change, because a new list cannot verify bytes that were already sent.
 func (h *Handle) prepareRetry(err error) bool {
 	_, isCorrupt := errors.AsType[*search.CorruptPeerDataError](err)
 	switch {
@@ -196,7 +196,7 @@ func (h *Handle) prepareRetry(err error) bool {
 		return true
 	case errors.Is(err, exchange.ErrOtherList):
 		h.closeReader()
-		h.swarm.local.content.files.RLock() // until the new list is in place
+		h.swarm.local.content.files.RLock() // wait until the new list is in place
 		defer h.swarm.local.content.files.RUnlock()
 		return true
 	case isCorrupt:
@@ -205,7 +205,7 @@ func (h *Handle) prepareRetry(err error) bool {
 	return false
 }
 
-// sentOnlyProven reports whether the digest has proven all bytes that the client has received.
+// sentOnlyProven reports whether all bytes sent to the client have been verified against the digest.
 func (h *Handle) sentOnlyProven() bool {
 	return !h.sent || h.list == h.swarm.local.current().List
 }
@@ -250,7 +250,7 @@ func (h *Handle) ready(ctx context.Context, off int64) error {
 		return err
 	}
 	_, data := s.local.content.get()
-	// Only the digest proves that the blob ends before off.
+	// The size cannot be trusted until the digest is verified.
 	if s.local.isWhole() || data.partial == nil || off >= x.List.Size() {
 		return s.life.await(ctx, s.local.whole)
 	}
@@ -268,7 +268,7 @@ func (h *Handle) checkSize(size int64) error {
 	return nil
 }
 
-// piecesPerStep is how many pieces are written before package swarm is told the client's new position.
+// piecesPerStep is the number of pieces written between updates of the client's position in the scheduler.
 const piecesPerStep = 4
 
 // writeSome writes bytes from off up to at most end, and returns the offset after them.
@@ -286,7 +286,7 @@ func (h *Handle) writeSome(ctx context.Context, w io.Writer, off, end int64) (in
 	}
 	if x := h.reader.x; !h.swarm.local.isWhole() {
 		step := piecesPerStep * x.List.PieceSize()
-		if h.manager.peers.Download.Rate() > 0 { // under a limit, each of the few requests must serve the client
+		if h.manager.peers.Download.Rate() > 0 { // when rate-limited, request only what the client needs next
 			step = x.List.PieceSize()
 		}
 		x.SetWanted(off)
@@ -296,7 +296,6 @@ func (h *Handle) writeSome(ctx context.Context, w io.Writer, off, end int64) (in
 	return h.reader.partial.Offset(), err
 }
 
-// openReader opens the blob's file, unless it is open.
 func (h *Handle) openReader() (err error) {
 	if h.reader != nil {
 		return nil

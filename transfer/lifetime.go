@@ -13,16 +13,16 @@ import (
 )
 
 var (
-	// errAbandoned ends a swarm that nobody uses.
+	// errAbandoned stops a swarm that has no users.
 	errAbandoned = errors.New("all clients have stopped waiting for the blob")
-	// errEnded is returned to clients when this node ends their fetch.
+	// errEnded is returned to clients when this node aborts their fetch.
 	errEnded = oci.FarmError("this node stopped the download")
-	// errPieceLost ends a swarm whose partial file has lost a piece after the digest was proven. Its clients go on with
+	// errPieceLost stops a swarm whose partial file lost a piece after the digest was verified. Its clients continue in
 	// a new swarm.
 	errPieceLost = fmt.Errorf("%w: a piece of the blob is corrupt on disk", errEnded)
 )
 
-// A lifetime is the context of one swarm, together with the error that has ended it. Any part of the swarm may end it.
+// A lifetime holds a swarm's context and the error that stopped it. Any component may stop the swarm.
 type lifetime struct {
 	ctx    context.Context //nolint:containedctx // swarms outlive the requests that started them
 	cancel context.CancelFunc
@@ -31,7 +31,7 @@ type lifetime struct {
 	err error
 }
 
-// end ends the swarm without blocking. All waiters get the error of the first call.
+// end stops the swarm without blocking. Waiters receive the error from the first call.
 func (l *lifetime) end(err error) {
 	if errors.Is(err, context.Canceled) {
 		err = errEnded // it was cancelled by this node, not by the client that gets the error
@@ -44,7 +44,7 @@ func (l *lifetime) end(err error) {
 
 func (l *lifetime) hasEnded() bool { return l.ctx.Err() != nil }
 
-// failure returns why the swarm has ended, and nil while it lives.
+// failure returns the error that stopped the swarm, or nil if it is still running.
 func (l *lifetime) failure() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -70,9 +70,9 @@ func (l *lifetime) await(ctx context.Context, step <-chan struct{}) error {
 	return l.failure()
 }
 
-// meter returns the meter of the blob's progress on this node. A client waits for as long as it counts these events:
+// meter returns the blob's progress meter. Clients keep waiting as long as it records any of these events:
 //
-//   - bytes of the blob arrive from the upstream, or from a neighbour in response to a request;
-//   - the blob is queued: for a rate limit, or behind downloads that make progress;
-//   - a parent's heartbeat, or the response of a busy neighbour, reports such an event.
+//   - data arrives from the upstream, or from a neighbour in response to a request;
+//   - the blob is waiting for a rate limit, or is queued behind downloads that are making progress;
+//   - a parent's heartbeat or a busy neighbour's response reports such an event.
 func (l *lifetime) meter() *progress.Meter { return progress.From(l.ctx) }

@@ -18,8 +18,8 @@ import (
 
 var errDiskHangs = fmt.Errorf("%w: %w", blobstore.ErrNotStored, blobstore.ErrHangs)
 
-// A localBlob is this node's copy of a blob: its piece list, its data, and the exchange that moves its pieces. It
-// replaces all three together when the swarm gets another list, and ends the swarm when a list turns out to be false.
+// A localBlob is this node's copy of a blob: its piece list, its data, and the exchange that transfers its pieces. It
+// replaces all three together when the list changes, and stops the swarm if the list turns out to be corrupt.
 type localBlob struct {
 	*resources
 	digest   oci.Digest
@@ -28,21 +28,21 @@ type localBlob struct {
 	rootPath *rootPath
 	content  *content
 
-	// Each of these channels is closed before the next one.
-	sized  chan struct{} // size is set. This needs no disk, so clients get their headers while it hangs
-	listed chan struct{} // there is a piece list, and an exchange
-	// Clients and registered nodes may have the list and its pieces. A restored list is held back until a parent has
-	// sent the same midstates, the digest has proven it, or timing.Unproven is over.
+	// The following channels are closed in order.
+	sized  chan struct{} // size is set; needs no I/O, so clients get headers even if the disk hangs
+	listed chan struct{} // the piece list and exchange exist
+	// released is closed once the list and its pieces may be served to clients and registered nodes. A restored list is
+	// withheld until a parent sends the same midstates, the digest is verified, or timing.Unproven elapses.
 	released chan struct{}
-	whole    chan struct{} // every piece is here, and was checked by this process
+	whole    chan struct{} // this process has verified every piece
 
 	size      atomic.Int64 // bytes, according to the latest list
-	rootBytes atomic.Int64 // how much of the blob the root has read, as the midstates from parents show
+	rootBytes atomic.Int64 // bytes downloaded by the root, inferred from the parents' midstates
 
 	isVerifying atomic.Bool // see BlobComplete
 	isConfirmed atomic.Bool // a parent has sent all midstates of the restored list
 
-	mu       sync.Mutex // no method of an exchange is called with it
+	mu       sync.Mutex // must not be held while calling exchange methods
 	exchange *exchange.Exchange
 	listFrom string // see listSender
 	role     exchange.Role
@@ -73,18 +73,18 @@ func (b *localBlob) pieceCount() int {
 	return 0
 }
 
-// isWhole reports whether this node has every piece, checked.
+// isWhole reports whether every piece is present and verified.
 func (b *localBlob) isWhole() bool { return chans.IsClosed(b.whole) }
 
-// isRoot reports whether this node is the root of the swarm: it reads the upstream, or has the whole blob.
+// isRoot reports whether this node is downloading from the upstream or has the whole blob.
 func (b *localBlob) isRoot() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.role.Root || b.isWhole()
 }
 
-// setRole sets the role of the current exchange and of later ones. Only the swarm's own goroutine calls it, so roles
-// arrive in order.
+// setRole sets the role for the current and future exchanges. Only the swarm's goroutine calls it, so updates are
+// applied in order.
 func (b *localBlob) setRole(r exchange.Role) {
 	b.mu.Lock()
 	b.role = r
@@ -95,7 +95,7 @@ func (b *localBlob) setRole(r exchange.Role) {
 	}
 }
 
-// reach closes the channels of the steps that the blob has reached, unless they are closed.
+// reach marks steps as reached by closing their channels. It is idempotent.
 func (b *localBlob) reach(steps ...chan struct{}) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -118,8 +118,8 @@ func (b *localBlob) BlobComplete() {
 	b.reach(b.listed, b.released, b.whole)
 }
 
-// verify checks the pieces that an earlier download has left in a complete partial blob. The store reports a corrupt
-// one to Manager.Corrupted, and the exchange then fetches it again.
+// verify checks the pieces left by an earlier download once the partial blob is complete. The store reports corrupt
+// pieces to Manager.Corrupted, and the exchange fetches them again.
 func (b *localBlob) verify(partial *blobstore.Partial) {
 	partial.Verify()
 	if _, data := b.content.get(); data.partial == partial && partial.IsVerified() {
@@ -156,8 +156,8 @@ func (b *localBlob) checkDisk(err error) error {
 	return err
 }
 
-// openStored opens the whole or partial blob on disk, and starts the exchange of its pieces. It does nothing when the
-// disk has none that can be read.
+// openStored opens the whole or partial blob on disk and starts its exchange. It does nothing if there is no readable
+// copy.
 func (b *localBlob) openStored() error {
 	blob, err := b.store.Open(b.digest)
 	if err == nil {
@@ -177,13 +177,13 @@ func (b *localBlob) openStored() error {
 	return b.replace(list, "", blobData{partial: partial})
 }
 
-// useList makes list the piece list of the blob and opens the partial blob for it. If the store has the whole blob by
-// now, it uses that instead. from is the node that has sent the list; "" for one of this node.
+// useList adopts list and opens a partial blob for it, or opens the whole blob if the store now has it. from is the
+// node that sent the list, or "" if it was issued locally.
 func (b *localBlob) useList(list *piece.List, from string) error {
 	b.size.Store(list.Size())
 	b.reach(b.sized)
 	err := b.openPartial(list, from)
-	if errors.Is(err, blobstore.ErrWhole) { // something else has stored it in the meantime
+	if errors.Is(err, blobstore.ErrWhole) { // the blob was stored concurrently
 		return b.openWhole()
 	}
 	return b.checkDisk(err)
@@ -198,8 +198,8 @@ func (b *localBlob) openWhole() error {
 	return b.useWhole(blob)
 }
 
-// openPartial is useList for a blob that is not whole. With the same list as before it only adds the midstates. With
-// another one it deletes the pieces of the old list, unless they are complete.
+// openPartial implements useList for a partial blob. If the list's ID is unchanged, it only adds the midstates.
+// Otherwise it deletes the old list's pieces, unless they are complete.
 func (b *localBlob) openPartial(list *piece.List, from string) error {
 	b.content.files.Lock()
 	defer b.content.files.Unlock()
@@ -215,7 +215,7 @@ func (b *localBlob) openPartial(list *piece.List, from string) error {
 		return nil // the exchange reports the last piece after it is stored
 	}
 	if data.partial != nil {
-		data.partial.Drop() // pieces of two lists never mix
+		data.partial.Drop() // never mix pieces from different lists
 	}
 	partial, err := b.store.OpenPartial(list)
 	if err != nil {
@@ -241,7 +241,7 @@ func (b *localBlob) useWhole(blob *blobstore.Blob) error {
 // content.files exclusively.
 func (b *localBlob) replace(list *piece.List, from string, data blobData) error {
 	if _, old := b.content.get(); old.partial != nil && old.partial != data.partial {
-		old.partial.Drop() // first: its readers must not take the new list as a proof of the old pieces
+		old.partial.Drop() // drop first, so that readers do not treat the new list as verifying old pieces
 	}
 	b.mu.Lock()
 	if b.closed {
@@ -277,7 +277,7 @@ func (b *localBlob) replace(list *piece.List, from string, data blobData) error 
 	return nil
 }
 
-// put stores a blob of one piece that has arrived in one message, and has been verified.
+// put stores a verified single-piece blob that was received inline.
 func (b *localBlob) put(data []byte) error {
 	if err := b.useList(piece.Common(b.digest, int64(len(data))), ""); err != nil || b.isWhole() {
 		return err
@@ -304,8 +304,8 @@ func (b *localBlob) commit(origin blobstore.Origin) error {
 	return nil
 }
 
-// close closes the exchange and the files of an ended swarm. The verified pieces stay on disk for a later fetch, unless
-// their list does not lead to the digest.
+// close closes the exchange and files after the swarm stops. Verified pieces stay on disk for a later fetch, unless
+// their list does not match the digest.
 func (b *localBlob) close() {
 	b.mu.Lock()
 	x := b.exchange

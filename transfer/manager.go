@@ -27,14 +27,14 @@ type Manager struct {
 	*resources
 
 	setImpaired   func(bool)
-	registrations atomic.Int64        // calls of Register that are being served
-	passing       *semaphore.Weighted // limits the bytes of pieces that are passed through
-	started       chan struct{}       // has a value when a swarm has started
+	registrations atomic.Int64        // number of active Register calls
+	passing       *semaphore.Weighted // limits the bytes buffered for pass-through
+	started       chan struct{}       // signalled when a swarm starts
 	running       chan struct{}       // closed when Run has begun
 
 	mu     sync.Mutex
 	ctx    context.Context           //nolint:containedctx // of Run: swarms outlive the requests that started them
-	latest map[oci.Digest]*blobSwarm // until its files are closed
+	latest map[oci.Digest]*blobSwarm // newest swarm per blob, kept until its files are closed
 }
 
 // New returns a Manager, which does nothing until Run is called.
@@ -53,8 +53,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Manager, error) {
 // ErrStopped means that the node is not running. A client should use another source.
 var ErrStopped = oci.FarmError("this node is stopping")
 
-// Run serves Get and the calls of other nodes until ctx is done. It returns ctx's error after all background work has
-// ended.
+// Run serves Get and peer RPCs until ctx is done. It waits for background work to finish and returns ctx.Err().
 func (mgr *Manager) Run(ctx context.Context) error {
 	mgr.mu.Lock()
 	mgr.ctx = ctx
@@ -91,21 +90,21 @@ func (mgr *Manager) closeUnused() {
 	mgr.peers.CloseUnused(func(address string) bool { return used[address] })
 }
 
-// A Want says which blob a client wants.
+// A Want describes a request for a blob.
 type Want struct {
 	Repository oci.Repository
 	Digest     oci.Digest
-	Size       int64 // bytes, as a manifest says; 0 when not known
-	Ahead      bool  // no client waits for the blob yet: blobs that clients wait for are read first
-	// Anonymous says that the client has no login, so the upstream is read only with what every client may use.
+	Size       int64 // size in bytes from the manifest; 0 if unknown
+	Ahead      bool  // prefetch; yields to blobs that clients are waiting for
+	// Anonymous indicates that the client has no credentials, so the download may use only the access that is available
+	// to all clients.
 	Anonymous bool
 
-	serveOnly bool   // the blob is not fetched, only served to other nodes
-	node      string // the other node that wants the blob; "" for a client of this node
-	token     string // that it has sent
+	serveOnly bool   // serve existing pieces to peers without fetching
+	node      string // requesting peer; "" for a local client
+	token     string // pull token sent by the peer
 }
 
-// access returns the repository and token with which the blob is read from the upstream.
 func (w Want) access() ingest.Access {
 	return ingest.Access{Repository: w.Repository, Node: w.node, Token: w.token, Anonymous: w.Anonymous}
 }
@@ -114,9 +113,11 @@ func (w Want) access() ingest.Access {
 // successor instead.
 func (w Want) passesThrough() bool { return !w.Ahead && w.node == "" }
 
-// Get starts to fetch a blob, or joins the fetch that is running, and returns a Handle to read it. It does not block.
-// The caller closes the Handle; the fetch continues for a while after the last one was closed. The error is ErrStopped
-// outside of Run, and blobstore.ErrNotStored for a prefetch (Want.Ahead) of a blob that the disk has just rejected.
+// Get starts or joins the fetch of a blob and returns a Handle for reading it. It does not block. The caller must close
+// the Handle; the fetch continues for timing.Linger after the last Handle is closed.
+//
+// Get returns ErrStopped if the Manager is not running, and blobstore.ErrNotStored for a prefetch (Want.Ahead) if the
+// disk is frozen or recently rejected the blob.
 func (mgr *Manager) Get(w Want) (*Handle, error) {
 	s, err := mgr.swarm(w)
 	if errors.Is(err, blobstore.ErrNotStored) && w.passesThrough() {
@@ -128,8 +129,8 @@ func (mgr *Manager) Get(w Want) (*Handle, error) {
 	return &Handle{manager: mgr, want: w, swarm: s, wasWhole: s.local.isWhole()}, nil
 }
 
-// swarm returns the swarm of a blob, and starts one if the last cannot take another user. The caller counts as a user
-// until it calls demand.release.
+// swarm returns the blob's swarm, starting a new one if none can accept another user. The caller is a user until it
+// calls demand.release.
 func (mgr *Manager) swarm(w Want) (s *blobSwarm, err error) {
 	mgr.mu.Lock()
 	defer mgr.mu.Unlock()
@@ -172,7 +173,7 @@ func (mgr *Manager) startSwarm(w Want) (*blobSwarm, error) {
 	return s, nil
 }
 
-// checkStorable returns blobstore.ErrNotStored when the disk is frozen or has just refused the blob.
+// checkStorable returns blobstore.ErrNotStored if the disk is frozen or recently rejected the blob.
 func (mgr *Manager) checkStorable(d oci.Digest) error {
 	if mgr.store.IsFrozen() {
 		return errDiskHangs
@@ -183,7 +184,7 @@ func (mgr *Manager) checkStorable(d oci.Digest) error {
 	return nil
 }
 
-// find returns the swarm of a blob, or nil.
+// find returns the running swarm for d, or nil.
 func (mgr *Manager) find(d oci.Digest) *blobSwarm {
 	mgr.mu.Lock()
 	defer mgr.mu.Unlock()
@@ -193,7 +194,6 @@ func (mgr *Manager) find(d oci.Digest) *blobSwarm {
 	return nil
 }
 
-// swarms returns all swarms.
 func (mgr *Manager) swarms() []*blobSwarm {
 	mgr.mu.Lock()
 	defer mgr.mu.Unlock()
@@ -212,7 +212,8 @@ func (mgr *Manager) enter() (done func(), err error) {
 	return mgr.group.Done, nil
 }
 
-// inBackground runs work that may wait for the disk in a goroutine, or at once when the manager has stopped.
+// inBackground runs work, which may block on the disk, in a goroutine. If the manager has stopped, work runs
+// synchronously.
 func (mgr *Manager) inBackground(work func()) {
 	done, err := mgr.enter()
 	if err != nil {
@@ -225,16 +226,16 @@ func (mgr *Manager) inBackground(work func()) {
 	}()
 }
 
-// Corrupted tells the manager that the store has found a wrong piece on disk and deleted it, or the whole blob if i is
-// -1. A swarm that serves the blob as a whole ends, and the next client gets a new one. Otherwise the swarm fetches
-// piece i again. In every case the change is announced to the blob's owner.
+// Corrupted notifies the manager that the store deleted the corrupt piece i, or the whole blob if i is -1. If the blob
+// was whole or has been deleted, its swarm stops and the next client starts a new one. Otherwise the swarm fetches the
+// piece again. The change is always announced to the blob's owner.
 func (mgr *Manager) Corrupted(d oci.Digest, i int) {
 	mgr.tracker.BlobChanged(d)
 	s := mgr.find(d)
 	if s == nil {
 		return
 	}
-	// The next swarm sees the store as it is now.
+	// The next swarm will reload the blob's state from the store.
 	if s.local.content.IsWhole() || i < 0 {
 		s.life.end(errEnded)
 		return
@@ -248,8 +249,8 @@ func (mgr *Manager) Corrupted(d oci.Digest, i int) {
 	}
 }
 
-// Deleted tells the manager that an operator has deleted a blob. A swarm that still serves it from its open file ends.
-// The change is announced to the blob's owner.
+// Deleted notifies the manager that an operator deleted a blob. It stops any swarm that is still serving the whole blob
+// from an open file, and announces the change to the blob's owner.
 func (mgr *Manager) Deleted(d oci.Digest) {
 	if s := mgr.find(d); s != nil && s.local.isWhole() {
 		s.life.end(errEnded)
@@ -257,8 +258,8 @@ func (mgr *Manager) Deleted(d oci.Digest) {
 	mgr.tracker.BlobChanged(d)
 }
 
-// Holding returns the piece list of a blob that this node fetches or serves now, and the pieces that it has. ok is
-// false when it does neither, or has no piece list yet.
+// Holding returns the piece list and available pieces of a blob that this node is fetching or serving. ok is false if
+// the blob has no swarm or no piece list yet.
 func (mgr *Manager) Holding(d oci.Digest) (_ tracker.Holding, ok bool) {
 	s := mgr.find(d)
 	if s == nil {
@@ -271,7 +272,7 @@ func (mgr *Manager) Holding(d oci.Digest) (_ tracker.Holding, ok bool) {
 	return tracker.Holding{List: x.List, Have: x.Pieces(), Restored: s.local.isUnconfirmed()}, true
 }
 
-// IsReceiving reports whether this node downloads the blob now.
+// IsReceiving reports whether this node is downloading the blob.
 func (mgr *Manager) IsReceiving(d oci.Digest) bool {
 	s := mgr.find(d)
 	return s != nil && !s.local.isWhole() && s.demand.isStarted()
@@ -291,7 +292,7 @@ func (mgr *Manager) Unfinished() []oci.Digest {
 // Origin returns where this node last fetched a blob from, or the zero Origin when it does not remember a fetch.
 func (mgr *Manager) Origin(d oci.Digest) pulls.Origin { return mgr.traffic.Origins.Of(d) }
 
-// BytesBySender is traffic.Origins.BytesBySender for this node.
+// BytesBySender returns the bytes received from each sender in the last fetch of d. See traffic.Origins.BytesBySender.
 func (mgr *Manager) BytesBySender(d oci.Digest) map[string]int64 {
 	return mgr.traffic.Origins.BytesBySender(d)
 }

@@ -18,8 +18,8 @@ import (
 	"github.com/pullonce/pullonce/transfer/search"
 )
 
-// A parentCall is this node's registration with its parent: the root of the swarm, or a node that is registered in
-// turn.
+// A parentCall is this node's registration with its parent, which is either the swarm's root or another registered
+// node.
 type parentCall struct {
 	*resources
 	parent   member.Member
@@ -27,19 +27,19 @@ type parentCall struct {
 	demand   *demand
 	rootPath *rootPath
 	local    *localBlob
-	stored   <-chan struct{} // closed when the blob has gone to the store
-	opened   chan<- bool     // gets isDistant when the stream is open
+	stored   <-chan struct{} // closed once the store has accepted or rejected the blob
+	opened   chan<- bool     // receives the result of isDistant when the stream opens
 
 	link   *parent
 	stream transferpb.Transfer_RegisterClient
-	x      *exchange.Exchange // of the parent's piece list; nil until that has come
+	x      *exchange.Exchange // exchange for the parent's piece list; nil until the list arrives
 }
 
-// register joins the parent's swarm, and blocks until the blob is whole or the parent cannot help. without
-// are the nodes that the search has skipped, and token lets the parent read a private repository. The errors are those
-// of search.Request.Remote.
+// register joins the parent's swarm and blocks until the blob is whole or the parent fails. without lists the nodes
+// that the search skipped, and token gives the parent access to a private repository. See search.Request.Remote for the
+// errors.
 //
-// When the blob is whole, the registration stays open until the swarm ends, so that the parent can send others to this
+// Once the blob is whole, the registration stays open until the swarm stops, so that the parent can refer peers to this
 // node.
 func (c *parentCall) register(ctx context.Context, without []string, token string) error {
 	streamCtx, leave := context.WithCancelCause(c.life.ctx)
@@ -96,8 +96,8 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 	return c.stream.Send(q)
 }
 
-// report sends status updates to the parent until the blob is whole or the call has ended. It ignores errors of Send,
-// because they mean that the stream has ended, and receive returns the cause.
+// report sends status updates to the parent until the blob is whole or the call finishes. Send errors are ignored,
+// because they mean that the stream is closed and receive will return the cause.
 func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
 	wanted := c.demand.firstWanted
 	for !c.local.isWhole() {
@@ -115,7 +115,7 @@ func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
 		case <-ctx.Done():
 			if !c.local.isWhole() {
 				c.link.leave(nil)
-				return <-ended // a late list of this parent must not replace that of the next one
+				return <-ended // wait, so that a late list from this parent cannot replace the next parent's
 			}
 		}
 	}
@@ -123,7 +123,7 @@ func (c *parentCall) report(ctx context.Context, ended <-chan error) error {
 	return nil
 }
 
-// reportComplete releases the parent once the blob has gone to the store.
+// reportComplete releases the parent once the store has accepted or rejected the blob.
 func (c *parentCall) reportComplete() {
 	if c.life.await(c.stream.Context(), c.stored) == nil && c.local.current().Pieces().Full() {
 		_ = c.stream.Send(&transferpb.RegisterRequest{Complete: true})
@@ -147,7 +147,7 @@ func (c *parentCall) receive(ctx context.Context) error {
 	}
 }
 
-// handle processes one reply of the parent. An error ends the call.
+// handle processes one reply from the parent. An error terminates the call.
 func (c *parentCall) handle(ctx context.Context, r *transferpb.RegisterReply) error {
 	switch {
 	case r.GetDeclined():
@@ -214,8 +214,7 @@ func (c *parentCall) noteHeartbeat(r *transferpb.RegisterReply) error {
 	return nil
 }
 
-// useList makes the parent's piece list that of the blob. Only the most recently added source may replace an existing
-// list.
+// useList adopts the parent's piece list. Only the most recently added source may replace an existing list.
 func (c *parentCall) useList(h *transferpb.ListHeader) error {
 	list, err := codec.DecodeList(h)
 	if err == nil && list.Digest() != c.local.digest {
@@ -246,7 +245,7 @@ func (c *parentCall) moved(r *transferpb.RegisterReply) error {
 	switch {
 	case r.GetDelegated():
 		c.rootPath.setDelegate(r.GetRedirect())
-	case c.x == nil: // otherwise it has handed over, and keeps its pieces
+	case c.x == nil: // otherwise this is a handover, and the parent keeps its pieces
 		c.tracker.Forget(c.local.digest, c.parent.ID)
 		c.rootPath.addTried(c.parent.ID)
 	}

@@ -22,9 +22,9 @@ import (
 // blockSize is how many bytes a node requests at a time outside of a swarm.
 const blockSize = 1 << 20
 
-// A passThrough gets a blob for one client of a node that cannot store it. It reads the pieces in order from the blob's
-// owner, which fetches the blob for it, or else from the upstream. It holds one piece at a time, and hashes each before
-// the client gets it, so the last one is held back until the digest is verified.
+// A passThrough streams a blob to one client when the node cannot store it. It reads pieces in order from the blob's
+// owner, which fetches the blob on its behalf, or else from the upstream. It buffers one piece at a time and hashes
+// each before sending it, so the last piece is withheld until the digest is verified.
 type passThrough struct {
 	manager *Manager
 	want    Want
@@ -32,20 +32,20 @@ type passThrough struct {
 	// swarmClosed is not nil when list comes from a swarm. It is closed when that swarm has closed its files.
 	swarmClosed <-chan struct{}
 
-	index int // of the piece in data; -1 when none is held
+	index int // index of the piece in data, or -1
 	data  []byte
 	held  int64 // bytes that were acquired from Manager.passing
 
-	sender     string    // the node that has sent the last piece; "" for the upstream
-	upstream   io.Reader // an open response of the upstream; may be nil
-	upstreamAt int64     // the offset of its next byte
-	closeBody  func()    // closes it
+	sender     string    // node that sent the last piece; "" for the upstream
+	upstream   io.Reader // open upstream response, or nil
+	upstreamAt int64     // blob offset of the next byte in upstream
+	closeBody  func()    // closes upstream
 }
 
 // A chunk is a part of a blob that one source has sent.
 type chunk struct {
 	data   []byte
-	size   int64  // of the whole blob, as the source says; negative when it does not know
+	size   int64  // total blob size reported by the source; negative if unknown
 	sender string // "" for the upstream
 }
 
@@ -84,8 +84,8 @@ func (p *passThrough) writeSome(ctx context.Context, w io.Writer, off, end int64
 	return off + int64(written), err
 }
 
-// load gets the piece with the byte at off, or the last one. It first hashes the pieces before it whose midstates are
-// unknown.
+// load fetches the piece containing off, or the last piece if off is past the end. It first hashes any earlier pieces
+// whose midstates are unknown.
 func (p *passThrough) load(ctx context.Context, off int64) error {
 	if p.list == nil {
 		if err := p.loadPiece(ctx, 0); err != nil {
@@ -101,7 +101,7 @@ func (p *passThrough) load(ctx context.Context, off int64) error {
 	return nil
 }
 
-// loadPiece gets and checks piece i. The first piece also brings the blob's size.
+// loadPiece fetches and verifies piece i. The first call also determines the blob's size.
 func (p *passThrough) loadPiece(ctx context.Context, i int) (err error) {
 	off, n := int64(0), int64(blockSize)
 	if p.list != nil {
@@ -136,8 +136,8 @@ func (p *passThrough) loadPiece(ctx context.Context, i int) (err error) {
 	return nil
 }
 
-// deletePartial deletes the pieces that the swarm has left on disk, because their list has met a mismatch. It does not
-// wait for the disk.
+// deletePartial asynchronously deletes the pieces that the swarm left on disk. It is called after a mismatch against
+// their list.
 func (p *passThrough) deletePartial() {
 	mgr, d, closed := p.manager, p.want.Digest, p.swarmClosed
 	if closed == nil {
@@ -171,7 +171,7 @@ func (p *passThrough) issueList(ctx context.Context, first chunk) (err error) {
 	return nil
 }
 
-// blame returns the error for wrong bytes. If a peer sent them, it is blocklisted for this blob.
+// blame returns the error for corrupt data. If a peer sent the data, it is blocklisted for this blob.
 func (p *passThrough) blame(err error) error {
 	if p.sender == "" {
 		return fmt.Errorf("upstream %s: %w", p.want.Repository.Upstream, err)
@@ -183,7 +183,7 @@ func (p *passThrough) blame(err error) error {
 // until that fails.
 func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 	if p.upstream != nil && p.upstreamAt == off {
-		if c, err := p.readUpstream(ctx, -1, n); err == nil { // otherwise another node may have the blob by now
+		if c, err := p.readUpstream(ctx, -1, n); err == nil { // on error, search again: a peer may now have the blob
 			return c, nil
 		}
 	}
@@ -238,7 +238,7 @@ func (p *passThrough) openUpstream(ctx context.Context, off, n int64) (chunk, er
 	return p.readUpstream(ctx, body.Size, n)
 }
 
-// readUpstream returns the next n bytes of the open response, for a blob of that size.
+// readUpstream returns the next n bytes of the open response. size is the total blob size to report in the chunk.
 func (p *passThrough) readUpstream(ctx context.Context, size, n int64) (chunk, error) {
 	stop := context.AfterFunc(ctx, p.closeBody)
 	data, err := p.manager.readUpTo(p.upstream, p.want.Digest, n)
@@ -266,7 +266,7 @@ func (p *passThrough) close() {
 	p.closeUpstream()
 }
 
-// readInOrder returns n bytes from off for a node that cannot store the blob. This node fetches all of the blob for it.
+// readInOrder returns n bytes at off for a peer that cannot store the blob, fetching the whole blob on its behalf.
 func (mgr *Manager) readInOrder(ctx context.Context, w Want, off, n int64) (chunk, error) {
 	if c, err := mgr.readStored(ctx, w.Digest, off, n); err == nil {
 		return c, nil

@@ -26,9 +26,8 @@ func (r *resources) proxy() ingest.OpenFunc {
 	}
 }
 
-// egressProxy returns a node through which this one can read the upstream, if it has no egress itself. That is needed
-// only when no node with egress can store the blob. It falls back to a silent node if there is no other, because it may
-// only be busy.
+// egressProxy returns a peer to proxy upstream requests through if this node has no egress. A proxy is needed only when
+// no node with egress can store the blob. As a last resort it returns an unresponsive peer, which may just be busy.
 func (r *resources) egressProxy() (proxy member.Member, ok bool) {
 	if r.hasEgress() {
 		return proxy, false
@@ -70,7 +69,7 @@ func (r *resources) openThrough(
 // A proxyReader reads a range of a blob with one request for each block.
 type proxyReader struct {
 	request  func(off, n int64) (chunk, error)
-	off, end int64 // of the bytes that were not requested yet
+	off, end int64 // range that has not been requested yet
 	unread   []byte
 }
 

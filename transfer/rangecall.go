@@ -21,7 +21,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/search"
 )
 
-// firstChunk keeps the result of the first source of a search that succeeds.
+// firstChunk holds the first successful result of a search.
 type firstChunk struct{ atomic.Pointer[chunk] }
 
 func (f *firstChunk) keep(c chunk, err error) error {
@@ -31,7 +31,7 @@ func (f *firstChunk) keep(c chunk, err error) error {
 	return err
 }
 
-// requestRange requests n bytes at off from another node. Its errors are those of search.Request.Remote.
+// requestRange requests n bytes at off from a peer. See search.Request.Remote for the errors.
 func (r *resources) requestRange(
 	ctx context.Context, m member.Member, w Want, mode transferpb.RangeRequest_Mode, off, n int64,
 ) (chunk, error) {
@@ -42,7 +42,7 @@ func (r *resources) requestRange(
 	if err := r.peers.Download.Wait(ctx, n); err != nil {
 		return chunk{}, err
 	}
-	token, _ := r.pullToken(ctx, w.access()) // without one, the node can still send what it has
+	token, _ := r.pullToken(ctx, w.access()) // even without a token, the peer can serve cached data
 	head := &transferpb.PieceReply{}
 	reply := &bulk.Message{Head: head}
 	err = conn.Invoke(ctx, transferpb.Transfer_Range_FullMethodName, &transferpb.RangeRequest{
@@ -69,8 +69,8 @@ func (r *resources) requestRange(
 	return chunk{data: reply.Data.Materialize(), size: head.GetSize(), sender: m.ID}, nil
 }
 
-// handleRange reads a part of a blob for another node, with that node's token. Read errors are returned in the reply.
-// The status is "absent" for an invalid request, and when this node cannot serve the part in that way.
+// handleRange reads a blob range for a peer, using the peer's token. Read errors are returned in the reply. The status
+// is STATUS_ABSENT if the request is invalid or cannot be served in the requested mode.
 func (mgr *Manager) handleRange(ctx context.Context, q *transferpb.RangeRequest) (*bulk.Message, error) {
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
@@ -123,7 +123,7 @@ func (mgr *Manager) readUnstored(ctx context.Context, w Want, off, n int64) (chu
 	return chunk{data: data, size: body.Size}, err
 }
 
-// readUpTo reads n bytes of a response of the upstream, or fewer when that ends.
+// readUpTo reads n bytes from an upstream response, or fewer at EOF.
 func (mgr *Manager) readUpTo(body io.Reader, d oci.Digest, n int64) ([]byte, error) {
 	data := bytes.NewBuffer(make([]byte, 0, n+bytes.MinRead))
 	_, err := data.ReadFrom(io.LimitReader(body, n))

@@ -10,11 +10,11 @@ import (
 	"github.com/pullonce/pullonce/internal/support/progress"
 )
 
-// OpenColdRange requests n bytes at off straight from the upstream, for a blob that no node has or fetches. The bytes
-// are neither verified nor cached, so they must never make up a whole blob. The caller closes the body.
+// OpenColdRange requests n bytes at off directly from the upstream, for a blob that no node has or is fetching. The
+// data is neither verified nor cached, so it must never add up to a whole blob. The caller must close the body.
 //
-// ok is false when the caller must use Get instead: the farm may have the blob, or this node may not or cannot read the
-// range from the upstream.
+// If ok is false, the caller must use Get instead: either the farm may have the blob, or this node is not allowed or
+// not able to download the range.
 func (mgr *Manager) OpenColdRange(ctx context.Context, w Want, off, n int64) (_ io.ReadCloser, ok bool) {
 	defer progress.From(ctx).Open(timing.GiveUp)()
 	if !mgr.mayReadRanges(w.Repository) || !mgr.isCold(ctx, w.Digest) {
@@ -33,7 +33,7 @@ func (mgr *Manager) OpenColdRange(ctx context.Context, w Want, off, n int64) (_ 
 	return coldRange{body, mgr.resources, w.Digest}, true
 }
 
-// mayReadRanges reports whether this node may read ranges from the upstream of repo, although it is not their owner.
+// mayReadRanges reports whether this node may download ranges of blobs it does not own from repo's upstream.
 func (mgr *Manager) mayReadRanges(repo oci.Repository) bool {
 	if mgr.isHosted(repo) || mgr.connectionsTo(repo) <= 0 {
 		return false

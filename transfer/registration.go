@@ -27,9 +27,9 @@ import (
 // maxOtherHolders is how many holders a node gets in addition to its neighbours.
 const maxOtherHolders = 3
 
-// Register lets another node join the swarm of a blob. It starts the fetch if necessary, with the node's token. It
-// sends the piece list, midstates and neighbours until the node ends the call, or a redirect to the node that leads the
-// swarm, or to a child of this node. Errors of the fetch are returned in the reply.
+// Register adds a peer to a blob's swarm, starting the fetch with the peer's token if necessary. It streams the piece
+// list, midstates and neighbours until the peer closes the call. Alternatively, it redirects the peer to the swarm's
+// root or to a child of this node. Fetch errors are returned in the reply.
 func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	q, err := stream.Recv()
 	if err != nil {
@@ -112,12 +112,12 @@ func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transfe
 		s.stopWaitingFor(q)
 		at := s.rootPath.parent()
 		if at == "" {
-			return mgr.tracker.Holder(d, caller.GetZone(), without) // this node is about to go there as well
+			return mgr.tracker.Holder(d, caller.GetZone(), without) // this node will register there too
 		}
 		if slices.Contains(without, at) {
 			return ""
 		}
-		return at // one swarm, and not a chain of them
+		return at // keep a single swarm instead of forming a chain
 	}
 	if _, err := mgr.store.Stat(d); err == nil || mgr.tracker.IsReading(d) {
 		return ""
@@ -128,15 +128,15 @@ func (mgr *Manager) redirectTarget(d oci.Digest, repo oci.Repository, q *transfe
 	return mgr.upstreamNodeFor(d, repo, q)
 }
 
-// stopWaitingFor ends a registration through which this node waits for the sender of q, which has failed over to this
-// node as its successor.
+// stopWaitingFor cancels a registration that depends on the sender of q, because the sender has failed over to this
+// node.
 func (s *blobSwarm) stopWaitingFor(q *transferpb.RegisterRequest) {
 	caller := q.GetNode().GetId()
 	chain, _ := s.rootPath.chain()
 	if !slices.Contains(chain, caller) {
 		return
 	}
-	isAncestor := s.rootPath.isDelegate(chain[0]) // in the tree of a root that is lost
+	isAncestor := s.rootPath.isDelegate(chain[0]) // the sender is above this node in a lost root's tree
 	if isAncestor || cannotFetch(q) {
 		s.rootPath.leave(chain[0], search.ErrDeclined)
 	}
@@ -147,8 +147,8 @@ func cannotFetch(q *transferpb.RegisterRequest) bool {
 	return slices.Contains(q.GetLost(), q.GetNode().GetId())
 }
 
-// otherHolders returns holders of a blob for the sender of q, so that no node has to send all of it alone. moved is the
-// node that the sender is redirected to, or "".
+// otherHolders returns additional holders to offer the sender of q, to spread the upload load. moved is the sender's
+// redirect target, or "".
 func (mgr *Manager) otherHolders(d oci.Digest, moved string, q *transferpb.RegisterRequest) []string {
 	without := slices.Concat(q.GetLost(), q.GetTried(), []string{q.GetNode().GetId(), moved})
 	return mgr.tracker.Holders(d, without, exchange.MaxNeighbours)
@@ -180,7 +180,8 @@ func (mgr *Manager) upstreamNodeFor(d oci.Digest, repo oci.Repository, q *transf
 		}
 		return owner
 	}
-	// Nobody in this zone wants the blob, so the zone that does reads it. Its gateway comes back if it cannot.
+	// No node in this zone wants the blob, so let the caller's zone download it. If that fails, its gateway registers
+	// here again.
 	if m, _ := view.Member(caller); m.Egress && mgr.isInOtherZone(caller) && !mgr.isHosted(repo) && !cameBack {
 		mgr.tracker.AddPart(d, caller)
 		return caller
@@ -188,13 +189,12 @@ func (mgr *Manager) upstreamNodeFor(d oci.Digest, repo oci.Repository, q *transf
 	return ""
 }
 
-// isInOtherZone reports whether a node is a member of another zone than this node's.
 func (r *resources) isInOtherZone(node string) bool {
 	m, ok := r.members.Lookup(node)
 	return ok && m.Zone != r.cfg.Self.Zone
 }
 
-// countNear returns how many of the nodes are live members of this node's zone, without this node and except.
+// countNear counts the nodes that are live members of this zone, excluding this node and except.
 func (r *resources) countNear(nodes []string, except string) (count int) {
 	for _, id := range nodes {
 		m, ok := r.members.Lookup(id)
@@ -206,7 +206,6 @@ func (r *resources) countNear(nodes []string, except string) (count int) {
 	return count
 }
 
-// redirect returns the reply that sends the sender of q to another node.
 func (mgr *Manager) redirect(to string, d oci.Digest, q *transferpb.RegisterRequest) *transferpb.RegisterReply {
 	reply := &transferpb.RegisterReply{Redirect: to, Neighbours: sampleHolders(mgr.otherHolders(d, to, q))}
 	if q.GetRingHash() != mgr.members.View().Hash() {
@@ -219,32 +218,32 @@ func (mgr *Manager) redirect(to string, d oci.Digest, q *transferpb.RegisterRequ
 type registration struct {
 	manager       *Manager
 	swarm         *blobSwarm
-	node          string // its id
+	node          string // peer ID
 	handover      *handover
 	nextHeartbeat <-chan struct{}
 	stream        transferpb.Transfer_RegisterServer
 	joined        chan struct{} // closed when the node is in the swarm and the fields below are set
-	ended         chan struct{} // closed when the node has ended the stream
+	ended         chan struct{} // closed when the peer closes the stream
 
 	x         *exchange.Exchange
 	child     *exchange.Child
-	midstates int // how many of the list have been sent
+	midstates int // index of the next midstate to send
 }
 
-// serve sends a registering node the piece list, midstates and neighbours until it ends the call, or a small blob as a
-// whole.
+// serve streams the piece list, midstates and neighbours until the peer closes the call. A small blob is sent inline
+// instead.
 func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest) error {
-	if err := r.sendHeartbeat(); err != nil { // at once: what follows may have to wait for the upstream
+	if err := r.sendHeartbeat(); err != nil { // reply now, since the next steps may block on the upstream
 		return err
 	}
 	if err := r.await(ctx, r.swarm.local.released); err != nil {
 		if _, isCorrupt := errors.AsType[*search.CorruptPeerDataError](err); isCorrupt {
-			err = errEnded // the node has not seen that list, and only needs to register again
+			err = errEnded // the peer never saw the corrupt list, so it can just register again
 		}
 		return sendError(r.stream, err)
 	}
 	list, _ := r.swarm.local.content.get()
-	if list.Size() <= r.manager.cfg.InlineMax && list.Count() == 1 { // the list of another node may have smaller pieces
+	if list.Size() <= r.manager.cfg.InlineMax && list.Count() == 1 { // a peer's list may use smaller pieces
 		return r.sendInline(ctx)
 	}
 	if err := r.join(q); err != nil {
@@ -255,8 +254,7 @@ func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest)
 	return r.talk(ctx)
 }
 
-// await blocks until step is closed, and sends heartbeats meanwhile. When the registration must end before, it returns
-// the reason.
+// await sends heartbeats until step is closed. If the registration is interrupted first, it returns the cause.
 func (r *registration) await(ctx context.Context, step <-chan struct{}) error {
 	for !chans.IsClosed(step) {
 		select {
@@ -288,16 +286,16 @@ func (r *registration) sendHeartbeat() error {
 	if p.slowDownload {
 		reply.SlowDownload = &p.downloadRate
 	}
-	// A successor knows the midstates of pieces that it has not read yet, so a wait for those says nothing about its
-	// network link.
+	// A successor inherits midstates for pieces it has not downloaded yet, so a wait for those pieces does not indicate
+	// a slow link.
 	isSuccessor := s.local.isRoot() && !s.local.isWhole() && s.local.listSender() != ""
 	reply.Throttled = p.throttled || isSuccessor || r.manager.peers.Upload.Rate() > 0
 	return r.stream.Send(reply)
 }
 
-// sendError tells a node why its registration ends: with a redirect to another owner, as declined because this node
-// cannot store the blob, or with err itself. When this node is only leaving the swarm, the call ends with Unavailable,
-// and the node registers again.
+// sendError reports err to a registered peer. A MovedError becomes a redirect, and blobstore.ErrNotStored declines the
+// registration. If this node is just leaving the swarm, the call fails with Unavailable so that the peer registers
+// again. Other errors are sent in the reply.
 func sendError(stream transferpb.Transfer_RegisterServer, err error) error {
 	if moved, ok := errors.AsType[*search.MovedError](err); ok {
 		return stream.Send(&transferpb.RegisterReply{Redirect: moved.Node})
@@ -398,11 +396,11 @@ func (r *registration) talk(ctx context.Context) error {
 	}
 }
 
-// readReports processes the later requests of a registered node until the stream ends. It raises the blob's priority
-// when a client there waits for it, and sends more neighbours on request.
+// readReports processes follow-up requests from a registered peer until the stream closes. It raises the blob's
+// priority when one of the peer's clients is waiting, and sends more neighbours on request.
 //
-// When the node has the whole blob, readReports records it as a holder, and calls release. The node stays registered
-// but is no user any more, or two nodes that have registered with each other would keep their swarms forever.
+// Once the peer has the whole blob, readReports records it as a holder and calls release. The peer stays registered but
+// is no longer a user; otherwise two nodes registered with each other would keep their swarms alive forever.
 func (r *registration) readReports(release func()) {
 	defer close(r.ended)
 	for {

@@ -34,12 +34,12 @@ type resources struct {
 	credentials tracker.Credentials
 	connections func(oci.Repository) int // may be nil
 	trials      trialGate
-	diskFailed  chan struct{} // has a value when the disk has rejected a blob
+	diskFailed  chan struct{} // signalled when the disk rejects a blob
 	blocklist   *blocklist
 	unstorable  *recent.Set[oci.Digest] // blobs that the disk has recently rejected
 	log         *slog.Logger
 	traffic     *traffic.Counters
-	meters      progress.Table // by the digest of a blob
+	meters      progress.Table // keyed by blob digest
 	group       sync.WaitGroup // all goroutines that Run waits for
 
 	exchanges *exchange.Resources
@@ -68,8 +68,7 @@ func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 	return r
 }
 
-// conn returns the connection for calls to a node, bound to its id: a wrong piece must be blamed on the node that has
-// really sent it.
+// conn returns a connection bound to m's ID, so that a corrupt piece is blamed on its actual sender.
 func (r *resources) conn(m member.Member) (grpc.ClientConnInterface, error) {
 	c, err := r.peers.Conn(m.PeerAddr)
 	if err != nil {
@@ -84,29 +83,29 @@ func (r *resources) isImpaired(node string) bool {
 	return m.Impaired
 }
 
-// Stats are totals since the start of the node, except for the last three.
+// Stats holds a node's transfer statistics. The last three fields are gauges; the rest are totals since startup.
 type Stats struct {
 	UpstreamBytes      int64 // received from upstreams
 	SentBytes          int64 // pieces sent to peers
 	ReceivedBytes      int64 // pieces received from peers
-	CrossZoneBytes     int64 // of these, from peers in other zones
+	CrossZoneBytes     int64 // subset of ReceivedBytes that came from other zones
 	PiecesSent         int64
 	PiecesReceived     int64
-	Scatters           int64 // of the pieces sent, those that no peer has requested
-	Busy               int64 // piece requests that were refused because all upload slots were in use
+	Scatters           int64 // subset of PiecesSent that was sent unsolicited
+	Busy               int64 // piece requests rejected because all upload slots were in use
 	Duplicates         int64 // pieces that arrived twice
 	Mismatches         int64 // pieces that did not match their piece list
-	Takeovers          int64 // fetches that this node continued for an unreachable owner
-	Fallbacks          int64 // reads of the upstream because no owner was reachable
-	Trials             int64 // reads of the upstream in parallel with a slow swarm
+	Takeovers          int64 // takeovers from an unreachable or slow node
+	Fallbacks          int64 // upstream requests made because no owner was reachable
+	Trials             int64 // upstream downloads started in parallel with a slow swarm
 	PassedThrough      int64 // blobs that were streamed to a client without being stored
-	ColdRangeBytes     int64 // of UpstreamBytes, those of ranges that were passed to a client without being stored
-	FalseLists         int64 // piece lists that did not lead to the digest
+	ColdRangeBytes     int64 // subset of UpstreamBytes served as ranges without being stored
+	FalseLists         int64 // piece lists that did not match the digest
 	Lost               int64 // times that a node was found unreachable
-	RefusedConnections int64 // incoming peer connections that were refused
-	Swarms             int   // swarms that this node takes part in now
-	Fetching           int   // of these, blobs that are not whole on this node
-	Registrations      int   // calls of Register that this node serves now
+	RefusedConnections int64 // incoming peer connections that were rejected
+	Swarms             int   // active swarms
+	Fetching           int   // active swarms whose blob is incomplete on this node
+	Registrations      int   // active Register calls
 }
 
 // Stats returns the totals of the manager, the tracker and the connections.
@@ -141,9 +140,9 @@ func (r *resources) hasEgress() bool {
 	return !ok || self.Egress
 }
 
-// pullToken returns the token with which another node can read a blob from the upstream for a, or "" when none is
-// needed. An error means that only this node can read the repository. It may call the upstream's token service. On
-// behalf of another node, it returns that node's token.
+// pullToken returns a token that lets a peer download from a.Repository, or "" if none is needed. An error means that
+// only this node can access the repository. It may call the upstream's token service. If a came from a peer, it returns
+// that peer's token.
 func (r *resources) pullToken(ctx context.Context, a ingest.Access) (string, error) {
 	if r.credentials == nil || a.Node != "" || a.Anonymous || r.isHosted(a.Repository) {
 		return a.Token, nil
@@ -151,8 +150,8 @@ func (r *resources) pullToken(ctx context.Context, a ingest.Access) (string, err
 	return r.credentials.PullToken(ctx, a.Repository)
 }
 
-// connectionsTo returns how many ranges of one blob of a repository may be read at once. 0 means that its upstream does
-// not support ranges, and a negative result that its upstream is not configured.
+// connectionsTo returns the limit on concurrent range requests per blob in repo. See Parts.Connections for the meaning
+// of zero and negative results.
 func (r *resources) connectionsTo(repo oci.Repository) int {
 	if r.connections == nil {
 		return r.cfg.UpstreamConnections

@@ -12,37 +12,37 @@ import (
 // maxWaits limits the chain of waiting nodes that a node reports.
 const maxWaits = 16
 
-// A rootPath is a node's view of its path to the root of a swarm. The root is the node that reads the upstream or has
+// A rootPath is a node's view of its path to the swarm's root, the node that is downloading from the upstream or has
 // the whole blob.
 type rootPath struct {
 	self string
 
 	mu         sync.Mutex
-	parents    []*parent     // oldest first; there are several only while the older ones are silent or slow
-	changed    chan struct{} // see nextChange; nil while nobody waits
-	handover   *handover     // the next one; nil while nobody waits
-	own        pace          // of this node's download, while it is the root
-	tried      []string      // nodes that turned out to be without the blob
-	delegate   string        // the node that this one was delegated to last
-	neighbours []string      // that redirects have named; they are contacted when there is a piece list
+	parents    []*parent     // oldest first; more than one only if older parents are unresponsive or slow
+	changed    chan struct{} // see nextChange; nil if there are no waiters
+	handover   *handover     // see nextHandover; nil if there are no waiters
+	own        pace          // pace of this node's download while it is the root
+	tried      []string      // nodes that turned out not to have the blob
+	delegate   string        // node that this node was last delegated to
+	neighbours []string      // offered in redirects; contacted once there is a piece list
 }
 
 // A parent is a node that this one has registered with.
 type parent struct {
 	id    string
-	leave context.CancelCauseFunc // ends the registration with an error for tracker.RunSearch
-	more  chan struct{}           // has a value when this node needs more neighbours
+	leave context.CancelCauseFunc // cancels the registration with an error for tracker.RunSearch
+	more  chan struct{}           // signalled when this node needs more neighbours
 
-	// The rootPath's lock guards these.
-	waits []string // the nodes that the parent waits for, the nearest first
+	// Guarded by rootPath.mu.
+	waits []string // nodes the parent is waiting for, nearest first
 	pace  pace
 }
 
-// A pace says why pieces arrive slowly from the root. The zero pace names no reason.
+// A pace explains why pieces arrive slowly from the root. The zero value means that no cause is known.
 type pace struct {
-	throttled    bool  // they are deliberately rate-limited somewhere on the path
+	throttled    bool  // a deliberate rate limit applies somewhere on the path
 	slowDownload bool  // the root's download from the upstream is too slow
-	downloadRate int64 // with slowDownload, in bytes a second
+	downloadRate int64 // bytes per second; valid if slowDownload is set
 }
 
 // A handover tells the nodes that have registered here that another node has taken over.
@@ -51,7 +51,6 @@ type handover struct {
 	to   string // valid when done is closed
 }
 
-// add records a registration until remove is called.
 func (r *rootPath) add(p *parent) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -66,7 +65,7 @@ func (r *rootPath) remove(p *parent) {
 	r.broadcast()
 }
 
-// leave ends the registration with a node, and reports whether there was one.
+// leave cancels the registration with node id and reports whether it existed.
 func (r *rootPath) leave(id string, why error) bool {
 	p := r.find(id)
 	if p == nil {
@@ -99,7 +98,7 @@ func (r *rootPath) chain() (ids []string, _ pace) {
 	return ids[:min(len(ids), maxWaits)], newest.pace
 }
 
-// parent returns the node that this one has registered with last, or "" for none.
+// parent returns the ID of the newest parent, or "" if there is none.
 func (r *rootPath) parent() string {
 	if ids, _ := r.chain(); len(ids) > 0 {
 		return ids[0]
@@ -107,9 +106,8 @@ func (r *rootPath) parent() string {
 	return ""
 }
 
-// noteChain records what a parent reports about the path to the root. While rings differ, nodes may wait for each other
-// in a cycle. noteChain reports whether this node is in such a cycle and must break it: the one with the lowest id
-// does.
+// noteChain records a parent's reported path to the root. While rings differ, nodes may wait for each other in a cycle.
+// noteChain reports whether this node has the lowest ID in such a cycle and must therefore break it.
 func (r *rootPath) noteChain(p *parent, waits []string, current pace) (breaksCycle bool) {
 	waits = waits[:min(len(waits), maxWaits)]
 	if i := slices.Index(waits, r.self); i >= 0 {
@@ -150,7 +148,7 @@ func (r *rootPath) requestNeighbours() {
 	}
 }
 
-// nextChange returns a channel that is closed when the nodes that have registered here are due a heartbeat.
+// nextChange returns a channel that is closed when the next heartbeat is due.
 func (r *rootPath) nextChange() <-chan struct{} {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -160,7 +158,7 @@ func (r *rootPath) nextChange() <-chan struct{} {
 	return r.changed
 }
 
-// sendHeartbeats closes the channel of nextChange.
+// sendHeartbeats triggers heartbeats by closing the channel returned by nextChange.
 func (r *rootPath) sendHeartbeats() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -223,8 +221,8 @@ func (r *rootPath) isDelegate(id string) bool {
 	return r.delegate == id
 }
 
-// addNeighbours keeps neighbours until there is a piece list. The first ones stay: in a tree, they come from the whole
-// swarm.
+// addNeighbours saves neighbours until there is a piece list. Only the first offer is kept, because in a tree it is
+// drawn from the whole swarm.
 func (r *rootPath) addNeighbours(ids []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -239,7 +237,7 @@ func (r *rootPath) offeredNeighbours() []string {
 	return slices.Clone(r.neighbours)
 }
 
-// takeNeighbours returns the nodes that addNeighbours has kept, once.
+// takeNeighbours returns and clears the neighbours saved by addNeighbours.
 func (r *rootPath) takeNeighbours() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -16,8 +16,8 @@ import (
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 )
 
-// RegisterService adds the manager's calls to the gRPC server of the peer listener, which must have the options of
-// peers.Network. Lanes carry the two calls that move a piece.
+// RegisterService registers the Transfer service with the peer gRPC server, which must use the options from
+// peers.Network. The Piece and Scatter RPCs are also served on lanes (dedicated data connections).
 func (mgr *Manager) RegisterService(s *grpc.Server) {
 	newPiece := func() *transferpb.PieceRequest { return &transferpb.PieceRequest{} }
 	newRange := func() *transferpb.RangeRequest { return &transferpb.RangeRequest{} }
@@ -57,7 +57,6 @@ func handler[Q, R any](
 	}
 }
 
-// handlePiece serves a neighbour's request for a piece.
 func (mgr *Manager) handlePiece(ctx context.Context, q *transferpb.PieceRequest) (*bulk.Message, error) {
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
@@ -75,7 +74,7 @@ func (mgr *Manager) handlePiece(ctx context.Context, q *transferpb.PieceRequest)
 	return s.local.current().SendPiece(ctx, q)
 }
 
-// handleScatter checks and stores a piece that a node has sent without a request.
+// handleScatter verifies and stores an unsolicited piece.
 func (mgr *Manager) handleScatter(ctx context.Context, b *bulk.Message) (*transferpb.ScatterReply, error) {
 	defer b.Free()
 	q := b.Head.(*transferpb.ScatterRequest)
@@ -94,8 +93,7 @@ func (mgr *Manager) handleScatter(ctx context.Context, b *bulk.Message) (*transf
 	return s.local.current().ReceiveScatter(ctx, b, s.rootPath.find(q.GetNode()) != nil)
 }
 
-// Exchange tells a neighbour which pieces this node has and gets, and learns the same of the neighbour, until either
-// side ends the stream.
+// Exchange shares piece availability with a neighbour, in both directions, until either side closes the stream.
 func (mgr *Manager) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	first, err := stream.Recv()
 	if err != nil {
@@ -116,9 +114,9 @@ func (mgr *Manager) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 	return s.local.current().Accept(stream, first)
 }
 
-// servingSwarm returns the swarm of a blob that another node has named. For a whole or partial blob on disk it starts a
-// swarm that only serves. It returns nil when there is no such blob, or no piece list within timing.MaxPatience: the
-// other node may have received the list earlier.
+// servingSwarm returns the swarm for a blob requested by a peer, starting a serve-only swarm if the blob is wholly or
+// partly on disk. It waits up to timing.MaxPatience for the piece list, which the peer may have received first. It
+// returns nil if the blob is unknown or the wait fails.
 func (mgr *Manager) servingSwarm(ctx context.Context, digest string) *blobSwarm {
 	d, err := oci.ParseDigest(digest)
 	if err != nil {
@@ -143,8 +141,8 @@ func (mgr *Manager) servingSwarm(ctx context.Context, digest string) *blobSwarm 
 	return s
 }
 
-// parseTarget returns the blob and the repository that another node has named. The repository must belong to the farm
-// or to a configured upstream.
+// parseTarget parses the digest and repository in a peer's request. The repository must belong to the farm or to a
+// configured upstream.
 func (mgr *Manager) parseTarget(digest, upstream, path string) (oci.Digest, oci.Repository, error) {
 	d, err := oci.ParseDigest(digest)
 	if err != nil {

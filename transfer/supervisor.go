@@ -11,17 +11,17 @@ import (
 )
 
 const (
-	// crawlRate is the rate in bytes a second below which a node that waits for pieces adds the successor. Above it, a
-	// busy LAN or a distant upstream would cause trials that cannot be won.
+	// crawlRate is the rate, in bytes per second, below which a node waiting for pieces also tries the successor. With
+	// a higher threshold, a busy LAN or a distant upstream would trigger futile trials.
 	crawlRate = 4 << 20
-	// minCrawlBytes is the least that must have arrived for a rate. A source that sends nothing is silent or stalled
-	// instead.
+	// minCrawlBytes is the minimum sample size for measuring a rate. A source that sends nothing is treated as
+	// unresponsive or stalled instead.
 	minCrawlBytes = 64 << 10
 )
 
-// supervise runs the manager's periodic work until ctx is done. About every timing.Tick it makes all swarms check
-// themselves, so that they need no timers of their own. It also sends their heartbeats, announces changes of this
-// node's health, and closes the connections to nodes that have left.
+// supervise runs periodic work until ctx is done. It triggers a check of each swarm about every timing.Tick, so that
+// swarms need no timers of their own. It also triggers heartbeats, announces changes in this node's health, and closes
+// connections to nodes that have left.
 func (mgr *Manager) supervise(ctx context.Context) {
 	announced := false
 	var lastHeartbeat, lastCleanUp time.Time
@@ -48,10 +48,9 @@ func (mgr *Manager) supervise(ctx context.Context) {
 	}
 }
 
-// awaitTick blocks until the swarms are due for the next check. How late the timer fires shows whether this host is
-// short of CPU.
+// awaitTick blocks until the next check is due. It records the timer's latency as a measure of CPU contention.
 func (mgr *Manager) awaitTick(ctx context.Context, isIdle bool) {
-	// On a busy host checks are less frequent, because each wake-up takes CPU from the nodes that this one waits for.
+	// Check less often on a busy host, because each wake-up takes CPU from the nodes this node is waiting for.
 	period, started := max(timing.Tick, mgr.peers.Patience()/4, mgr.peers.CPUDelay()/4), (<-chan struct{})(nil)
 	if isIdle {
 		period, started = timing.Remember, mgr.started
@@ -66,16 +65,16 @@ func (mgr *Manager) awaitTick(ctx context.Context, isIdle bool) {
 	}
 }
 
-// A crawlWatch measures how fast bytes arrive while this node waits for pieces that the root of the swarm has read
-// already. A slow upstream causes no such wait, because each piece follows its midstate at once.
+// A crawlWatch measures throughput while this node waits for pieces that the root has already downloaded. A slow
+// upstream does not cause such waits, because each piece is available immediately after its midstate.
 type crawlWatch struct {
 	since    time.Time // zero while no such piece is missing
-	received int64     // bytes of all blobs that the node had received by then
+	received int64     // total bytes received at that time, across all blobs
 }
 
-// measure returns the download rate in bytes per second since its last result, and whether that is too slow. It returns
-// 0 and false until it has watched for long enough, and while the node that reads the upstream (the root) has no
-// further piece. The bytes of all blobs count, because they share this node's network link.
+// measure returns the download rate since its last result, in bytes per second, and whether it is too slow. It returns
+// 0, false if the sample is still too small or this node has caught up with the root. The rate covers all blobs,
+// because they share the network link.
 func (w *crawlWatch) measure(r *resources, x *exchange.Exchange) (rate float64, crawls bool) {
 	if !x.LagsBehindRoot() {
 		*w = crawlWatch{}
@@ -96,8 +95,8 @@ func (w *crawlWatch) measure(r *resources, x *exchange.Exchange) (rate float64, 
 	return rate, rate < crawlRate && !isNearlyDone
 }
 
-// minTrialRemainder is how long a download must still take for a trial. A trial reads for a second, so it then costs at
-// most 5% on a link that all hosts share.
+// minTrialRemainder is the minimum remaining download time that justifies a trial. A trial runs for a second, so it
+// adds at most 5% on a link shared by all hosts.
 const minTrialRemainder = 20 * time.Second
 
 // A downloadWatch measures a root's download from the upstream.
@@ -107,8 +106,7 @@ type downloadWatch struct {
 	before, bytes int64     // Flow.Bytes at those times
 }
 
-// measure updates pace. remaining are the bytes of the blob that are still to be read, and a measurement takes
-// patience.
+// measure updates w.pace. remaining is the number of bytes left to download, and patience is the measurement interval.
 func (w *downloadWatch) measure(flow ingest.Flow, remaining int64, patience time.Duration) {
 	now, bytes := time.Now(), flow.Bytes
 	restart := downloadWatch{since: now, moved: now, before: bytes, bytes: bytes}

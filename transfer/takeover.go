@@ -21,11 +21,11 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// continueWith continues the swarm of the nodes in found, which have parts of the blob. It uses the piece list with the
-// most midstates, and connects to the nodes.
+// continueWith resumes a download from the partial copies in found. It adopts the piece list with the most midstates
+// and connects to the holders.
 func (b *localBlob) continueWith(found []tracker.Holding) error {
 	if len(b.tracker.Distrusted(b.digest)) > 0 {
-		// The list has spread through the swarm, and this node would inherit it from one node after the other.
+		// A corrupt list may have spread through the swarm. Start over rather than inherit it from each node in turn.
 		return nil
 	}
 	found = slices.DeleteFunc(found, func(h tracker.Holding) bool {
@@ -36,7 +36,7 @@ func (b *localBlob) continueWith(found []tracker.Holding) error {
 		if mine == nil || !contradicts(h.List, mine) {
 			return false
 		}
-		// If this node's list is the false one, the upstream's bytes show that.
+		// If the local list is the corrupt one, the upstream's data will reveal it.
 		b.log.Warn("ignoring a peer's partial blob because its piece checksums differ", slog.String("peer", h.Node.ID))
 		return true
 	})
@@ -77,7 +77,7 @@ func (b *localBlob) continueWith(found []tracker.Holding) error {
 // leftBehind returns the nodes that this one replaces: the ring's owner if the search has skipped it, and the root of a
 // swarm that this node is still registered in.
 func (s *blobSwarm) leftBehind(a search.Attempt) []string {
-	if !s.hasEgress() && !s.demand.IsHosted() { // it depends on those nodes, and replaces none
+	if !s.hasEgress() && !s.demand.IsHosted() { // without egress, this node cannot replace another
 		return nil
 	}
 	var ids []string
@@ -96,9 +96,9 @@ func contradicts(a, b *piece.List) bool {
 	return a.ID() == b.ID() && !bytes.HasPrefix(ofA, ofB) && !bytes.HasPrefix(ofB, ofA)
 }
 
-// announceTakeOver tells a node that this one reads the blob in its place. It does not block. The node may be frozen or
-// cut off, so the call is retried for as long as the swarm lives; otherwise the node would resume reading when it comes
-// back.
+// announceTakeOver asynchronously notifies node id that this node has taken over the download. The peer may be frozen
+// or partitioned, so the call is retried while this node is the root of a running swarm. Otherwise the peer would
+// resume its download when it recovers.
 func (s *blobSwarm) announceTakeOver(id string, outrun bool) {
 	s.traffic.Takeovers.Add(1)
 	request := &transferpb.TakeOverRequest{Digest: s.digest.String(), Node: s.cfg.Self.ID, Outrun: outrun}
@@ -126,7 +126,7 @@ func (r *resources) sendTakeOver(ctx context.Context, to member.Member, request 
 	return err
 }
 
-// TakeOver makes this node stop reading a blob that another node reads in its place, and join that node's swarm.
+// TakeOver stops this node's download of a blob that the caller has taken over, and joins the caller's swarm.
 func (mgr *Manager) TakeOver(ctx context.Context, q *transferpb.TakeOverRequest) (*transferpb.TakeOverReply, error) {
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err

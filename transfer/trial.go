@@ -18,9 +18,9 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// A trial reads the upstream in parallel with a slow swarm, which is the only way to tell a slow root from a slow
-// network. Its bytes cross the internet twice, so the successor first rules out that it is busy itself, and that the
-// delay is already over (ADR 45).
+// A trial downloads from the upstream in parallel with a slow swarm, which is the only way to tell a slow root from a
+// slow network. Because this duplicates internet traffic, the successor first checks that it is not overloaded itself
+// and that the delay persists (ADR 45).
 
 const (
 	// trialGain is how many times faster than the swarm the upstream must be for a successor to take over. A second
@@ -28,14 +28,14 @@ const (
 	trialGain = 3
 	// confirmTime is how long a swarm must stay slow before a trial.
 	confirmTime = 3 * time.Second
-	// maxWriteTime is how long a disk needs for blockSize bytes at crawlRate.
+	// maxWriteTime is the time it takes to write blockSize bytes at crawlRate.
 	maxWriteTime = time.Second * blockSize / crawlRate
 )
 
 var errTrialLost = errors.New("the upstream is not significantly faster than peers")
 
 // tryUpstream runs a trial, or returns search.ErrNoTrial. If the upstream is clearly faster than the swarm, this node
-// takes over and the slow nodes stop. Otherwise the read ends with errTrialLost.
+// takes over from the slow nodes. Otherwise the download is cancelled with errTrialLost.
 func (s *blobSwarm) tryUpstream(ctx context.Context, delay search.Delay, slow []string) error {
 	if s.trials.isPaused(delay) || !s.confirmDelay(ctx, delay) {
 		return search.ErrNoTrial
@@ -63,12 +63,12 @@ func (s *blobSwarm) tryUpstream(ctx context.Context, delay search.Delay, slow []
 
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	// The last piece ends ctx a moment before the reader has counted it.
+	// The last piece cancels ctx just before the reader counts it, so use a separate context.
 	reading, readEnded := context.WithCancel(context.WithoutCancel(ctx))
 	var judge sync.WaitGroup
 	judge.Go(func() {
 		won := s.judgeTrial(reading, delay, reader)
-		end(won || s.local.isWhole()) // a trial that the end of the blob has cut short shows nothing
+		end(won || s.local.isWhole()) // a trial cut short by the blob's completion is not a loss
 		if won {
 			reader.SetTrial(false)
 			for _, id := range slow {
@@ -87,10 +87,10 @@ func (s *blobSwarm) tryUpstream(ctx context.Context, delay search.Delay, slow []
 	return err
 }
 
-// confirmDelay watches the swarm for a while, and reports whether it is still as slow as delay says. A host whose disk
-// or CPU is busy confirms no rate, and waits longer before it confirms a silence.
+// confirmDelay observes the swarm and reports whether the delay persists. If the local disk or CPU is busy, it never
+// confirms a low rate, and waits longer before confirming an unresponsive upstream.
 func (s *blobSwarm) confirmDelay(ctx context.Context, delay search.Delay) bool {
-	writeTime, err := s.store.TimeWrite(blockSize) // when all disks stall, this waits for as long as the root does
+	writeTime, err := s.store.TimeWrite(blockSize) // if all disks stall, this blocks as long as the root does
 	if err != nil {
 		return false
 	}
@@ -105,7 +105,7 @@ func (s *blobSwarm) confirmDelay(ctx context.Context, delay search.Delay) bool {
 	}
 	delivered := s.deliveredBytes(delay) - before
 	if x := s.local.current(); x != nil && x.MissingBytes() <= delivered {
-		return false // the wait is cheaper than a second copy
+		return false // waiting is cheaper than a second download
 	}
 	if !delay.InDownload { // all blobs share this node's network link
 		delivered = s.traffic.ReceivedBytes.Load() - inAllBefore
@@ -114,9 +114,9 @@ func (s *blobSwarm) confirmDelay(ctx context.Context, delay search.Delay) bool {
 	return float64(delivered-blockSize) <= limit // one piece may have been nearly complete before
 }
 
-// awaitDelay waits for a duration, and reports whether the delay has lasted for all of it.
+// awaitDelay reports whether the delay persists for the given duration.
 func (s *blobSwarm) awaitDelay(ctx context.Context, delay search.Delay, duration time.Duration) bool {
-	const step = 50 * time.Millisecond // many timers, because few of them are late on a busy host
+	const step = 50 * time.Millisecond // sample often: even on a busy host, few timers fire late
 	for end := time.Now().Add(duration); time.Now().Before(end); {
 		due := time.Now().Add(step)
 		if sleep.For(ctx, step) != nil || !s.isDelayed(delay) {
@@ -127,7 +127,7 @@ func (s *blobSwarm) awaitDelay(ctx context.Context, delay search.Delay, duration
 	return true
 }
 
-// isDelayed reports whether this node still waits for the live root that delay names, and for the same reason.
+// isDelayed reports whether delay.Node is still the root, is responsive, and is slow for the same reason.
 func (s *blobSwarm) isDelayed(delay search.Delay) bool {
 	chain, p := s.rootPath.chain()
 	if len(chain) == 0 || chain[len(chain)-1] != delay.Node || s.peers.StatusOf(delay.Node) != peers.Responsive {
@@ -139,8 +139,8 @@ func (s *blobSwarm) isDelayed(delay search.Delay) bool {
 	return s.local.current().LagsBehindRoot()
 }
 
-// deliveredBytes returns a total of the blob's whole pieces that grows as fast as the slow part of the swarm works. For
-// a slow download these are the pieces that the root has read, and otherwise those that peers have sent to this node.
+// deliveredBytes returns a byte counter that tracks the swarm's bottleneck, in whole pieces. It counts the pieces
+// downloaded by the root if that download is slow, and the pieces received from peers otherwise.
 func (s *blobSwarm) deliveredBytes(delay search.Delay) int64 {
 	if delay.InDownload {
 		return s.local.rootBytes.Load()
@@ -148,19 +148,21 @@ func (s *blobSwarm) deliveredBytes(delay search.Delay) int64 {
 	return s.traffic.Origins.PeerBytes(s.digest)
 }
 
-// judgeTrial blocks until a trial is decided, and reports whether this node has won. ctx ends with the trial's read.
+// judgeTrial blocks until a trial is decided and reports whether this node won. ctx is cancelled when the trial's
+// download stops.
 //
-// Only verified and stored pieces win, against those that the swarm delivers in the same time. The bytes on the socket
-// can only end a hopeless trial early, because one piece takes long on a slow link.
+// It compares the pieces that the trial has verified and stored with the pieces that the swarm delivered in the same
+// period. The raw byte count serves only to abandon a hopeless trial early, because a single piece takes a long time on
+// a slow link.
 func (s *blobSwarm) judgeTrial(ctx context.Context, delay search.Delay, reader *ingest.Reader) (won bool) {
 	before := s.deliveredBytes(delay)
 	for {
 		isOver := sleep.For(ctx, timing.Tick) != nil
 		if delay.IsUpstreamUnresponsive() && !isOver && !s.isDelayed(delay) {
-			return false // the upstream was silent for everybody
+			return false // the upstream was unresponsive for all nodes
 		}
 		arrived, took := reader.Arrived()
-		if arrived == 0 { // the wait for the first byte does not count
+		if arrived == 0 { // exclude the time to first byte
 			before = s.deliveredBytes(delay)
 		}
 		stored, delivered := reader.Stored(), s.deliveredBytes(delay)-before
@@ -177,8 +179,8 @@ func (s *blobSwarm) judgeTrial(ctx context.Context, delay search.Delay, reader *
 	}
 }
 
-// A trialGate lets a node run one trial at a time, with a pause after one that was lost. Neither applies beside a root
-// that gets nothing, because few bytes can then be read twice.
+// A trialGate serializes a node's trials and enforces a pause after a lost trial. Neither restriction applies if the
+// root is receiving no data, because little can then be downloaded twice.
 type trialGate struct {
 	turn     *semaphore.Weighted
 	lastLost atomic.Pointer[time.Time]
@@ -189,7 +191,7 @@ func (g *trialGate) isPaused(delay search.Delay) bool {
 	return !delay.IsUpstreamUnresponsive() && lost != nil && time.Since(*lost) < timing.TrialPause
 }
 
-// begin waits for the trials before this one, and reports whether it may start. If so, the caller must call end.
+// begin waits for earlier trials and reports whether a new trial may start. If so, the caller must call end.
 func (g *trialGate) begin(ctx context.Context, delay search.Delay) (end func(won bool), ok bool) {
 	if delay.IsUpstreamUnresponsive() {
 		return func(bool) {}, true

@@ -14,7 +14,7 @@ const (
 	Write                     // push and mount
 	Delete                    // delete tags, manifests and blobs
 	List                      // see the repository's name in the list of all repositories
-	Deploy                    // warm and pin, also images of upstreams; see Policy.Deployer
+	Deploy                    // warm and pin hosted or upstream images; see access.Policy.Deployer
 
 	// RegistryActions are the actions of the Registry API.
 	RegistryActions = Read | Write | Delete | List

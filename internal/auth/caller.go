@@ -41,8 +41,8 @@ func CallerOf(ctx context.Context) Caller {
 	return Caller{Local: true}
 }
 
-// Network returns the address under which the requests of one client are counted. It returns an IPv4 address as it is.
-// For an IPv6 address it sets the last 64 bits to zero, because a single host can use all addresses of such a network.
+// Network returns the address by which a client is rate-limited. IPv4 addresses are returned unchanged. IPv6 addresses
+// are masked to /64, because a single host can use the entire prefix.
 func Network(a netip.Addr) netip.Addr {
 	a = a.WithZone("").Unmap()
 	if !a.Is6() {

@@ -57,8 +57,8 @@ func isToken(text string) bool {
 	})
 }
 
-// Basic returns the user name and the password of a Basic credential. ok is false for any other credential, for invalid
-// base64, without a colon, and when name or password contain control characters.
+// Basic returns the user name and the password of a Basic credential. ok is false if c uses another scheme, is not
+// valid base64, lacks a colon or contains control characters.
 func (c Credential) Basic() (user, password string, ok bool) {
 	text, ok := strings.CutPrefix(string(c), "Basic ")
 	if !ok || strings.ContainsAny(text, "\r\n") { // the decoder would skip them

@@ -1,7 +1,10 @@
-// Package auth describes who sends a request, what for, and why it is refused. It leaves the decision to others:
-// package mirror asks the upstream, and keeps the result in Permissions; hosted repositories have users of their own.
+// Package auth defines the types used to authenticate and authorize registry clients.
 //
-// Credentials are never stored in the clear. Results are cached under a keyed hash (Secret.KeyOf) whose key exists only
+// Start reading at Request, which combines a Caller, its Credential and an Action on a repository. Decisions are made
+// elsewhere: package mirror queries the upstream and caches the result in Permissions, and package access handles
+// hosted repositories.
+//
+// Credentials are never stored in plaintext. Results are cached under a keyed hash (Secret.KeyOf) whose key exists only
 // in this process's memory, and all caches are bounded in size and age.
 //
 // The package does no I/O. All types are safe for concurrent use.

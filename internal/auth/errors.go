@@ -29,7 +29,7 @@ func (e *UnauthorizedError) Unwrap() error { return oci.ErrUnauthorized }
 // A DeniedError denies a request and explains why. It wraps oci.ErrDenied.
 type DeniedError struct {
 	Message string
-	Blocked bool // the operator has blocked the content for everybody
+	Blocked bool // the operator has blocked the content for all clients
 }
 
 func (e *DeniedError) Error() string { return oci.ErrDenied.Error() + ": " + e.Message }

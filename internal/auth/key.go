@@ -8,16 +8,16 @@ import (
 	"sync"
 )
 
-// A Key stands for a credential in memory. Without the Secret it reveals nothing about the credential.
+// A Key identifies a credential in caches. Without the Secret it reveals nothing about the credential.
 type Key [sha256.Size]byte
 
-// A Secret turns credentials into Keys by HMAC-SHA256. Its key is random and never leaves the process, so Keys have no
-// meaning elsewhere or later.
+// A Secret turns credentials into Keys by HMAC-SHA256. Its key is random and never leaves the process, so Keys are not
+// comparable across processes or restarts.
 type Secret struct {
 	hashers sync.Pool // of *hasher
 }
 
-// A hasher computes one Key after another without allocating.
+// A hasher holds reusable state for computing Keys without allocating.
 type hasher struct {
 	keyed hash.Hash
 	part  [512]byte

@@ -10,7 +10,7 @@ import (
 // A Pattern matches the paths of repositories: "library/app" matches only that one, "team/*" matches all paths below
 // team, at any depth, and "*" matches every path. The zero Pattern matches none.
 type Pattern struct {
-	prefix string // with its last slash; "" with all
+	prefix string // includes the trailing slash; empty if All is set
 	exact  string
 	All    bool
 }

@@ -13,7 +13,7 @@ type Permission uint8
 // The permissions. The zero Permission means that the upstream was not queried.
 const (
 	Granted      Permission = iota + 1
-	Unauthorized            // 401: it wants another credential
+	Unauthorized            // 401: different credentials are required
 	Denied                  // 403
 	NotFound                // 404: many registries return this instead of 403
 )
@@ -34,8 +34,8 @@ func (p Permission) Err() error {
 	return oci.ErrUnavailable
 }
 
-// Permissions briefly caches which credential may read which repository of an upstream. Granted and refused permissions
-// have separate limits, so many wrong credentials cannot evict a granted one.
+// Permissions briefly caches which credential may read which repository of an upstream. Grants and rejections have
+// separate size limits, so a flood of invalid credentials cannot evict a grant.
 type Permissions struct {
 	granted, refused *lru.Cache[permissionKey, timedPermission]
 }
@@ -50,7 +50,7 @@ type timedPermission struct {
 	freshUntil time.Time
 }
 
-// NewPermissions returns Permissions that keep at most limit granted and limit refused ones, at least one of each.
+// NewPermissions returns a cache for up to limit grants and limit rejections. A limit below 1 is treated as 1.
 func NewPermissions(limit int) *Permissions {
 	limit = max(1, limit)
 	return &Permissions{

@@ -9,8 +9,8 @@ import (
 // A Request describes an action that a client wants to perform on a repository. It is authorized by the repository, the
 // action and the caller's credential.
 type Request struct {
-	// ConfirmAt is set when a server is about to make the change. The leader's users and rights then apply, because the
-	// server's own may be stale. A token must be valid at this time.
+	// ConfirmAt is set when a server is about to make the change. The leader's users and access rules then apply,
+	// because the server's own may be stale. A token must be valid at this time.
 	ConfirmAt time.Time
 
 	Caller     Caller
@@ -21,7 +21,7 @@ type Request struct {
 	Target Target
 }
 
-// A Target names something in a repository. The zero Target stands for the lists of tags and of referrers.
+// A Target identifies a manifest or blob in a repository. The zero Target represents the tag and referrer lists.
 type Target struct {
 	Manifest oci.Reference // a tag or a digest
 	Accept   []string      // the media types that the client accepts for a tag; nil: any

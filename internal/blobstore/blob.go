@@ -27,8 +27,8 @@ func (b *Blob) Digest() oci.Digest { return b.entry.digest }
 // Size returns the blob's size in bytes.
 func (b *Blob) Size() int64 { return b.size }
 
-// File returns the blob's file, opened for this Blob alone. Its bytes are verified only when Checked returns true; a
-// Reader verifies them while it reads.
+// File returns the underlying file, which no other Blob shares. Its contents are unverified unless Checked reports
+// true; use a Reader to verify them while reading.
 func (b *Blob) File() *os.File { return b.file }
 
 // Checked reports whether all bytes were verified by this process within the scrub interval.
@@ -72,17 +72,17 @@ func (b *Blob) ReadPiece(ctx context.Context, i int, buf []byte) (int, error) {
 	return int(n), nil
 }
 
-// Reopen returns the blob's file with an offset of its own, for sendfile. The caller closes it. It returns nil if the
-// bytes need the checks of ReadPiece.
+// Reopen returns a new file handle with an independent offset, for use with sendfile. The caller must close it. If the
+// blob is unverified or cannot be reopened, Reopen returns nil and the caller should use ReadPiece.
 func (b *Blob) Reopen() *os.File {
 	if !b.Checked() {
 		return nil
 	}
-	f, _ := disk.Reopen(b.file) // ReadPiece reports what is wrong
+	f, _ := disk.Reopen(b.file) // the caller falls back to ReadPiece
 	return f
 }
 
-// NewReader returns a reader for one client. The caller closes it. It stays usable after the Blob is closed.
+// NewReader returns a Reader that remains usable after b is closed. The caller must close it.
 func (b *Blob) NewReader() (*Reader, error) {
 	f, err := disk.Reopen(b.file)
 	if err != nil {
@@ -91,7 +91,7 @@ func (b *Blob) NewReader() (*Reader, error) {
 	return &Reader{blob: b, file: f}, nil
 }
 
-// Close closes the blob's file. It may be called twice.
+// Close closes the blob's file. It is idempotent.
 func (b *Blob) Close() error {
 	var err error
 	b.close.Do(func() { err = b.file.Close() })

@@ -40,13 +40,13 @@ type blobs struct {
 
 	mu            sync.RWMutex
 	entries       map[oci.Digest]*entry
-	hosted        map[oci.Digest]*entry    // the entries that are hosted
-	hostedChanges uint64                   // additions to hosted and removals from it
-	bytes         int64                    // of all entries
-	hostedBytes   int64                    // of hosted
-	oversizeBytes int64                    // of the other entries that are larger than the cache
+	hosted        map[oci.Digest]*entry    // subset of entries
+	hostedChanges uint64                   // incremented when hosted changes
+	bytes         int64                    // total size of entries
+	hostedBytes   int64                    // total size of hosted
+	oversizeBytes int64                    // total size of non-hosted blobs that exceed the cache size
 	hardLinked    map[oci.Digest]time.Time // when ExpectHardLink was called; zero for a hard link found by load
-	denied        map[oci.Digest]*entry    // removed from entries while their files may not be opened
+	denied        map[oci.Digest]*entry    // blobs hidden because of a permission error
 
 	pendingMu sync.Mutex
 	pending   map[*entry]struct{} // entries whose last use or metadata is not in the index yet
@@ -59,22 +59,20 @@ type entry struct {
 	lastUse atomic.Int64 // Unix seconds
 
 	mu       sync.Mutex
-	metadata metadata // as in the metadata file
-	stamp    stamp    // of the metadata file; zero when the file may differ from metadata
-	// When this process wrote or read the file; zero when it took the metadata from the index.
+	metadata metadata // copy of the metadata file
+	stamp    stamp    // metadata file version; zero if the file may differ from metadata
+	// stampedAt is when this process last read or wrote the file, or zero if the metadata came from the index.
 	stampedAt    time.Time
-	list         *piece.List   // complete; nil until it is needed, and when the index has lost it
-	verification *verification // the latest one; nil before the first read
+	list         *piece.List   // complete list, loaded lazily; nil if missing from the index
+	verification *verification // most recent verification, or nil
 }
 
-// newEntry returns an entry that was used just now.
 func newEntry(d oci.Digest, m metadata) *entry {
 	e := &entry{digest: d, metadata: m}
 	e.lastUse.Store(time.Now().Unix())
 	return e
 }
 
-// snapshot returns a copy of the current metadata.
 func (e *entry) snapshot() metadata {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -83,7 +81,7 @@ func (e *entry) snapshot() metadata {
 
 func (e *entry) size() int64 { return e.snapshot().Size }
 
-// find returns the entry of a whole blob. The error is oci.ErrNotFound when there is none.
+// find returns the entry for d, or oci.ErrNotFound.
 func (b *blobs) find(d oci.Digest) (*entry, error) {
 	b.mu.RLock()
 	e := b.entries[d]
@@ -94,7 +92,6 @@ func (b *blobs) find(d oci.Digest) (*entry, error) {
 	return e, nil
 }
 
-// metadata returns the metadata of a whole blob, and false when there is none.
 func (b *blobs) metadata(d oci.Digest) (metadata, bool) {
 	e, err := b.find(d)
 	if err != nil {
@@ -103,7 +100,6 @@ func (b *blobs) metadata(d oci.Digest) (metadata, bool) {
 	return e.snapshot(), true
 }
 
-// all returns the entries of all whole blobs, in any order.
 func (b *blobs) all() []*entry { return b.list(b.entries) }
 
 // list returns the values of entries, which must be a map guarded by mu.
@@ -117,15 +113,14 @@ func (b *blobs) list(entries map[oci.Digest]*entry) []*entry {
 type Info struct {
 	Digest    oci.Digest
 	Size      int64
-	MediaType string         // "" when not known
-	Origin    oci.Repository // the repository through which the blob first arrived; zero when not known
+	MediaType string         // empty if unknown
+	Origin    oci.Repository // repository that first supplied the blob; zero if unknown
 	Hosted    bool           // the blob is never evicted
-	LastUse   time.Time      // to about a minute
+	LastUse   time.Time      // accurate to about a minute
 	Checked   bool           // all bytes were verified by this process within the scrub interval
 }
 
-// Stat returns the size, type, origin and last use of a whole blob. It does not count as a use. It fails with
-// oci.ErrNotFound when there is no such blob.
+// Stat describes a whole blob without updating its last-use time. It returns oci.ErrNotFound if the blob is missing.
 func (b *blobs) Stat(d oci.Digest) (Info, error) {
 	e, err := b.find(d)
 	if err != nil {
@@ -146,7 +141,6 @@ func (b *blobs) Each(f func(d oci.Digest, size int64) bool) { each(b.all(), f) }
 // that become hosted during the call are left out. f may call the store.
 func (b *blobs) EachHosted(f func(d oci.Digest, size int64) bool) { each(b.list(b.hosted), f) }
 
-// each calls f for each entry until f returns false.
 func each(all []*entry, f func(oci.Digest, int64) bool) {
 	for _, e := range all {
 		if !f(e.digest, e.size()) {
@@ -163,7 +157,7 @@ func (b *blobs) HostedChanges() uint64 {
 	return b.hostedChanges
 }
 
-// Open opens a whole blob for reading and counts that as a use. It returns oci.ErrNotFound when there is no such blob,
+// Open opens a whole blob for reading and updates its last-use time. It returns oci.ErrNotFound if the blob is missing
 // or access to its file is denied. The caller must close the Blob.
 func (b *blobs) Open(d oci.Digest) (*Blob, error) {
 	e, err := b.find(d)
@@ -185,8 +179,8 @@ func (b *blobs) Open(d oci.Digest) (*Blob, error) {
 	return &Blob{blobs: b, entry: e, file: f, size: e.size()}, nil
 }
 
-// openLocked opens the file of a whole blob under the digest's lock, so that it cannot be deleted or replaced
-// concurrently. If the file was removed by hand, openLocked forgets the blob and returns oci.ErrNotFound.
+// openLocked opens a blob's file under the digest's lock, which prevents concurrent deletion or replacement. If the
+// file was removed manually, it forgets the blob and returns oci.ErrNotFound.
 func (b *blobs) openLocked(d oci.Digest) (*entry, *os.File, error) {
 	defer b.locks.lock(d)()
 	e, err := b.find(d)
@@ -201,7 +195,7 @@ func (b *blobs) openLocked(d oci.Digest) (*entry, *os.File, error) {
 	return e, f, err
 }
 
-// Touch counts as a use of the blob d, if it is stored, so that it is evicted later. It does not wait for the disk.
+// Touch updates the last-use time of blob d, if present, to delay its eviction. It performs no disk I/O.
 func (b *blobs) Touch(d oci.Digest) {
 	if e, err := b.find(d); err == nil {
 		b.touch(e)
@@ -220,7 +214,7 @@ func (b *blobs) touch(e *entry) {
 	b.saveLater(e)
 }
 
-// saveLater adds e to the entries that the next call of savePending writes to the index.
+// saveLater queues e for the next call to savePending.
 func (b *blobs) saveLater(e *entry) {
 	b.pendingMu.Lock()
 	defer b.pendingMu.Unlock()
@@ -291,7 +285,7 @@ func (b *blobs) move(d oci.Digest, file string, m metadata) error {
 	return errors.Join(err, b.dir.Remove(metadataPath(d)))
 }
 
-// add adds the entry of a new whole blob to memory and to the index. It replaces an older entry of the same digest.
+// add records e in memory and in the index, replacing any entry with the same digest.
 func (b *blobs) add(e *entry) {
 	b.mu.Lock()
 	if old := b.entries[e.digest]; old != nil {
@@ -306,8 +300,8 @@ func (b *blobs) add(e *entry) {
 	b.saveToIndex(e)
 }
 
-// updateHosted adds e to the set of hosted blobs, or removes it, according to its metadata. It must be called after
-// each change of the metadata. It does nothing when the blob was deleted or replaced since the caller got e.
+// updateHosted updates b.hosted to match e, and must be called after every metadata change. It does nothing if e has
+// been deleted or replaced.
 func (b *blobs) updateHosted(e *entry) {
 	hosted := e.snapshot().Hosted
 	b.mu.Lock()
@@ -350,8 +344,7 @@ func (b *blobs) remove(d oci.Digest) error {
 	return b.dir.Remove(metadataPath(d))
 }
 
-// removeVersion deletes the whole blob e. It reports false, and deletes nothing, when the blob was deleted or replaced
-// since the caller got e.
+// removeVersion deletes the blob e. It deletes nothing and returns false if e has already been deleted or replaced.
 func (b *blobs) removeVersion(e *entry) (bool, error) {
 	defer b.locks.lock(e.digest)()
 	if current, err := b.find(e.digest); err != nil || current != e {
@@ -390,7 +383,7 @@ func (b *blobs) changeMetadata(d oci.Digest, change func(metadata) metadata) (fo
 	}
 	before := e.snapshot()
 	after := change(before)
-	if after.Hosted && b.forgetIfDeleted(d) { // the caller relies on the file from now on
+	if after.Hosted && b.forgetIfDeleted(d) { // a hosted blob must exist on disk
 		return false, nil
 	}
 	if err = b.setMetadata(e, after); err != nil && after.Hosted == before.Hosted {
@@ -412,7 +405,7 @@ func (b *blobs) setMetadata(e *entry, m metadata) error {
 		err = b.dir.SyncDir(blobDir(e.digest))
 	}
 	if err != nil {
-		b.rememberMetadata(e, e.snapshot(), stamp{}) // the file may be the new one
+		b.rememberMetadata(e, e.snapshot(), stamp{}) // the file may already have been replaced
 		b.alarm.raise("cannot write metadata", err)
 		return fmt.Errorf("change metadata of blob %s: %w: %w", e.digest, ErrNotStored, err)
 	}
@@ -430,7 +423,7 @@ func (b *blobs) rememberMetadata(e *entry, m metadata, file stamp) {
 	b.saveToIndex(e)
 }
 
-// stampOf returns the stamp of a file, and the zero stamp when there is none.
+// stampOf returns the named file's stamp, or the zero stamp on error.
 func (b *blobs) stampOf(name string) stamp {
 	info, err := b.dir.Stat(name)
 	if err != nil {
@@ -439,7 +432,7 @@ func (b *blobs) stampOf(name string) stamp {
 	return stamp{ModTime: info.ModTime().UnixNano(), Size: info.Size()}
 }
 
-// DiskUsage returns the bytes of cached and of hosted blobs, for eviction.Space.
+// DiskUsage implements eviction.Pool.
 func (b *blobs) DiskUsage() eviction.Usage {
 	b.mu.RLock()
 	defer b.mu.RUnlock()
@@ -449,8 +442,7 @@ func (b *blobs) DiskUsage() eviction.Usage {
 	}
 }
 
-// Candidates returns all whole blobs that may be evicted: those that are neither hosted nor hard-linked. Package
-// eviction chooses among them.
+// Candidates implements eviction.Pool. It returns the blobs that are neither hosted nor hard-linked.
 func (b *blobs) Candidates() []eviction.Candidate {
 	b.mu.RLock()
 	defer b.mu.RUnlock()
@@ -466,8 +458,8 @@ func (b *blobs) Candidates() []eviction.Candidate {
 	return all
 }
 
-// Evict deletes a whole blob for eviction.Space. It reports false, and deletes nothing, when the blob became hosted or
-// hard-linked, or was replaced, since Candidates.
+// Evict implements eviction.Pool. It skips a blob that has been replaced, hard-linked or marked as hosted since
+// Candidates returned it.
 func (b *blobs) Evict(c eviction.Candidate) (bool, error) {
 	defer b.locks.lock(c.Digest)()
 	e, err := b.find(c.Digest)

@@ -16,7 +16,7 @@ import (
 // files are gone.
 func (b *blobs) load() error {
 	indexed := make(map[oci.Digest]indexedBlob)
-	_ = b.index.Each(blobBucket, func(key string, value []byte) { // without an index all files are read
+	_ = b.index.Each(blobBucket, func(key string, value []byte) { // on error, fall back to the metadata files
 		d, err := oci.ParseDigest(key)
 		if k, ok := parseIndexedBlob(value); ok && err == nil {
 			indexed[d] = k

@@ -11,38 +11,40 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Config holds the location and the limits of a store.
+// A Config specifies a store's location and limits. Sizes are in bytes.
 type Config struct {
-	Dir    string // directory of the store; created when it is missing
-	Issuer string // id of this node, for the piece lists that the store computes
+	Dir    string // data directory; created if missing
+	Issuer string // this node's ID, recorded in the piece lists it computes
 
-	MaxBytes      int64   // bytes of cached blobs, whole and partial; arriving blobs may exceed it; 0: no limit
-	MaxHosted     int64   // bytes of hosted blobs and uploads; 0: no limit
-	MinFreeBytes  int64   // free bytes of the file system below which no blob is cached; 0: none
-	Floor         int64   // bytes of cached blobs that may stay below MinFreeBytes, besides those of Store.Keep
-	MinFreeFloor  int64   // free bytes of the file system below which Floor has no effect
-	MinFreeHosted int64   // free bytes of the file system below which pushes are rejected; 0: none
-	HighMark      float64 // share of MaxBytes at which eviction starts; default 0.95
-	LowMark       float64 // share of MaxBytes at which eviction stops; default 0.85
+	MaxBytes      int64   // cache size, including partial blobs; active downloads may exceed it; 0 is unlimited
+	MaxHosted     int64   // maximum total size of hosted blobs and uploads; 0 is unlimited
+	MinFreeBytes  int64   // disk space that the cache must leave free; 0 disables the check
+	Floor         int64   // cache size allowed despite MinFreeBytes, excluding blobs protected by Store.Keep
+	MinFreeFloor  int64   // free disk space below which Floor has no effect
+	MinFreeHosted int64   // free disk space below which pushes are rejected; 0 disables the check
+	HighMark      float64 // fraction of MaxBytes at which eviction starts; default 0.95
+	LowMark       float64 // fraction of MaxBytes at which eviction stops; default 0.85
 
 	ScrubInterval time.Duration // how long a verification stays valid; default 7 days
-	ScrubRate     int64         // bytes per second verified in the background; default 2 MiB, 0: none
+	ScrubRate     int64         // background verification rate in bytes/s; 0 disables it; Default sets 2 MiB/s
 	SyncInterval  time.Duration // how often partial blobs and the index are written to disk; default 1 s
-	PartialTTL    time.Duration // a partial blob that was not used for this time is deleted; default 24 h
+	PartialTTL    time.Duration // how long an unused partial blob is kept; default 24 h
 
-	// The disk counts as hung when an operation takes this long and a probe does not complete either; default 3 s.
+	// HangTimeout is how long an operation may block before the disk is considered hung, provided that a probe also
+	// blocks. The default is 3 s.
 	HangTimeout time.Duration
-	// It counts as frozen when it has hung for this long; default 30 s. Busy disks stall for seconds, and recover.
+	// FreezeTimeout is how long the disk may hang before it is considered frozen. The default is 30 s, because a busy
+	// disk can stall for several seconds and then recover.
 	FreezeTimeout time.Duration
-	Syscalls      disk.Syscalls // default disk.Kernel; tests replace them
+	Syscalls      disk.Syscalls // replaced in tests; default disk.Kernel
 
-	ManifestCache  int64 // bytes of recently used manifests in memory; default 8 MiB
-	MaxRecords     int   // number of records; default 50,000
-	MaxRecordBytes int64 // bytes of the records; default 64 MiB
+	ManifestCache  int64 // size of the in-memory manifest cache; default 8 MiB
+	MaxRecords     int   // maximum number of records; default 50,000
+	MaxRecordBytes int64 // maximum total size of records; default 64 MiB
 
-	MaxUpload    int64         // bytes of the largest blob that can be uploaded; 0: no limit
-	MaxUploads   int           // uploads in progress, including abandoned ones; default 4096
-	UploadExpiry time.Duration // an upload that was not used for this time is deleted; default 24 h
+	MaxUpload    int64         // maximum size of a client upload; 0 is unlimited
+	MaxUploads   int           // maximum number of client uploads, including abandoned uploads; default 4096
+	UploadExpiry time.Duration // how long an unused upload is kept; default 24 h
 
 	// MayEvict returns the subset of the given blobs that the farm can spare. Run calls it before evicting, but it is
 	// bypassed when a new blob needs space immediately. Nil allows all.
@@ -52,8 +54,8 @@ type Config struct {
 	// OnSpare is like OnEvict, but for a blob that MayEvict approved and that is kept anyway, because it was pinned or
 	// stored again in the meantime. It is also called when access to a blob is no longer denied.
 	OnSpare func(oci.Digest)
-	// OnCorrupt is called after a corrupt piece was found on disk, which leaves a partial blob without that piece.
-	// piece is -1 if the whole blob was deleted, or may not be opened. No lock is held, so it may call the store.
+	// OnCorrupt is called when a corrupt piece is found on disk; the remaining pieces are kept as a partial blob. piece
+	// is -1 if the entire blob was deleted or access to it is denied. No lock is held, so OnCorrupt may call the store.
 	OnCorrupt func(d oci.Digest, piece int)
 }
 
@@ -70,8 +72,7 @@ func Default(dir string) Config {
 	}
 }
 
-// withDefaults returns a copy of c in which fields that are zero have their default, except for
-// those where zero is a valid value.
+// withDefaults returns a copy of c with defaults applied to unset fields, except where zero is a valid value.
 func (c Config) withDefaults() Config {
 	d := Default(c.Dir)
 	c.HighMark = cmp.Or(c.HighMark, d.HighMark)
@@ -90,7 +91,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// oversize returns size for a blob that is larger than the cache, and otherwise 0.
+// oversize returns size if it exceeds the cache size, and 0 otherwise.
 func (c Config) oversize(size int64) int64 {
 	if c.MaxBytes > 0 && size > c.MaxBytes {
 		return size
@@ -98,7 +99,7 @@ func (c Config) oversize(size int64) int64 {
 	return 0
 }
 
-// Validate returns an error that lists every invalid field, or nil. A field that is zero counts as its default.
+// Validate applies defaults to a copy of c and returns an error listing all invalid fields, if any.
 func (c Config) Validate() error {
 	f := c.withDefaults()
 	var errs []error

@@ -7,8 +7,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// forgetDeleted forgets the whole blobs whose files an operator has deleted, so that they no longer count as cached.
-// Such files rarely go alone. To keep an idle node quiet, it checks all blobs only if a random one is gone.
+// forgetDeleted removes the entries of blobs whose files an operator has deleted. Files are usually deleted in bulk, so
+// to limit I/O on an idle node, it scans all blobs only if a randomly chosen blob is missing.
 func (b *blobs) forgetDeleted() {
 	if d, ok := b.sample(); !ok || !b.isDeleted(d) {
 		return
@@ -23,7 +23,7 @@ func (b *blobs) forgetDeleted() {
 	}
 }
 
-// sample returns the digest of a random whole blob, and false when there is none.
+// sample returns the digest of a random whole blob, if any.
 func (b *blobs) sample() (oci.Digest, bool) {
 	b.mu.RLock()
 	defer b.mu.RUnlock()

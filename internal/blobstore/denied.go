@@ -7,8 +7,8 @@ import (
 	"os"
 )
 
-// hideDenied treats a blob whose file may not be opened as missing, so that it is fetched again. The file may be the
-// only copy, so it stays on disk until a verified one replaces it.
+// hideDenied treats a blob as missing after a permission error, so that it is fetched again. The file may be the only
+// copy, so it stays on disk until a verified copy replaces it.
 func (b *blobs) hideDenied(e *entry, cause error) {
 	if !b.hide(e) {
 		return
@@ -20,7 +20,7 @@ func (b *blobs) hideDenied(e *entry, cause error) {
 	}
 }
 
-// hide reports false when the blob was deleted or replaced since the caller got e.
+// hide moves e to b.denied. It returns false if e has been deleted or replaced.
 func (b *blobs) hide(e *entry) bool {
 	defer b.locks.lock(e.digest)()
 	if current, err := b.find(e.digest); err != nil || current != e {
@@ -33,7 +33,7 @@ func (b *blobs) hide(e *entry) bool {
 	return true
 }
 
-// retryDenied brings hidden blobs back once an operator has corrected their permissions.
+// retryDenied restores hidden blobs once an operator has corrected their permissions.
 func (b *blobs) retryDenied() {
 	for _, e := range b.list(b.denied) {
 		if b.unhide(e) && b.cfg.OnSpare != nil {
@@ -42,7 +42,7 @@ func (b *blobs) retryDenied() {
 	}
 }
 
-// unhide reports whether it has brought e back. It stops tracking a blob that was deleted or fetched again.
+// unhide tries to restore e and reports whether it did. It stops tracking a blob that was deleted or fetched again.
 func (b *blobs) unhide(e *entry) bool {
 	defer b.locks.lock(e.digest)()
 	f, err := b.dir.Open(blobPath(e.digest), os.O_RDONLY)

@@ -11,7 +11,7 @@ import (
 var (
 	// ErrWhole reports that the blob is already whole: open it with Store.Open.
 	ErrWhole = errors.New("blob is already complete")
-	// ErrOtherList reports that the partial blob is open with another piece list. Drop or Fail that one first.
+	// ErrOtherList reports that the partial blob is open with a different piece list. Call Drop or Fail on it first.
 	ErrOtherList = errors.New("partial blob is already open with a different list of piece checksums")
 	// ErrNotStored reports that the bytes were valid but not stored: the disk is full, broken or read-only, or the
 	// budget is too small.
@@ -24,7 +24,7 @@ var (
 	ErrIncomplete = errors.New("pieces of the partial blob are missing")
 	// ErrBusy reports that another caller has the upload open.
 	ErrBusy = upload.ErrBusy
-	// ErrTooManyUploads reports that the limit of uploads is reached.
+	// ErrTooManyUploads reports that too many uploads are in progress.
 	ErrTooManyUploads = upload.ErrTooMany
 	// ErrClosed reports that the store or the partial blob is closed.
 	ErrClosed = errors.New("closed")

@@ -13,8 +13,7 @@ import (
 // p2pengine mounts an unpacked layer through a hard link to the blob's file, and makes root its owner (ADR 37). Because
 // deleting a hard-linked blob frees no space, such a blob is not evicted and does not count toward the cache size.
 
-// hardLinkGrace is how long a blob counts as hard-linked after ExpectHardLink, although its file has no second name
-// yet.
+// hardLinkGrace is how long after ExpectHardLink a blob is treated as hard-linked even if no link exists yet.
 const hardLinkGrace = time.Minute
 
 // ExpectHardLink announces that another program is about to hard-link the file of blob d, which may still be arriving.
@@ -45,8 +44,8 @@ func (b *blobs) refreshHardLinks() {
 	}
 }
 
-// hardLinkedBytes returns the size of the cached blobs that are hard-linked, and of the oversize ones among them. The
-// caller holds mu.
+// hardLinkedBytes returns the total size of hard-linked cached blobs, and the portion taken up by oversize blobs. The
+// caller must hold mu.
 func (b *blobs) hardLinkedBytes() (all, oversize int64) {
 	for d := range b.hardLinked {
 		if e := b.entries[d]; e != nil && b.hosted[d] == nil {

@@ -12,16 +12,16 @@ const (
 	indexName      = "index.db"
 	blobsDir       = "blobs"   // whole blobs: blobs/<algorithm>/<first two hex digits>/<hex>
 	partialDir     = "partial" // partial blobs: partial/<algorithm>-<hex>
-	metadataSuffix = ".meta"   // the metadata of a whole blob
-	dataSuffix     = ".data"   // the bytes of a partial blob
-	stateSuffix    = ".state"  // which of those bytes are valid
+	metadataSuffix = ".meta"   // whole blob metadata
+	dataSuffix     = ".data"   // partial blob contents
+	stateSuffix    = ".state"  // encoded partialState
 )
 
-// Buckets of the index. When the format of a bucket changes, its name does too, and the old one is ignored.
+// Index bucket names. A bucket is renamed whenever its format changes, so that old data is ignored.
 const (
 	blobBucket   = "blobs.2"   // digest to indexedBlob
 	listBucket   = "lists.2"   // digest to complete piece list
-	recordBucket = "records.2" // record kind, NUL, key to record
+	recordBucket = "records.2" // kind + NUL + key to record
 
 )
 
@@ -33,8 +33,7 @@ func partialPath(d oci.Digest, suffix string) string {
 	return path.Join(partialDir, d.Algorithm()+"-"+d.Hex()+suffix)
 }
 
-// parsePartialName returns the digest in the file name of a partial blob, and false when the name has another form or
-// suffix.
+// parsePartialName extracts the digest from a partial blob's file name, which must end in suffix.
 func parsePartialName(name, suffix string) (oci.Digest, bool) {
 	name, ok := strings.CutSuffix(name, suffix)
 	if !ok {

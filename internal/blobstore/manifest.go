@@ -60,7 +60,7 @@ func (s *Store) Manifest(d oci.Digest) (mediaType string, raw []byte, err error)
 		return "", nil, fmt.Errorf("manifest %s of %d bytes: %w", d, b.Size(), oci.ErrTooLarge)
 	}
 	raw = make([]byte, b.Size())
-	// A file that is too short is corrupt.
+	// Ignore EOF: a truncated file is caught by the digest check below.
 	if err := s.dir.ReadAt(b.file, raw, 0); err != nil && !errors.Is(err, io.EOF) {
 		return "", nil, fmt.Errorf("read manifest %s: %w", d, err)
 	}
@@ -75,8 +75,8 @@ func (s *Store) Manifest(d oci.Digest) (mediaType string, raw []byte, err error)
 	return m.mediaType, raw, nil
 }
 
-// PeekManifest is like Manifest, but does not count as a use or verify the digest. It is meant for listing all
-// manifests.
+// PeekManifest is like Manifest, but neither updates the last-use time nor verifies the digest. It is intended for
+// listing manifests.
 func (s *Store) PeekManifest(d oci.Digest) (mediaType string, raw []byte, err error) {
 	m, ok := s.blobs.metadata(d)
 	if !ok || m.Size > oci.MaxManifestBytes {
@@ -86,7 +86,8 @@ func (s *Store) PeekManifest(d oci.Digest) (mediaType string, raw []byte, err er
 	return manifestType(m.MediaType, raw), raw, err
 }
 
-// manifestType prefers the manifest's own field to an unknown stored type, because metadata files have no checksum.
+// manifestType returns a manifest's media type. Metadata files have no checksum, so if the stored type is unrecognized,
+// a known type in the manifest itself takes precedence.
 func manifestType(stored string, raw []byte) string {
 	if stored == "" {
 		return oci.DetectManifestType(raw)
@@ -125,7 +126,7 @@ type manifest struct {
 	raw       []byte
 }
 
-// A manifestCache keeps the most recently used manifests in memory, up to a number of bytes.
+// A manifestCache is an in-memory LRU cache of manifests, limited by total size.
 type manifestCache struct {
 	maxBytes int64
 
@@ -141,7 +142,6 @@ func newManifestCache(maxBytes int64) *manifestCache {
 	return c
 }
 
-// get returns a manifest and makes it the most recently used one. It returns nil when the cache does not have it.
 func (c *manifestCache) get(d oci.Digest) *manifest {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -171,5 +171,5 @@ func (c *manifestCache) remove(d oci.Digest) {
 	c.recent.Remove(d)
 }
 
-// cost returns the memory of a manifest in bytes: its content and about 512 bytes of bookkeeping.
+// cost estimates the memory used by m in bytes, including overhead.
 func (m *manifest) cost() int64 { return int64(len(m.raw)) + 512 }

@@ -15,24 +15,24 @@ import (
 )
 
 const (
-	// maxMetadataBytes limits the size of a metadata file that is read. maxRepoLinks entries take less than a quarter
-	// of that.
+	// maxMetadataBytes is the size limit for reading a metadata file. It is more than four times what maxRepoLinks
+	// entries require.
 	maxMetadataBytes = 16 << 20
-	// maxRepoLinks limits the repository links of one blob, because anybody can add a blob to any number of
-	// repositories of a public upstream.
+	// maxRepoLinks limits the repository links per blob, because any user of a public upstream can add a blob to an
+	// unlimited number of repositories.
 	maxRepoLinks = 1000
 )
 
 // An Origin describes where a blob came from. The store merges it into the blob's metadata.
 type Origin struct {
-	// The repository that confirmed the blob. Unless it is zero, the blob gets a repository link to it.
+	// Repository is known to contain the blob. If it is set, the store adds a repository link to it.
 	Repository oci.Repository
-	MediaType  string // "" when not known
-	Hosted     bool   // pushed to the farm itself: it cannot be fetched again, so it is never evicted
+	MediaType  string // empty if unknown
+	Hosted     bool   // pushed to the farm; never evicted, because it cannot be fetched again
 }
 
-// A metadata holds the facts about a blob that cannot be computed from its bytes. It is stored as JSON in a file beside
-// the blob. RepoLinks is never modified in place, because copies share it.
+// metadata holds the blob attributes that cannot be derived from its contents. It is stored in a JSON file next to the
+// blob. RepoLinks must not be modified in place, because copies share it.
 type metadata struct {
 	Size      int64            `json:"size"`
 	MediaType string           `json:"media_type,omitempty"`
@@ -40,14 +40,13 @@ type metadata struct {
 	Hosted    bool             `json:"hosted,omitempty"`
 	RepoLinks []oci.Repository `json:"links,omitempty"` // repositories through which the blob may be read, sorted
 
-	unknown string // the fields that only a later release knows, as members of a JSON object
+	unknown string // JSON object members preserved from a newer release
 }
 
-// marshal returns the content of the metadata file. parseMetadata decodes it.
 func (m metadata) marshal() []byte {
 	raw, err := json.Marshal(m)
 	if err != nil {
-		panic(fmt.Sprintf("blobstore: cannot encode metadata: %v", err)) // strings and numbers always can be
+		panic(fmt.Sprintf("blobstore: cannot encode metadata: %v", err)) // unreachable for strings and numbers
 	}
 	if m.unknown != "" {
 		raw = fmt.Appendf(raw[:len(raw)-1], ",%s}", m.unknown)
@@ -65,7 +64,7 @@ func unknownFields(raw []byte) string {
 		known, _, _ := strings.Cut(field.Tag.Get("json"), ",")
 		maps.DeleteFunc(fields, func(name string, _ json.RawMessage) bool { return strings.EqualFold(name, known) })
 	}
-	object, _ := json.Marshal(fields) // they were valid JSON
+	object, _ := json.Marshal(fields) // cannot fail: the values are valid JSON
 	return string(object[1 : len(object)-1])
 }
 
@@ -95,7 +94,6 @@ func parseMetadata(raw []byte) (metadata, error) {
 	return m, nil
 }
 
-// compareRepositories orders repositories by path, then by upstream.
 func compareRepositories(a, b oci.Repository) int {
 	return cmp.Or(strings.Compare(a.Path, b.Path), strings.Compare(a.Upstream, b.Upstream))
 }
@@ -115,7 +113,6 @@ func (m metadata) withRepoLink(repo oci.Repository) metadata {
 	return m
 }
 
-// withoutRepoLink returns m without its repository link to repo.
 func (m metadata) withoutRepoLink(repo oci.Repository) metadata {
 	if at, ok := slices.BinarySearchFunc(m.RepoLinks, repo, compareRepositories); ok {
 		m.RepoLinks = slices.Delete(slices.Clone(m.RepoLinks), at, at+1)
@@ -123,8 +120,8 @@ func (m metadata) withoutRepoLink(repo oci.Repository) metadata {
 	return m
 }
 
-// equal reports whether m and other are the same. It compares only the number of repository links, so one must be
-// derived from the other by only adding or only removing them.
+// equal reports whether m and other have the same media type, hosted flag and links. It only counts the links, so one
+// value must be derived from the other by either adding or removing links, but not both.
 func (m metadata) equal(other metadata) bool {
 	return len(m.RepoLinks) == len(other.RepoLinks) && m.MediaType == other.MediaType && m.Hosted == other.Hosted
 }
@@ -157,14 +154,13 @@ type stamp struct {
 	Size    int64
 }
 
-// An indexedBlob is the index's copy of what the store knows about a whole blob.
+// An indexedBlob is the index entry for a whole blob.
 type indexedBlob struct {
 	lastUse  int64 // Unix seconds
-	stamp    stamp // of the metadata file
+	stamp    stamp // metadata file version
 	metadata metadata
 }
 
-// marshal returns the entry as it is stored in the index. parseIndexedBlob decodes it.
 func (k indexedBlob) marshal() []byte {
 	b := binary.BigEndian.AppendUint64(nil, uint64(k.lastUse))
 	b = binary.BigEndian.AppendUint64(b, uint64(k.stamp.ModTime))
@@ -172,8 +168,7 @@ func (k indexedBlob) marshal() []byte {
 	return append(b, k.metadata.marshal()...)
 }
 
-// parseIndexedBlob decodes a blob's entry in the index. It returns false when raw is too short or its metadata is
-// invalid.
+// parseIndexedBlob decodes the output of indexedBlob.marshal and reports whether it is valid.
 func parseIndexedBlob(raw []byte) (indexedBlob, bool) {
 	if len(raw) < 24 {
 		return indexedBlob{}, false

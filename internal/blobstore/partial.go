@@ -13,9 +13,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/iolock"
 )
 
-// A Partial is a blob that is still arriving: a sparse file and the set of its verified pieces. A process has at most
-// one Partial of a digest. OpenPartial and FindPartial return it to each caller, and each caller closes it. It is safe
-// for concurrent use.
+// A Partial is a blob that is being downloaded, stored as a sparse file and a set of verified pieces. OpenPartial and
+// FindPartial return one shared Partial per digest, which every caller must close. It is safe for concurrent use.
 type Partial struct {
 	store *partials
 	list  *piece.List
@@ -24,24 +23,23 @@ type Partial struct {
 	// writing is read-locked while a piece is written and recorded. Commit, Fail and Drop lock it, because they
 	// must not see a half-written piece. It is held during I/O; readers of the blob never wait for it.
 	writing iolock.Mutex
-	saving  iolock.Mutex  // held by whoever writes the state file
+	saving  iolock.Mutex  // serializes writes to the state file
 	writer  chan struct{} // semaphore held while a piece is written; see writeAt
 
 	mu       sync.Mutex
 	set      *pieceSet
 	metadata metadata
-	dirty    bool  // the state file is older than the fields above
-	err      error // why the blob ended; nil while it grows and when it is whole
+	dirty    bool  // the state file is out of date
+	err      error // set by Fail or Drop
 	whole    bool  // committed
-	// The files do not belong to this Partial any more: it was committed, failed, dropped or closed.
+	// detached is set once the Partial is committed, failed, dropped or closed, and no longer owns its files.
 	detached bool
-	changed  chan struct{} // closed at the next change; nil while nobody waits
+	changed  chan struct{} // closed on the next change; nil if there are no waiters
 
-	users  int  // callers that have not closed it; the store's mu guards it
-	closed bool // the last user has closed it; the store's mu guards it
+	users  int  // reference count; guarded by store.mu
+	closed bool // the last reference was released; guarded by store.mu
 }
 
-// newPartial returns a partial blob without pieces and without a file.
 func newPartial(ps *partials, l *piece.List) *Partial {
 	return &Partial{
 		store: ps, list: l, set: newPieceSet(l), writer: make(chan struct{}, 1),
@@ -77,23 +75,22 @@ func (p *Partial) Complete() bool {
 	return p.set.complete()
 }
 
-// IsVerified reports whether this process has verified all pieces, which proves the blob's digest.
+// IsVerified reports whether this process has verified all pieces, and therefore the blob's digest.
 func (p *Partial) IsVerified() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.set.verified.Full()
 }
 
-// Verify verifies the pieces that an earlier process has left, as far as their midstates are known. Corrupt ones count
-// as missing afterwards.
+// Verify checks the pieces left by an earlier process whose midstates are known, and marks corrupt pieces as missing.
 func (p *Partial) Verify() {
 	for i := 0; i >= 0; {
 		i = p.verifyNext(i)
 	}
 }
 
-// nextChange returns a channel that is closed when a piece is added or lost, and when the blob ends. The caller holds
-// mu.
+// nextChange returns a channel that is closed when the piece set changes, or on Commit, Fail or Drop. The caller must
+// hold mu.
 func (p *Partial) nextChange() <-chan struct{} {
 	if p.changed == nil {
 		p.changed = make(chan struct{})
@@ -101,7 +98,7 @@ func (p *Partial) nextChange() <-chan struct{} {
 	return p.changed
 }
 
-// notify wakes all goroutines that wait for a change. The caller holds mu.
+// notify wakes all waiters. The caller must hold mu.
 func (p *Partial) notify() {
 	if p.changed != nil {
 		close(p.changed)
@@ -109,10 +106,8 @@ func (p *Partial) notify() {
 	}
 }
 
-// WritePiece stores piece i, whose bytes may come in several parts. The caller must have verified it against the piece
-// list. Calls for different pieces may run concurrently. A piece that has arrived already is ignored.
-//
-// The error is ErrNotStored if the write fails.
+// WritePiece stores the concatenation of parts as piece i, ignoring duplicates. The caller must have verified the data
+// against the piece list. Different pieces may be written concurrently. It returns ErrNotStored if the write fails.
 func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	off, n := p.list.Bounds(i)
 	if got := disk.TotalSize(parts); i < 0 || i >= p.list.Count() || got != n {
@@ -140,15 +135,14 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	return nil
 }
 
-// writeAt writes to the file, one goroutine at a time. The kernel permits only one writer too, but the others spin
-// while they wait.
+// writeAt writes to the file from one goroutine at a time. The kernel also serializes writes, but threads spin while
+// they wait for its lock.
 func (p *Partial) writeAt(off int64, parts [][]byte) error {
 	p.writer <- struct{}{}
 	defer func() { <-p.writer }()
 	return p.store.dir.WriteAt(p.file, off, parts...)
 }
 
-// recordVerified records that piece i is on disk and verified.
 func (p *Partial) recordVerified(i int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -157,9 +151,9 @@ func (p *Partial) recordVerified(i int) {
 	p.notify()
 }
 
-// ReadPiece reads piece i into buf and returns its length. It returns oci.ErrNotFound when the piece has not arrived
-// yet. A piece that cannot be read or is corrupt counts as missing from then on. Pieces stay readable after Commit,
-// Fail and Drop, until the Partial is closed.
+// ReadPiece reads piece i into buf and returns its length, or oci.ErrNotFound if the piece has not arrived. An
+// unreadable or corrupt piece is marked as missing. Pieces remain readable after Commit, Fail and Drop, until the
+// Partial is closed.
 func (p *Partial) ReadPiece(i int, buf []byte) (int, error) {
 	off, n := p.list.Bounds(i)
 	if i < 0 || i >= p.list.Count() || int64(len(buf)) < n {
@@ -208,9 +202,8 @@ func (p *Partial) readResumed(i int, buf []byte) error {
 	return p.list.Check(i, buf)
 }
 
-// recordResumed stores the result of verifying a piece that an earlier process has written. If err is nil, the piece
-// counts as verified. Otherwise it is marked as missing, so that it is fetched again, and Config.OnCorrupt is called.
-// os.ErrClosed changes nothing.
+// recordResumed records the result of readResumed. It marks piece i as verified if err is nil, and calls losePiece for
+// any error other than os.ErrClosed.
 func (p *Partial) recordResumed(i int, err error) {
 	if err == nil {
 		p.recordVerified(i)
@@ -219,12 +212,12 @@ func (p *Partial) recordResumed(i int, err error) {
 	p.mu.Lock()
 	resumed := p.set.resumed.Has(i)
 	p.mu.Unlock()
-	if resumed && !errors.Is(err, os.ErrClosed) { // closed: the last user has left meanwhile
+	if resumed && !errors.Is(err, os.ErrClosed) { // a concurrent Close does not indicate corruption
 		p.losePiece(i, err)
 	}
 }
 
-// verifyResumed verifies piece i, which an earlier process has written, and records the result.
+// verifyResumed verifies a piece left by an earlier process and records the result.
 func (p *Partial) verifyResumed(i int) {
 	_, n := p.list.Bounds(i)
 	buf, release := p.store.buffers.get(n)
@@ -246,8 +239,8 @@ func (p *Partial) verifyNext(from int) (next int) {
 	return i + 1
 }
 
-// losePiece marks piece i as missing, because the disk returned wrong bytes or an error, so that it is fetched again.
-// It logs the cause and calls Config.OnCorrupt. It does nothing when the piece is missing already or the blob is whole.
+// losePiece marks a corrupt or unreadable piece as missing so that it is fetched again, logs the cause and calls
+// Config.OnCorrupt. It does nothing if the piece is already missing or the blob is whole.
 func (p *Partial) losePiece(i int, cause error) {
 	p.mu.Lock()
 	removed := !p.whole && p.set.remove(i)
@@ -268,9 +261,9 @@ func (p *Partial) losePiece(i int, cause error) {
 	}
 }
 
-// Readable blocks until the byte at off can be read, and returns the offset up to which all bytes
-// can be read. The last piece can be read only when all pieces have been verified. The error is
-// that of ctx, or of Fail or Drop.
+// Readable blocks until the byte at off is readable and returns the end offset of the contiguous readable range. The
+// last piece is withheld until all pieces are verified. Readable returns an error if ctx is done, or after Fail or
+// Drop.
 func (p *Partial) Readable(ctx context.Context, off int64) (int64, error) {
 	if off < 0 || off >= max(1, p.list.Size()) { // an empty blob has one empty piece
 		return 0, fmt.Errorf("read partial blob %s: offset %d is out of range for size %d",
@@ -288,15 +281,15 @@ func (p *Partial) Readable(ctx context.Context, off int64) (int64, error) {
 		}
 		select {
 		case <-changed:
-		case <-grown: // a piece of an earlier process may be verifiable now
+		case <-grown: // a resumed piece may now be verifiable
 		case <-ctx.Done():
 			return 0, fmt.Errorf("wait for byte %d of %s: %w", off, p.list.Digest(), ctx.Err())
 		}
 	}
 }
 
-// readableNow returns the offset end up to which the bytes from off are readable now, or -1 if none are. In that case
-// the caller must verify piece number verify or, if verify is -1, wait until changed is closed.
+// readableNow is the non-blocking part of Readable. If nothing is readable at off, end is -1 and the caller must verify
+// the piece at index verify or, if that is also -1, wait on changed.
 func (p *Partial) readableNow(off int64) (end int64, verify int, changed <-chan struct{}, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -309,7 +302,7 @@ func (p *Partial) readableNow(off int64) (end int64, verify int, changed <-chan 
 		if end := p.set.readableEnd(i); end > off || end == p.list.Size() {
 			return end, -1, nil, nil
 		}
-		// Only the last piece gets here. It waits until all others are verified.
+		// This is the last piece, which is withheld until all others are verified.
 		if next := p.set.nextToVerify(0); next >= 0 {
 			return -1, next, nil, nil
 		}
@@ -319,7 +312,6 @@ func (p *Partial) readableNow(off int64) (end int64, verify int, changed <-chan 
 	return -1, -1, p.nextChange(), nil
 }
 
-// diskBytes returns the number of bytes in the pieces on disk.
 func (p *Partial) diskBytes() int64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()

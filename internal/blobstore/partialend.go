@@ -29,7 +29,7 @@ func (p *Partial) Commit(o Origin) error {
 	return nil
 }
 
-// checkCommit reports whether the blob is whole already. Otherwise it returns why the blob cannot be committed, or nil.
+// checkCommit reports whether the blob is already whole. It returns an error if the blob cannot be committed.
 func (p *Partial) checkCommit() (whole bool, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -54,7 +54,7 @@ func (p *Partial) install(o Origin) error {
 		p.syncFailed(err)
 		return fmt.Errorf("%w: %w", ErrNotStored, err)
 	}
-	if !p.Complete() { // a read has failed during the sync
+	if !p.Complete() { // a read failed during the sync
 		return ErrIncomplete
 	}
 	defer ps.locks.lock(d)()
@@ -63,39 +63,39 @@ func (p *Partial) install(o Origin) error {
 	p.mu.Lock()
 	m := p.metadata.withOrigin(o)
 	p.mu.Unlock()
-	if old, ok := ps.blobs.metadata(d); ok { // pushed while it was pulled: it must stay hosted
+	if old, ok := ps.blobs.metadata(d); ok { // a blob pushed during the pull must stay hosted
 		m = m.merged(old)
 	}
 	if err := ps.blobs.install(p.list, partialPath(d, dataSuffix), m); err != nil {
 		ps.alarm.raise("cannot commit a blob", err)
 		return fmt.Errorf("%w: %w", ErrNotStored, err)
 	}
-	disk.DropWriteAccess(p.file) // readers keep it open, and p2pengine does not hard-link a file with a writer
+	disk.DropWriteAccess(p.file) // readers keep the file open, and p2pengine will not link it if open for writing
 	p.mu.Lock()
 	p.whole, p.detached, p.dirty = true, true, false
 	p.notify()
 	p.mu.Unlock()
-	ps.removeOpen(p) // after the blob is listed as whole, so that it can be found at any time
+	ps.removeOpen(p) // after install, so that lookups never miss the blob
 	p.logNotRemoved(ps.dir.Remove(partialPath(d, stateSuffix)))
 	return nil
 }
 
-// Fail ends the partial blob with err: its readers get err instead of the last piece, and no piece can be written any
-// more. The pieces stay on disk, and OpenPartial can continue with them at once. If err is nil, readers get ErrClosed.
-// Each caller must still close the Partial. After Commit or an earlier Fail it does nothing.
+// Fail aborts the download. Readers and writers receive err, or ErrClosed if err is nil. The pieces stay on disk, and
+// OpenPartial can resume from them immediately. Every caller must still close the Partial. Fail has no effect after
+// Commit, Drop or an earlier Fail.
 func (p *Partial) Fail(err error) {
 	p.writing.Lock()
 	defer p.writing.Unlock()
 	defer p.store.locks.lock(p.list.Digest())()
-	_ = p.save() // it raises an alarm
+	_ = p.save() // save raises an alarm on failure
 	if st, ended := p.end(cmp.Or(err, ErrClosed)); ended {
 		p.store.addClosed(st, time.Now())
 	}
 }
 
-// Drop ends the partial blob and deletes its files, even after Fail. Callers use it when the piece list is wrong, or
-// nobody needs the blob. Readers get ErrDropped, or the error of an earlier Fail. Each caller must still close the
-// Partial. After Commit, Drop does nothing to the whole blob.
+// Drop aborts the download and deletes its files, even after Fail. Use it when the piece list is invalid or the blob is
+// no longer needed. Readers receive ErrDropped, or the error from an earlier Fail. Every caller must still close the
+// Partial. Drop does not affect a committed blob.
 func (p *Partial) Drop() {
 	p.writing.Lock()
 	defer p.writing.Unlock()
@@ -116,8 +116,8 @@ func (p *Partial) Drop() {
 	}
 }
 
-// end ends the partial blob: readers get err, and the Partial no longer writes to its files. It returns the state of
-// the pieces at that time. ended is false, and nothing changes, when the blob is whole or had ended before.
+// end fails readers with err, detaches p from its files and returns its final state. It does nothing and returns false
+// if p was already committed or aborted.
 func (p *Partial) end(err error) (last partialState, ended bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -131,8 +131,7 @@ func (p *Partial) end(err error) (last partialState, ended bool) {
 	return last, true
 }
 
-// Close releases one caller's reference. After the last one, the pieces stay on disk for the next OpenPartial or
-// FindPartial.
+// Close releases the caller's reference. Stored pieces remain on disk for the next OpenPartial or FindPartial.
 func (p *Partial) Close() {
 	if !p.removeUser() {
 		return
@@ -140,7 +139,7 @@ func (p *Partial) Close() {
 	unlock := p.store.locks.lock(p.list.Digest())
 	p.release()
 	unlock()
-	p.store.space.Trim(oci.Digest{}) // blobs that have arrived together may exceed the cache
+	p.store.space.Trim(oci.Digest{}) // concurrent downloads may have overfilled the cache
 }
 
 // removeUser decrements the reference count and reports whether it reached zero.
@@ -165,7 +164,7 @@ func (p *Partial) release() {
 	ps.mu.Unlock()
 	ps.removeOpen(p)
 	if !ended {
-		_ = p.save() // it raises an alarm
+		_ = p.save() // save raises an alarm on failure
 	}
 	p.saving.Lock() // Run may be saving it
 	defer p.saving.Unlock()
@@ -183,7 +182,6 @@ func (p *Partial) release() {
 	}
 }
 
-// logNotRemoved logs that files of the blob could not be deleted. It does nothing when err is nil.
 func (p *Partial) logNotRemoved(err error) {
 	if err != nil {
 		p.store.log.Error("cannot remove the files of a partial blob", slog.String("digest", p.list.Digest().String()),

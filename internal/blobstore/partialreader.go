@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore/disk"
 )
 
-// A PartialReader reads a blob for one client while the blob arrives, with its own file offset. It stays usable after
-// Commit and eviction. It is not safe for concurrent use, and the caller must close it.
+// A PartialReader reads a blob during its download, using an independent file offset. It remains usable after Commit
+// and eviction. It is not safe for concurrent use, and the caller must close it.
 type PartialReader struct {
 	partial *Partial
 	file    *os.File
@@ -34,8 +34,7 @@ func (p *Partial) OpenReader() (*PartialReader, error) {
 // Size returns the blob's size in bytes.
 func (r *PartialReader) Size() int64 { return r.partial.Size() }
 
-// Offset returns the offset after the bytes that the last WriteRange wrote. It is not reliable after an error of the
-// writer or the file.
+// Offset returns the offset reached by the last WriteRange. It is unreliable after an I/O error.
 func (r *PartialReader) Offset() int64 { return r.next }
 
 // WriteRange writes n bytes from off to w as they become readable, holding back the last piece until all pieces are
@@ -61,7 +60,7 @@ func (r *PartialReader) WriteRange(ctx context.Context, w io.Writer, off, n int6
 	}
 }
 
-// writeNext waits for the byte at r.next, and writes some of the bytes from there up to end.
+// writeNext waits until r.next is readable, then writes the next available chunk, stopping at end.
 func (r *PartialReader) writeNext(ctx context.Context, w io.Writer, end int64) error {
 	readable, err := r.partial.Readable(ctx, r.next)
 	if err != nil {
@@ -78,8 +77,7 @@ func (r *PartialReader) writeNext(ctx context.Context, w io.Writer, end int64) e
 	return nil
 }
 
-// Close closes the reader's file, and closes the Partial for this reader. It may be called twice. It returns the error
-// of closing the file.
+// Close closes the reader's file and releases its reference to the Partial. It is idempotent.
 func (r *PartialReader) Close() error {
 	var err error
 	r.close.Do(func() {
@@ -89,9 +87,8 @@ func (r *PartialReader) Close() error {
 	return err
 }
 
-// distrust marks the pieces that contain the bytes from off up to end as not verified, so that they are verified again
-// before their next use. It is called after sendfile has failed, which does not say which piece is bad. If the blob is
-// whole by now, all of it is verified again.
+// distrust marks the pieces overlapping [off, end) for reverification. It is called after a sendfile error, which does
+// not identify the bad piece. If the blob has since been committed, the entire blob is reverified.
 func (p *Partial) distrust(off, end int64) {
 	if e, err := p.store.blobs.find(p.list.Digest()); err == nil {
 		p.store.blobs.checker.distrust(e)

@@ -18,8 +18,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// partials holds the partial blobs of a store: the open ones, and those on disk that nobody has open. Changing a blob's
-// files requires its digest's lock.
+// partials tracks a store's partial blobs, both open and closed. Changing a blob's files requires its digest's lock.
 type partials struct {
 	cfg     Config
 	dir     *disk.Dir
@@ -30,30 +29,29 @@ type partials struct {
 	alarm   *alarm
 	log     *slog.Logger
 
-	corrupted  *atomic.Int64 // corrupt pieces found on disk since the start
+	corrupted  *atomic.Int64 // number of corrupt pieces found since startup
 	refusing   atomic.Bool   // the last blob could not be stored
-	unverified chan *Partial // partial blobs with pieces of an earlier process, for verifyResumed
+	unverified chan *Partial // work queue for verifyResumed
 
-	mu     sync.RWMutex // may be locked while a Partial's mu is held, not the other way round
+	mu     sync.RWMutex // lock order: Partial.mu before mu
 	open   map[oci.Digest]*Partial
 	closed map[oci.Digest]*closedPartial
 	ended  bool // the store is closed
 }
 
-// A closedPartial is the in-memory state of a partial blob that nobody has open. It is replaced,
-// never changed.
+// A closedPartial is an immutable summary of a partial blob that is not open.
 type closedPartial struct {
 	metadata metadata
-	bytes    int64 // of its pieces
+	bytes    int64 // total size of stored pieces
 	lastUse  time.Time
 }
 
-// OpenPartial opens the partial blob of l's digest, or creates it. It may evict other blobs to get the space. All
-// callers share one Partial, and each of them must close it. Pieces that an earlier process has stored are kept if all
-// of them fit l. If the blob is open with the same list, the midstates of l are added to that list.
+// OpenPartial opens or creates the partial blob described by l, evicting other blobs if necessary. Callers share one
+// Partial, and each must close it. Previously stored pieces are kept if they are all consistent with l. If the blob is
+// already open with the same list ID, l's midstates are merged into its list.
 //
-// It fails with ErrWhole when the blob is whole already, with ErrOtherList when it is open with another list, and with
-// ErrClosed after the store was closed. The error is ErrNotStored when the disk cannot store the blob.
+// It returns ErrWhole if the blob is already whole, ErrOtherList if it is open with a different list, ErrClosed if the
+// store is closed, and ErrNotStored if the disk cannot store the blob.
 func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 	d := l.Digest()
 	release, noSpace := ps.reserve(l) // before the lock, since eviction locks other blobs
@@ -106,12 +104,11 @@ func (ps *partials) CheckWritable() error {
 	return nil
 }
 
-// Unwritable reports whether the disk hangs, or failed to store the last blob and has not recovered since. It never
-// blocks.
+// Unwritable reports whether the disk is hung, or has not recovered from failing to store a blob. It never blocks.
 func (ps *partials) Unwritable() bool { return ps.dir.Hangs() || ps.refusing.Load() }
 
-// reserve reserves disk space for the bytes of l's blob that are not on disk yet. For that it may evict other blobs.
-// The caller must call release, even after an error.
+// reserve reserves disk space for the blob's missing bytes, evicting other blobs if necessary. The caller must call
+// release, even after an error.
 func (ps *partials) reserve(l *piece.List) (release func(), err error) {
 	d := l.Digest()
 	need := l.Size()
@@ -127,9 +124,9 @@ func (ps *partials) reserve(l *piece.List) (release func(), err error) {
 	return ps.space.Reserve(need, d)
 }
 
-// FindPartial opens a partial blob with the piece list that it was stored with. A node calls it before it creates a new
-// list, since pieces under the old list need not be fetched again. It returns oci.ErrNotFound when there is no usable
-// partial blob. The caller must close the Partial.
+// FindPartial opens a partial blob with its stored piece list. Call it before creating a new list, to avoid fetching
+// existing pieces again. It returns oci.ErrNotFound if there is no usable partial blob. The caller must close the
+// Partial.
 func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 	defer ps.locks.lock(d)()
 	if p, err := ps.openAgain(d); err != nil || p != nil {
@@ -144,7 +141,7 @@ func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 				return p, nil
 			}
 		}
-		_ = ps.removeFiles(d) // unreadable, so of no use
+		_ = ps.removeFiles(d) // discard unreadable files
 	}
 	return nil, fmt.Errorf("partial blob %s: %w", d, oci.ErrNotFound)
 }
@@ -187,7 +184,6 @@ func (ps *partials) add(p *Partial) {
 	}
 }
 
-// removeOpen removes p from the open partial blobs.
 func (ps *partials) removeOpen(p *Partial) {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
@@ -196,7 +192,6 @@ func (ps *partials) removeOpen(p *Partial) {
 	}
 }
 
-// addClosed registers a partial blob on disk that nobody has open.
 func (ps *partials) addClosed(st partialState, lastUse time.Time) {
 	c := &closedPartial{
 		metadata: st.metadata, bytes: pieceBytes(st.list, st.has.Count(), st.has.Has(st.list.Count()-1)),
@@ -234,7 +229,7 @@ func (ps *partials) adopt(l *piece.List, bad int, m metadata, file string) error
 	return nil
 }
 
-// PartialDigests returns the digests of the partial blobs that have pieces on disk and that nobody has open.
+// PartialDigests returns the digests of closed partial blobs that have pieces on disk.
 func (ps *partials) PartialDigests() []oci.Digest {
 	ps.mu.RLock()
 	defer ps.mu.RUnlock()
@@ -247,7 +242,7 @@ func (ps *partials) PartialDigests() []oci.Digest {
 	return out
 }
 
-// HasPartial reports whether a partial blob is open, or on disk with pieces.
+// HasPartial reports whether the partial blob d is open or has pieces on disk.
 func (ps *partials) HasPartial(d oci.Digest) bool {
 	ps.mu.RLock()
 	defer ps.mu.RUnlock()
@@ -258,7 +253,6 @@ func (ps *partials) HasPartial(d oci.Digest) bool {
 	return c != nil && c.bytes > 0
 }
 
-// metadata returns the metadata of a partial blob, and false when there is none.
 func (ps *partials) metadata(d oci.Digest) (metadata, bool) {
 	ps.mu.RLock()
 	p, c := ps.open[d], ps.closed[d]
@@ -274,8 +268,8 @@ func (ps *partials) metadata(d oci.Digest) (metadata, bool) {
 	return metadata{}, false
 }
 
-// changeMetadata applies change to the metadata of a partial blob. For an open blob, the next save writes it to disk;
-// for a closed one, it is written at once. A failed write only raises an alarm. The caller must hold the digest's lock.
+// changeMetadata applies change to a partial blob's metadata. The result is written immediately if the blob is closed,
+// and by the next save otherwise. A failed write only raises an alarm. The caller must hold the digest's lock.
 func (ps *partials) changeMetadata(d oci.Digest, change func(metadata) metadata) error {
 	ps.mu.Lock()
 	p, c := ps.open[d], ps.closed[d]
@@ -303,14 +297,13 @@ func (ps *partials) changeMetadata(d oci.Digest, change func(metadata) metadata)
 	return nil
 }
 
-// allOpen returns the open partial blobs.
 func (ps *partials) allOpen() []*Partial {
 	ps.mu.RLock()
 	defer ps.mu.RUnlock()
 	return slices.Collect(maps.Values(ps.open))
 }
 
-// total returns the number of partial blobs, open or not, and the number of bytes in their pieces on disk.
+// total returns the number of open and closed partial blobs and the total size of their stored pieces.
 func (ps *partials) total() (n int, bytes int64) {
 	ps.mu.RLock()
 	n = len(ps.open) + len(ps.closed)
@@ -327,11 +320,11 @@ func (ps *partials) total() (n int, bytes int64) {
 // save writes the state of all open partial blobs that have changed.
 func (ps *partials) save() {
 	for _, p := range ps.allOpen() {
-		_ = p.save() // it raises an alarm
+		_ = p.save() // save raises an alarm on failure
 	}
 }
 
-// close saves the open partial blobs and refuses to open further ones.
+// close saves all open partial blobs and makes subsequent opens fail.
 func (ps *partials) close() {
 	ps.mu.Lock()
 	ps.ended = true
@@ -339,8 +332,8 @@ func (ps *partials) close() {
 	ps.save()
 }
 
-// verifyResumed runs until ctx ends. It verifies the pieces left by an earlier process whenever a partial blob is
-// reopened, so that corrupt ones are found before peers request them.
+// verifyResumed verifies the existing pieces of reopened blobs, so that corruption is detected before peers request
+// them. It runs until ctx is done.
 func (ps *partials) verifyResumed(ctx context.Context) error {
 	for {
 		select {
@@ -354,8 +347,7 @@ func (ps *partials) verifyResumed(ctx context.Context) error {
 	}
 }
 
-// expire deletes the partial blobs that nobody has used for Config.PartialTTL, except hosted ones. Errors are only
-// logged.
+// expire deletes non-hosted partial blobs that have been unused for Config.PartialTTL. Errors are only logged.
 func (ps *partials) expire() {
 	for _, c := range ps.Candidates() {
 		if time.Since(c.Version.(*closedPartial).lastUse) <= ps.cfg.PartialTTL {
@@ -368,7 +360,7 @@ func (ps *partials) expire() {
 	}
 }
 
-// removeClosed deletes a partial blob that nobody has open, if there is one. The caller must hold the digest's lock.
+// removeClosed deletes the partial blob d if it exists and is not open. The caller must hold the digest's lock.
 func (ps *partials) removeClosed(d oci.Digest) error {
 	if !ps.takeClosed(d) {
 		return nil
@@ -376,8 +368,8 @@ func (ps *partials) removeClosed(d oci.Digest) error {
 	return ps.removeFiles(d)
 }
 
-// removeFiles deletes the files of a partial blob. The state goes first, since data without a state is deleted at the
-// next start.
+// removeFiles deletes a partial blob's files. It removes the state file first, because a data file without a state file
+// is deleted at startup.
 func (ps *partials) removeFiles(d oci.Digest) error {
 	if err := ps.dir.Remove(partialPath(d, stateSuffix)); err != nil {
 		return err
@@ -385,8 +377,8 @@ func (ps *partials) removeFiles(d oci.Digest) error {
 	return ps.dir.Remove(partialPath(d, dataSuffix))
 }
 
-// load adds the partial blobs on disk to memory when the store opens. It deletes all other files in their directory,
-// such as those of blobs that are whole by now.
+// load registers the partial blobs on disk at startup. It deletes all other files in their directory, such as leftovers
+// from committed blobs.
 func (ps *partials) load() error {
 	files, err := ps.dir.List(partialDir)
 	if err != nil {
@@ -409,8 +401,8 @@ func (ps *partials) load() error {
 	return nil
 }
 
-// loadState adds the partial blob d to memory if its state file is valid and its data has the right size. It does
-// nothing otherwise, or when the blob is whole.
+// loadState registers the partial blob d, unless its state file is invalid, its data file has the wrong size, or the
+// blob is already whole.
 func (ps *partials) loadState(d oci.Digest) {
 	if _, err := ps.blobs.find(d); err == nil {
 		return
@@ -436,8 +428,8 @@ func (ps *partials) readState(d oci.Digest) (partialState, error) {
 	return st, err
 }
 
-// DiskUsage returns the disk space that partial blobs take. An open blob counts with its full size in Cached, and its
-// missing bytes also count as Promised, because they will be written soon.
+// DiskUsage implements eviction.Pool. Cached includes the full size of each open blob, and Promised includes the part
+// that has yet to be written.
 func (ps *partials) DiskUsage() (u eviction.Usage) {
 	ps.mu.RLock()
 	for _, c := range ps.closed {
@@ -453,8 +445,7 @@ func (ps *partials) DiskUsage() (u eviction.Usage) {
 	return u
 }
 
-// Candidates returns the partial blobs that may be evicted: those that nobody has open and that are not hosted. Package
-// eviction chooses among them.
+// Candidates implements eviction.Pool. It returns the partial blobs that are neither open nor hosted.
 func (ps *partials) Candidates() []eviction.Candidate {
 	ps.mu.RLock()
 	defer ps.mu.RUnlock()
@@ -468,8 +459,7 @@ func (ps *partials) Candidates() []eviction.Candidate {
 	return all
 }
 
-// Evict deletes the files of a partial blob. It reports false, and deletes nothing, when the blob was opened or changed
-// since Candidates returned c.
+// Evict implements eviction.Pool. It skips a blob that has been opened or modified since Candidates returned it.
 func (ps *partials) Evict(c eviction.Candidate) (bool, error) {
 	defer ps.locks.lock(c.Digest)()
 	ps.mu.RLock()

@@ -10,25 +10,24 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore/piece"
 )
 
-// partialMagic begins the state file of a partial blob. Another format gets another number.
+// partialMagic is the state file header. Increment its version number when the format changes.
 const partialMagic = "pullonce partial 4\n"
 
-// maxStateBytes bounds a state file: the piece list of the largest blob, and its repository links.
+// maxStateBytes limits the size of a state file. It allows for the largest piece list plus repository links.
 const maxStateBytes = 64 << 20
 
-// A partialState is the content of the state file beside the bytes of a partial blob. The pieces in has were on disk,
-// synced, before the file was written.
+// A partialState is the content of a partial blob's state file. The pieces in has are synced to disk before the state
+// file is written.
 type partialState struct {
 	list     *piece.List
 	has      *piece.Bitmap
 	metadata metadata
 }
 
-// marshal returns the content of the state file, with a checksum. parsePartialState decodes it.
 func (st partialState) marshal() []byte {
 	list, err := st.list.MarshalBinary()
 	if err != nil {
-		panic(fmt.Sprintf("blobstore: cannot encode piece list: %v", err)) // memory only
+		panic(fmt.Sprintf("blobstore: cannot encode piece list: %v", err)) // unreachable: encoding does no I/O
 	}
 	body := disk.AppendPart(nil, list)
 	body = disk.AppendPart(body, st.has.Bytes())
@@ -38,7 +37,7 @@ func (st partialState) marshal() []byte {
 
 var errStateShort = errors.New("partial blob state is truncated")
 
-// parsePartialState decodes the state file of a partial blob. A crash or a bad disk may have left any bytes.
+// parsePartialState decodes a state file, which may be arbitrarily corrupted by a crash or disk fault.
 func parsePartialState(raw []byte) (partialState, error) {
 	raw, ok := bytes.CutPrefix(raw, []byte(partialMagic))
 	if !ok {
@@ -68,7 +67,7 @@ func parsePartialState(raw []byte) (partialState, error) {
 	return partialState{list: list, has: has, metadata: m}, nil
 }
 
-// pieceBytes returns the total size of the given number of pieces. hasLast says whether they include the blob's last
+// pieceBytes returns the total size of the given number of pieces. hasLast indicates whether they include the last
 // piece, which may be shorter.
 func pieceBytes(l *piece.List, pieces int, hasLast bool) int64 {
 	bytes := int64(pieces) * l.PieceSize()
@@ -88,8 +87,8 @@ func (p *Partial) state() partialState {
 	return partialState{list: p.list, has: has, metadata: p.metadata}
 }
 
-// save writes the state file, which lists the pieces on disk, if something has changed. It first syncs the data, so
-// that a power cut never leaves a listed piece whose bytes are missing. After an error it raises an alarm.
+// save writes the state file if it is out of date. It syncs the data first, so that every listed piece survives a power
+// failure. It raises an alarm on error.
 func (p *Partial) save() error {
 	p.saving.Lock()
 	defer p.saving.Unlock()
@@ -143,9 +142,9 @@ func (p *Partial) createFile() error {
 	return nil
 }
 
-// addList adds the midstates of l to the piece list of an open Partial. It fails with ErrOtherList when l has another
-// ID, and when the midstates contradict each other. On an error it releases the caller's reference, so the caller must
-// not close the Partial. The caller must hold the digest's lock.
+// addList merges l's midstates into p's list. It returns ErrOtherList if the IDs differ, or another error if the
+// midstates conflict. On error it releases the caller's reference, so the caller must not close p. The caller must hold
+// the digest's lock.
 func (p *Partial) addList(l *piece.List) error {
 	var err error
 	if l.ID() != p.list.ID() {
@@ -159,14 +158,13 @@ func (p *Partial) addList(l *piece.List) error {
 	return err
 }
 
-// resume opens the file that an earlier process has left on disk, and adds its pieces and metadata to p. The pieces are
-// verified again before their first use. When the files are damaged or do not fit p's piece list, it deletes them, and
-// p.file stays nil.
+// resume loads previously stored pieces and metadata into p. The pieces are reverified before their first use. If the
+// files are corrupt or inconsistent with p's piece list, it deletes them and leaves p.file nil.
 func (p *Partial) resume() {
 	ps, d := p.store, p.list.Digest()
 	st, err := ps.readState(d)
 	if err == nil && st.list.ID() == p.list.ID() {
-		_ = p.list.Extend(1, st.list.Midstates(1)) // fits finds a contradiction too
+		_ = p.list.Extend(1, st.list.Midstates(1)) // fits detects conflicts below
 	}
 	if err == nil && st.fits(p.list) {
 		f, err := ps.dir.Open(partialPath(d, dataSuffix), os.O_RDWR)
@@ -194,7 +192,7 @@ func (st partialState) fits(l *piece.List) bool {
 	return same == l.Count()-1 || st.has.Next(same) < 0 // the digest verifies the last piece
 }
 
-// commonMidstates returns how many midstates, counted from the first, two lists of one blob have in common.
+// commonMidstates returns the number of leading midstates that a and b share.
 func commonMidstates(a, b *piece.List) (n int) {
 	ofA, ofB, size := a.Midstates(1), b.Midstates(1), a.Digest().New().Size()
 	for at := 0; at+size <= min(len(ofA), len(ofB)) && bytes.Equal(ofA[at:at+size], ofB[at:at+size]); at += size {

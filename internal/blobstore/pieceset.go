@@ -2,8 +2,7 @@ package blobstore
 
 import "github.com/pullonce/pullonce/internal/blobstore/piece"
 
-// A pieceSet records which pieces of a partial blob can be read, and which of them are verified. It does no I/O. Its
-// owner locks it.
+// A pieceSet tracks the readable and verified pieces of a partial blob. It performs no I/O or locking.
 type pieceSet struct {
 	list     *piece.List
 	verified *piece.Bitmap // pieces that can be read and were verified in this process
@@ -21,7 +20,7 @@ func (s *pieceSet) has(i int) bool { return s.verified.Has(i) || s.canVerify(i) 
 // canVerify reports whether piece i is on disk from an earlier process and its midstates are known.
 func (s *pieceSet) canVerify(i int) bool { return s.resumed.Has(i) && i < s.list.Known() }
 
-// nextToVerify returns the first piece at or after from for which canVerify is true, and -1 without one.
+// nextToVerify returns the first piece at or after from that satisfies canVerify, or -1.
 func (s *pieceSet) nextToVerify(from int) int {
 	if i := s.resumed.Next(from); i < s.list.Known() {
 		return i
@@ -29,7 +28,7 @@ func (s *pieceSet) nextToVerify(from int) int {
 	return -1
 }
 
-// available returns a copy of the set of pieces for which has is true.
+// available returns a new bitmap of the readable pieces.
 func (s *pieceSet) available() *piece.Bitmap {
 	all := s.verified.Clone()
 	for i := s.nextToVerify(0); i >= 0; i = s.nextToVerify(i + 1) {
@@ -50,7 +49,7 @@ func (s *pieceSet) add(i int) {
 	s.resumed.Clear(i)
 }
 
-// remove removes a piece that turned out wrong, and reports whether it was there.
+// remove removes piece i and reports whether it was present.
 func (s *pieceSet) remove(i int) bool {
 	verified, resumed := s.verified.Clear(i), s.resumed.Clear(i)
 	return verified || resumed
@@ -63,8 +62,8 @@ func (s *pieceSet) distrust(i int) {
 	}
 }
 
-// readableEnd returns the offset after the last consecutive verified piece, starting at piece i. It excludes the last
-// piece of the blob until all other pieces are verified, so that no client gets a complete wrong blob.
+// readableEnd returns the end offset of the run of verified pieces starting at i. It excludes the blob's last piece
+// until all others are verified, so that a client never finishes downloading a corrupt blob.
 func (s *pieceSet) readableEnd(i int) int64 {
 	next := s.verified.NextClear(i)
 	if next < 0 {

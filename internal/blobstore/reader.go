@@ -14,7 +14,7 @@ import (
 // copyStep is how many bytes are passed to the kernel before the context is checked again.
 const copyStep = 64 << 20
 
-// checkAhead is how many pieces are verified at most while the pieces before them are sent.
+// checkAhead is the maximum number of pieces verified ahead of the data being sent.
 const checkAhead = 8
 
 // A Reader reads a whole blob for one client, with its own file offset. It is not safe for concurrent use, and the
@@ -27,8 +27,7 @@ type Reader struct {
 // Size returns the blob's size in bytes.
 func (r *Reader) Size() int64 { return r.blob.size }
 
-// Ready blocks until the piece with the byte at off is verified. The error is an *oci.MismatchError when the piece is
-// corrupt.
+// Ready blocks until the piece containing off is verified. It returns an *oci.MismatchError if the piece is corrupt.
 func (r *Reader) Ready(ctx context.Context, off int64) error {
 	if r.blob.Checked() || r.blob.size == 0 {
 		return nil
@@ -41,19 +40,18 @@ func (r *Reader) Ready(ctx context.Context, off int64) error {
 	return v.check(ctx, r.file, i)
 }
 
-// verification returns the check of the whole blob that all its readers share.
 func (r *Reader) verification() *verification {
 	return r.blob.blobs.checker.verificationOf(r.blob.entry)
 }
 
-// WriteRange writes n bytes of the blob, starting at offset off, to w. It sends verified bytes with io.Copy, so that a
-// w with ReadFrom (an http.ResponseWriter, a TCP connection) uses sendfile. It verifies other bytes while it sends. A
-// read from offset 0 gets the last piece only after all others were verified.
+// WriteRange writes n bytes starting at off to w, verifying them as necessary. If w implements io.ReaderFrom, as an
+// http.ResponseWriter or TCP connection does, the copy can use sendfile. When off is 0, the last piece is withheld
+// until all others are verified.
 //
 // If a piece is corrupt, WriteRange sends none of it and returns an *oci.MismatchError, and the blob becomes a partial
 // blob without that piece.
 //
-// If the piece list was lost, corruption is detected only at the last piece, when wrong bytes may already have been
+// If the piece list was lost, corruption is detected only at the last piece, so corrupt data may already have been
 // sent. The blob is then deleted.
 func (r *Reader) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	if off < 0 || n < 0 || off+n > r.blob.size {
@@ -75,8 +73,8 @@ func (r *Reader) WriteRange(ctx context.Context, w io.Writer, off, n int64) erro
 	return fmt.Errorf("read blob %s: %w", r.blob.Digest(), err)
 }
 
-// writeVerifying writes n bytes from off to w, and verifies the next pieces in parallel. It starts with one piece, so
-// that the first byte comes early.
+// writeVerifying writes n bytes from off to w while verifying the following pieces in parallel. The first batch is a
+// single piece, to minimize the time to first byte.
 func (r *Reader) writeVerifying(ctx context.Context, w io.Writer, off, n int64) error {
 	v := r.verification()
 	if n == 0 {
@@ -144,7 +142,7 @@ func copyRange(ctx context.Context, w io.Writer, f *os.File, off, n int64) error
 	return nil
 }
 
-// fileFailed reports whether the error of a copy from a file to a client came from the file.
+// fileFailed reports whether a copy error was caused by the file rather than the client.
 func fileFailed(err error) bool {
 	return errors.Is(err, syscall.EIO) || errors.Is(err, syscall.ESTALE) || errors.Is(err, disk.ErrDamaged) ||
 		errors.Is(err, io.ErrUnexpectedEOF)

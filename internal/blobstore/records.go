@@ -15,23 +15,23 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// records keeps small values for other packages in the index: the digest of a tag, tag lists, referrers. They are a
-// cache: they survive a restart but not the loss of the index, and old ones are deleted when there are too many.
+// records caches small values for other packages, such as tag digests, tag lists and referrers. Records are stored in
+// the index, so they survive a restart but not the loss of the index. Old records are evicted when a limit is exceeded.
 type records struct {
 	index    *index.Index
-	max      int   // number of records
-	maxBytes int64 // of their keys and values
+	max      int   // maximum number of records
+	maxBytes int64 // maximum total size of keys and values
 	// groupOf is called with mu held, so it must not block or access records.
 	groupOf func(kind, key string) recordGroup
 
 	mu    sync.Mutex
-	known map[string]recordInfo // by kind, NUL, key
-	bytes int64                 // of the keys and values in known
+	known map[string]recordInfo // keyed by kind + NUL + key
+	bytes int64                 // total size of keys and values
 }
 
 type recordInfo struct {
-	stored, expires int64 // Unix nanoseconds; expires is 0 for a record that never does
-	size            int   // bytes of the value
+	stored, expires int64 // Unix nanoseconds; expires is 0 for no expiry
+	size            int   // value length in bytes
 }
 
 func (i recordInfo) expired(now int64) bool { return i.expires != 0 && i.expires <= now }
@@ -43,7 +43,6 @@ type recordGroup struct {
 	kind   string // all other records of this kind
 }
 
-// recordGroupOf returns the group to which a record currently belongs.
 func (s *Store) recordGroupOf(kind, key string) recordGroup {
 	_, suffix, _ := strings.Cut(key, "@")
 	d, err := oci.ParseDigest(suffix)
@@ -59,11 +58,10 @@ func (s *Store) recordGroupOf(kind, key string) recordGroup {
 	return recordGroup{kind: kind}
 }
 
-// loadRecords returns the records that an earlier process has left in the index. limit is the number of records to
-// keep, and maxBytes their size.
+// loadRecords loads the existing records from the index. limit and maxBytes bound their number and total size.
 func loadRecords(x *index.Index, limit int, maxBytes int64, groupOf func(kind, key string) recordGroup) *records {
 	r := &records{index: x, max: limit, maxBytes: maxBytes, groupOf: groupOf, known: make(map[string]recordInfo)}
-	_ = x.Each(recordBucket, func(name string, raw []byte) { // without an index there are none
+	_ = x.Each(recordBucket, func(name string, raw []byte) { // start empty if the index is unavailable
 		if info, _, ok := parseRecord(raw); ok {
 			r.count(name, info)
 		}
@@ -71,7 +69,6 @@ func loadRecords(x *index.Index, limit int, maxBytes int64, groupOf func(kind, k
 	return r
 }
 
-// marshalRecord returns a record as it is stored in the index. parseRecord decodes it.
 func marshalRecord(info recordInfo, value []byte) []byte {
 	b := binary.BigEndian.AppendUint64(make([]byte, 0, 16+len(value)), uint64(info.stored))
 	b = binary.BigEndian.AppendUint64(b, uint64(info.expires))
@@ -119,9 +116,8 @@ func (r *records) PutRecord(kind, key string, value []byte, expires time.Time) e
 	return nil
 }
 
-// Record returns the value under a kind and a key, and the time when it was stored. The caller must not change the
-// value. It fails with oci.ErrNotFound when there is none or it has expired. It deletes an expired or unreadable
-// record.
+// Record returns a record's value, which the caller must not modify, and the time it was stored. It returns
+// oci.ErrNotFound if the record is missing, expired or unreadable, and deletes it in the last two cases.
 func (r *records) Record(kind, key string) (value []byte, stored time.Time, err error) {
 	name := kind + "\x00" + key
 	r.mu.Lock()
@@ -173,8 +169,8 @@ func (r *records) DropRecords() {
 	_ = r.index.Flush() // Run retries and raises the alarm
 }
 
-// delete deletes the record name, if there is one. If version is not nil, it deletes the record only if it is still
-// that version, not one that was stored meanwhile.
+// delete deletes the named record. If version is non-nil, the record must match it, so that a concurrent update is not
+// lost.
 func (r *records) delete(name string, version *recordInfo) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -184,14 +180,14 @@ func (r *records) delete(name string, version *recordInfo) {
 	r.remove(name)
 }
 
-// remove deletes the record name, if there is one. The caller holds mu.
+// remove deletes the named record, if present. The caller must hold mu.
 func (r *records) remove(name string) {
 	if r.uncount(name) {
 		r.index.Delete(recordBucket, name)
 	}
 }
 
-// count adds a record that is not known yet to the counters. The caller holds mu.
+// count adds a new record to the counters. The caller must hold mu.
 func (r *records) count(name string, info recordInfo) {
 	r.known[name] = info
 	r.bytes += int64(info.size + len(name))
@@ -215,7 +211,7 @@ func (r *records) evictionOrder() []string {
 	})
 	now := time.Now().UnixNano()
 	byGroup := map[recordGroup]float64{}
-	share := make(map[string]float64, len(names)) // of a record and all newer ones in its group
+	share := make(map[string]float64, len(names)) // cumulative share of a record and newer records in its group
 	for _, name := range names {
 		info := r.known[name]
 		if info.expired(now) {
@@ -231,8 +227,8 @@ func (r *records) evictionOrder() []string {
 	return names
 }
 
-// shrink deletes records when they exceed a limit, until their number and size are a tenth below the limits. This
-// margin avoids sorting at every PutRecord. The caller holds mu.
+// shrink evicts records down to 90% of both limits once either is exceeded. The margin avoids sorting on every
+// PutRecord. The caller must hold mu.
 func (r *records) shrink() {
 	if len(r.known) <= r.max && r.bytes <= r.maxBytes {
 		return

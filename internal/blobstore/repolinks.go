@@ -7,9 +7,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// AddRepoLink records that repo has confirmed the blob d, so that clients may read it through repo. The blob may be
-// whole or partial. If the write to disk fails, the repository link lasts until the process exits. The error is
-// oci.ErrNotFound if the blob is missing, and oci.ErrTooLarge if it already has 1,000 other repository links.
+// AddRepoLink records that repo contains the whole or partial blob d, allowing clients to read it through repo. If the
+// disk write fails, the link lasts until the process exits. It returns oci.ErrNotFound if the blob is missing, and
+// oci.ErrTooLarge if it already has 1,000 other links.
 func (s *Store) AddRepoLink(repo oci.Repository, d oci.Digest) error {
 	full := false
 	err := s.changeMetadata(d, func(m metadata) metadata {
@@ -30,13 +30,13 @@ func (s *Store) RemoveRepoLink(repo oci.Repository, d oci.Digest) error {
 	return s.changeMetadata(d, func(m metadata) metadata { return m.withoutRepoLink(repo) })
 }
 
-// HasRepoLink reports whether repo has confirmed the blob d. It reads memory only.
+// HasRepoLink reports whether blob d is linked to repo. It performs no disk I/O.
 func (s *Store) HasRepoLink(repo oci.Repository, d oci.Digest) bool {
 	m, ok := s.metadata(d)
 	return ok && m.hasRepoLink(repo)
 }
 
-// RepoLinks returns the repositories that have confirmed the blob d, or nil if the blob is missing.
+// RepoLinks returns the repositories linked to blob d, or nil if the blob is missing.
 func (s *Store) RepoLinks(d oci.Digest) []oci.Repository {
 	m, _ := s.metadata(d)
 	return slices.Clone(m.RepoLinks)
@@ -71,8 +71,8 @@ func (s *Store) metadata(d oci.Digest) (metadata, bool) {
 	return s.blobs.metadata(d) // it may have become whole between the two look-ups
 }
 
-// changeMetadata applies change to the metadata of a whole or partial blob and writes the result to disk. The errors
-// are those of blobs.changeMetadata, and oci.ErrNotFound if the blob is missing.
+// changeMetadata applies change to the metadata of a whole or partial blob and persists it. It returns oci.ErrNotFound
+// if the blob is missing; see blobs.changeMetadata for other errors.
 func (s *Store) changeMetadata(d oci.Digest, change func(metadata) metadata) error {
 	defer s.locks.lock(d)()
 	if found, err := s.blobs.changeMetadata(d, change); found {

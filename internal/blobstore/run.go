@@ -12,13 +12,12 @@ import (
 )
 
 const (
-	evictInterval   = 10 * time.Second // between two runs of cleanUp, unless it is woken early
-	pendingInterval = time.Minute      // between two calls of savePending
+	evictInterval   = 10 * time.Second // how often cleanUp runs, unless woken early
+	pendingInterval = time.Minute      // how often savePending runs
 )
 
-// Run does the store's background work: it writes partial blobs and the index to disk, evicts blobs, deletes expired
-// content, and verifies blobs again. It blocks until ctx ends and all of this has stopped, and returns the error of
-// ctx. Problems with the disk raise an alarm and do not end Run.
+// Run performs background maintenance: saving partial blobs and the index, evicting blobs, deleting expired content and
+// scrubbing. It returns ctx.Err() once ctx is done and all work has stopped. Disk errors only raise an alarm.
 func (s *Store) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return every(ctx, s.cfg.SyncInterval, nil, s.save) })
@@ -31,8 +30,7 @@ func (s *Store) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// every calls work once in each interval, and whenever wake receives a value. It blocks until ctx ends and returns the
-// error of ctx. wake may be nil.
+// every calls work periodically and on each receive from wake, which may be nil. It returns when ctx is done.
 func every(ctx context.Context, interval time.Duration, wake <-chan struct{}, work func()) error {
 	tick := time.NewTicker(interval)
 	defer tick.Stop()
@@ -52,10 +50,9 @@ func (s *Store) wakeEviction() {
 	chans.Notify(s.evictSoon)
 }
 
-// save writes the changes of partial blobs and the index to disk. It replaces a damaged index. When the disk
-// fails, it raises an alarm.
+// save flushes partial blobs and the index, replacing the index if it is corrupt. Disk errors raise an alarm.
 func (s *Store) save() {
-	defer s.dir.Watch()() // the index opens its file itself
+	defer s.dir.Watch()() // index I/O bypasses s.dir
 	s.partials.save()
 	if s.index.Damaged() {
 		if err := s.refillIndex(); err != nil {

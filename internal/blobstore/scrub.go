@@ -16,15 +16,15 @@ import (
 // scrubPause is how long the scrubber sleeps when every blob is verified.
 const scrubPause = 10 * time.Minute
 
-// A scrubber verifies whole blobs in the background, so that corruption is found in blobs that nobody reads.
+// A scrubber verifies whole blobs in the background, to detect corruption even in blobs that are never read.
 type scrubber struct {
 	blobs *blobs
 	rate  int64 // bytes per second
 	log   *slog.Logger
-	bytes atomic.Int64 // verified since the start
+	bytes atomic.Int64 // total verified since startup
 }
 
-// run verifies each whole blob once after the start, and once in Config.ScrubInterval, until ctx ends.
+// run verifies each whole blob after startup and then once per Config.ScrubInterval, until ctx is done.
 func (s *scrubber) run(ctx context.Context) error {
 	for {
 		pause := scrubPause
@@ -54,7 +54,7 @@ func (s *scrubber) scrub(ctx context.Context, e *entry) error {
 	if errors.Is(err, fs.ErrPermission) {
 		s.blobs.hideDenied(e, err)
 	}
-	if err != nil { // deleted meanwhile; if it was stored again, it is verified already
+	if err != nil { // probably deleted; any replacement is already verified
 		return err
 	}
 	defer func() { _ = f.Close() }()

@@ -17,13 +17,13 @@ import (
 	"github.com/pullonce/pullonce/internal/support/iolock"
 )
 
-// A Store keeps blobs in one directory, which no other process can open until Close. It is safe for concurrent use.
+// A Store keeps blobs in a directory that it locks until Close. It is safe for concurrent use.
 //
-// The embedded parts own the state. The methods of Store itself are those that need several parts.
+// The embedded components own the state, and Store's own methods coordinate them.
 type Store struct {
 	*blobs    // whole blobs
-	*partials // blobs that are still arriving
-	*records  // small values of other packages
+	*partials // incomplete downloads
+	*records  // key-value cache for other packages
 
 	cfg      Config
 	log      *slog.Logger
@@ -35,7 +35,7 @@ type Store struct {
 	space    *eviction.Space
 	scrubber *scrubber
 
-	corrupted  *atomic.Int64 // corrupt pieces found on disk since the start
+	corrupted  *atomic.Int64 // number of corrupt pieces found since startup
 	evictSoon  chan struct{} // wakes the eviction loop of Run
 	closing    sync.Once
 	closeError error
@@ -60,8 +60,8 @@ func Open(cfg Config, log *slog.Logger) (*Store, error) {
 	return s, nil
 }
 
-// newStore creates the parts of a store and connects them. It opens the index, but does not read the blobs; load does
-// that. An index that cannot be opened only raises an alarm.
+// newStore assembles a store and opens its index, but does not load the blobs. Failure to open the index only raises an
+// alarm.
 func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 	s := &Store{
 		cfg: cfg, log: log, dir: dir, locks: newDigestLocks(), alarm: &alarm{log: log},
@@ -128,8 +128,8 @@ func (s *Store) load() error {
 	return s.uploads.Load()
 }
 
-// Close writes everything to disk and unlocks the directory. Run must have returned. Open blobs and partial blobs stay
-// readable until they are closed themselves. It may be called twice.
+// Close flushes pending changes and unlocks the directory. Run must have returned. Any open Blob or Partial remains
+// readable until it is closed. Close is idempotent.
 func (s *Store) Close() error {
 	s.closing.Do(func() {
 		s.partials.close()
@@ -139,14 +139,15 @@ func (s *Store) Close() error {
 	return s.closeError
 }
 
-// Hangs reports whether the disk hangs. Put and new uploads then fail, and partial blobs wait. It never blocks.
+// Hangs reports, without blocking, whether the disk is hung. While it is, Put and new uploads fail, and I/O on partial
+// blobs blocks.
 func (s *Store) Hangs() bool { return s.dir.Hangs() }
 
 // IsFrozen reports whether the disk has hung for Config.FreezeTimeout, so that waiting for it is pointless. It never
 // blocks.
 func (s *Store) IsFrozen() bool { return s.dir.HasHungFor(s.cfg.FreezeTimeout) }
 
-// TimeWrite returns how long the disk now needs to store a piece of n bytes. It blocks while the disk hangs.
+// TimeWrite measures how long it takes to write n bytes. It blocks while the disk is hung.
 func (s *Store) TimeWrite(n int) (time.Duration, error) { return s.dir.TimeWrite(partialDir, n) }
 
 // WatchDisk lets the store detect a hang in another package's operation on the same disk. The caller must call done
@@ -162,14 +163,14 @@ func (s *Store) UnlessDiskHangs(work func() error) error {
 	}, nil)
 }
 
-// Delete deletes a whole blob with its metadata, and a partial blob unless somebody has it open. Open readers can
-// continue. A missing blob is not an error.
+// Delete deletes the whole blob d and its metadata, as well as any partial blob for d that is not open. Existing
+// readers are unaffected. A missing blob is not an error.
 func (s *Store) Delete(d oci.Digest) error {
 	defer s.locks.lock(d)()
 	return s.deleteLocked(d)
 }
 
-// DeleteCached is Delete, but does nothing for a hosted blob.
+// DeleteCached is like Delete, but skips hosted blobs.
 func (s *Store) DeleteCached(d oci.Digest) error {
 	defer s.locks.lock(d)()
 	if m, _ := s.metadata(d); m.Hosted {
@@ -178,7 +179,7 @@ func (s *Store) DeleteCached(d oci.Digest) error {
 	return s.deleteLocked(d)
 }
 
-// DeletePartial is Delete, but leaves a whole blob alone.
+// DeletePartial is like Delete, but skips whole blobs.
 func (s *Store) DeletePartial(d oci.Digest) error {
 	defer s.locks.lock(d)()
 	return s.partials.removeClosed(d)
@@ -195,9 +196,8 @@ func (s *Store) deleteLocked(d oci.Digest) error {
 	return nil
 }
 
-// put stores data as whole blob d. If the blob is whole already, put only adds o to its metadata. It fails with an
-// *oci.MismatchError when data does not have digest d, and with ErrNotStored when the write fails. The caller must not
-// change data afterwards: a hung disk may store it later.
+// put implements Put. The caller must not modify data afterwards, because the write continues in the background if the
+// disk hangs.
 func (s *Store) put(d oci.Digest, data []byte, o Origin) error {
 	size := int64(len(data))
 	l := piece.Issue(d, size, piece.SizeFor(size), s.cfg.Issuer)
@@ -227,8 +227,8 @@ func (s *Store) addOrigin(d oci.Digest, o Origin) (found bool, err error) {
 	return s.blobs.changeMetadata(d, func(m metadata) metadata { return m.withOrigin(o) })
 }
 
-// write writes data to a temporary file and turns that into the whole blob of l. It may evict other blobs to get the
-// space. An error leaves no file behind.
+// write stores data as the blob described by l, using a temporary file that is removed on error. It evicts other blobs
+// if necessary.
 func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 	var release func()
 	var err error
@@ -240,7 +240,7 @@ func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 	if err != nil {
 		return err
 	}
-	defer s.space.Trim(l.Digest()) // blobs that are written at the same time may exceed the cache
+	defer s.space.Trim(l.Digest()) // concurrent writes may overfill the cache
 	defer release()
 	temp, err := s.dir.WriteTemp(partialDir, data)
 	if err != nil && s.space.Relieve(err, l.Digest()) {
@@ -249,14 +249,13 @@ func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 	if err != nil {
 		return err
 	}
-	defer func() { _ = s.dir.Remove(temp) }() // a commit that succeeds has moved it
+	defer func() { _ = s.dir.Remove(temp) }() // no-op if commitFile moved the file
 	return s.commitFile(l, temp, o)
 }
 
-// commitFile turns a synced file into the whole blob of l. The caller must have verified the bytes. The metadata of a
-// partial blob with this digest is kept, and its files are deleted unless somebody has it open. If the blob is whole
-// already, commitFile only adds o to its metadata, and the file stays where it is. It also stays there after a disk
-// error.
+// commitFile installs a synced, verified file as the blob described by l. The blob inherits the metadata of any partial
+// blob with the same digest, which is deleted unless it is open. If the blob is already whole, commitFile only merges o
+// into its metadata. In that case, or after a disk error, file is left in place.
 func (s *Store) commitFile(l *piece.List, file string, o Origin) error {
 	d := l.Digest()
 	defer s.locks.lock(d)()

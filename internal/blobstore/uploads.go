@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// An Upload is a blob that a client or a peer sends. Only Offset is safe for concurrent use. The caller ends it with
-// Commit, Cancel or Close.
+// An Upload is a blob being received from a client or peer. Only Offset is safe for concurrent use. The caller must
+// call Commit, Cancel or Close.
 type Upload struct {
 	*upload.Upload
 	store *Store
@@ -20,7 +20,7 @@ type Upload struct {
 // A Chunk holds consecutive bytes for Upload.AppendChunks.
 type Chunk = upload.Chunk
 
-// A Follower reads an upload while it grows.
+// A Follower reads an upload in progress.
 type Follower = upload.Follower
 
 // StartUpload starts an upload into repo. The bytes are hashed on arrival with algorithm, oci.SHA256 or oci.SHA512;
@@ -30,7 +30,7 @@ func (s *Store) StartUpload(repo oci.Repository, algorithm string) (*Upload, err
 	return s.openUpload(func() (*upload.Upload, error) { return s.uploads.Start(repo, algorithm) })
 }
 
-// CheckHostedSpace returns ErrNotStored if no further hosted byte fits, even after evicting the cache.
+// CheckHostedSpace returns ErrNotStored if there is no room for hosted data, even after evicting cached blobs.
 func (s *Store) CheckHostedSpace() error {
 	release, err := s.space.ReserveHosted(1)
 	release()
@@ -40,15 +40,15 @@ func (s *Store) CheckHostedSpace() error {
 	return nil
 }
 
-// StartPeerUpload starts the upload of a blob that a peer sends. Nobody can resume it, and a restart deletes it. The
-// caller must limit the number of such uploads. It reserves disk space for size bytes; -1 means that the size is not
-// known. The errors are those of StartUpload.
+// StartPeerUpload is like StartUpload, but for a blob sent by a peer. The upload cannot be resumed and is deleted on
+// restart. It reserves size bytes of disk space; pass -1 if the size is unknown. The caller must limit the number of
+// peer uploads.
 func (s *Store) StartPeerUpload(algorithm string, size int64) (*Upload, error) {
 	return s.openUpload(func() (*upload.Upload, error) { return s.uploads.StartPeer(algorithm, size) })
 }
 
-// ResumeUpload opens an upload that was started before, by this process or an earlier one. It continues at Offset. The
-// errors are oci.ErrNotFound for an unknown id, and ErrBusy when somebody has it open.
+// ResumeUpload reopens an upload at its saved offset, even after a restart. It returns oci.ErrNotFound if id is
+// unknown, and ErrBusy if the upload is already open.
 func (s *Store) ResumeUpload(id string) (*Upload, error) {
 	return s.openUpload(func() (*upload.Upload, error) { return s.uploads.Resume(id) })
 }
@@ -69,14 +69,12 @@ func (s *Store) openUpload(open func() (*upload.Upload, error)) (*Upload, error)
 	return &Upload{Upload: u, store: s}, nil
 }
 
-// FollowUpload returns a Follower at the start of an upload. The error is oci.ErrNotFound when no client's upload has
-// this id.
+// FollowUpload returns a Follower positioned at the start of a client upload, or oci.ErrNotFound if id is unknown.
 func (s *Store) FollowUpload(id string) (*Follower, error) { return s.uploads.Follow(id) }
 
-// Commit turns the upload into the whole blob d, and adds o to its metadata. It fails with an *oci.MismatchError when
-// the bytes do not have digest d, with oci.ErrTooLarge when the blob would have too many pieces, and with ErrNotStored
-// when the write fails. After an error the upload can continue, and nobody sees the blob. After success the caller only
-// calls Close.
+// Commit stores the upload as the whole blob d and merges o into its metadata. It returns an *oci.MismatchError if the
+// data does not match d, oci.ErrTooLarge if the blob would have too many pieces, and ErrNotStored if the write fails.
+// On error the blob is not published, and a client upload can continue. After success, only Close may be called.
 func (u *Upload) Commit(ctx context.Context, d oci.Digest, o Origin) error {
 	return u.Upload.Commit(ctx, d, func(l *piece.List, file string) error { return u.store.commitFile(l, file, o) })
 }

@@ -7,24 +7,23 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Usage describes what the store holds at the moment.
+// A Usage is a snapshot of the store's disk usage. Sizes are in bytes.
 type Usage struct {
-	Blobs        int    // whole blobs
-	Bytes        int64  // of whole blobs
-	Hosted       int    // whole blobs that are hosted
-	HostedBytes  int64  // of hosted blobs; they do not count against MaxBytes
-	Partials     int    // partial blobs, open or not
-	PartialBytes int64  // of the pieces of partial blobs on disk
-	Uploads      int    // uploads of clients in progress
-	UploadBytes  int64  // of all uploads
+	Blobs        int    // number of whole blobs
+	Bytes        int64  // total size of whole blobs
+	Hosted       int    // number of hosted whole blobs
+	HostedBytes  int64  // total size of hosted blobs; not counted against MaxBytes
+	Partials     int    // number of partial blobs, open or closed
+	PartialBytes int64  // total size of the pieces stored for partial blobs
+	Uploads      int    // number of client uploads in progress
+	UploadBytes  int64  // total size of client and peer uploads
 	MaxBytes     int64  // Config.MaxBytes
 	Oversize     int64  // size of the last blob larger than MaxBytes; 0 if there was none in the last day
-	FreeBytes    int64  // of the file system; -1 when it cannot be determined
-	Alarm        string // why blobs cannot be stored; "" when they can
+	FreeBytes    int64  // free file system space; -1 if unknown
+	Alarm        string // why blobs cannot be stored; empty if healthy
 }
 
-// Usage returns the number and the size of the blobs and uploads in the store, the free disk space, and the current
-// alarm. FreeBytes is -1 when the free space cannot be read.
+// Usage returns the store's current disk usage and alarm.
 func (s *Store) Usage() Usage {
 	u := Usage{MaxBytes: s.cfg.MaxBytes, Oversize: s.space.LastOversize(), Alarm: s.alarm.message()}
 	if s.Hangs() {
@@ -48,11 +47,11 @@ func (s *Store) Usage() Usage {
 // used. The caller must not modify the map afterwards.
 func (s *Store) Keep(blobs map[oci.Digest]int64) { s.space.Keep(blobs) }
 
-// Capacity returns how many bytes of cached blobs can stay on the disk, with the free space that it has now.
+// Capacity returns the maximum cache size in bytes, given the current free disk space.
 func (s *Store) Capacity() int64 { return s.space.Capacity() }
 
-// MakeRoom evicts blobs until a temporary file beside the store can grow by n bytes. It fails when the disk stays too
-// full.
+// MakeRoom evicts blobs to make room for n bytes of temporary data on the store's file system. It returns an error if
+// it cannot free enough space.
 func (s *Store) MakeRoom(n int64) error {
 	release, err := s.space.Reserve(n, oci.Digest{})
 	release()
@@ -75,11 +74,10 @@ type alarm struct {
 	log *slog.Logger
 
 	mu   sync.Mutex
-	text string // "" while all is well
+	text string // empty if no alarm is raised
 }
 
-// raise sets the alarm's text to problem and cause. The alarm stays until clear is called. Only the first alarm after
-// clear is logged.
+// raise sets the alarm until clear is called. It logs only if no alarm was already set.
 func (a *alarm) raise(problem string, cause error) {
 	text := problem + ": " + cause.Error()
 	a.mu.Lock()
@@ -91,7 +89,6 @@ func (a *alarm) raise(problem string, cause error) {
 	}
 }
 
-// clear ends the alarm, if there is one, and logs that.
 func (a *alarm) clear() {
 	a.mu.Lock()
 	was := a.text
@@ -102,7 +99,6 @@ func (a *alarm) clear() {
 	}
 }
 
-// message returns the text of the alarm, or "" when there is none.
 func (a *alarm) message() string {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -17,7 +17,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// maxChecks bounds how many pieces are verified at once, so that memory is bounded too.
+// maxChecks limits concurrent piece verifications, to bound memory use.
 const maxChecks = 16
 
 // A checker verifies whole blobs on disk and keeps their piece lists in the index. A blob counts as verified for one
@@ -26,30 +26,29 @@ type checker struct {
 	dir      *disk.Dir
 	index    *index.Index
 	buffers  *pieceBuffers
-	issuer   string        // of piece lists that it computes
+	issuer   string        // node ID recorded in recomputed piece lists
 	interval time.Duration // Config.ScrubInterval
 	// onCorrupt is called once for each corrupt piece. cause is the read error, or nil for a hash mismatch.
 	onCorrupt func(v *verification, i int, cause error)
 }
 
-// A verification is one check of a whole blob, piece by piece. All readers of the blob share it. With a piece list, the
-// pieces are checked in any order. When the list was lost, they are hashed in order into a new one.
+// A verification tracks one integrity check of a whole blob and is shared by all its readers. Pieces can be checked in
+// any order, unless the piece list was lost, in which case they are hashed sequentially to rebuild it.
 type verification struct {
 	checker *checker
 	entry   *entry
 	list    *piece.List
-	hasher  *piece.Hasher // nil when the list was complete from the start
-	hashing chan struct{} // a lock for hasher that a context can interrupt
+	hasher  *piece.Hasher // nil unless the list is being rebuilt
+	hashing chan struct{} // cancellable lock guarding hasher
 
 	doneAt atomic.Int64 // Unix nanoseconds; 0 until all pieces are verified
 
 	mu   sync.Mutex
 	good *piece.Bitmap
-	busy map[int]chan struct{} // pieces that are being checked; the channel is closed at the end
+	busy map[int]chan struct{} // checks in progress, by piece; closed on completion
 }
 
-// verificationOf returns the current verification of e, and a new one when the last one ended longer ago than the scrub
-// interval.
+// verificationOf returns e's current verification, starting a new one if it is missing or expired.
 func (c *checker) verificationOf(e *entry) *verification {
 	c.loadList(e)
 	e.mu.Lock()
@@ -60,8 +59,7 @@ func (c *checker) verificationOf(e *entry) *verification {
 	return e.verification
 }
 
-// newVerification returns a verification of e that has not checked any piece. l is the complete piece list of e, or nil
-// when it was lost. size is that of the blob in bytes.
+// newVerification starts a verification of e. l is the complete piece list, or nil if it was lost.
 func (c *checker) newVerification(e *entry, l *piece.List, size int64) *verification {
 	v := &verification{checker: c, entry: e, list: l, busy: make(map[int]chan struct{})}
 	if l == nil {
@@ -73,8 +71,7 @@ func (c *checker) newVerification(e *entry, l *piece.List, size int64) *verifica
 	return v
 }
 
-// loadList returns the complete piece list of e from memory or the index. It returns nil when the list was lost or does
-// not fit the blob.
+// loadList returns e's complete piece list from memory or the index, or nil if it is missing or does not match e.
 func (c *checker) loadList(e *entry) *piece.List {
 	e.mu.Lock()
 	l, size := e.list, e.metadata.Size
@@ -94,7 +91,6 @@ func (c *checker) loadList(e *entry) *piece.List {
 	return e.list
 }
 
-// saveList puts a complete piece list into the index.
 func (c *checker) saveList(l *piece.List) {
 	if raw, err := l.MarshalBinary(); err == nil {
 		c.index.Put(listBucket, l.Digest().String(), raw)
@@ -120,15 +116,14 @@ func (c *checker) verified(e *entry) bool {
 	return v != nil && v.doneAt.Load() != 0 && !v.expired()
 }
 
-// distrust makes the next reader of e verify it again. It is called when sendfile failed and the bad piece is not
-// known.
+// distrust forces the next reader to reverify e. It is called after a read error, which may not identify the bad piece.
 func (c *checker) distrust(e *entry) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.verification = nil
 }
 
-// expired reports whether the verification ended longer ago than the scrub interval.
+// expired reports whether the scrub interval has elapsed since v completed.
 func (v *verification) expired() bool {
 	at := v.doneAt.Load()
 	return at != 0 && time.Now().UnixNano()-at >= int64(v.checker.interval)
@@ -141,8 +136,8 @@ func (v *verification) has(i int) bool {
 	return v.good.Has(i)
 }
 
-// check blocks until piece i of the blob in file f is verified, by this caller or another one. After an
-// *oci.MismatchError the blob is a partial one without this piece, or was deleted.
+// check verifies piece i of f, or waits for a concurrent caller to do so. If it returns an *oci.MismatchError, the blob
+// has been deleted or demoted to a partial blob without that piece.
 func (v *verification) check(ctx context.Context, f *os.File, i int) error {
 	if v.hasher != nil {
 		return v.checkInOrder(ctx, f, i)
@@ -173,8 +168,8 @@ func (v *verification) check(ctx context.Context, f *os.File, i int) error {
 	return err
 }
 
-// checkInOrder hashes the pieces up to i of a blob whose piece list was lost. Only the digest shows whether the bytes
-// are correct, so an *oci.MismatchError comes only at the last piece.
+// checkInOrder hashes pieces up to and including i when the piece list was lost. Only the final digest can be compared,
+// so a hash mismatch is not detected until the last piece.
 func (v *verification) checkInOrder(ctx context.Context, f *os.File, i int) error {
 	for !v.has(i) {
 		select {
@@ -224,7 +219,7 @@ func (v *verification) read(f *os.File, i int, verify func([]byte) error) error 
 	}
 	v.checker.onCorrupt(v, i, cause)
 	if v.hasher != nil {
-		i = -1 // without a list it is not known which piece is wrong
+		i = -1 // the corrupt piece cannot be identified without a list
 	}
 	return &oci.MismatchError{Digest: v.list.Digest(), Piece: i}
 }
@@ -268,15 +263,14 @@ func (v *verification) checkAll(ctx context.Context, f *os.File) error {
 // pieceBuffers is a bounded pool of buffers for pieces that are being verified.
 type pieceBuffers struct {
 	pool  sync.Pool     // of *[]byte
-	slots chan struct{} // one for each buffer in use
+	slots chan struct{} // semaphore limiting the buffers in use
 }
 
 func newPieceBuffers() *pieceBuffers {
 	return &pieceBuffers{slots: make(chan struct{}, min(maxChecks, runtime.GOMAXPROCS(0)))}
 }
 
-// get returns a buffer of n bytes. The number of buffers in use is limited to the number of cores: get blocks until one
-// is free. The caller must call release.
+// get returns a buffer of n bytes, blocking until one is available. The caller must call release.
 func (b *pieceBuffers) get(n int64) (buf []byte, release func()) {
 	b.slots <- struct{}{}
 	pooled, ok := b.pool.Get().(*[]byte)

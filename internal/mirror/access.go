@@ -12,19 +12,19 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// An accessControl decides which client may read what of an upstream (P6). It gets the upstream's answers from a
-// resolver, and permissions.go checks a client's own credential.
+// An accessControl authorizes client access to upstream content (P6). It queries the upstream through a resolver. See
+// permissions.go for how client credentials are checked.
 type accessControl struct {
 	names     *resolver
 	upstreams *Upstreams
 
 	permissions *auth.Permissions
-	secret      *auth.Secret                     // makes the keys of permissions
-	onlyPublic  *lru.Cache[oci.Repository, bool] // whether all that clients have pulled from it was public
+	secret      *auth.Secret                     // derives the keys for permissions
+	onlyPublic  *lru.Cache[oci.Repository, bool] // true if clients have pulled only public content
 
-	// See lookUpOpen.
-	refused    *lru.Cache[oci.Repository, error]    // the last anonymous refusal
-	servedOpen *lru.Cache[oci.Repository, struct{}] // a client has got public or shared content from it
+	// These caches are used by lookUpOpen.
+	refused    *lru.Cache[oci.Repository, error]    // last rejection of an anonymous request
+	servedOpen *lru.Cache[oci.Repository, struct{}] // public or shared content has been served
 }
 
 func newAccessControl(names *resolver) *accessControl {
@@ -45,9 +45,9 @@ func (a *accessControl) authorized(ctx context.Context, k cacheKey) (entry, erro
 	return a.authorize(ctx, auth.CallerOf(ctx), k)
 }
 
-// authorize is the only function that decides access to the content of upstreams (P6). It returns the entry for k if
-// everybody may read it, if the upstream accepts the caller's own credential, or if the caller has p2pengine's grant.
-// Otherwise it returns the error for the client.
+// authorize makes every access decision for upstream content (P6). It returns the entry for k if the content is public
+// or shared, the upstream accepts the caller's credentials, or the caller has a p2pengine grant. Otherwise it returns
+// the error to send to the client.
 func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cacheKey) (e entry, err error) {
 	start := time.Now()
 	defer func() {
@@ -64,12 +64,12 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 	if caller.Granted {
 		return a.names.lookUp(ctx, k, withCredentials)
 	}
-	if !a.hasPermission(caller, k.repo) { // with one, the repository is known to be private
+	if !a.hasPermission(caller, k.repo) { // a cached permission implies a private repository
 		e, err = a.lookUpOpen(ctx, k)
 		if k.kind == tracker.ResolveTag && credentialMayHelp(e.staleCause) && hasUpstreamLogin(caller) {
 			return a.refreshWithLogin(ctx, caller, k, e)
 		}
-		if isOutage(err) && a.hasPulledPrivate(k.repo) { // a client sends its credential only after a refusal
+		if isOutage(err) && a.hasPulledPrivate(k.repo) { // clients send credentials only after a 401
 			err = oci.ErrUnauthorized
 		}
 		isWithdrawn := k.kind == tracker.ListReferrers && errors.Is(err, oci.ErrInconclusive)
@@ -88,11 +88,11 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 	return e, err
 }
 
-// lookUpOpen is lookUp without credentials. After a refusal it spares the upstream the requests for layers,
-// because some engines still try the mirror for each of them.
+// lookUpOpen looks up k without credentials. After the upstream denies anonymous access to a repository, requests for
+// unknown layers fail locally, because some engines still try the mirror for every layer.
 //
-// That never applies to a repository of which this host has served open content, because an engine that has got a
-// manifest here may not fall back. Only the client's node knows that, so servers cannot do this.
+// Repositories from which this host has served public or shared content are exempt, because an engine that received a
+// manifest here might not fall back. Only the client's node knows this, so the check cannot run on a server.
 func (a *accessControl) lookUpOpen(ctx context.Context, k cacheKey) (entry, error) {
 	refusal, wasRefused := a.refused.Get(k.repo)
 	_, servedOpen := a.servedOpen.Get(k.repo)
@@ -108,7 +108,7 @@ func (a *accessControl) lookUpOpen(ctx context.Context, k cacheKey) (entry, erro
 	return e, err
 }
 
-// refreshWithLogin returns what the caller's login gets for a tag that is stale for anonymous clients.
+// refreshWithLogin uses the caller's credentials to resolve a tag that could not be refreshed anonymously.
 func (a *accessControl) refreshWithLogin(
 	ctx context.Context, caller auth.Caller, k cacheKey, stale entry,
 ) (entry, error) {
@@ -123,9 +123,9 @@ func (a *accessControl) refreshWithLogin(
 	return a.lookUpPrivate(ctx, k, heard)
 }
 
-// logIn returns nil if the upstream lets the caller's own credential read k, which this node then uses for the
-// repository. refusal is the error of the anonymous request. heard is the digest that the upstream has named during the
-// check, or zero if the permission was cached.
+// logIn checks that the upstream accepts the caller's credentials for k, and saves them for later requests to the
+// repository. refusal is the error from the anonymous request. heard is the digest that the upstream returned during
+// the check, or zero if the permission was cached.
 func (a *accessControl) logIn(
 	ctx context.Context, caller auth.Caller, k cacheKey, refusal error,
 ) (heard oci.Digest, err error) {
@@ -143,8 +143,7 @@ func hasUpstreamLogin(caller auth.Caller) bool {
 	return caller.Authorization != "" && !caller.OwnName
 }
 
-// lookUpPrivate is lookUp with credentials. For a tag, it prefers the digest that logIn has just heard to any cached
-// one.
+// lookUpPrivate looks up k with credentials. For a tag, the digest returned by logIn overrides the cached digest.
 func (a *accessControl) lookUpPrivate(ctx context.Context, k cacheKey, heard oci.Digest) (entry, error) {
 	if k.kind != tracker.ResolveTag || heard.IsZero() {
 		return a.names.lookUp(ctx, k, withCredentials)
@@ -157,14 +156,13 @@ func (a *accessControl) lookUpPrivate(ctx context.Context, k cacheKey, heard oci
 	return e, err
 }
 
-// isAnonymous reports whether the client of ctx has shown no right to read more of repo than everybody may.
+// isAnonymous reports whether the caller in ctx has neither a grant nor a cached permission for repo.
 func (a *accessControl) isAnonymous(ctx context.Context, repo oci.Repository) bool {
 	caller := auth.CallerOf(ctx)
 	return !caller.Granted && !a.hasPermission(caller, repo)
 }
 
-// refuse returns the error for a client that has no credential for the upstream. cause is the error of the anonymous
-// request.
+// refuse returns the error for a client without upstream credentials. cause is the error from the anonymous request.
 func (a *accessControl) refuse(ctx context.Context, caller auth.Caller, k cacheKey, cause error) error {
 	forbiddenLayer := errors.Is(cause, oci.ErrDenied) && a.names.served.isNamedByOpenManifest(k.repo, k.ref.Digest)
 	switch {
@@ -172,7 +170,7 @@ func (a *accessControl) refuse(ctx context.Context, caller auth.Caller, k cacheK
 		return oci.ErrNotFound
 	case isRateLimited(cause), forbiddenLayer:
 		return cause
-	case caller.OwnName: // this client's credential is meant for the farm itself, and must not reach an upstream
+	case caller.OwnName: // credentials for the farm must not be sent to an upstream
 		return &auth.DeniedError{
 			Message: "private images from " + k.repo.Upstream + " cannot be pulled through the farm's own host name",
 		}
@@ -180,11 +178,10 @@ func (a *accessControl) refuse(ctx context.Context, caller auth.Caller, k cacheK
 	return a.unauthorized(ctx, caller, k.repo)
 }
 
-// refusalStep is the unit that the duration of refusals is rounded up to.
 const refusalStep = 100 * time.Millisecond
 
-// padRefusal sleeps until the time since start is a multiple of refusalStep, if err says that content is missing or
-// refused. That keeps the response time from revealing whether the farm has cached the content.
+// padRefusal sleeps until the time since start is a multiple of refusalStep, if err indicates missing content or denied
+// access. This prevents the response time from revealing whether the farm has cached the content.
 func padRefusal(ctx context.Context, start time.Time, err error) {
 	if !oci.IsRejection(err) {
 		return
@@ -207,7 +204,7 @@ func (a *accessControl) notePulled(repo oci.Repository, e entry) {
 	}
 }
 
-// hasPulledPrivate reports whether a client of this host has needed its login for repo.
+// hasPulledPrivate reports whether a client of this host has needed credentials to pull from repo.
 func (a *accessControl) hasPulledPrivate(repo oci.Repository) bool {
 	onlyPublic, hasPulled := a.onlyPublic.Get(repo)
 	return hasPulled && !onlyPublic && !a.upstreams.isShared(repo)

@@ -14,9 +14,9 @@ import (
 type backend interface {
 	imageBackend
 
-	// repository returns the repository that has the content. For an import, that is not the one the client named.
+	// repository returns the repository that stores the content. For an import, it differs from the requested name.
 	repository() oci.Repository
-	// The other methods are the steps of the Mirror methods with the same names that depend on the backend.
+	// The remaining methods implement the backend-specific parts of the corresponding Mirror methods.
 	allow(ctx context.Context, caller auth.Caller) error
 	manifest(ctx context.Context, headOnly bool) (Manifest, error)
 	blob(ctx context.Context, ranged bool) (Blob, error)
@@ -36,9 +36,8 @@ func (t target) want(size int64) transfer.Want {
 	return transfer.Want{Repository: t.repo, Digest: t.ref.Digest, Size: size}
 }
 
-// backendFor decides which backend serves k: the catalog for a hosted name or an imported image, and otherwise the
-// upstream. Within one client request it repeats its first result, so that the read uses the backend that Allow has
-// checked.
+// backendFor selects the backend for k: the catalog for hosted and imported images, and otherwise the upstream. The
+// result is cached per client request, so that the read uses the backend that Allow checked.
 func (m *Mirror) backendFor(ctx context.Context, k cacheKey) backend {
 	if m.cfg.IsHosted(k.repo) {
 		return hostedBackend{target{m, k}}
@@ -57,8 +56,8 @@ func (m *Mirror) backendFor(ctx context.Context, k cacheKey) backend {
 	return request.backend
 }
 
-// followPin returns the pinned digest when ref is a pinned tag, and ref otherwise. Within one client request it repeats
-// its first result.
+// followPin returns the pinned digest when ref is a pinned tag, and ref otherwise. The result is cached per client
+// request.
 func (m *Mirror) followPin(ctx context.Context, repo oci.Repository, ref oci.Reference) oci.Reference {
 	if ref.Tag == "" {
 		return ref
@@ -78,22 +77,22 @@ func (m *Mirror) followPin(ctx context.Context, repo oci.Repository, ref oci.Ref
 type clientRequest struct {
 	followed oci.Reference // the result of followPin; zero before the first call
 
-	routed  cacheKey // zero before the first call of backendFor
-	backend backend  // serves routed
+	routed  cacheKey // zero until backendFor is called
+	backend backend  // backend for the routed key
 
 	allowed cacheKey // zero until Allow has succeeded
-	entry   entry    // for allowed
+	entry   entry    // entry for the allowed key
 }
 
 type clientRequestKey struct{}
 
-// WithRequest returns the context for one request of the client c. With it, Manifest uses the same pin and digest as
-// Allow, even if they change in between. Use it for one tag only, and in one goroutine at a time.
+// WithRequest returns a context for a single request from c. It ensures that Allow and Manifest use the same pin and
+// digest, even if they change between the calls. The context must not be used concurrently or for more than one tag.
 func WithRequest(ctx context.Context, c auth.Caller) context.Context {
 	return context.WithValue(auth.WithCaller(ctx, c), clientRequestKey{}, &clientRequest{})
 }
 
-// requestOf returns the request that WithRequest has put into ctx, or else a new one.
+// requestOf returns the request stored in ctx by WithRequest, or a new request if there is none.
 func requestOf(ctx context.Context) *clientRequest {
 	if r, ok := ctx.Value(clientRequestKey{}).(*clientRequest); ok {
 		return r

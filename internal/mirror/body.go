@@ -11,24 +11,22 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// A Blob is a blob that was opened for one response. One goroutine uses it.
+// A Blob supplies a blob's data for a single response. It is not safe for concurrent use.
 type Blob interface {
 	// Size returns the size of the whole blob in bytes.
 	Size() int64
 	// Ready blocks until the first byte of the first part can be sent. Call it once, before
 	// the HTTP status is sent. parts lists all ranges that the client wants: at least one, and none of them empty.
 	Ready(ctx context.Context, parts []Span) error
-	// WriteRange writes the n bytes from off to w, or returns an error. It holds back the last piece until the blob's
-	// digest is verified. A range that ends before the last piece does not wait for that: clients that read ranges
-	// check the bytes themselves. If w is an io.ReaderFrom, WriteRange passes files to it, so that the kernel can send
-	// them.
+	// WriteRange writes n bytes starting at off to w, or returns an error. It withholds the last piece until the blob's
+	// digest is verified. Ranges that end before that piece do not wait, because range clients verify the data
+	// themselves. If w is an io.ReaderFrom, WriteRange passes it files so that it can use sendfile.
 	WriteRange(ctx context.Context, w io.Writer, off, n int64) error
 	// Close releases the blob.
 	Close() error
 }
 
-// countSent counts the bytes of a blob that a client received, by source, and logs them. It is called once for
-// each response.
+// countSent updates the metrics and logs the bytes sent from each source. It is called once per response.
 func (m *Mirror) countSent(repo oci.Repository, d oci.Digest, sent bytesBySource) {
 	if sent == (bytesBySource{}) {
 		return
@@ -45,7 +43,7 @@ type storedBlob struct {
 	blob   *blobstore.Blob
 	reader *blobstore.Reader
 	repo   oci.Repository
-	repair *transfer.Handle // fetches pieces that are damaged on disk; nil while there are none
+	repair *transfer.Handle // refetches corrupt pieces; nil until corruption is found
 	sent   bytesBySource
 }
 
@@ -55,9 +53,9 @@ func (b *storedBlob) Size() int64 { return b.blob.Size() }
 // Ready implements Blob.
 func (b *storedBlob) Ready(context.Context, []Span) error { return nil }
 
-// WriteRange writes n bytes from offset off of the file on disk to w. If a piece on disk is damaged, it is fetched
-// again while the client waits. Only one repair is attempted, so damage in a later call returns an *oci.MismatchError.
-// The same applies to a blob whose piece list was lost, once the client has received a byte.
+// WriteRange implements Blob. Corrupt pieces are fetched again while the client waits. Only one repair is attempted, so
+// corruption in a later call returns an *oci.MismatchError. The same error is returned for a corrupt blob whose piece
+// list was lost, if any data has already been sent.
 func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	sent, err := countWritten(w, func(w io.Writer) error { return b.reader.WriteRange(ctx, w, off, n) })
 	b.sent[transfer.FromDisk] += sent
@@ -66,7 +64,7 @@ func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) 
 		return err
 	}
 	if damage.Piece < 0 && b.sent[transfer.FromDisk] > 0 {
-		return err // the client may have the wrong bytes already, so the response must not become complete
+		return err // corrupt data may have been sent, so the response must not complete
 	}
 	err = b.writeRepaired(ctx, w, off+sent, n-sent)
 	b.m.reportFailure(ctx, b.repo, b.blob.Digest(), err)
@@ -85,8 +83,8 @@ func (b *storedBlob) writeRepaired(ctx context.Context, w io.Writer, off, n int6
 	if size, err := h.Size(ctx); err != nil || size != b.blob.Size() {
 		return errors.Join(oci.ErrUnavailable, err)
 	}
-	// A repair may use another node's piece list. The client may get the last piece from the old file, so that cannot
-	// prove it.
+	// The repair may use another node's piece list. Wait for verification now, because the client may receive the last
+	// piece from the old file, which would bypass the digest check.
 	if off+n < b.blob.Size() {
 		if err := h.Done(ctx); err != nil {
 			return err
@@ -137,8 +135,7 @@ func (b *arrivingBlob) Close() error {
 	return b.handle.Close()
 }
 
-// write writes the n bytes from off of the blob of h to w, and adds the written bytes to sent under the current source
-// of h.
+// write writes n bytes starting at off from h to w, and attributes them to the current source of h.
 func (sent *bytesBySource) write(ctx context.Context, h *transfer.Handle, w io.Writer, off, n int64) error {
 	source := h.Source()
 	written, err := countWritten(w, func(w io.Writer) error { return h.WriteRange(ctx, w, off, n) })
@@ -146,8 +143,8 @@ func (sent *bytesBySource) write(ctx context.Context, h *transfer.Handle, w io.W
 	return err
 }
 
-// countWritten calls write with a writer that passes everything on to w, and returns how many bytes were written to w.
-// The writer is an io.ReaderFrom if w is one, so that files still reach the kernel as files.
+// countWritten calls write with a wrapper around w and returns the number of bytes written. The wrapper implements
+// io.ReaderFrom if w does, so that sendfile still works.
 func countWritten(w io.Writer, write func(io.Writer) error) (int64, error) {
 	counted := &countingWriter{Writer: w}
 	if r, ok := w.(io.ReaderFrom); ok {

@@ -17,7 +17,7 @@ import (
 const (
 	// maxEntries limits the entries in memory.
 	maxEntries = 50_000
-	// maxTombstones limits the refusals that replace no entry.
+	// maxTombstones limits the number of cached rejections for keys that had no previous entry.
 	maxTombstones = 4096
 	// rewriteRepoLinkEvery is how often an unchanged repository link is written again. Without it, every range of a
 	// blob and every lookup of a tag would cause a write.
@@ -29,24 +29,24 @@ const (
 // An entry is an upstream's response for a cacheKey. The store keeps it as JSON.
 type entry struct {
 	Digest    oci.Digest `json:"digest,omitzero"`
-	MediaType string     `json:"media_type,omitempty"` // of a manifest, as this repository serves it
+	MediaType string     `json:"media_type,omitempty"` // manifest type as served by this repository
 	Size      int64      `json:"size,omitempty"`       // in bytes; -1 if the upstream sent none
 	Body      []byte     `json:"body,omitempty"`       // a list or a manifest; the cache keeps only lists
-	NextPage  string     `json:"next,omitempty"`       // the Link header of a page of tags
-	Filtered  bool       `json:"filtered,omitempty"`   // only referrers of the wanted artifact type are listed
+	NextPage  string     `json:"next,omitempty"`       // Link header for the next page of tags
+	Filtered  bool       `json:"filtered,omitempty"`   // referrers are filtered by artifact type
 
 	Private bool `json:"private,omitempty"` // the request needed a credential
-	// That credential was the farm's own, in a repository that the operator shares.
+	// Shared means that the request used the farm's credentials in a shared repository.
 	Shared bool `json:"shared,omitempty"`
-	// Gone means that the upstream refused the content or does not have it. It keeps older entries from being served in
-	// an outage. See goneEntry.
+	// Gone means that the upstream denied access to the content or does not have it. It prevents older entries from
+	// being served during an outage. See goneEntry.
 	Gone bool `json:"gone,omitempty"`
 
 	At      time.Time `json:"at"`                // when the upstream was queried
-	Expired bool      `json:"expired,omitempty"` // served only in an outage, whatever its age
+	Expired bool      `json:"expired,omitempty"` // served only during an outage, regardless of age
 
-	retryAt    time.Time // set after a failed refresh, which is not retried before this time
-	staleCause error     // why it has failed
+	retryAt    time.Time // earliest time to retry a failed refresh
+	staleCause error     // why the refresh failed
 
 	// undated means that the stored timestamp is in the future, because this host's clock is behind. At is then the
 	// time at which the node started. The record is left unchanged, so it is valid again once the clock is corrected.
@@ -55,17 +55,18 @@ type entry struct {
 	provisional bool
 }
 
-// A goneReason says why older entries must not be served any more.
+// A goneReason describes why older entries must no longer be served.
 type goneReason int
 
 const (
-	refusedWithoutLogin goneReason = iota // a client with a login may still get the content
-	missingForLogin                       // a request with a login got "not found"
-	forbidden                             // the upstream's policy forbids it, with 412 or 451
-	tagMoved                              // and its new digest is not certain for this class of clients
+	refusedWithoutLogin goneReason = iota // authenticated clients may still have access
+	missingForLogin                       // an authenticated request returned "not found"
+	forbidden                             // blocked by upstream policy (412 or 451)
+	tagMoved                              // the new digest is unknown for this client class
 )
 
-// goneEntry returns the entry that ends older ones. On disk and on the wire, Private says that it holds for logins too.
+// goneEntry returns an entry that invalidates older entries. On disk and on the wire, its Private flag means that it
+// also applies to authenticated requests.
 func goneEntry(why goneReason, at time.Time) entry {
 	return entry{Gone: true, Private: why != refusedWithoutLogin, At: at}
 }
@@ -99,7 +100,7 @@ func (e entry) forPeer() tracker.Response {
 	}
 }
 
-// entryFromPeer converts a server's response into an entry, and counts its age back from now.
+// entryFromPeer converts a server's response into an entry, subtracting its age from now to get the timestamp.
 func entryFromPeer(e tracker.Response, now time.Time) entry {
 	return entry{
 		Digest: e.Digest, MediaType: e.MediaType, Size: e.Size, Body: e.Body, NextPage: e.LinkHeader,
@@ -116,9 +117,10 @@ type entryCache struct {
 
 	mu     sync.Mutex // serializes changes
 	recent *lru.Cache[cacheKey, entry]
-	// Any client can cause tombstones, so they must not evict the entries that an outage needs.
+	// Tombstones are kept separately because any client can create them, and they must not evict entries that are
+	// needed during an outage.
 	tombstones *lru.Cache[cacheKey, entry]
-	copies     copyTable // each is newer than this node's own entry, because a write drops the copy
+	copies     copyTable // always newer than the local entry, because writes drop the copy
 	journal    journal
 }
 
@@ -129,7 +131,8 @@ func newEntryCache(store *blobstore.Store, log *slog.Logger) *entryCache {
 	}
 }
 
-// latest returns the newest entry for k among this node's own and ofServers, and false if there is none.
+// latest returns the newest entry for k, considering both the local entry and the entries in ofServers. It returns
+// false if there is none.
 func (c *entryCache) latest(k cacheKey, r rights, ofServers []entry) (entry, bool) {
 	entries := ofServers
 	own, ok := c.getForOutage(k)
@@ -138,7 +141,7 @@ func (c *entryCache) latest(k cacheKey, r rights, ofServers []entry) (entry, boo
 	if ok && !hasOriginal {
 		entries = append(entries, own)
 	}
-	if r.credentials { // the refusal of an anonymous request says nothing about private content
+	if r.credentials { // anonymous rejections do not apply to authenticated lookups
 		entries = slices.DeleteFunc(entries, entry.isRefusedWithoutLogin)
 	}
 	if len(entries) == 0 {
@@ -147,8 +150,8 @@ func (c *entryCache) latest(k cacheKey, r rights, ofServers []entry) (entry, boo
 	return slices.MaxFunc(entries, func(a, b entry) int { return a.effectiveTime().Compare(b.effectiveTime()) }), true
 }
 
-// getForOutage is get. For a tag without an entry, it returns the newest one that suits k among those of clients that
-// accept more types.
+// getForOutage is like get, but if a tag has no entry, it falls back to the newest entry cached for clients that accept
+// more media types, provided that it is compatible with k.
 func (c *entryCache) getForOutage(k cacheKey) (entry, bool) {
 	e, ok := c.get(k)
 	if ok || k.kind != tracker.ResolveTag {
@@ -159,13 +162,13 @@ func (c *entryCache) getForOutage(k cacheKey) (entry, bool) {
 			e = other
 		}
 	}
-	if e.Gone { // it holds for clients that accept fewer types too
+	if e.Gone { // also applies to clients that accept fewer types
 		return e, true
 	}
 	return e, e.MediaType != "" && k.accepts(e.MediaType)
 }
 
-// get returns the entry for k from memory or from the store, however old it is, and false if there is none.
+// get returns the entry for k from memory or from the store, regardless of age, or false if there is none.
 func (c *entryCache) get(k cacheKey) (entry, bool) {
 	if e, ok := c.copied(k); ok {
 		return e, true
@@ -201,7 +204,8 @@ func (c *entryCache) copied(k cacheKey) (entry, bool) {
 	if !e.provisional {
 		return e, ok
 	}
-	// Compare ages, because the monotonic clock keeps those of the copy and the node correct across the correction.
+	// Compare ages, because the copy's age and the node's uptime use the monotonic clock and stay accurate when the
+	// wall clock is corrected.
 	own, _ := c.stored(k)
 	ownAge := time.Since(own.At)
 	isCorrected := !own.undated && ownAge > time.Since(c.started)
@@ -216,7 +220,7 @@ func (c *entryCache) copiedOrStored(k cacheKey) (entry, bool) {
 	return c.stored(k)
 }
 
-// storedKeys returns the keys of this node's own records of some kinds, which must not include lists.
+// storedKeys returns the keys of all local records of the given kinds. List records are not supported.
 func (c *entryCache) storedKeys(kinds ...string) []cacheKey {
 	var keys []cacheKey
 	for _, kind := range kinds {
@@ -243,12 +247,12 @@ func (c *entryCache) setCopy(k cacheKey, e entry) {
 	c.tombstones.Remove(k)
 }
 
-// set caches e unless the cache has a newer entry for k. For a tag, it also ends the entries of other classes of
-// clients that e shows to be outdated.
+// set caches e unless the cache has a newer entry for k. For a tag, it also invalidates outdated entries for other
+// client classes.
 func (c *entryCache) set(k cacheKey, e entry) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if now := time.Now(); e.At.After(now) { // the time comes from another host's clock, and would block later entries
+	if now := time.Now(); e.At.After(now) { // a future timestamp from another host would block later entries
 		e.At = now
 	}
 	before, known := c.get(k)
@@ -286,15 +290,16 @@ func repeatsRepoLink(e, before entry) bool {
 	return e.agreesWith(before) && !e.Expired && !before.Expired && e.At.Sub(before.At) < rewriteRepoLinkEvery
 }
 
-// agreesWith reports whether two entries for one digest describe it alike, and give the same access to it.
+// agreesWith reports whether two entries have the same media type, size and access flags.
 func (e entry) agreesWith(other entry) bool {
 	sameContent := e.MediaType == other.MediaType && e.Size == other.Size
 	sameAccess := e.Private == other.Private && e.Shared == other.Shared && e.Gone == other.Gone
 	return sameContent && sameAccess
 }
 
-// endOtherClasses applies the refusal of the tag k to the classes for which it holds too. Many registries respond with
-// "not found" to a client that does not accept the manifest's type, or that may not see it.
+// endOtherClasses propagates a rejection of the tag k to the other client classes that it applies to. It may not apply
+// to all of them, because many registries return "not found" if the client does not accept the manifest's type or lacks
+// permission.
 func (c *entryCache) endOtherClasses(k cacheKey, gone entry) {
 	for other, old := range c.classes(k.repo, k.ref.Tag) {
 		hadRights := gone.isGoneForLogins() || !old.Private || old.Shared
@@ -304,13 +309,13 @@ func (c *entryCache) endOtherClasses(k cacheKey, gone entry) {
 	}
 }
 
-// moveOtherClasses keeps the other classes of the tag k from serving a digest that the tag has left.
+// moveOtherClasses prevents other client classes from being served the previous digest of the tag k.
 func (c *entryCache) moveOtherClasses(k cacheKey, before, now entry) {
 	for other, old := range c.classes(k.repo, k.ref.Tag) {
 		if old.Gone || old.Digest == now.Digest || !old.At.Before(now.At) {
 			continue
 		}
-		// An upstream may have one manifest for each media type, so another digest alone is no move.
+		// An upstream may serve one manifest per media type, so a different digest does not imply that the tag moved.
 		sameType := old.MediaType == now.MediaType
 		suitsOther := sameType || other.accepts(now.MediaType)
 		hasLeft := old.Digest == before.Digest || sameType || (suitsOther && k.accepts(old.MediaType))
@@ -327,7 +332,7 @@ func (c *entryCache) moveOtherClasses(k cacheKey, before, now entry) {
 	}
 }
 
-// makePrivate ends public access to the repository link k, and reports whether there was any.
+// makePrivate marks the repository link k as private and reports whether it was public.
 func (c *entryCache) makePrivate(k cacheKey) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -399,7 +404,7 @@ func (c *entryCache) remove(k cacheKey) {
 	c.store.DropRecord(k.record())
 }
 
-// classes returns the cached entries of a tag for all classes of clients.
+// classes returns the cached entries of a tag for all client classes.
 func (c *entryCache) classes(repo oci.Repository, tag string) map[cacheKey]entry {
 	found := map[cacheKey]entry{}
 	for k := manifestKey(repo, oci.Reference{Tag: tag}, nil); k.class > 0; k.class-- {

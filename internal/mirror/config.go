@@ -8,14 +8,14 @@ import (
 	"github.com/pullonce/pullonce/internal/upstream"
 )
 
-// A Config says which registries are mirrored and how.
+// A Config specifies which registries are mirrored and how.
 type Config struct {
-	// Upstreams are the registries outside the farm, by the name that clients use, such as "docker.io".
+	// Upstreams lists the external registries, keyed by the name that clients use, such as "docker.io".
 	Upstreams map[string]Upstream
-	// UpstreamRate limits what this node reads from all upstreams together, in bytes a second. Default 0: no limit.
+	// UpstreamRate limits this node's total upstream download rate, in bytes per second. Default 0: no limit.
 	UpstreamRate int64
-	// HostCAFile is the file with the host's CAs, which is read at a reload and after a certificate error.
-	// Default "": the usual one.
+	// HostCAFile is the host's CA bundle, which is read on reload and after a certificate error. If empty, the system
+	// default is used.
 	HostCAFile string
 	// Prefetch fetches the next layers of an image before its client requests them. Default true.
 	Prefetch bool
@@ -24,10 +24,9 @@ type Config struct {
 	// SlowPiece is how long the first piece of a layer may take. If it takes longer, the network is saturated and
 	// prefetches of large layers pause. Default 3 s.
 	SlowPiece time.Duration
-	// HostedPrefix is the upstream name of the repositories that belong to the farm itself; "" means that there are
-	// none.
+	// HostedPrefix is the upstream name of the farm's hosted repositories. If empty, hosting is disabled.
 	HostedPrefix string
-	// Server says that this node is a server, which queries the upstreams for the other nodes.
+	// Server indicates that this node is a server, which queries the upstreams on behalf of other nodes.
 	Server bool
 }
 
@@ -39,18 +38,18 @@ func (c Config) IsHosted(repo oci.Repository) bool {
 // An Upstream is the configuration of one registry outside the farm.
 type Upstream struct {
 	Client upstream.Config
-	// Builtin says that the upstream is only there by default. The site may never use it, or be unable to reach it.
+	// Builtin marks a default upstream that the operator did not configure. It may be unused or unreachable.
 	Builtin bool
 	// TagTTL is how long the digest of a tag is used before the upstream is queried again. Default 1 s.
 	TagTTL time.Duration
-	// Connections is how many ranges of one blob are read at once when one connection does not saturate the network
-	// link. Default 4.
+	// Connections is how many ranges of one blob are downloaded concurrently when one connection does not saturate the
+	// network link. Default 4.
 	Connections int
 	// Shared lists the repositories that every client of the farm may read if the farm's own credential can read them.
 	Shared []auth.Pattern
 	// AuthTTL is how long a client may keep reading a private repository before its credential is checked with the
-	// upstream again. Default 5 min. AuthStale is how much longer that lasts while the upstream is unreachable. Default
-	// 1 h.
+	// upstream again. Default 5 min. AuthStale is the additional time allowed while the upstream is unreachable.
+	// Default 1 h.
 	AuthTTL, AuthStale time.Duration
 }
 

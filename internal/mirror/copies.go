@@ -12,11 +12,10 @@ import (
 )
 
 const (
-	// maxCopies limits the entries of other servers in memory.
-	maxCopies = 100_000
-	// maxJournal limits the writes that a journal remembers.
+	// maxCopies limits the number of entries copied from other servers.
+	maxCopies  = 100_000
 	maxJournal = 16_384
-	// echoWindow is how much the time of one upstream response can differ between servers, because of network delays.
+	// echoWindow is how far network delays can skew two servers' timestamps for the same upstream response.
 	echoWindow = time.Second
 )
 
@@ -47,7 +46,8 @@ func (m *Mirror) RecordsSince(cursor uint64) (records iter.Seq[tracker.Record], 
 	}, next
 }
 
-// KeepCopy keeps another server's record in memory, for an outage. Its age counts back from asked.
+// KeepCopy caches another server's record in memory for use during an outage. The record's age is subtracted from asked
+// to get its timestamp.
 func (m *Mirror) KeepCopy(r tracker.Record, asked time.Time) {
 	if k, err := keyOf(r.Query); err == nil && m.isCopied(k) {
 		m.cache.setCopy(k, entryFromPeer(r.Response, asked))
@@ -56,8 +56,8 @@ func (m *Mirror) KeepCopy(r tracker.Record, asked time.Time) {
 
 func (m *Mirror) isCopied(k cacheKey) bool { return !k.isList() && !m.cfg.IsHosted(k.repo) }
 
-// supersedes reports whether a copy for k is strictly newer than the known entry, and adds something to it. A mere
-// repetition would hide a fresh entry behind an expired one, and so cause a request to the upstream.
+// supersedes reports whether a copy for k is strictly newer than the known entry and adds information. A redundant copy
+// would hide a fresh entry behind an expired one, causing an unnecessary upstream request.
 func supersedes(k cacheKey, copied, known entry) bool {
 	if !isNewerCopy(copied, known) || isEcho(copied, known) {
 		return false
@@ -82,7 +82,7 @@ func isNewerCopy(copied, known entry) bool {
 	return copied.At.After(known.At)
 }
 
-// isEcho reports whether a and b are the same upstream response, as two servers have recorded it.
+// isEcho reports whether a and b are the same upstream response, recorded by two servers.
 func isEcho(a, b entry) bool {
 	return a.Digest == b.Digest && a.agreesWith(b) && a.At.Sub(b.At).Abs() < echoWindow
 }
@@ -145,7 +145,7 @@ func (t *copyTable) keys() []cacheKey {
 // A journal lists the keys of a server's latest writes. It records nothing until another server first reads it.
 type journal struct {
 	mu    sync.Mutex
-	first uint64 // the cursor before keys[0]. It starts at random, so that no cursor of an earlier process matches
+	first uint64 // cursor before keys[0]; randomized to invalidate cursors after a restart
 	keys  []cacheKey
 }
 

@@ -10,15 +10,14 @@ import (
 )
 
 const (
-	// coverageSamples is how many evenly spaced bytes of a blob stand for all of it.
+	// coverageSamples is the number of evenly spaced offsets used to estimate a blob's coverage.
 	coverageSamples = 1024
-	// maxCovered bounds the blobs whose requested ranges are remembered, and coverageTTL is for how long after the last
-	// new range.
+	// maxCovered limits the number of tracked blobs. Each expires coverageTTL after its last new range.
 	maxCovered, coverageTTL = 1024, 10 * time.Minute
 )
 
-// coverage remembers which parts of blobs this host's clients have requested as ranges. It recognises clients that
-// download a whole layer in several ranges at once, such as ollama.
+// coverage tracks which parts of blobs this host's clients have requested as ranges. It detects clients that download a
+// whole layer in concurrent ranges, such as ollama.
 type coverage struct {
 	mu        sync.Mutex // guards the bitmaps
 	requested *lru.Cache[oci.Digest, *piece.Bitmap]

@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// maxCredentialRepositories bounds the repositories for which clients' credentials are kept. For each of them,
-	// credentialsEach logins and as many tokens are kept.
+	// maxCredentialRepositories limits the number of repositories with cached client credentials. Each holds up to
+	// credentialsEach passwords and the same number of tokens.
 	maxCredentialRepositories, credentialsEach = 4096, 4
 	// credentialTTL is how long a client's credential is used to fetch content for it. Tokens rarely last longer.
 	credentialTTL = 5 * time.Minute
@@ -27,14 +27,14 @@ const (
 // uses them to fetch content that the farm's own credential cannot read. They are kept in memory only. It implements
 // tracker.Credentials.
 //
-// A client's login never leaves this node. Other nodes get a token for pulls from one repository. They use it for that
-// one request and do not keep it (ADR 11).
+// A client's password never leaves this node. Other nodes receive a pull token scoped to one repository, which they use
+// for a single request and then discard (ADR 11).
 type ClientCredentials struct {
 	client func(oci.Repository) (*upstream.Client, error)
-	warmed *lru.Cache[oci.Repository, struct{}] // private repositories that this node fetches for an operator now
+	warmed *lru.Cache[oci.Repository, struct{}] // private repositories being warmed by an operator
 
 	mu       sync.Mutex
-	accepted map[oci.Repository][]acceptedCredential // of this node's clients, the latest first
+	accepted map[oci.Repository][]acceptedCredential // local clients' credentials, newest first
 }
 
 type acceptedCredential struct {
@@ -42,8 +42,8 @@ type acceptedCredential struct {
 	until         time.Time
 }
 
-// isToken reports whether the credential is a token, and not a user with a password. A client can have any number of
-// tokens.
+// isToken reports whether the credential is a token rather than a username and password. A client can have any number
+// of tokens.
 func (c acceptedCredential) isToken() bool {
 	scheme, _, _ := strings.Cut(string(c.authorization), " ")
 	return !strings.EqualFold(scheme, "Basic")
@@ -56,10 +56,9 @@ func newClientCredentials(client func(oci.Repository) (*upstream.Client, error))
 	}
 }
 
-// PullToken implements tracker.Credentials: it gets a token for pulls from repo, for use by another node. It tries the
-// accepted credentials of clients, the newest first. While an operator warms repo, it then tries the farm's own
-// credential. With no credential to try, PullToken returns "" and no error. When none gets a token within
-// pullTokenTimeout, it returns the last error.
+// PullToken implements tracker.Credentials. It obtains a pull token for repo for use by another node. It tries accepted
+// client credentials, newest first, and then the farm's credentials if an operator is warming repo. It returns "", nil
+// if there are no credentials to try, and the last error if none succeed within pullTokenTimeout.
 func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) (string, error) {
 	client, err := c.client(repo)
 	if err != nil {
@@ -83,8 +82,7 @@ func (c *ClientCredentials) PullToken(ctx context.Context, repo oci.Repository) 
 	return "", err
 }
 
-// list returns the credentials of this node's clients that the upstream has accepted for repo and that have not expired
-// here, the latest first.
+// list returns the unexpired client credentials for repo, newest first.
 func (c *ClientCredentials) list(repo oci.Repository) []upstream.Secret {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -98,9 +96,9 @@ func (c *ClientCredentials) list(repo oci.Repository) []upstream.Secret {
 	return out
 }
 
-// add stores a credential of one of this node's clients for repo, in memory and for credentialTTL. When there are too
-// many, add drops the oldest one of the same kind, or all credentials of another repository. Logins and tokens are
-// counted separately: otherwise a client could replace the logins of all others by tokens.
+// add caches a client credential for repo for credentialTTL. To make room, it evicts the oldest credential of the same
+// kind, or all credentials for another repository. Passwords and tokens are counted separately, so that one client's
+// tokens cannot evict other clients' passwords.
 func (c *ClientCredentials) add(repo oci.Repository, authorization upstream.Secret) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -120,7 +118,7 @@ func (c *ClientCredentials) add(repo oci.Repository, authorization upstream.Secr
 	c.accepted[repo] = slices.Insert(list, 0, added)
 }
 
-// remove drops a credential that the upstream has refused for repo.
+// remove drops a credential that the upstream has rejected for repo.
 func (c *ClientCredentials) remove(repo oci.Repository, authorization upstream.Secret) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -133,8 +131,8 @@ func (c *ClientCredentials) remove(repo oci.Repository, authorization upstream.S
 	}
 }
 
-// evict drops all expired credentials. If there are still too many repositories, it drops the credentials of arbitrary
-// ones until there is room for one more. The caller holds mu.
+// evict removes repositories whose credentials have all expired, and then arbitrary repositories until there is room
+// for one more. The caller holds mu.
 func (c *ClientCredentials) evict() {
 	now := time.Now()
 	for repo, list := range c.accepted {

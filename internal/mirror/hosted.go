@@ -13,8 +13,8 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// Hosted knows what the farm's own repositories contain; *hosted.Registry implements it and documents its errors. The
-// bytes are served by this package, like those of an upstream.
+// Hosted provides metadata for the farm's hosted repositories. This package serves their content in the same way as
+// upstream content. *hosted.Registry implements Hosted and documents its errors.
 type Hosted interface {
 	ResolveTag(ctx context.Context, repo oci.Repository, tag string) (d oci.Digest, stale bool, err error)
 	ResolveManifest(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, err error)
@@ -25,11 +25,11 @@ type Hosted interface {
 	Tags(ctx context.Context, repo oci.Repository, n int, last string) (tags []string, more bool, err error)
 }
 
-// A hostedBackend serves content of one of the farm's own repositories. It checks no permission, because the Registry
-// API has already checked the client's rights against the farm's users.
+// A hostedBackend serves content from a hosted repository. It does not check permissions, because the Registry API has
+// already authorized the client against the farm's users.
 type hostedBackend struct{ target }
 
-// allow always refuses, because only the farm's access policy can allow a hosted name.
+// allow always fails, because only the farm's access policy can grant access to a hosted repository.
 func (hostedBackend) allow(context.Context, auth.Caller) error { return oci.ErrNameUnknown }
 
 func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (out Manifest, err error) {
@@ -72,7 +72,7 @@ func (m *Mirror) fetchHostedManifest(ctx context.Context, k cacheKey) (tracker.R
 			return m.findHostedManifest(ctx, k)
 		}
 		reply, err := m.owners.QueryOwner(ctx, k.ref.Digest.String(), k.query(), here)
-		if isOutage(err) && !searched { // QueryOwner falls back only as far as this node may read upstreams
+		if isOutage(err) && !searched { // QueryOwner's local fallback depends on upstream access
 			reply, err = here(ctx, search.Attempt{})
 		}
 		if err == nil {
@@ -98,8 +98,8 @@ func (m *Mirror) findHostedManifest(ctx context.Context, k cacheKey) (tracker.Re
 	if !ok {
 		return tracker.Response{}, oci.FarmError("no reachable node has the manifest " + d.String())
 	}
-	// The digest does not prove the type of a manifest without the field mediaType. Without the catalog, the type is
-	// inferred from the other fields.
+	// If the manifest has no mediaType field, the digest does not cover its type. Use the type from the catalog if
+	// available, and otherwise infer it from the other fields.
 	pushedAs, _ := m.hosted.ResolveManifest(ctx, k.repo, d)
 	return tracker.Response{
 		Digest: d, MediaType: cmp.Or(pushedAs, oci.DetectManifestType(raw)), Size: int64(len(raw)), Body: raw,
@@ -134,7 +134,7 @@ func (s hostedBackend) referrers(ctx context.Context) (Page, error) {
 func (hostedBackend) isPublic(context.Context) bool         { return false }
 func (hostedBackend) allowFarm(context.Context) error       { return nil }
 func (hostedBackend) allowPeer(context.Context) error       { return nil }
-func (hostedBackend) confirmRepoLink(context.Context) error { return nil } // wantBlob does that
+func (hostedBackend) confirmRepoLink(context.Context) error { return nil } // done by wantBlob
 
 func (s hostedBackend) currentDigest(ctx context.Context) (oci.Digest, error) {
 	d, _, err := s.m.hosted.ResolveTag(ctx, s.repo, s.ref.Tag)
@@ -149,7 +149,7 @@ func (s hostedBackend) blobSize(ctx context.Context) (int64, error) {
 	return s.m.hosted.ResolveBlob(ctx, s.repo, s.ref.Digest)
 }
 
-// wantBlob ignores the size in the manifest, because it may be false and the swarm also serves other repositories.
+// wantBlob ignores the size in the manifest, because it may be incorrect and the swarm also serves other repositories.
 func (s hostedBackend) wantBlob(ctx context.Context, _ int64) (transfer.Want, error) {
 	size, err := s.blobSize(ctx)
 	return s.want(size), err

@@ -14,17 +14,18 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// rights says which credentials a lookup may use. Every lookup may use the farm's own in a repository that the operator
-// shares.
+// rights specifies which credentials a lookup may use. In a shared repository, the farm's credentials are always
+// allowed.
 type rights struct {
-	credentials bool   // others may be used too, and the result may be private
+	credentials bool   // allow other credentials; the result may be private
 	remote      bool   // the lookup is for another node, so only token may be used
-	token       string // allows pulls from the repository; a secret. It serves one query, and is not kept
+	token       string // secret pull token; used for one query and never stored
 
-	leavesNoRefusal bool // a refusal does not make the repository count as private
+	leavesNoRefusal bool // a rejection does not mark the repository as private
 }
 
-// The rights of this node's own lookups: for every client, and for one whose permission is checked.
+// Local lookups use withCredentials once the client is authorized, and withoutCredentials for results that any client
+// may read.
 var (
 	withoutCredentials = rights{}
 	withCredentials    = rights{credentials: true}
@@ -43,13 +44,13 @@ func (r rights) key() string {
 
 func bearer(token string) upstream.Secret { return upstream.Secret("Bearer " + token) }
 
-// An identity is what a request to an upstream is authenticated as: anonymous, the farm, or one client.
+// An identity specifies how an upstream request is authenticated: anonymously, as the farm, or as a client.
 type identity struct {
 	upstream.Identity
 	anonymous bool
-	shared    bool            // the farm, in a repository that the operator shares
-	ifPublic  bool            // the farm, only to get past the rate limit for anonymous requests
-	client    upstream.Secret // the client's credential; "" for the others
+	shared    bool            // farm credentials for a shared repository
+	ifPublic  bool            // farm credentials, used only to avoid the anonymous rate limit
+	client    upstream.Secret // client credential; empty for other identities
 }
 
 // A refusal is the error with which an upstream rejected the last anonymous request in a repository.
@@ -59,7 +60,8 @@ type refusal struct {
 }
 
 // tryIdentities calls request with each identity that r permits until one succeeds. It returns that entry, marked as
-// private unless the identity was anonymous, or else the last error.
+// private unless the identity was anonymous or the content is known to be public. If no identity succeeds, it returns
+// the last error.
 func (u *Upstreams) tryIdentities(
 	ctx context.Context, k cacheKey, r rights, request func(identity, *upstream.Client) (entry, error),
 ) (entry, error) {
@@ -113,8 +115,8 @@ func (u *Upstreams) tryIdentities(
 	return entry{}, err
 }
 
-// keepOpen returns e as open as the cached entry for k, if both have the same digest. A rate limit must not turn public
-// content into private content.
+// keepOpen preserves the public or shared status of the cached entry for k if e has the same digest. A rate limit must
+// not turn public content into private content.
 func (u *Upstreams) keepOpen(k cacheKey, e entry) entry {
 	before, _ := u.cache.get(k)
 	if e.Private && !k.isList() && before.Digest == e.Digest && u.wasOpen(k) {
@@ -123,12 +125,12 @@ func (u *Upstreams) keepOpen(k cacheKey, e entry) entry {
 	return e
 }
 
-// refusalMemory is how long a repository counts as private after a refusal, for layers and for requests that have a
-// login.
+// refusalMemory is the maximum time that a repository is treated as private after the upstream rejects an anonymous
+// request.
 const refusalMemory = time.Minute
 
-// identities returns the identities that r permits, in the order in which to try them. After a refusal it omits the
-// anonymous identity for a while, because every layer of a private image would otherwise cause refused requests.
+// identities returns the identities that r permits, in the order in which to try them. After a rejection it omits the
+// anonymous identity for a while, because every layer of a private image would otherwise cause rejected requests.
 func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r rights) []identity {
 	var logins []identity
 	shared := u.isShared(k.repo)
@@ -153,7 +155,7 @@ func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r rights) []
 	case len(logins) > 0:
 		memory = refusalMemory
 	case k.kind == tracker.StatBlob: // another server may have served its manifest since; see lookUpOpen
-	default: // the refusal is all that the client would get
+	default: // without credentials, a cached rejection fails the request
 		memory = min(refusalMemory, u.config(k.repo).TagTTL)
 	}
 	if last, refused := u.refusals.Get(k.repo); refused && time.Since(last.at) < memory && !u.wasPublic(k) {
@@ -166,7 +168,7 @@ func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r rights) []
 	return append(open, logins...)
 }
 
-// noteAnonymous updates the refusal of a repository after an anonymous request has ended with err.
+// noteAnonymous records or clears a repository's rejection based on the result of an anonymous request.
 func (u *Upstreams) noteAnonymous(k cacheKey, err error) {
 	switch {
 	case err == nil && !k.isList():
@@ -177,7 +179,7 @@ func (u *Upstreams) noteAnonymous(k cacheKey, err error) {
 }
 
 // refusesRepository reports whether the error of an anonymous request for k suggests a private repository. Upstreams
-// refuse lists and forbid single layers in public repositories too.
+// may deny access to lists and individual layers even in public repositories.
 func refusesRepository(k cacheKey, err error) bool {
 	forbiddenLayer := k.kind == tracker.StatBlob && errors.Is(err, oci.ErrDenied)
 	return isRefused(err) && !k.isList() && !forbiddenLayer

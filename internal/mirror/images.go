@@ -13,10 +13,10 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// Images reads and removes content for operators instead of clients. Nothing that it returns may reach a client.
+// Images reads and removes content on behalf of operators. Its results must not be exposed to clients.
 type Images struct{ m *Mirror }
 
-// Images returns the methods for operators.
+// Images returns the operator interface to m.
 func (m *Mirror) Images() Images { return Images{m} }
 
 // An imageBackend is the part of a backend that Images uses. It reads with the farm's credential, not with a client's.
@@ -33,8 +33,7 @@ type imageBackend interface {
 	wantBlob(ctx context.Context, inManifest int64) (transfer.Want, error)
 }
 
-// Source returns the repository that has the manifest d of repo: the hosted one that stores it as an import, or else
-// repo.
+// Source returns the hosted repository that stores the manifest d if it was imported, and repo otherwise.
 func (c Images) Source(ctx context.Context, repo oci.Repository, d oci.Digest) oci.Repository {
 	return c.m.backendFor(ctx, digestKey(repo, d)).repository()
 }
@@ -47,14 +46,14 @@ func (c Images) ImportedTag(ctx context.Context, repo oci.Repository, tag string
 	return d
 }
 
-// IsPublic reports whether clients without a login may read a manifest of an upstream. It may query the upstream, and
-// reports false when that fails. Unlike in Allow, such a failure does not count as a failed pull.
+// IsPublic reports whether an upstream manifest can be read without client credentials. It may query the upstream, and
+// reports false when that fails. Unlike in [Mirror.Allow], such a failure does not count as a failed pull.
 func (c Images) IsPublic(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
 	return c.m.backendFor(ctx, digestKey(repo, d)).isPublic(ctx)
 }
 
-// WasOpen reports whether every client may read a manifest of an upstream, according to the last entry that this node
-// or a server knows. It contacts no upstream, and reports false for an unknown manifest.
+// WasOpen reports whether an upstream manifest is readable by all clients, according to the latest entry on this node
+// or a server. It does not contact the upstream, and returns false for an unknown manifest.
 func (c Images) WasOpen(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
 	k := digestKey(repo, d)
 	if _, isImported := c.m.backendFor(ctx, k).(importBackend); isImported {
@@ -70,8 +69,8 @@ func (c Images) WasOpen(ctx context.Context, repo oci.Repository, d oci.Digest) 
 	return isOpen
 }
 
-// Current queries the upstream or the catalog for the current digest of a tag. It ignores pins, and leaves the cache of
-// tags unchanged. It returns oci.ErrDenied when the farm's own credential cannot read the tag.
+// Current queries the upstream or the catalog for the current digest of a tag. It ignores pins, and leaves the tag
+// cache unchanged. It returns oci.ErrDenied when the farm's own credential cannot read the tag.
 func (c Images) Current(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, error) {
 	return c.m.backendFor(ctx, manifestKey(repo, oci.Reference{Tag: tag}, nil)).currentDigest(ctx)
 }
@@ -105,7 +104,7 @@ func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll b
 		return entry{}, false
 	}
 	for k, e := range classes {
-		hadRights := e.isGoneForLogins() || c.m.upstreams.isOpen(repo, last) // else the upstream may only hide the tag
+		hadRights := e.isGoneForLogins() || c.m.upstreams.isOpen(repo, last) // otherwise the tag may just be hidden
 		if e.Gone && hadRights && k.accepts(last.MediaType) && !e.At.Before(last.At) {
 			return entry{}, false
 		}
@@ -114,8 +113,8 @@ func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll b
 }
 
 // Allow returns nil when this node may fetch the image d: it is hosted, imported, public or shared, or the farm's own
-// credential can read it. In the last case, other nodes get a token of that credential during the next minutes. Call
-// Allow before Manifest and Fetch.
+// credential can read it. In the last case, other nodes receive pull tokens obtained with that credential for the next
+// five minutes. Call Allow before Manifest and Fetch.
 //
 // It returns oci.ErrDenied when d is blocked or the farm has no credential that can read it, and oci.ErrNotFound when
 // the upstream hides or lacks d.
@@ -126,13 +125,14 @@ func (c Images) Allow(ctx context.Context, repo oci.Repository, d oci.Digest) er
 	return c.m.backendFor(ctx, digestKey(repo, d)).allowFarm(ctx)
 }
 
-// WasServed reports whether a server has confirmed the manifest d of repo to any node before. It contacts no upstream.
+// WasServed reports whether a server has confirmed the manifest d of repo to any node before. It does not contact the
+// upstream.
 func (c Images) WasServed(ctx context.Context, repo oci.Repository, d oci.Digest) bool {
 	return c.m.names.wasConfirmed(ctx, digestKey(repo, d))
 }
 
-// Manifest fetches the manifest d of repo to this node's disk, and returns it. A failed write is no error: the store
-// raises an alarm.
+// Manifest fetches the manifest d of repo to this node's disk, and returns it. Write errors are ignored, because the
+// store raises an alarm for them.
 func (c Images) Manifest(
 	ctx context.Context, repo oci.Repository, d oci.Digest,
 ) (mediaType string, raw []byte, err error) {
@@ -145,11 +145,11 @@ func (c Images) Manifest(
 		return "", nil, err
 	}
 	_ = c.m.store.FlushManifest(d)
-	_ = c.m.store.AddRepoLink(src.repository(), d) // for Known; the manifest may have been on disk for another reason
+	_ = c.m.store.AddRepoLink(src.repository(), d) // for Known; the manifest may be stored without this link
 	return found.MediaType, found.Raw, nil
 }
 
-// HeldManifest returns the manifest d from any node that has it. It contacts no upstream and stores nothing.
+// HeldManifest returns the manifest d from any node that has it. It does not contact the upstream or store the result.
 func (c Images) HeldManifest(ctx context.Context, d oci.Digest) (mediaType string, raw []byte, err error) {
 	raw, ok := c.m.names.findManifest(ctx, d, true)
 	if !ok {
@@ -222,7 +222,7 @@ func (c Images) openBlob(ctx context.Context, repo oci.Repository, blob oci.Desc
 		return nil, err
 	}
 	src := c.m.backendFor(ctx, blobKey(repo, blob.Digest))
-	// A manifest can name any digest, including that of a private layer in the cache.
+	// A manifest can reference any digest, including that of a private layer in the cache.
 	if err := src.confirmRepoLink(ctx); err != nil {
 		return nil, explainRefusal(repo, err)
 	}
@@ -248,7 +248,7 @@ func (c Images) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest
 	return index.Manifests, err
 }
 
-// Known returns the images that this node knows, possibly with duplicates. It sends no request.
+// Known returns the images that this node knows, possibly with duplicates. It uses only local state.
 //
 // The list begins with the cached and copied tags, most recently resolved first, even if their manifests are not on
 // this node. It omits a tag whose digest may suit only one platform, because an operator may pin the listed digest for
@@ -344,30 +344,30 @@ func (c Images) ExpireTag(image oci.Image, at time.Time) {
 	}
 	for k, e := range c.m.cache.classes(image.Repository, image.Tag) {
 		switch {
-		case e.At.After(at): // a newer entry for one class says nothing about the others
-		case e.Digest == image.Digest && !e.Gone: // clients of this class need it in an outage
+		case e.At.After(at): // a newer entry applies only to its own class
+		case e.Digest == image.Digest && !e.Gone: // keep it for this class in case of an outage
 			e.Expired = true
 			c.m.cache.set(k, e)
 		default:
 			c.m.cache.remove(k)
 		}
 	}
-	// It is unknown who may read the digest, so it is private until lastKnown finds its manifest's repository link.
+	// The digest's visibility is unknown, so treat it as private until lastKnown finds the manifest's repository link.
 	k := manifestKey(image.Repository, oci.Reference{Tag: image.Tag}, nil)
 	c.m.cache.set(k, entry{Digest: image.Digest, Private: true, At: at, Expired: true})
 }
 
-// RemoveRepoLink forgets that repo has the blob or manifest d. It also forgets which blobs the recent manifests of repo
-// name.
+// RemoveRepoLink removes the link between repo and the blob or manifest d. It also clears the repository's list of
+// recently served manifests.
 func (c Images) RemoveRepoLink(repo oci.Repository, d oci.Digest) {
 	c.m.repoLinks.Remove(repo, d)
 	c.m.cache.remove(digestKey(repo, d))
 	c.m.served.recent.Remove(repo)
 }
 
-// EndPublicAccess makes the blob or manifest d of repo private on this node, until the upstream serves it without a
-// credential again. A server checks that at once in the background, because other images need d in an outage. A
-// part of a pinned image stays public.
+// EndPublicAccess marks the blob or manifest d of repo as private on this node until the upstream serves it anonymously
+// again. A server immediately rechecks d in the background, because other images may need it during an outage. Content
+// of pinned images stays public.
 func (c Images) EndPublicAccess(ctx context.Context, repo oci.Repository, d oci.Digest) {
 	if c.m.cfg.IsHosted(repo) || c.m.policy.IsPinned(repo, d) {
 		return

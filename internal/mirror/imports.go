@@ -15,13 +15,13 @@ import (
 )
 
 // An importBackend serves an upstream's image that an operator has imported from an archive. The image is stored in a
-// hidden hosted repository (ADR 35), and everybody may read it.
+// hidden hosted repository (ADR 35), and any client may read it.
 type importBackend struct{ hostedBackend }
 
 func (importBackend) allow(context.Context, auth.Caller) error { return nil }
 func (importBackend) isPublic(context.Context) bool            { return true }
 
-// referrers does not fail without a quorum, because the rest of an imported image does not either.
+// referrers returns an empty list if the catalog has no quorum, so that the imported image can still be pulled.
 func (s importBackend) referrers(ctx context.Context) (Page, error) {
 	page, err := s.hostedBackend.referrers(ctx)
 	if errors.Is(err, oci.ErrNoQuorum) {
@@ -51,7 +51,7 @@ func (s importBackend) exists(ctx context.Context) bool {
 	return err == nil
 }
 
-// maxImportedTags is the largest page of imported tags.
+// maxImportedTags is the maximum page size for imported tags.
 const maxImportedTags = 10_000
 
 // tagsWithImports returns the upstream's page of tags. If the upstream is unreachable or lacks the repository, it lists

@@ -10,17 +10,16 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// A cacheKey identifies one thing that can be requested from a repository: a tag, a manifest, a blob or a page of a
-// list.
+// A cacheKey identifies a tag, manifest, blob or list page in a repository.
 type cacheKey struct {
 	kind tracker.Kind
 	repo oci.Repository
 	ref  oci.Reference // zero for a list of tags
-	// class stands for the media types that a client accepts for a tag; see acceptClass. An upstream may give each
-	// class another manifest.
+	// class encodes the media types that a client accepts for a tag; see acceptClass. An upstream may return a
+	// different manifest for each class.
 	class int
-	n     int    // of a list of tags: the size of the page
-	last  string // of a list: the tag to start after, or the artifact type of referrers
+	n     int    // page size for a tag list
+	last  string // tag to start after, or artifact type for referrers
 }
 
 // manifestKey returns the key for a tag or a manifest's digest. accept matters only for a tag; nil means any
@@ -85,7 +84,7 @@ func (k cacheKey) isRepoLink() bool {
 
 func (k cacheKey) isList() bool { return k.kind == tracker.ListTags || k.kind == tracker.ListReferrers }
 
-// The kinds of records under which the store keeps entries.
+// Record kinds used for entries in the store.
 const (
 	tagRecord      = "tag"
 	manifestRecord = "manifest"
@@ -140,9 +139,9 @@ func (k cacheKey) ownerKey() string {
 	return k.repo.String()
 }
 
-// acceptClass converts the media types that a client accepts into a bit mask, so that clients with the same abilities
-// share one cache entry. Bit i stands for oci.ManifestTypes()[i]. A client that accepts */* or names none of these
-// types gets the mask of all types.
+// acceptClass converts the media types that a client accepts into a bit mask, so that clients that accept the same
+// types share one cache entry. Bit i represents oci.ManifestTypes()[i]. A client that accepts */* or lists none of
+// these types gets the mask of all types.
 func acceptClass(accept []string) int {
 	types := oci.ManifestTypes()
 	class := 0
@@ -157,15 +156,15 @@ func acceptClass(accept []string) int {
 	return class
 }
 
-// accepts reports whether the clients of the tag k accept a media type.
+// accepts reports whether k's client class accepts mediaType.
 func (k cacheKey) accepts(mediaType string) bool {
 	return k.acceptsAll(acceptClass([]string{mediaType}))
 }
 
-// acceptsAll reports whether the clients of the tag k accept all media types of a class.
+// acceptsAll reports whether k's client class accepts every media type in class.
 func (k cacheKey) acceptsAll(class int) bool { return k.class&class == class }
 
-// acceptTypes returns the media types that the clients of a class accept.
+// acceptTypes is the inverse of acceptClass.
 func acceptTypes(class int) []string {
 	var types []string
 	for i, t := range oci.ManifestTypes() {

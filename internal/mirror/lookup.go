@@ -28,7 +28,7 @@ const (
 	renewalWait = 2 * time.Second
 	// failingPause is how long small prefetches and early link checks pause after an upstream failure.
 	failingPause = time.Minute
-	// ownTries is how often askItself sends a request that gets a bare 429.
+	// ownTries is the maximum number of attempts that askItself makes when the upstream returns a bare 429.
 	ownTries = 5
 )
 
@@ -37,8 +37,8 @@ var (
 	errSlow     = fmt.Errorf("no response from the upstream yet: %w", oci.ErrUnavailable)
 )
 
-// A resolver finds out what an upstream says about a tag, a digest or a list. It knows no client: its callers decide
-// which rights a lookup has. This file is the side of the node that wants to know, and resolve.go that of the server.
+// A resolver looks up upstream tags, digests and lists. It does not authorize clients; its callers specify which
+// credentials a lookup may use. This file implements the requesting side, and resolve.go implements the server side.
 type resolver struct {
 	cfg         Config
 	store       *blobstore.Store
@@ -57,15 +57,15 @@ type resolver struct {
 	requests *sharedRequests
 	proofs   sharedRequests              // see prove
 	failures *lru.Cache[cacheKey, error] // see noteFailure
-	inFlight sync.Map                    // cacheKey to a channel, see awaitInFlight
+	inFlight sync.Map                    // maps cacheKey to a channel; see awaitInFlight
 	// failing holds the upstreams that recently failed a request. See failingPause.
 	failing *recent.Set[string]
 }
 
-// lookUp returns the entry for k from this node's cache, or else a new one. If that takes long, it returns the last
-// known entry. The entry for a manifest includes its bytes.
+// lookUp returns the entry for k, refreshing the local cache if necessary. If the refresh is slow, it returns the last
+// known entry. Manifest entries include the body.
 //
-// With withoutCredentials, everybody may read the result.
+// If r is withoutCredentials, the result may be served to any client.
 func (n *resolver) lookUp(ctx context.Context, k cacheKey, r rights) (entry, error) {
 	old, hasOld := n.readable(k, r)
 	loginMayHelp := r.credentials && !old.Private
@@ -118,12 +118,13 @@ func (n *resolver) startLinkCheck(ctx context.Context, k cacheKey) {
 	})
 }
 
-// afterFailure decides what follows from the upstream's response err for k. By now every permitted identity has been
-// tried after 401, 403, 404 or 429 (tryIdentities), and other nodes have been after 403, 429, 5xx or silence
-// (Owners.QueryOwner). mayAsk is the result of queryOwner.
+// afterFailure handles a failed lookup of k, falling back to a cached entry where allowed. At this point, a 401, 403,
+// 404 or 429 has been retried with every permitted identity (tryIdentities), and a 403, 429, 5xx or timeout has been
+// retried on other nodes (Owners.QueryOwner). mayAsk comes from queryOwner.
 func (n *resolver) afterFailure(ctx context.Context, k cacheKey, r rights, err error, mayAsk bool) (entry, error) {
 	switch {
-	// No usable answer: no response, 408, 429, 5xx, a web page, or a refusal that says nothing about k.
+	// The result is inconclusive: no response, 408, 429, 5xx, a web page, or a rejection that does not invalidate the
+	// cached entry.
 	case isOutage(err), errors.Is(err, oci.ErrInconclusive):
 		last, ok := n.lastKnown(ctx, k, r)
 		if ok && k.kind == tracker.ResolveTag && mayAsk {
@@ -136,21 +137,21 @@ func (n *resolver) afterFailure(ctx context.Context, k cacheKey, r rights, err e
 			return entry{}, err
 		}
 		return n.markStale(k, last, err), nil
-	// 412 or 451 for a manifest: no older answer may follow.
+	// After a 412 or 451 for a manifest, older entries must not be served.
 	case isForbidden(k, err):
-	// Any other status for a digest that the farm has: it stays as readable as it was.
+	// Any other status leaves access unchanged for a digest that the farm still has.
 	case k.isRepoLink():
 		if e, ok := n.stillReadable(ctx, k, r); ok {
 			return e, nil
 		}
 	}
-	// The client gets the status. Only 401, 403, 404, 410, 412 and 451 end the cached entry.
+	// Return the status to the client. Only 401, 403, 404, 410, 412 and 451 invalidate the cached entry.
 	n.noteRefusal(k, r, err)
 	return entry{}, err
 }
 
-// askItself resolves a tag at the upstream, because the failure of a server may concern only its request or address
-// (P16). Only a success counts: this node may be firewalled or banned, or lack the farm's login.
+// askItself resolves a tag directly at the upstream, because a server's failure may be specific to its request or
+// address (P16). Errors are ignored, since this node may be firewalled or banned, or lack the farm's credentials.
 func (n *resolver) askItself(ctx context.Context, k cacheKey, r rights) (entry, bool) {
 	ctx, cancel := context.WithTimeout(ctx, timing.OwnRequestWait)
 	defer cancel()
@@ -174,7 +175,7 @@ func (n *resolver) cached(k cacheKey, r rights) (entry, bool) {
 	return e, ok && n.isFresh(k, e)
 }
 
-// readable returns the entry for k from this node's cache, however old it is, if r permits it. It also persists a blob
+// readable returns the entry for k from this node's cache, regardless of age, if r permits it. It also persists a blob
 // link, because a link that is in use must survive a restart (P15).
 func (n *resolver) readable(k cacheKey, r rights) (entry, bool) {
 	e, ok := n.cache.get(k)
@@ -206,19 +207,19 @@ func (n *resolver) isFresh(k cacheKey, e entry) bool {
 		return true
 	case !k.isRepoLink():
 		return false
-	case k.kind == tracker.GetManifest: // the upstream may forbid it by now
+	case k.kind == tracker.GetManifest: // the upstream may have blocked it since
 		return false
 	case n.served.isNamedByOpenManifest(k.repo, k.ref.Digest):
 		return true
-	case e.Private: // a client's permission expires on its own, but the farm's right to share does not
+	case e.Private: // client permissions expire separately, but shared access must be revalidated
 		return !n.upstreams.isOpen(k.repo, e)
 	}
 	_, err := n.store.Stat(k.ref.Digest) // see stillReadable
 	return err == nil
 }
 
-// queryOwner gets a new entry for k from the server that owns it, or from the upstream if that is this node or no
-// server delivers, and caches it. After an error, mayAsk says that a request of this node is allowed and useful.
+// queryOwner fetches and caches a new entry for k from the server that owns it. It queries the upstream if this node is
+// the owner or no server can answer. On error, mayAsk reports whether a direct request is allowed and may help.
 func (n *resolver) queryOwner(ctx context.Context, k cacheKey, r rights) (_ entry, mayAsk bool, _ error) {
 	if err := n.ring.await(ctx); err != nil {
 		return entry{}, false, err
@@ -270,7 +271,7 @@ func (n *resolver) keep(k cacheKey, e entry) {
 		return
 	}
 	manifest := digestKey(k.repo, e.Digest)
-	if n.upstreams.isOpen(k.repo, e) || !n.upstreams.wasOpen(manifest) { // a private tag can name a public manifest
+	if n.upstreams.isOpen(k.repo, e) || !n.upstreams.wasOpen(manifest) { // a private tag's manifest may be public
 		n.cache.set(manifest, e)
 	}
 }
@@ -290,9 +291,9 @@ func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r rights) (entry, 
 	return e, ok
 }
 
-// keptAfter returns an entry for the digest at which the tag k is kept warm, if that began after t and the client may
-// read and accepts the manifest. A kept tag moves without a client's request, so its cached entry can name an evicted
-// image.
+// keptAfter returns an entry for the digest at which the tag k is kept warm, provided that it was set after t and the
+// client can read and accept the manifest. Warm tags are updated without client requests, so the cached entry may refer
+// to an evicted image.
 func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r rights, t time.Time) (entry, bool) {
 	if k.kind != tracker.ResolveTag {
 		return entry{}, false
@@ -306,7 +307,7 @@ func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r rights, t time.T
 	return e, mayRead && k.accepts(e.MediaType)
 }
 
-// markStale caches and returns the last known entry e as one that could not be refreshed because of cause.
+// markStale records that e could not be refreshed because of cause, and then caches and returns it.
 func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
 	e.Expired, e.retryAt, e.staleCause = true, time.Now().Add(retryAfter), cause
 	n.keep(k, e)
@@ -338,7 +339,7 @@ func cachedOnServers(ctx context.Context, owners Owners, k cacheKey) []entry {
 	var entries []entry
 	for _, reply := range owners.QueryServers(ctx, k.query()) {
 		at := sent
-		if reply.Gone { // in doubt, a deletion is the later event
+		if reply.Gone { // if the order is uncertain, prefer the deletion
 			at = time.Now()
 		}
 		entries = append(entries, entryFromPeer(reply, at))
@@ -346,9 +347,8 @@ func cachedOnServers(ctx context.Context, owners Owners, k cacheKey) []entry {
 	return entries
 }
 
-// awaitUpstream keeps the client of ctx waiting for the timeout of repo's upstream, until done is called. Use it for
-// calls to other nodes that may query the upstream, and for requests that clients share, because these do not report
-// their progress.
+// awaitUpstream extends the client's progress timeout to the upstream's timeout until done is called. Use it for calls
+// to other nodes that may query the upstream, and for shared requests, because these do not report their progress.
 func (n *resolver) awaitUpstream(ctx context.Context, repo oci.Repository) (done func()) {
 	timeout := n.upstreams.config(repo).Client.Timeout
 	if !n.ring.isOpen() {

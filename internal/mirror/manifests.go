@@ -13,12 +13,12 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// maxPublicAge is for how long an anonymous response shows that the farm's credential downloads nothing private.
+// maxPublicAge is how long an anonymous response is trusted as evidence that a manifest is public, and can therefore be
+// downloaded with the farm's credentials.
 const maxPublicAge = time.Minute
 
-// fetchManifest returns the repository link and the bytes of a manifest. Because upstreams count each manifest download
-// against a rate limit, it takes the bytes from the farm if any node has them (P1), unless the upstream must prove that
-// it has them too.
+// fetchManifest returns a manifest's repository link and body. Because upstreams rate-limit manifest downloads, it uses
+// a copy from the farm if there is one (P1), unless it must verify that the upstream has the content.
 func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r rights) (entry, error) {
 	raw, held := n.findManifest(ctx, k.ref.Digest, false)
 	if held && n.needsProof(ctx, k, entry{Private: true}) {
@@ -27,7 +27,7 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r rights) (ent
 	}
 	repoLink, known := n.cache.get(k)
 	_, isCopy := n.cache.copies.get(k)
-	if held && (!known || isCopy) { // another server has owned the digest before
+	if held && (!known || isCopy) { // another server previously owned the digest
 		repoLink, known = n.latest(ctx, k, r)
 	}
 	isFresh := known && n.permits(r, k.repo, repoLink) && n.isFresh(k, repoLink)
@@ -37,7 +37,7 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r rights) (ent
 	}
 
 	knownPublic := isFresh && !repoLink.Private && time.Since(repoLink.At) < maxPublicAge
-	var farmErr error // of the download in place of the anonymous one
+	var farmErr error // error from downloading a public manifest with the farm's credentials
 	e, err := n.upstreams.tryIdentities(ctx, k, r, func(who identity, c *upstream.Client) (entry, error) {
 		if held {
 			e, err := headManifest(ctx, c, k)
@@ -51,7 +51,7 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r rights) (ent
 		if !who.anonymous || !farm.HasCredentials(k.repo.Path) {
 			return getManifest(ctx, c, k)
 		}
-		// The farm's credential has a higher limit. It may download what an anonymous request has shown to be public.
+		// The farm's credentials have a higher rate limit. Use them once the manifest is known to be public.
 		if !knownPublic {
 			if _, err := headManifest(ctx, c, k); err != nil {
 				return entry{}, err
@@ -59,12 +59,12 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r rights) (ent
 		}
 		e, err := getManifest(ctx, farm, k)
 		farmErr = err
-		if credentialMayHelp(err) || errors.Is(err, upstream.ErrLogin) { // that says nothing about anonymous requests
+		if credentialMayHelp(err) || errors.Is(err, upstream.ErrLogin) { // an anonymous request may still succeed
 			return getManifest(ctx, c, k)
 		}
 		return e, err
 	})
-	if knownPublic { // the download may have used the farm's credential, so it does not show that it is still public
+	if knownPublic { // a download with farm credentials does not confirm that the manifest is still public
 		e.At = repoLink.At
 	}
 	return e, err

@@ -8,7 +8,7 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// sourceNames are the labels of the sources that the bytes of a blob can come from.
+// sourceNames maps each blob source to its metric label.
 var sourceNames = [...]string{transfer.FromDisk: "disk", transfer.FromPeer: "peer", transfer.FromUpstream: "upstream"}
 
 // bytesBySource counts the bytes of one response by where they came from.
@@ -25,13 +25,12 @@ func (b bytesBySource) main() transfer.Source {
 	return most
 }
 
-// Served says how much clients have received from one source since the node started.
+// Served holds the totals sent to clients from one source since the node started.
 type Served struct {
 	Bytes    int64
 	Requests int64 // responses that got most of their bytes from this source
 }
 
-// metrics holds the counters of a Mirror.
 type metrics struct {
 	staleResponses, stalePermissions, repaired, proofs prometheus.Counter
 	served                                             [len(sourceNames)]struct {
@@ -40,7 +39,6 @@ type metrics struct {
 	}
 }
 
-// newMetrics creates the metrics of this package and registers them with reg.
 func newMetrics(reg prometheus.Registerer) *metrics {
 	counter := func(name, help string) prometheus.Counter {
 		c := prometheus.NewCounter(prometheus.CounterOpts{Name: name, Help: help})

@@ -21,9 +21,9 @@ import (
 )
 
 const (
-	// queryTimeout plus the longest timeout of an upstream limits a query to a server or an upstream.
+	// queryTimeout is added to the longest upstream timeout to get the time limit for a server or upstream query.
 	queryTimeout = 30 * time.Second
-	// maxRepositories bounds each table in memory that has one entry for a repository.
+	// maxRepositories limits the size of each in-memory table that is keyed by repository.
 	maxRepositories = 20_000
 )
 
@@ -47,7 +47,7 @@ type Swarms interface {
 	OpenColdRange(ctx context.Context, w transfer.Want, off, n int64) (_ io.ReadCloser, ok bool)
 }
 
-// Parts holds the dependencies of a Mirror. All are needed.
+// Parts holds the dependencies of a Mirror. All are required.
 type Parts struct {
 	Store     *blobstore.Store
 	Upstreams *Upstreams
@@ -55,18 +55,17 @@ type Parts struct {
 	Swarms    Swarms
 	// Joined is closed when this node knows the ring. Pulls of content that is not on this node wait for it.
 	Joined <-chan struct{}
-	// HasEgress says that this node may contact the upstreams.
+	// HasEgress indicates that this node may contact the upstreams.
 	HasEgress bool
-	// MayFallBack says that it may do so for names that it does not own.
+	// MayFallBack indicates that this node may also query upstreams for names that it does not own.
 	MayFallBack bool
 	Metrics     prometheus.Registerer
 }
 
-// A Mirror serves the pulls of this host's clients and the queries of other nodes. Stop it before its parts are
-// closed.
+// A Mirror serves pulls from this host's clients and queries from other nodes. Stop it before closing its dependencies.
 //
-// Its reads return the refusals of Allow. They return oci.ErrNotFound when the repository does not have the content,
-// and oci.ErrUnavailable when neither the farm nor the upstream can deliver it now.
+// Its read methods return the same authorization errors as Allow. They return oci.ErrNotFound if the repository does
+// not have the content, and oci.ErrUnavailable if neither the farm nor the upstream can currently supply it.
 type Mirror struct {
 	cfg       Config
 	store     *blobstore.Store
@@ -132,7 +131,7 @@ func longestTimeout(cfg Config) (longest time.Duration) {
 	return longest
 }
 
-// keepWaiting lets the client of ctx wait for timeout without progress, until done is called.
+// keepWaiting extends the client's progress timeout to timeout until done is called.
 func keepWaiting(ctx context.Context, timeout time.Duration) (done func()) {
 	meter := progress.From(ctx)
 	closeRequest := meter.Open(timeout)
@@ -142,8 +141,8 @@ func keepWaiting(ctx context.Context, timeout time.Duration) (done func()) {
 	}
 }
 
-// Stop cancels all queries and prefetches and blocks until they have ended. Later pulls that need another node fail
-// with transfer.ErrStopped. It may be called twice.
+// Stop cancels all queries and prefetches and waits for them to exit. Later pulls that need another node fail with
+// transfer.ErrStopped. Stop is idempotent.
 func (m *Mirror) Stop() {
 	m.prefetch.stop()
 	m.skipped.work.stop()

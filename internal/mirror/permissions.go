@@ -16,10 +16,9 @@ import (
 )
 
 const (
-	// maxPermissions bounds the clients' credentials that are cached as accepted. Refused ones have the same limit
-	// separately.
+	// maxPermissions limits the number of cached authorizations. The same limit applies separately to denials.
 	maxPermissions = 50_000
-	// refusalTTL is how long a refusal is remembered at most. It is short, so that a new permission is soon noticed.
+	// refusalTTL is the maximum time that a denial is cached. It is short so that new permissions take effect quickly.
 	refusalTTL = 15 * time.Second
 )
 
@@ -71,8 +70,8 @@ func (a *accessControl) checkPermission(
 	return heard, permission.Err()
 }
 
-// allowsStalePermission reports whether an expired permission still counts after its check has failed with err. A
-// token gets no extension from a 429, because its holder can provoke one to keep reading after the token has expired.
+// allowsStalePermission reports whether an expired permission may be used after revalidation fails with err. A token
+// gets no extension from a 429, because its holder can trigger one to keep reading after the token has expired.
 func allowsStalePermission(credential auth.Credential, err error) bool {
 	if _, isToken := credential.Bearer(); isToken && isRateLimited(err) {
 		return false
@@ -83,7 +82,7 @@ func allowsStalePermission(credential auth.Credential, err error) bool {
 // A checkedLogin is the upstream's response to a client's credential.
 type checkedLogin struct {
 	permission auth.Permission
-	digest     oci.Digest // of the requested manifest, or zero
+	digest     oci.Digest // digest of the requested manifest, or zero
 }
 
 // requestPermission checks with the upstream whether a credential may read k. It caches the result under key if it
@@ -94,7 +93,7 @@ func (a *accessControl) requestPermission(
 	proof, err := a.sendProbe(ctx, credential, k)
 	if isForbidden(k, err) && !a.names.isInconclusive(ctx, k, err) {
 		a.names.noteRefusal(k, withCredentials, err)
-		a.permissions.Forget(key, k.repo) // or it would outlast an outage, in which a server may still have k
+		a.permissions.Forget(key, k.repo) // otherwise a server's copy of k could be served during an outage
 	}
 	permission, err := permissionFrom(err)
 	if err != nil {
@@ -104,8 +103,8 @@ func (a *accessControl) requestPermission(
 	switch {
 	case permission == auth.Granted && proof.Private:
 		a.permissions.Grant(key, k.repo, cfg.AuthTTL, cfg.AuthStale)
-	case permission == auth.Granted: // for k alone
-	case permission == auth.NotFound, k.isList(): // the refusal may be about k alone
+	case permission == auth.Granted: // applies only to k
+	case permission == auth.NotFound, k.isList(): // the rejection may apply only to k
 		a.permissions.Forget(key, k.repo)
 	default:
 		a.permissions.Refuse(key, k.repo, permission, min(refusalTTL, cfg.AuthTTL, cfg.TagTTL))
@@ -113,8 +112,8 @@ func (a *accessControl) requestPermission(
 	return checkedLogin{permission, proof.Digest}, nil
 }
 
-// sendProbe runs probeCredential for a client's credential. A node without egress delegates that to a server, with a
-// token for pulls from this one repository, so the client's login stays on this node.
+// sendProbe runs probeCredential for a client's credential. A node without egress delegates that to a server, using a
+// pull token scoped to the repository, so the client's password stays on this node.
 func (a *accessControl) sendProbe(
 	ctx context.Context, credential auth.Credential, k cacheKey,
 ) (tracker.Response, error) {
@@ -131,7 +130,7 @@ func (a *accessControl) sendProbe(
 	case err == nil:
 	case !errors.Is(err, upstream.ErrNoPullToken):
 		return tracker.Response{}, err
-	case strings.HasPrefix(string(credential), "Bearer "): // it has expired, or may allow too much
+	case strings.HasPrefix(string(credential), "Bearer "): // the token has expired or may be too broadly scoped
 		return tracker.Response{}, oci.ErrUnauthorized
 	default:
 		return tracker.Response{}, errPasswordWithoutEgress
@@ -147,9 +146,9 @@ func (a *accessControl) sendProbe(
 		})
 }
 
-// probeCredential returns the upstream's error unless the credential of c may read k. In the result, Private means that
-// the probe proves the right to pull from the whole repository. A list does not prove that, because upstreams may allow
-// listing without pulling, and neither does a public blob.
+// probeCredential returns the upstream's error if c cannot read k. In the result, Private means that the probe
+// confirmed pull permission for the whole repository. Reading a public blob does not confirm this. Neither does reading
+// a list, because upstreams may allow listing without pulling.
 func probeCredential(ctx context.Context, c *upstream.Client, k cacheKey) (tracker.Response, error) {
 	d, err := probe(ctx, c, k)
 	if err != nil {
@@ -179,8 +178,8 @@ func probe(ctx context.Context, c *upstream.Client, k cacheKey) (_ oci.Digest, e
 	return manifest.Digest, err
 }
 
-// permissionFrom converts the result of a probe into a permission. An error that says nothing about permissions is
-// returned unchanged.
+// permissionFrom converts the result of a probe into a permission. An error unrelated to permissions is returned
+// unchanged.
 func permissionFrom(err error) (auth.Permission, error) {
 	switch {
 	case err == nil:
@@ -195,11 +194,11 @@ func permissionFrom(err error) (auth.Permission, error) {
 	return 0, err
 }
 
-// unauthorized returns the *auth.UnauthorizedError for a client that must send a credential. It contains the
-// upstream's WWW-Authenticate challenge; if that is not known yet, unauthorized requests it from the upstream.
+// unauthorized returns the *auth.UnauthorizedError for a client that must send a credential. It contains the upstream's
+// WWW-Authenticate challenge; if that is not known yet, unauthorized requests it from the upstream.
 //
-// A client that has sent a token learns from the challenge that the token is not sufficient (RFC 6750, section 3.1).
-// Otherwise some clients would send the same token again and again.
+// If the client sent a token, the challenge reports insufficient_scope (RFC 6750, section 3.1). Otherwise some clients
+// would keep retrying with the same token.
 func (a *accessControl) unauthorized(ctx context.Context, caller auth.Caller, repo oci.Repository) error {
 	client, err := a.upstreams.client(repo)
 	if err != nil {

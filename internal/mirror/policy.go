@@ -9,36 +9,38 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Policy is what operators have decided about images.
+// A Policy provides the pins, imports and blocks configured by operators.
 type Policy interface {
 	Pins
 	Imports
 	Blocks
 }
 
-// Pins knows the pinned tags. *rollout.Pins implements it, and also Blocks and Imports.
+// Pins tracks pinned tags. *rollout.Pins implements it, and also Blocks and Imports.
 type Pins interface {
-	// Pinned returns the digest at which a tag is pinned, and false when it is not. It may block for two seconds.
+	// Pinned returns the digest at which a tag is pinned, or false if it is not pinned. It may block for up to two
+	// seconds.
 	Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool)
 	// Keeps reports whether d belongs to a pinned, running or warm image of repo that this node keeps.
 	Keeps(repo oci.Repository, d oci.Digest) bool
-	// KeptDigest returns the digest at which a tag is kept warm, and since when. Both are zero if it is not kept.
+	// KeptDigest returns the digest at which a tag is kept warm and the time it was set. Both are zero if it is not
+	// kept.
 	KeptDigest(repo oci.Repository, tag string) (d oci.Digest, since time.Time)
 	// IsPinned reports whether d belongs to an image at which a tag of repo is pinned.
 	IsPinned(repo oci.Repository, d oci.Digest) bool
-	// PullFailed reports that a client did not get a manifest or a blob.
+	// PullFailed records a failed pull of a manifest or blob.
 	PullFailed(repo oci.Repository, d oci.Digest, err error)
 }
 
-// Blocks knows the digests that operators have blocked.
+// Blocks tracks the digests that operators have blocked.
 type Blocks interface {
-	// CheckBlocked returns an *auth.DeniedError with the operator's reason if d is blocked. It calls no other node.
+	// CheckBlocked returns an *auth.DeniedError with the operator's reason if d is blocked. It uses only local state.
 	CheckBlocked(repo oci.Repository, d oci.Digest) error
 	// AwaitPlan gives a node that has just started or reconnected time to learn about new blocks.
 	AwaitPlan(ctx context.Context)
 }
 
-// Imports knows which repositories of upstreams have images that were imported from archives (ADR 35).
+// Imports tracks which upstream repositories have images imported from archives (ADR 35).
 type Imports interface {
 	// HasImports reports whether repo has imports. If patient is true, a node that has just started may block as in
 	// Pins.Pinned.

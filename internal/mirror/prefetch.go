@@ -15,15 +15,14 @@ import (
 )
 
 const (
-	// layersAhead is how many large layers are fetched after the one that a client has requested. With the three that
-	// an engine reads at once, a pull then has ten downloads. It also bounds what a cancelled pull wastes.
+	// layersAhead is the number of large layers to prefetch after the requested layer. Together with an engine's three
+	// concurrent downloads, this makes ten per pull. It also limits the work wasted by a cancelled pull.
 	layersAhead = 7
-	// slowPause is how long no large layer is prefetched from an upstream after a slow layer.
+	// slowPause is how long prefetching of large layers from an upstream is suspended after a slow layer.
 	slowPause = time.Minute
-	// maxServed bounds the digests that are remembered as served to this host's container engine.
+	// maxServed limits the size of prefetcher.engineHas.
 	maxServed = 65_536
-	// maxPrefetches bounds the layers that are prefetched at the same time. Others are fetched when a client requests
-	// them.
+	// maxPrefetches limits concurrent prefetches. Additional layers are fetched on demand.
 	maxPrefetches = 256
 )
 
@@ -44,8 +43,8 @@ type prefetcher struct {
 
 	engineHas *lru.Cache[oci.Digest, struct{}] // blobs that this host's container engine has received
 	delivered *recent.Set[oci.Digest]          // blobs that a client has just received from a download
-	slow      *recent.Set[string]              // names of upstreams
-	slots     chan struct{}                    // one element for each layer that is being prefetched
+	slow      *recent.Set[string]              // upstreams that were recently slow
+	slots     chan struct{}                    // semaphore for maxPrefetches
 	small     *smallBudget
 	fetches   sharedRequests // each is cancelled after timing.Prefetch, unless a client has joined the download
 }
@@ -160,5 +159,5 @@ func (p *prefetcher) noteReceived(d oci.Digest) {
 	p.delivered.Add(d)
 }
 
-// stop cancels all prefetches and blocks until they have ended.
+// stop cancels all prefetches and waits for them to exit.
 func (p *prefetcher) stop() { p.fetches.stop() }

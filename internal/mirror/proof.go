@@ -14,15 +14,16 @@ const (
 	// catalogWait is how long a pull from an upstream waits to learn whether a digest is hosted or private. Such a pull
 	// must not depend on a server (P3).
 	catalogWait = time.Second
-	// proofTimeout bounds the download in prove. The download outlives its clients, or a large layer would never pass.
+	// proofTimeout limits the download in prove. The download continues after clients disconnect, because otherwise a
+	// large layer might never be verified.
 	proofTimeout = time.Hour
-	// minTellingSize is the size in bytes from which no web page has a blob's size by chance.
+	// minTellingSize is the smallest blob size, in bytes, that a web page is assumed not to match by chance.
 	minTellingSize = 1 << 20
 )
 
-// needsProof reports whether an upstream must send the bytes before its response e is accepted as the repository link
-// k. Otherwise an upstream could expose hosted content by confirming its digest, and so could a proxy that answers 200
-// to everything for a private layer (P6).
+// needsProof reports whether the content must be downloaded and verified before the upstream's response e is accepted
+// as the repository link k. Without this check, an upstream could expose hosted content by confirming its digest, and a
+// proxy that returns 200 for every request could expose a private layer (P6).
 func (n *resolver) needsProof(ctx context.Context, k cacheKey, e entry) bool {
 	opensNothing := func(known entry) bool {
 		return n.upstreams.isOpen(k.repo, known) || !n.upstreams.isOpen(k.repo, e)
@@ -37,8 +38,7 @@ func (n *resolver) needsProof(ctx context.Context, k cacheKey, e entry) bool {
 	return !ok || !opensNothing(known)
 }
 
-// isWeakClaim reports whether k is a blob that some repository has as private, and e could be the response to any
-// request.
+// isWeakClaim reports whether the blob k is private in some repository and e could be a catch-all response.
 func (n *resolver) isWeakClaim(ctx context.Context, k cacheKey, e entry) bool {
 	if k.kind != tracker.StatBlob {
 		return false
@@ -56,7 +56,7 @@ func (n *resolver) wasConfirmed(ctx context.Context, k cacheKey) bool {
 	return ok
 }
 
-// isHostedContent reports whether a hosted repository has d. If no server responds, only this node's disk can tell.
+// isHostedContent reports whether a hosted repository has d. If no server responds, it relies on the local store.
 func (n *resolver) isHostedContent(ctx context.Context, d oci.Digest) bool {
 	if n.cfg.HostedPrefix == "" || n.hosted == nil {
 		return false
@@ -74,7 +74,7 @@ func (n *resolver) isHostedContent(ctx context.Context, d oci.Digest) bool {
 }
 
 // prove downloads and verifies the content if the upstream's response e for k would create a repository link that needs
-// a proof. It returns nil if no proof is needed or the bytes match the digest.
+// verification. It returns nil if no verification is needed or the bytes match the digest.
 func (n *resolver) prove(ctx context.Context, k cacheKey, r rights, e entry) error {
 	if k.isList() {
 		return nil

@@ -20,25 +20,25 @@ type Manifest struct {
 	MediaType string
 	Digest    oci.Digest
 	Size      int64  // bytes
-	Raw       []byte // the unchanged bytes; may be nil if only the size was requested
-	Stale     bool   // the last known digest of the tag, because the upstream or the catalog did not respond
+	Raw       []byte // original bytes; may be nil if only the size was requested
+	Stale     bool   // Digest is the last known value; the upstream or catalog did not respond
 }
 
-// Allow returns nil if the client may read the target. Otherwise it returns the upstream's refusal: an
+// Allow returns nil if the client may read the target. Otherwise it returns the upstream's rejection: an
 // *auth.UnauthorizedError with the upstream's challenge, oci.ErrDenied or oci.ErrNotFound.
 //
-// The read that follows uses the cache entry that Allow has checked. For a list, and for a layer of a manifest that
-// everybody may read, Allow defers the check to that read, which returns the same errors.
+// The read that follows uses the cache entry that Allow has checked. For a list, and for a layer of a public or shared
+// manifest, Allow defers the check to that read, which returns the same errors.
 func (m *Mirror) Allow(ctx context.Context, r auth.Request) error {
 	repo, target := r.Repository, r.Target
 	if _, err := m.upstreams.client(repo); err != nil {
 		return err
 	}
-	// The client gets the reason of a block even if the upstream has deleted the image.
+	// Check blocks first, so that the client sees the reason even if the upstream has deleted the image.
 	if err := m.CheckBlocked(repo, cmp.Or(target.Manifest.Digest, target.Blob)); err != nil {
 		return err
 	}
-	if !m.ring.isOpen() { // pins and imports wait for the farm
+	if !m.ring.isOpen() { // pin and import lookups wait for this node to join
 		defer keepWaiting(ctx, timing.JoinWait)()
 	}
 	switch {
@@ -51,20 +51,20 @@ func (m *Mirror) Allow(ctx context.Context, r auth.Request) error {
 	return m.backendFor(ctx, blobKey(repo, target.Blob)).allow(ctx, r.Caller)
 }
 
-// KnownPublic reports whether this host's clients have pulled from repo since the node started, and only public
-// content. It decides whether reports may show the name. It grants no access.
+// KnownPublic reports whether this host's clients have pulled public content, and no private content, from repo since
+// the node started. It determines whether reports may show the name, and does not grant access.
 func (m *Mirror) KnownPublic(repo oci.Repository) bool {
 	public, _ := m.access.onlyPublic.Get(repo)
 	return public
 }
 
-// Manifest returns the manifest with the tag or digest ref in repo, for the client of ctx. accept lists the media types
-// that the client accepts; it matters only for a tag. With headOnly, Raw may be nil. Otherwise Manifest
-// remembers the image's layers for prefetching.
+// Manifest returns the manifest with the tag or digest ref in repo, for the caller in ctx. accept lists the media types
+// that the client accepts; it matters only for a tag. With headOnly, Raw may be nil. Otherwise Manifest remembers the
+// image's layers for prefetching.
 func (m *Mirror) Manifest(
 	ctx context.Context, repo oci.Repository, ref oci.Reference, accept []string, headOnly bool,
 ) (Manifest, error) {
-	if ref.Tag == "" { // a tag waits for the policy anyway
+	if ref.Tag == "" { // tag lookups already wait for the policy
 		m.policy.AwaitPlan(ctx)
 	}
 	pinned := m.followPin(ctx, repo, ref)
@@ -80,10 +80,10 @@ func (m *Mirror) Manifest(
 	return out, err
 }
 
-// Blob opens a blob of repo for the client of ctx. The bytes come from this node's disk, or from other nodes and the
-// upstream while they arrive. It blocks until the first piece is there. If ranged is true, the client wants only a part
-// of the blob: then nothing is fetched before a call of Ready or WriteRange. Otherwise Blob also starts to prefetch the
-// image's next layers. ctx bounds this call only. The caller closes the Blob.
+// Blob opens a blob in repo for the caller in ctx. The data is read from disk or streamed from other nodes and the
+// upstream. If ranged is true, fetching is deferred until Ready or WriteRange is called. Otherwise, Blob waits for the
+// first piece and starts prefetching the image's next layers. ctx applies only to this call. The caller must close the
+// Blob.
 func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ranged bool) (Blob, error) {
 	if err := m.CheckBlocked(repo, d); err != nil {
 		return nil, err
@@ -110,9 +110,9 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 	return b, nil
 }
 
-// BlobLocation returns the address to which the upstream redirects the client of ctx for a blob, for a request with
-// that method. It is for a blob that has failed with cause, a refused redirect. The upstream itself decides access,
-// because the request carries no credential but the client's own.
+// BlobLocation returns the URL to which the upstream redirects a blob request with the given method. Use it when a
+// download has failed because this node rejected a redirect; cause is that error. The upstream enforces access, because
+// the request is anonymous or uses the client's own credentials.
 func (m *Mirror) BlobLocation(
 	ctx context.Context, method string, repo oci.Repository, d oci.Digest, cause error,
 ) (string, error) {
@@ -121,7 +121,7 @@ func (m *Mirror) BlobLocation(
 		return "", err
 	}
 	location, err := client.As(upstream.Anonymous()).Location(ctx, method, repo.Path, d)
-	if errors.Is(cause, oci.ErrUntrustedStorage) { // the client may skip the check, and show an impostor a signed URL
+	if errors.Is(cause, oci.ErrUntrustedStorage) { // a client that skips TLS checks could leak a signed URL
 		return location, err
 	}
 	if caller := auth.CallerOf(ctx); credentialMayHelp(err) && hasUpstreamLogin(caller) && !caller.Granted {
@@ -136,7 +136,7 @@ func (m *Mirror) isStored(d oci.Digest) bool {
 	return err == nil
 }
 
-// errNotStored says that a blob is not whole on this node's disk, or not readable.
+// errNotStored indicates that a blob is missing, incomplete or unreadable on this node.
 var errNotStored = errors.New("blob is not on this node")
 
 // openStored opens a blob on this node's disk, or returns errNotStored.
@@ -166,7 +166,7 @@ func (m *Mirror) openWhole(ctx context.Context, want transfer.Want) (Blob, error
 	return b, err
 }
 
-// download blocks until a blob is stored on this node's disk. It has a lower priority than the pulls of clients.
+// download blocks until a blob is stored on this node's disk. It has a lower priority than client pulls.
 func (m *Mirror) download(ctx context.Context, want transfer.Want) error {
 	if m.isStored(want.Digest) {
 		return nil
@@ -180,9 +180,9 @@ func (m *Mirror) download(ctx context.Context, want transfer.Want) error {
 	return h.Stored(ctx)
 }
 
-// openArriving starts or joins the fetch of a blob, and blocks until its first piece has arrived. Until then, a false
-// piece list can be replaced without the client noticing. On a slow network it returns earlier, so that the client can
-// get the headers in time.
+// openArriving starts or joins the fetch of a blob, and blocks until its first piece has arrived. Until then, an
+// incorrect piece list can be replaced without the client noticing. On a slow network it returns earlier, so that the
+// client can get the headers in time.
 func (m *Mirror) openArriving(ctx context.Context, want transfer.Want) (Blob, error) {
 	h, err := m.joinSwarm(ctx, want)
 	if err != nil {
@@ -205,7 +205,7 @@ func awaitSize(ctx context.Context, h *transfer.Handle) (int64, error) {
 		return 0, err
 	}
 	size, err := h.Size(ctx)
-	if err == nil && size == 0 { // the response has no last piece to hold back, so the digest must be proven now
+	if err == nil && size == 0 { // there is no last piece to withhold, so verify the digest now
 		err = h.Done(ctx)
 		if err == nil {
 			return h.Size(ctx)
@@ -222,8 +222,7 @@ func (m *Mirror) joinSwarm(ctx context.Context, want transfer.Want) (*transfer.H
 	return m.swarms.Get(want)
 }
 
-// StatBlob returns the size of a blob in bytes, for the client of ctx. It rarely has to fetch the blob for that; see
-// checkSize.
+// StatBlob returns a blob's size in bytes for the caller in ctx. In rare cases it must fetch the blob; see checkSize.
 func (m *Mirror) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest) (int64, error) {
 	if err := m.CheckBlocked(repo, d); err != nil {
 		return 0, err
@@ -231,16 +230,16 @@ func (m *Mirror) StatBlob(ctx context.Context, repo oci.Repository, d oci.Digest
 	return m.backendFor(ctx, blobKey(repo, d)).statBlob(ctx)
 }
 
-// A Page is a page of tags, or the index of all referrers, as the upstream gave it.
+// A Page is a page of tags, or the index of all referrers, as returned by the upstream.
 type Page struct {
 	Raw        []byte
 	LinkHeader string // the upstream's Link header to the next page; "" on the last page
-	Filtered   bool   // referrers: only those of the wanted artifact type are listed
+	Filtered   bool   // referrers are filtered by artifact type
 	Stale      bool   // the last known page, because the upstream did not respond
 }
 
-// Tags returns a page of the tags of repo for the client of ctx: at most n after the tag last, in the upstream's order.
-// With n = 0 the upstream chooses the size.
+// Tags returns up to n tags of repo for the caller in ctx, starting after last, in the upstream's order. If n is 0, the
+// upstream chooses the page size.
 func (m *Mirror) Tags(ctx context.Context, repo oci.Repository, n int, last string) (Page, error) {
 	k := cacheKey{kind: tracker.ListTags, repo: repo, n: n, last: last}
 	if m.policy.HasImports(ctx, repo, false) {
@@ -249,15 +248,15 @@ func (m *Mirror) Tags(ctx context.Context, repo oci.Repository, n int, last stri
 	return m.list(ctx, k)
 }
 
-// Referrers returns the index of the manifests in repo whose subject is d, for the client of ctx. An artifactType other
-// than "" leaves out all others if the upstream can filter. In an outage, a manifest whose list the farm has never seen
-// has an empty, stale list.
+// Referrers returns an index of the manifests in repo whose subject is d, for the caller in ctx. A non-empty
+// artifactType filters the result if the upstream supports filtering. During an outage, Referrers returns an empty,
+// stale list if the farm has none cached.
 func (m *Mirror) Referrers(ctx context.Context, repo oci.Repository, d oci.Digest, artifactType string) (Page, error) {
 	return m.backendFor(ctx, referrersKey(repo, d, artifactType)).referrers(ctx)
 }
 
-// noReferrers returns the substitute for a list that is unavailable, because Docker 29 fails a pull without one. It is
-// never cached.
+// noReferrers returns an empty placeholder for an unavailable referrers list, because Docker 29 fails the pull without
+// one. The placeholder is never cached.
 func (m *Mirror) noReferrers() Page {
 	m.metrics.staleResponses.Inc()
 	const index = `{"schemaVersion":2,"mediaType":"` + oci.MediaTypeOCIIndex + `","manifests":[]}`

@@ -13,18 +13,18 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// A Span is a part of a blob.
+// A Span is a byte range within a blob.
 type Span struct {
-	Off, N int64 // the first byte, and the number of bytes
+	Off, N int64 // offset and length in bytes
 }
 
 const (
-	// longRange is the number of bytes from which one request counts as a part of a download, such as a resumed pull.
-	// Lazy snapshotters read less at a time.
+	// longRange is the size, in bytes, at which a single request is always treated as part of a full download, such as
+	// a resumed pull. Lazy snapshotters make smaller requests.
 	longRange = 16 << 20
-	// A client that splits a download requests up to maxSplit ranges at once, which arrive within splitWait.
+	// A client that splits a download is expected to request up to maxSplit ranges within splitWait.
 	maxSplit, splitWait = 32, 100 * time.Millisecond
-	// maxColdParts limits the parts of one request that are passed through, because each costs an upstream request.
+	// maxColdParts limits the number of ranges proxied per request, because each requires an upstream request.
 	maxColdParts = 32
 )
 
@@ -36,7 +36,7 @@ type rangeBlob struct {
 	want transfer.Want // Size is confirmed
 	sent bytesBySource
 
-	swarm *transfer.Handle // once it is set, all further parts come from it
+	swarm *transfer.Handle // once set, supplies all remaining parts
 	cold  io.ReadCloser    // the upstream's response for the next part; may be nil
 }
 
@@ -48,7 +48,7 @@ func (b *rangeBlob) Size() int64 { return b.want.Size }
 // Ready implements Blob.
 func (b *rangeBlob) Ready(ctx context.Context, parts []Span) (err error) {
 	defer func() { b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
-	if b.want.Size > piece.MaxCount*piece.MaxSize { // the size may be false, and would overflow in coverage
+	if b.want.Size > piece.MaxCount*piece.MaxSize { // an incorrect size could overflow in coverage
 		return fmt.Errorf("%s is too large (%d bytes): %w", b.want.Digest, b.want.Size, oci.ErrUnavailable)
 	}
 	if err := b.m.ring.await(ctx); err != nil {
@@ -67,13 +67,13 @@ func (b *rangeBlob) isDownload(ctx context.Context, parts []Span) bool {
 	for _, p := range parts {
 		requested += p.N
 	}
-	// A response with all bytes of a blob must be verified, whatever coverage remembers.
+	// A response that contains the whole blob must be verified, regardless of the recorded coverage.
 	if requested >= min(size, longRange) {
 		return true
 	}
 	b.m.coverage.add(d, size, parts)
 	if requested >= size/maxSplit && !b.m.coverage.isCovered(d) {
-		_ = sleep.For(ctx, splitWait) // the caller's next step notices that ctx has ended
+		_ = sleep.For(ctx, splitWait) // the caller's next step handles cancellation
 	}
 	return b.m.coverage.isCovered(d)
 }
@@ -84,7 +84,7 @@ func (b *rangeBlob) open(ctx context.Context, off, n int64) error {
 		b.cold = body
 		return nil
 	}
-	if ctx.Err() != nil { // a client that has left starts no download
+	if ctx.Err() != nil { // do not start a download for a disconnected client
 		return context.Cause(ctx)
 	}
 	return b.joinSwarm(ctx, off)
@@ -102,14 +102,14 @@ func (b *rangeBlob) joinSwarm(ctx context.Context, off int64) (err error) {
 	if err != nil {
 		return err
 	}
-	if size != b.want.Size { // by a longer piece list, a response could be complete without the last piece
+	if size != b.want.Size { // a longer piece list would let the response complete without the last piece
 		return fmt.Errorf("blob %s is %d bytes long, but its transfer metadata specifies %d bytes: %w",
 			b.want.Digest, b.want.Size, size, oci.ErrUnavailable)
 	}
 	return nil
 }
 
-// WriteRange implements Blob. The calls must follow the parts that Ready was called with.
+// WriteRange implements Blob. Calls must match the parts passed to Ready, in order.
 func (b *rangeBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) (err error) {
 	defer func() { b.m.reportFailure(ctx, b.want.Repository, b.want.Digest, err) }()
 	if b.swarm == nil && b.cold == nil {

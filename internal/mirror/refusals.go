@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// isOutage reports whether err says that the upstream gives no usable answer.
+// isOutage reports whether err indicates that the upstream is unavailable, rate limited or timing out.
 func isOutage(err error) bool {
 	return isRateLimited(err) || errors.Is(err, oci.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded)
 }
@@ -25,7 +25,7 @@ func isBareLimit(err error) bool {
 	return ok && limit.Bare
 }
 
-// isRefused reports whether err says that the upstream wants another credential.
+// isRefused reports whether err is an authentication or authorization failure.
 func isRefused(err error) bool {
 	return errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied)
 }
@@ -35,20 +35,20 @@ func isMissing(err error) bool {
 	return errors.Is(err, oci.ErrNotFound) || errors.Is(err, oci.ErrNameUnknown)
 }
 
-// isForbidden reports whether err says that the upstream's policy forbids the tag or manifest k.
+// isForbidden reports whether err indicates that the upstream's policy forbids the tag or manifest k.
 func isForbidden(k cacheKey, err error) bool {
 	status, ok := errors.AsType[*oci.StatusError](err)
 	isManifest := k.kind == tracker.ResolveTag || k.kind == tracker.GetManifest
 	return ok && status.IsPolicy() && isManifest
 }
 
-// credentialMayHelp reports whether a login may succeed where an anonymous request failed with err. Many registries
-// hide private content behind "not found", and a login has its own rate limit.
+// credentialMayHelp reports whether an authenticated request may succeed where an anonymous request failed with err.
+// Many registries hide private content behind "not found", and authenticated requests have a separate rate limit.
 func credentialMayHelp(err error) bool { return oci.IsRejection(err) || isRateLimited(err) }
 
-// stillReadable renews the repository link k although the upstream refuses it, if the farm still has the bytes. Anybody
-// could have copied what was public, so a refusal would protect nothing. For a private link, the client's permission
-// has been checked.
+// stillReadable renews the repository link k despite an upstream rejection, if the farm still has the content. Content
+// that was public could already have been copied, so denying access would protect nothing. For a private link, the
+// client has already been authorized.
 func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r rights) (entry, bool) {
 	e, ok := n.latest(ctx, k, r)
 	if !ok || (e.Private && !r.credentials) {
@@ -69,7 +69,7 @@ func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r rights) (ent
 	return e, true
 }
 
-// isInconclusive reports whether the last known entry for k stays valid, although this node's request got err.
+// isInconclusive reports whether the last known entry for k stays valid after this node's request failed with err.
 func (n *resolver) isInconclusive(ctx context.Context, k cacheKey, err error) bool {
 	switch {
 	case isForbidden(k, err):
@@ -88,8 +88,9 @@ func (n *resolver) isKept(k cacheKey) bool {
 	return k.isRepoLink() && n.policy.Keeps(k.repo, k.ref.Digest)
 }
 
-// refusesTheFarm reports whether every client could read k, and the upstream refuses the farm's login or everybody.
-// A refused login does not count for a tag, which may have moved: the engine may have a better login (P16).
+// refusesTheFarm reports whether k was public or shared and the upstream now rejects the farm's credentials or all
+// requests. Rejected credentials do not count for a tag, because it may have moved and the engine may have working
+// credentials of its own (P16).
 func (n *resolver) refusesTheFarm(ctx context.Context, k cacheKey, refusal error) bool {
 	last, wasOpen := n.lastOpen(ctx, k)
 	if !wasOpen {
@@ -98,13 +99,13 @@ func (n *resolver) refusesTheFarm(ctx context.Context, k cacheKey, refusal error
 	if errors.Is(refusal, upstream.ErrLogin) && k.kind != tracker.ResolveTag {
 		return true
 	}
-	// A proxy that stands in for Docker Hub may never serve anonymous requests.
+	// A proxy for Docker Hub might always require authentication.
 	client := n.upstreams.clients[k.repo.Upstream]
 	isOpenToAll := !last.Private || client.IsDockerHub()
 	return isOpenToAll && client.RefusesEverybody(ctx)
 }
 
-// isWithdrawn reports whether every client could read a manifest, and the upstream now refuses it.
+// isWithdrawn reports whether a previously public or shared manifest can no longer be read from the upstream.
 func (n *resolver) isWithdrawn(ctx context.Context, manifest cacheKey) bool {
 	if _, wasOpen := n.lastOpen(ctx, manifest); !wasOpen {
 		return false
@@ -114,7 +115,7 @@ func (n *resolver) isWithdrawn(ctx context.Context, manifest cacheKey) bool {
 	return err != nil
 }
 
-// lastOpen returns the newest entry for k that any server knows, if every client could read it.
+// lastOpen returns the newest entry for k on this node or any server, if it is public or shared.
 func (n *resolver) lastOpen(ctx context.Context, k cacheKey) (entry, bool) {
 	own, known := n.cache.get(k)
 	if known && !isFromWarm(k, own) && !n.permits(withoutCredentials, k.repo, own) {
@@ -129,13 +130,13 @@ func (n *resolver) wasForbidden(ctx context.Context, manifest cacheKey) bool {
 	return e.Gone
 }
 
-// noteRefusal marks k as gone if err says that the upstream refuses it or does not have it, so that an outage cannot
-// bring back the earlier entry.
+// noteRefusal marks k as gone if err indicates that it is denied or missing upstream, so that the previous entry is not
+// served during a later outage.
 func (n *resolver) noteRefusal(k cacheKey, r rights, err error) {
 	now := time.Now()
 	before, known := n.cache.get(k)
 	switch {
-	case isForbidden(k, err): // for every credential, and every class of clients
+	case isForbidden(k, err): // applies to all credentials and client classes
 		gone := goneEntry(forbidden, now)
 		n.cache.set(k, gone)
 		n.cache.set(manifestKey(k.repo, k.ref, nil), gone)
@@ -145,13 +146,13 @@ func (n *resolver) noteRefusal(k cacheKey, r rights, err error) {
 	case !oci.IsRejection(err):
 	case errors.Is(err, oci.ErrDenied) && n.upstreams.clients[k.repo.Upstream].IsBanned():
 	case r.credentials:
-		// Some upstreams return "not found" for an expired token, so the token of another node proves no deletion.
+		// Some upstreams return "not found" for an expired token, so another node's token cannot confirm a deletion.
 		if known && isMissing(err) && !r.remote && !k.isRepoLink() {
 			n.cache.set(k, goneEntry(missingForLogin, now))
 		}
 	case known && k.isRepoLink() && !before.Private: // see stillReadable: its only holder may be rebooting
 	case known:
-		if n.upstreams.isOpen(k.repo, before) { // private content is always refused to such a lookup
+		if n.upstreams.isOpen(k.repo, before) { // anonymous lookups of private content always fail
 			n.cache.set(k, goneEntry(refusedWithoutLogin, now))
 		}
 	case k.kind == tracker.ResolveTag: // another server may have an earlier digest

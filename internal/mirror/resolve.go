@@ -12,7 +12,7 @@ import (
 
 // Document implements tracker.Documents: it handles a query that another node has sent to this server.
 //
-// A node may get every cached entry, including private ones. That node decides which of its clients may read it.
+// Any cached entry may be returned, even if it is private. The requesting node must authorize its own clients.
 func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Response, error) {
 	k, err := keyOf(q)
 	if err != nil {
@@ -55,7 +55,7 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 	}
 	if k.kind == tracker.StatBlob {
 		if info, err := m.store.Stat(e.Digest); err == nil {
-			e.Size = info.Size // the upstream may have named a wrong size, or none
+			e.Size = info.Size // the upstream's size may be incorrect or missing
 		}
 	}
 	return e.forPeer(), nil
@@ -70,7 +70,7 @@ func (n *resolver) resolve(ctx context.Context, k cacheKey, r rights) (entry, er
 		return entry{}, err
 	}
 	return share(ctx, n.requests, "upstream "+k.String()+r.key(), func(ctx context.Context) (entry, error) {
-		if r.credentials { // each host brings its own token, and one request serves them all
+		if r.credentials { // coalesce requests from hosts with different tokens
 			defer n.awaitInFlight(ctx, k)()
 		}
 		if e, ok := n.cached(k, r); ok { // another request has finished in the meantime
@@ -85,12 +85,12 @@ func (n *resolver) resolve(ctx context.Context, k cacheKey, r rights) (entry, er
 	})
 }
 
-// failureTTL is how long a server repeats that the upstream gives no usable answer for a cached entry. In an outage,
-// all hosts may want the same tag.
+// failureTTL is how long a server caches a failure to refresh an entry. During an outage, every host may request the
+// same tag.
 const failureTTL = time.Second
 
-// noteFailure records that this node's request for k has failed with err, and returns the error for the node that has
-// asked.
+// noteFailure records that this node's request for k has failed with err, and returns the error for the requesting
+// node.
 func (n *resolver) noteFailure(ctx context.Context, k cacheKey, r rights, err error) error {
 	switch {
 	case ctx.Err() != nil:
@@ -143,7 +143,7 @@ func (n *resolver) fetch(ctx context.Context, k cacheKey, r rights) (entry, erro
 	return e, n.prove(ctx, k, r, e)
 }
 
-// queryUpstream returns the upstream's response for a tag, a blob or a list, which may still need a proof.
+// queryUpstream returns the upstream's response for a tag, a blob or a list, which may still need verification.
 func (n *resolver) queryUpstream(ctx context.Context, k cacheKey, r rights) (entry, error) {
 	return n.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (e entry, err error) {
 		switch k.kind {

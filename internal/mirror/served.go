@@ -12,17 +12,17 @@ import (
 const (
 	// servedFor is how long a manifest is remembered.
 	servedFor = 3 * time.Minute
-	// renewManifestAfter is the age from which a remembered manifest is recorded again when a client fetches it.
+	// renewManifestAfter is the age after which a tracked manifest is recorded again when a client fetches it.
 	renewManifestAfter = time.Minute
-	// maxRecentRepositories bounds the repositories whose latest manifests are remembered, and maxRecentManifests those
-	// of one repository.
+	// maxRecentRepositories limits the number of tracked repositories, and maxRecentManifests limits the number of
+	// manifests per repository.
 	maxRecentRepositories, maxRecentManifests = 1024, 16
-	// maxNamedBlobs bounds what is remembered of one manifest, and so the layers that are prefetched for it.
+	// maxNamedBlobs limits the number of blobs tracked, and therefore prefetched, per manifest.
 	maxNamedBlobs = 128
 )
 
-// servedManifests remembers what the manifests name that this host's clients have just received. A client is about to
-// request those blobs, and may not be able to get them elsewhere.
+// servedManifests tracks the blobs listed in manifests recently served to this host's clients. A client is about to
+// request these blobs, and may be unable to get them elsewhere.
 type servedManifests struct {
 	mu     sync.Mutex // makes an update of recent atomic
 	recent *lru.Cache[oci.Repository, []recentManifest]
@@ -32,26 +32,24 @@ func newServedManifests() *servedManifests {
 	return &servedManifests{recent: lru.New[oci.Repository, []recentManifest](maxRecentRepositories, servedFor)}
 }
 
-// A recentManifest is a manifest that a client has recently received.
 type recentManifest struct {
 	digest  oci.Digest
 	named   []namedBlob // its config and layers, or the manifests of an index
 	at      time.Time
-	open    bool // everybody may read it
+	open    bool // public or shared
 	isIndex bool
 	config  oci.Digest
 }
 
-// A namedBlob holds the fields of a descriptor that have a fixed length. The author of a manifest can make the others
-// very long.
+// A namedBlob holds a descriptor's fixed-size fields. The others are omitted because they can be arbitrarily large.
 type namedBlob struct {
 	Digest   oci.Digest
 	Size     int64 // bytes
 	External bool  // the descriptor has URLs, so clients get the blob elsewhere
 }
 
-// remember stores in memory which blobs a manifest of repo names, after a client has received the manifest.
-// open says that everybody may read the manifest.
+// remember records the blobs listed in a manifest that was served to a client. open indicates that the manifest is
+// public or shared.
 func (s *servedManifests) remember(repo oci.Repository, served Manifest, open bool) {
 	d := served.Digest
 	s.mu.Lock()
@@ -76,7 +74,7 @@ func (s *servedManifests) remember(repo oci.Repository, served Manifest, open bo
 		named = m.Manifests
 	}
 	one := recentManifest{digest: d, at: now, open: open, isIndex: m.Index()}
-	for _, b := range named[:min(len(named), maxNamedBlobs)] { // the largest manifests name thousands
+	for _, b := range named[:min(len(named), maxNamedBlobs)] { // large manifests list thousands
 		one.named = append(one.named, namedBlob{Digest: b.Digest, Size: b.Size, External: len(b.URLs) > 0})
 	}
 	if m.Config != nil {
@@ -91,8 +89,7 @@ func (r recentManifest) indexOf(d oci.Digest) int {
 	return slices.IndexFunc(r.named, func(b namedBlob) bool { return b.Digest == d })
 }
 
-// isNamedByOpenManifest reports whether d is listed in a manifest of repo that everybody may read and that a client has
-// recently received.
+// isNamedByOpenManifest reports whether a recently served public or shared manifest of repo lists d.
 func (s *servedManifests) isNamedByOpenManifest(repo oci.Repository, d oci.Digest) bool {
 	list, _ := s.recent.Get(repo)
 	return slices.ContainsFunc(list, func(one recentManifest) bool {
@@ -100,7 +97,7 @@ func (s *servedManifests) isNamedByOpenManifest(repo oci.Repository, d oci.Diges
 	})
 }
 
-// sizeOf returns the size in bytes that a recent manifest of repo gives for d, or 0 when none names d.
+// sizeOf returns the size of d in bytes according to a recent manifest of repo, or 0 if none lists it.
 func (s *servedManifests) sizeOf(repo oci.Repository, d oci.Digest) int64 {
 	list, _ := s.recent.Get(repo)
 	for _, one := range list {

@@ -12,11 +12,12 @@ import (
 )
 
 // sharedRequests runs a request once for all concurrent callers with the same key. Unlike singleflight.Group it lets a
-// caller leave early while the request continues for the others, and stop waits until no request is left.
+// caller leave early while the request continues for the others, and stop waits for all requests to exit.
 //
-// A request ends with its last caller, unless it has reached an upstream: a slow one would otherwise never deliver.
+// A request is cancelled when its last caller leaves, unless it has already been sent to an upstream. Otherwise,
+// requests to a slow upstream would never complete.
 type sharedRequests struct {
-	timeout time.Duration // of one request
+	timeout time.Duration // per request
 	running sync.WaitGroup
 
 	mu       sync.Mutex
@@ -28,7 +29,7 @@ type sharedRequest struct {
 	all     *sharedRequests
 	key     string
 	cancel  context.CancelFunc
-	callers int // all.mu guards it
+	callers int // guarded by all.mu
 	wasSent atomic.Bool
 
 	done  chan struct{} // closed when value and err are set
@@ -37,7 +38,7 @@ type sharedRequest struct {
 }
 
 // share calls request and returns its result. Concurrent callers with the same key share one call and its result; T
-// must be the same for one key. When ctx ends first, share returns its error. After stop it returns
+// must be the same for one key. If ctx is done first, share returns its cause. After stop it returns
 // transfer.ErrStopped.
 func share[T any](
 	ctx context.Context, s *sharedRequests, key string, request func(context.Context) (T, error),
@@ -51,7 +52,7 @@ func share[T any](
 	return await[T](ctx, r)
 }
 
-// await returns the result of r, or the cause of ctx if that ends first.
+// await returns the result of r, or context.Cause(ctx) if ctx is done first.
 func await[T any](ctx context.Context, r *sharedRequest) (T, error) {
 	var none T
 	select {
@@ -65,8 +66,8 @@ func await[T any](ctx context.Context, r *sharedRequest) (T, error) {
 	}
 }
 
-// join makes the caller wait for the request with that key until it calls leave. If there is no such request, join
-// starts it in a goroutine. It fails with transfer.ErrStopped after stop.
+// join registers the caller with the request for key until leave is called. If there is no such request, join starts it
+// in a goroutine. It fails with transfer.ErrStopped after stop.
 func (s *sharedRequests) join(
 	ctx context.Context, key string, request func(context.Context) (any, error),
 ) (*sharedRequest, error) {
@@ -133,7 +134,7 @@ func growStack(i int) byte {
 	return frame[i]
 }
 
-// stop cancels all requests in flight and blocks until they have returned. It may be called twice.
+// stop cancels all in-flight requests and waits for them to return. It is idempotent.
 func (s *sharedRequests) stop() {
 	s.mu.Lock()
 	s.stopped = true

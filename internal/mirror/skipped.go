@@ -16,28 +16,28 @@ import (
 )
 
 const (
-	// touchEvery is how often the requests for one image count as a use of its blobs.
+	// touchEvery is the minimum interval between marking an image's blobs as used.
 	touchEvery = 10 * time.Second
-	// maxTouchedChildren is how many manifests of an index count as used with it.
+	// maxTouchedChildren limits the number of child manifests marked as used along with an index.
 	maxTouchedChildren = 128
-	// linkDelay lets the downloads of a pull confirm their own repository links, which saves their lookups.
+	// linkDelay gives a pull's downloads time to confirm their own repository links, which avoids separate lookups.
 	linkDelay = time.Second
-	// linkMemory is how long the lookup of a skipped layer is not repeated.
+	// linkMemory is the minimum interval between lookups of a skipped layer.
 	linkMemory = 10 * time.Minute
 	// skippedTimeout bounds the work for one image.
 	skippedTimeout = 5 * time.Minute
 )
 
-// skippedLayers looks after the layers that an engine does not request because it already has them. An empty engine
-// needs them in an outage (P15), so they must stay in the cache, and be linked to the image's repository. All of this
-// runs in the background, and downloads only small layers that need a proof.
+// skippedLayers maintains the layers that an engine does not request because it already has them. Other engines may
+// need them during an outage (P15), so they must stay cached and linked to the image's repository. The work runs in the
+// background and downloads only small layers that need verification.
 type skippedLayers struct {
 	names *resolver
 	work  sharedRequests
 
 	touched  *recent.Set[oci.Digest]     // manifests
 	linked   *recent.Set[cacheKey]       // manifests
-	unlinked *lru.Cache[cacheKey, error] // on a server: why a lookup has failed, or nil if it lacks a proof
+	unlinked *lru.Cache[cacheKey, error] // on servers: the lookup error, or nil for an unverified link
 }
 
 func newSkippedLayers(names *resolver) *skippedLayers {
@@ -93,8 +93,8 @@ func (s *skippedLayers) touchManifest(d oci.Digest) (children []oci.Descriptor) 
 	return manifest.Manifests
 }
 
-// noteBlob looks up the missing repository links of the public or shared image whose blob d a client is getting. Only
-// the latest manifest with d counts, because a scanner may have read many others with the same base layer.
+// noteBlob looks up the missing repository links of the public or shared image whose blob d a client is downloading.
+// Only the latest manifest with d counts, because a scanner may have read many others with the same base layer.
 func (s *skippedLayers) noteBlob(ctx context.Context, repo oci.Repository, d oci.Digest) {
 	images, _ := s.names.served.recent.Get(repo)
 	for _, image := range slices.Backward(images) {
@@ -109,8 +109,8 @@ func (s *skippedLayers) noteBlob(ctx context.Context, repo oci.Repository, d oci
 	}
 }
 
-// isPullOf reports whether a request for the blob d shows that a client pulls the image. Tools that inspect images read
-// the config too, so that counts only when the engine may have no layer left to request.
+// isPullOf reports whether a request for the blob d indicates a pull of image. Inspection tools also read the config,
+// so a config request counts only if all layers are stored and the engine might not request any.
 func (s *skippedLayers) isPullOf(image recentManifest, d oci.Digest) bool {
 	if d != image.config {
 		return !image.isIndex && image.indexOf(d) >= 0
@@ -158,8 +158,8 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 	return err
 }
 
-// resolve is the server's side of queryOwner. The response is empty if the link lacks a proof. Every failure of the
-// upstream is oci.ErrNotFound, so that no other server repeats the request.
+// resolve is the server side of queryOwner. It returns an empty response if the link is unverified. All upstream errors
+// become oci.ErrNotFound, so that the request is not retried on another server.
 func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Response, error) {
 	return share(ctx, s.names.requests, "skipped "+k.String(), func(ctx context.Context) (tracker.Response, error) {
 		if e, ok := s.names.readable(k, withoutCredentials); ok {
@@ -181,8 +181,8 @@ func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Respon
 	})
 }
 
-// mayLink reports whether the upstream's response e needs no proof, or has passed one. It proves only small layers,
-// because no client has requested the download.
+// mayLink reports whether the upstream's response e passes verification or does not need it. Only small layers are
+// verified, because no client has requested the download.
 func (s *skippedLayers) mayLink(ctx context.Context, k cacheKey, e entry) bool {
 	if e.Size < 0 || e.Size >= minTellingSize {
 		return !s.names.needsProof(ctx, k, e)

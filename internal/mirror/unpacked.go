@@ -9,24 +9,24 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// UnpackedLayer opens the unpacked layer d of size bytes, from this node's disk or from other nodes. It checks no
-// permission: the caller has done that for the original layer. The caller closes the Blob.
+// UnpackedLayer opens the unpacked layer d of size bytes, from this node's disk or from other nodes. The caller must
+// have authorized access to the original layer, and must close the Blob.
 func (m *Mirror) UnpackedLayer(ctx context.Context, d oci.Digest, size int64) (Blob, error) {
 	return m.openWhole(ctx, transfer.Want{Repository: oci.UnpackedLayers(), Digest: d, Size: size})
 }
 
-// StoreUnpackedLayer is UnpackedLayer for a caller that will hard-link the blob's file. It blocks until the file is
-// whole and verified, and calls progress whenever more of it is.
+// StoreUnpackedLayer is like UnpackedLayer, but for callers that will hard-link the blob's file. It blocks until the
+// file is complete and verified, calling progress as data becomes available.
 func (m *Mirror) StoreUnpackedLayer(ctx context.Context, d oci.Digest, size int64, progress func()) error {
 	b, err := m.UnpackedLayer(ctx, d, size)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = b.Close() }()
-	if m.store.Unwritable() && !m.isStored(d) { // the blob would pass through in vain
+	if m.store.Unwritable() && !m.isStored(d) { // the download could not be stored
 		return blobstore.ErrNotStored
 	}
-	// Reading as a client does gives the blob a client's priority, and finds and repairs damage on disk.
+	// Read the blob like a client, to get client priority and to detect and repair corruption on disk.
 	skip := skippingWriter(func() {
 		m.store.ExpectHardLink(d)
 		progress()
@@ -37,7 +37,8 @@ func (m *Mirror) StoreUnpackedLayer(ctx context.Context, d oci.Digest, size int6
 	return m.download(ctx, transfer.Want{Repository: oci.UnpackedLayers(), Digest: d, Size: size})
 }
 
-// A skippingWriter discards bytes, and calls itself after each write. It seeks over those that come from a file.
+// A skippingWriter is a progress callback that discards the data written to it. It seeks past file data instead of
+// reading it.
 type skippingWriter func()
 
 func (progress skippingWriter) Write(p []byte) (int, error) {

@@ -75,7 +75,7 @@ func (s upstreamBackend) blob(ctx context.Context, ranged bool) (Blob, error) {
 	want.Anonymous = m.access.isAnonymous(ctx, repo)
 	if !ranged && m.served.isNamedByOpenManifest(repo, d) && !m.isStored(d) {
 		b, err := s.openBeforeCheck(ctx, want)
-		// Otherwise the layer needs the client's credential, which the check below provides.
+		// If the layer requires the client's credentials, continue to the access check below, which supplies them.
 		if !needsLogin(ctx, err) {
 			return b, err
 		}
@@ -98,8 +98,8 @@ func (s upstreamBackend) blob(ctx context.Context, ranged bool) (Blob, error) {
 	return m.newRangeBlob(want), nil
 }
 
-// openChecked opens a whole blob that the client may read. One that was public may since have become private and been
-// evicted, in which case only the client's own login gets it again.
+// openChecked opens a whole blob for an authorized client. A public blob may since have become private and been
+// evicted, in which case it can be downloaded again only with the client's credentials.
 func (s upstreamBackend) openChecked(ctx context.Context, want transfer.Want) (Blob, error) {
 	b, err := s.m.openWhole(ctx, want)
 	if !want.Anonymous || !needsLogin(ctx, err) {
@@ -112,7 +112,7 @@ func (s upstreamBackend) openChecked(ctx context.Context, want transfer.Want) (B
 	return s.m.openWhole(ctx, want)
 }
 
-// needsLogin reports whether the client of ctx should be asked for its login after err, or has one that may help.
+// needsLogin reports whether err calls for challenging the client, or for retrying with the credentials it has sent.
 func needsLogin(ctx context.Context, err error) bool {
 	if hasUpstreamLogin(auth.CallerOf(ctx)) {
 		return credentialMayHelp(err)
@@ -120,7 +120,7 @@ func needsLogin(ctx context.Context, err error) bool {
 	return errors.Is(err, oci.ErrUnauthorized)
 }
 
-// openBeforeCheck opens a layer of a manifest that everybody may read, and checks access only when its first piece has
+// openBeforeCheck opens a layer of a public or shared manifest, and checks access only when its first piece has
 // arrived. By then the blob's owner has learned the repository link from its download, so the check costs no upstream
 // request if that owner is a server. Otherwise, the link is looked up in parallel with the download.
 func (s upstreamBackend) openBeforeCheck(ctx context.Context, want transfer.Want) (Blob, error) {
@@ -129,7 +129,7 @@ func (s upstreamBackend) openBeforeCheck(ctx context.Context, want transfer.Want
 	if err != nil {
 		return nil, err
 	}
-	// A manifest can name any digest.
+	// The check is still required, because a manifest can reference any digest.
 	if _, err := s.m.access.authorized(ctx, s.cacheKey); err != nil {
 		_ = b.Close()
 		return nil, err
@@ -180,7 +180,7 @@ func (s upstreamBackend) referrers(ctx context.Context) (Page, error) {
 	if !isOutage(err) && !errors.Is(err, oci.ErrInconclusive) {
 		return page, err
 	}
-	// Without a list, the subject decides who may read (P6).
+	// The list is unavailable, so authorize against the subject manifest (P6).
 	if _, err := s.m.access.authorized(ctx, digestKey(s.repo, s.ref.Digest)); err != nil {
 		return Page{}, err
 	}
@@ -259,8 +259,8 @@ func (s upstreamBackend) wantBlob(_ context.Context, inManifest int64) (transfer
 	return s.want(inManifest), nil
 }
 
-// explainRefusal returns err. For a refusal of the upstream, it returns an oci.ErrDenied that says what the operator
-// can do.
+// explainRefusal converts an upstream 401 or 403 into an oci.ErrDenied with advice for the operator. Other errors are
+// returned unchanged.
 func explainRefusal(repo oci.Repository, err error) error {
 	if !isRefused(err) {
 		return err

@@ -17,11 +17,11 @@ import (
 	"github.com/pullonce/pullonce/transfer/ingest"
 )
 
-// maxUnmirrored bounds the names that Unmirrored returns, and unmirroredTTL is how long it returns one.
+// Unmirrored returns at most maxUnmirrored names, each of which expires after unmirroredTTL.
 const maxUnmirrored, unmirroredTTL = 8, 24 * time.Hour
 
-// Upstreams sends requests to the registries outside the farm, each with the credential that can read the repository.
-// It implements ingest.Upstream. Close it when nothing uses it any more.
+// Upstreams sends requests to external registries, selecting the credentials for each repository. It implements
+// ingest.Upstream and must be closed after use.
 type Upstreams struct {
 	cfg         Config
 	clients     map[string]*upstream.Client // by name
@@ -29,11 +29,11 @@ type Upstreams struct {
 	cache       *entryCache
 	credentials *ClientCredentials
 	refusals    *lru.Cache[oci.Repository, refusal]
-	needsProof  func(context.Context, cacheKey, entry) bool // resolver.needsProof; New sets it
+	needsProof  func(context.Context, cacheKey, entry) bool // set to resolver.needsProof by New
 }
 
-// OpenUpstreams returns the clients of all configured upstreams. It sends no request, so an upstream may be down. If
-// configurations are invalid, it returns all their errors, joined.
+// OpenUpstreams creates clients for all configured upstreams. It sends no requests, so the upstreams need not be
+// reachable. It returns all configuration errors, joined.
 func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstreams, error) {
 	u := &Upstreams{
 		cfg: cfg, clients: make(map[string]*upstream.Client), cache: newEntryCache(store, log),
@@ -63,8 +63,8 @@ func (u *Upstreams) Close() {
 	}
 }
 
-// Reload reads the host's CAs and the upstreams' certificate files again, and drops all remembered tokens and
-// credentials. An upstream whose files cannot be read keeps its old certificates.
+// Reload reads the host's CAs and the upstreams' certificate files again, and drops all cached tokens and credentials.
+// An upstream whose files cannot be read keeps its old certificates.
 func (u *Upstreams) Reload() error {
 	hostCAs := upstream.ReadHostCAs(u.cfg.HostCAFile)
 	var errs []error
@@ -76,11 +76,11 @@ func (u *Upstreams) Reload() error {
 	return errors.Join(errs...)
 }
 
-// Credentials returns the credentials of clients. Packages tracker and transfer get tokens from it for other nodes.
+// Credentials returns the client credential cache, from which tracker and transfer obtain tokens for other nodes.
 func (u *Upstreams) Credentials() *ClientCredentials { return u.credentials }
 
-// Stats returns the totals of each upstream by its name. A built-in upstream is left out until its first request, so
-// that it causes no metrics and no probes.
+// Stats returns statistics keyed by upstream name. Built-in upstreams are omitted until first used, so that they do not
+// generate metrics or probes.
 func (u *Upstreams) Stats() map[string]upstream.Stats {
 	all := make(map[string]upstream.Stats, len(u.clients))
 	for name, c := range u.clients {
@@ -122,7 +122,7 @@ func (u *Upstreams) config(repo oci.Repository) Upstream { return u.cfg.Upstream
 // Ping returns an error unless the configured upstream with that name responds like a registry.
 func (u *Upstreams) Ping(ctx context.Context, name string) error { return u.clients[name].Ping(ctx) }
 
-// probe returns oci.ErrUnreachable unless the upstream of repo responds within a moment.
+// probe returns oci.ErrUnreachable unless the upstream of repo responds within the probe timeout.
 func (u *Upstreams) probe(ctx context.Context, repo oci.Repository) error {
 	client, err := u.client(repo)
 	if err != nil {
@@ -131,7 +131,7 @@ func (u *Upstreams) probe(ctx context.Context, repo oci.Repository) error {
 	return client.Probe(ctx)
 }
 
-// Blob implements ingest.Upstream. It returns status 403 when the upstream's storage refuses the blob.
+// Blob implements ingest.Upstream. It returns status 403 when the upstream's storage rejects the request.
 func (u *Upstreams) Blob(
 	ctx context.Context, r ingest.Access, d oci.Digest, part ingest.Range,
 ) (ingest.Body, error) {
@@ -152,7 +152,7 @@ func (u *Upstreams) Blob(
 	case errors.Is(err, upstream.ErrStorageDenied):
 		//nolint:errorlint // it must not be ErrUnavailable
 		return ingest.Body{}, fmt.Errorf("%w: %v", oci.ErrDenied, err)
-	case errors.Is(err, upstream.ErrStorage): // no other node need try
+	case errors.Is(err, upstream.ErrStorage): // retrying on another node would not help
 		//nolint:errorlint // as above
 		return ingest.Body{}, fmt.Errorf("%w: %v", &oci.StatusError{Status: http.StatusForbidden}, err)
 	case errors.Is(err, upstream.ErrNoRange) && part.Offset > 0:
@@ -165,9 +165,9 @@ func (u *Upstreams) Blob(
 	return ingest.Body{ReadCloser: s, End: s.End(), Size: s.Size(), Skip: s.Skip()}, nil
 }
 
-// confirmRepoLink caches a repository link that a download has confirmed, unless it needs a proof. An agent does not
-// cache it, so that it queries a server. Otherwise no server would know the repository link, and other hosts could not
-// use the blob while the upstream is down (P3).
+// confirmRepoLink caches a repository link that a download has confirmed, unless it needs verification. Agents skip
+// this step, which forces them to query a server. Otherwise no server would know the repository link, and other hosts
+// could not use the blob while the upstream is down (P3).
 func (u *Upstreams) confirmRepoLink(ctx context.Context, k cacheKey, repoLink entry) {
 	if !u.cfg.Server || u.needsProof(ctx, k, repoLink) {
 		return
@@ -187,7 +187,7 @@ func (u *Upstreams) Flow(repo oci.Repository) (f ingest.Flow) {
 	return f
 }
 
-// Connections returns how many ranges of one blob may be read from repo's upstream at once. It returns 0 when the
+// Connections returns how many ranges of one blob may be read from repo's upstream concurrently. It returns 0 when the
 // upstream does not support ranges, and -1 when the upstream is not configured.
 func (u *Upstreams) Connections(repo oci.Repository) int {
 	c, err := u.client(repo)

@@ -13,7 +13,7 @@ import (
 // New returns an empty hash of d's algorithm. It panics on the zero Digest.
 func (d Digest) New() hash.Hash { return newHash(d.Algorithm()) }
 
-// MarshalText returns the text of String.
+// MarshalText encodes d in the same format as String.
 func (d Digest) MarshalText() ([]byte, error) { return []byte(d.text), nil }
 
 // UnmarshalText parses "algorithm:hex" into d. Empty text gives the zero Digest.
@@ -61,7 +61,7 @@ func isLowerHex(s string) bool {
 	return true
 }
 
-// The supported digest algorithms, as the OCI image specification 1.1 registers them.
+// Supported digest algorithms, as registered in the OCI image specification 1.1.
 const (
 	SHA256 = "sha256"
 	SHA512 = "sha512"
@@ -140,7 +140,7 @@ func ParseDigests(texts []string) ([]Digest, error) {
 	return digests, nil
 }
 
-// Strings returns digests or images as text.
+// Strings returns the string form of each value.
 func Strings[T fmt.Stringer](values []T) []string {
 	texts := make([]string, len(values))
 	for i, v := range values {
@@ -149,8 +149,9 @@ func Strings[T fmt.Stringer](values []T) []string {
 	return texts
 }
 
-// Measure reads r until the bytes so far match d, and returns their number. r may have more bytes, and may announce
-// another size. expected is the size according to a manifest, or 0. If r ends first, the error is a *MismatchError.
+// Measure reads from r until the data read so far matches d, and returns its size in bytes. r may have trailing data or
+// a wrong declared size. expected is the size listed in a manifest, or 0 if unknown. Measure returns a *MismatchError
+// if it reaches EOF without a match.
 func (d Digest) Measure(r io.Reader, expected int64) (size int64, err error) {
 	hash, buffer := d.New(), make([]byte, 64<<10)
 	// Compare after each read, because a reader that expects more bytes would try to resume its download.

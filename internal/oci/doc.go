@@ -1,8 +1,9 @@
-// Package oci holds the types that all other packages share: digests, repositories, references, descriptors,
-// manifests and the errors that callers test for. Each type is parsed and checked once, where text arrives from
-// outside; after that a value is always valid.
+// Package oci defines the registry types and errors shared by the other packages.
 //
-// To support another manifest type, add it to the list in manifest.go.
+// Digest, Repository, Reference and Image identify content; Manifest and Descriptor describe it. Values are validated
+// once, when they are parsed from external input, and are assumed valid afterwards. Start reading at Names.Repository,
+// which maps a client's request to a Repository, and at errors.go. To support another manifest type, add it to the list
+// in manifest.go.
 //
-// The package does no I/O. All types are values and safe for concurrent use.
+// The package opens no files or connections. All types are values and safe for concurrent use.
 package oci

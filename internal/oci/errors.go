@@ -20,8 +20,8 @@ func (e *MismatchError) Error() string {
 	return fmt.Sprintf("piece %d does not match %s", e.Piece, e.Digest)
 }
 
-// BlockedHeader marks a node's refusal of a blocked image. The registry proxy passes such a refusal on, while it asks
-// the registry after any other.
+// BlockedHeader marks a response that denies access to a blocked image. The registry proxy forwards such responses to
+// the client, whereas it falls back to the registry after other rejections.
 const BlockedHeader = "Pullonce-Blocked"
 
 // Errors that callers test for with errors.Is.
@@ -43,19 +43,20 @@ var (
 	ErrUnauthorized = errors.New("authentication required")
 	// ErrDenied means that the credentials are valid but do not permit the request.
 	ErrDenied = errors.New("access denied")
-	// ErrUnavailable means that the request got no usable response, and that a retry may succeed. By itself it concerns
-	// only this node: silence or a reset says something about one path, and not about the upstream.
+	// ErrUnavailable means that the request got no usable response, and that a retry may succeed. On its own, it
+	// applies only to this node, because a timeout or reset may be specific to one network path.
 	ErrUnavailable = errors.New("upstream unavailable")
-	// ErrUpstreamFailed is an ErrUnavailable that concerns everybody: the upstream has responded with a 5xx status, or
-	// has accepted a request and left it unanswered for its whole timeout.
+	// ErrUpstreamFailed is an ErrUnavailable that affects all nodes: the upstream returned a 5xx status, or accepted a
+	// request and let it time out.
 	ErrUpstreamFailed = fmt.Errorf("%w", ErrUnavailable)
-	// ErrServerStatus is the ErrUpstreamFailed of a 408 or 5xx status. It is quick, and so worth one more node's try.
+	// ErrServerStatus is an ErrUpstreamFailed caused by a 408 or 5xx status. Such failures are fast, so it is worth
+	// trying one more node.
 	ErrServerStatus = fmt.Errorf("%w", ErrUpstreamFailed)
-	// ErrUnreachable is an ErrUnavailable of a node that gets no response from the upstream at all, not even to
+	// ErrUnreachable is an ErrUnavailable indicating that this node gets no response from the upstream, even to
 	// GET /v2/.
 	ErrUnreachable = fmt.Errorf("%w", ErrUnavailable)
-	// ErrInconclusive accompanies a refusal that says nothing about what the farm has, for example because the upstream
-	// refuses everybody. The last known response stays valid.
+	// ErrInconclusive marks a rejection that does not invalidate the farm's last known response, for example because
+	// the upstream is rejecting all clients.
 	ErrInconclusive = errors.New("inconclusive")
 	// ErrUnsupported means that the farm cannot serve the request correctly. The client should fall back to the
 	// upstream.
@@ -64,12 +65,12 @@ var (
 	ErrTooLarge = errors.New("too large")
 	// ErrNoQuorum means that too few servers respond to resolve or change a hosted name. The caller may retry later.
 	ErrNoQuorum = errors.New("the catalog has no quorum")
-	// ErrCatalogLost means that hosted names wait until an operator restores the catalog.
+	// ErrCatalogLost means that hosted names are unavailable until an operator restores the catalog.
 	ErrCatalogLost = errors.New("the catalog is lost")
 )
 
-// A FarmError is an ErrUnavailable for which no upstream is at fault. Its text names the party that is, and clients may
-// see it.
+// A FarmError is an ErrUnavailable that is not caused by an upstream. Its message identifies the responsible component
+// and may be shown to clients.
 type FarmError string
 
 func (e FarmError) Error() string { return string(e) }
@@ -77,7 +78,7 @@ func (e FarmError) Error() string { return string(e) }
 // Unwrap returns ErrUnavailable.
 func (FarmError) Unwrap() error { return ErrUnavailable }
 
-// The reasons for which a node does not follow the redirect of a blob. A client may still be able to.
+// Errors for blob redirects that a node does not follow. A client may still be able to follow them itself.
 const (
 	ErrInternalAddress FarmError = "the node blocked a connection to an internal address: " +
 		"if you trust the registry, enable its private_redirects setting"
@@ -91,7 +92,7 @@ func IsRefusedRedirect(err error) bool {
 	return errors.Is(err, ErrInternalAddress) || errors.Is(err, ErrPlainStorage) || errors.Is(err, ErrUntrustedStorage)
 }
 
-// A Scope says whom a failed request concerns, and so what is worth trying next.
+// A Scope describes how widely a failure applies, which determines what to try next.
 type Scope int
 
 // The scopes of errors.
@@ -102,7 +103,7 @@ const (
 	ScopeEverybody               // the request fails on every node
 )
 
-// ScopeOf returns the scope of an error. The place where an error arises sets it by the choice of the wrapped error.
+// ScopeOf returns the scope of err, based on the sentinel error that it wraps.
 func ScopeOf(err error) Scope {
 	switch {
 	case errors.Is(err, ErrUpstreamFailed):
@@ -117,36 +118,37 @@ func ScopeOf(err error) Scope {
 	return ScopeEverybody
 }
 
-// IsRejection reports whether err is the upstream's refusal of a credential, or its "not found".
+// IsRejection reports whether err means that the upstream denied access or did not find the content.
 func IsRejection(err error) bool {
 	return ScopeOf(err) == ScopeAddress || ScopeOf(err) == ScopeRepository
 }
 
-// A StatusError is an upstream's status from 400 to 499 that has no error of its own. The client gets the same status.
+// A StatusError is an upstream 4xx response for which there is no more specific error. The status is forwarded to the
+// client.
 type StatusError struct {
 	Status  int
-	Message string // the upstream's own, if the request was anonymous; may be ""
+	Message string // the upstream's message, if any; set only for anonymous requests
 }
 
 func (e *StatusError) Error() string {
 	return fmt.Sprintf("the upstream responded with status %d", e.Status)
 }
 
-// IsPolicy reports whether the status says that the upstream forbids the content itself, as Harbor does with 412 for a
-// vulnerable image.
+// IsPolicy reports whether the status indicates that the upstream forbids the content itself, as Harbor does with 412
+// for a vulnerable image.
 func (e *StatusError) IsPolicy() bool { return e.Status == 412 || e.Status == 451 }
 
 // TooManyRequestsError means that the upstream's rate limit is reached.
 type TooManyRequestsError struct {
 	RetryAfter time.Duration // delay requested by the upstream; 0: none
-	// Bare says that this node's response had no Retry-After and showed no used-up quota. The next try often succeeds.
+	// Bare is set if this node received a 429 with neither Retry-After nor an exhausted quota. A retry often succeeds.
 	Bare bool
 }
 
 // MismatchError means that bytes do not match their digest.
 type MismatchError struct {
 	Digest Digest
-	Piece  int // index of the wrong piece; -1: the whole content was checked at once
+	Piece  int // index of the corrupt piece, or -1 if the content was verified as a whole
 }
 
 // IsMismatch reports whether err is or wraps a *MismatchError.

@@ -2,15 +2,15 @@ package oci
 
 import "strings"
 
-// Image names an image by a tag, a digest, or both. Images are comparable.
+// Image identifies an image by a tag, a digest, or both. Images are comparable.
 type Image struct {
 	Repository Repository
 	Tag        string // "" for none
 	Digest     Digest // zero for none
 }
 
-// Image parses a name as people give it to container engines: "[HOST/]PATH[:TAG][@DIGEST]". A name
-// with neither a tag nor a digest has the tag "latest".
+// Image parses an image name in the syntax used by container engines: "[HOST/]PATH[:TAG][@DIGEST]". A name with neither
+// a tag nor a digest has the tag "latest".
 func (n Names) Image(text string) (Image, error) {
 	name, i, err := splitImage(text)
 	if err != nil {
@@ -84,7 +84,7 @@ func (i Image) TagSubject() Digest {
 	return d
 }
 
-// MarshalText returns the text of String.
+// MarshalText encodes i in the same format as String.
 func (i Image) MarshalText() ([]byte, error) { return []byte(i.String()), nil }
 
 // UnmarshalText sets i to the result of ParseImage.

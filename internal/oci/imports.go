@@ -11,7 +11,7 @@ const ImportPaths = "pullonce.imports/"
 
 // ImportRepository returns the hosted repository that keeps the imports of an upstream's repository.
 func ImportRepository(hostedPrefix string, r Repository) Repository {
-	upstream := strings.Replace(r.Upstream, ":", "__", 1) // a path has no colon
+	upstream := strings.Replace(r.Upstream, ":", "__", 1) // paths cannot contain colons
 	return Repository{Upstream: hostedPrefix, Path: ImportPaths + upstream + "/" + r.Path}
 }
 

@@ -2,8 +2,8 @@ package oci
 
 import "slices"
 
-// layerTypes lists the media types of layers with files (OCI image specification, "Image Layer Filesystem Changeset",
-// and Docker's).
+// layerTypes lists the Docker and OCI media types of filesystem layers (OCI image specification, "Image Layer
+// Filesystem Changeset").
 var layerTypes = []string{
 	"application/vnd.oci.image.layer.v1.tar",
 	"application/vnd.oci.image.layer.v1.tar+gzip",

@@ -60,13 +60,13 @@ func IsSchema1(mediaType string) bool {
 	return mediaType == MediaTypeDockerSchema1 || mediaType == MediaTypeDockerSigned1
 }
 
-// MaxMediaTypeBytes is the length of the longest media type (RFC 6838, section 4.2). Nodes store the type and send it
-// to others.
+// MaxMediaTypeBytes is the maximum length of a media type (RFC 6838, section 4.2). It bounds what nodes store and send
+// to their peers.
 const MaxMediaTypeBytes = 255
 
 // DetectManifestType returns the media type of a manifest from its content: the mediaType field or, without one, the
-// type that the other fields imply. It returns "" when raw is not valid JSON, implies no type, or names one that is too
-// long.
+// type that the other fields imply. It returns "" when raw is not valid JSON, implies no type, or declares a type that
+// is too long.
 func DetectManifestType(raw []byte) string {
 	var fields struct {
 		SchemaVersion int
@@ -124,9 +124,9 @@ func (m Manifest) Blobs() []Descriptor {
 	return append(blobs, m.Layers...)
 }
 
-// ParseManifest parses and checks the bytes of a manifest. mediaType is the Content-Type that came
-// with them; if it is "", the manifest's own mediaType field counts. The error is ErrTooLarge,
-// ErrUnsupported (Docker schema 1) or ErrManifestInvalid.
+// ParseManifest parses and checks the bytes of a manifest. mediaType is the Content-Type that came with them; if it is
+// "", the manifest's own mediaType field is used. The error is ErrTooLarge, ErrUnsupported (Docker schema 1) or
+// ErrManifestInvalid.
 func ParseManifest(mediaType string, raw []byte) (Manifest, error) {
 	if len(raw) > MaxManifestBytes {
 		return Manifest{}, fmt.Errorf("%w: manifest is %d bytes, but the limit is %d",
@@ -166,7 +166,7 @@ func (*longEntry) UnmarshalJSON(raw []byte) error {
 	return nil
 }
 
-// check returns ErrManifestInvalid when m is both an index and an image, or has a descriptor without digest or with a
+// check returns ErrManifestInvalid when m is both an index and an image, or has a descriptor without a digest or with a
 // negative size.
 func (m Manifest) check() error {
 	if len(m.Manifests) > 0 && (len(m.Layers) > 0 || m.Config != nil) {

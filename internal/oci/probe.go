@@ -1,11 +1,11 @@
 package oci
 
-// ProbePrefix begins the path of a repository that exists nowhere; a random name follows. p2pctl makes an engine pull
-// from such a repository, and asks the node whether the request has arrived.
+// ProbePrefix, followed by a random name, forms the path of a nonexistent repository. p2pctl has an engine pull from
+// that repository and then checks whether the node received the request.
 //
-// The question is GET /PATH?ns=REGISTRY on the registry's port. The status is 200 if it has arrived, and otherwise 204.
+// The check is GET /PATH?ns=REGISTRY on the registry port, which returns 200 if the request arrived and 204 otherwise.
 const ProbePrefix = "pullonce-probe/"
 
-// CheckPrefix begins the path of another such repository. The farm passes a request for it on to the upstream, so the
-// response shows whether the farm reaches that upstream. It does not count as a pull.
+// CheckPrefix is the path prefix of nonexistent repositories used to test upstream connectivity. The farm forwards
+// requests for them to the upstream and does not count them as pulls.
 const CheckPrefix = "pullonce-check/"

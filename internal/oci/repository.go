@@ -35,8 +35,8 @@ type Repository struct {
 // String returns "upstream/path".
 func (r Repository) String() string { return r.Upstream + "/" + r.Path }
 
-// ParseRepository checks an upstream's name and a path that another program has sent, and returns them as a Repository.
-// It returns ErrNameInvalid for names that do not fit into a URL. The upstream need not be configured.
+// ParseRepository validates an upstream name and path received from another program. It returns ErrNameInvalid unless
+// they form a valid repository name. The upstream need not be configured.
 func ParseRepository(upstream, path string) (Repository, error) {
 	r := Repository{Upstream: upstream, Path: path}
 	if strings.Contains(upstream, "/") || path == "" {
@@ -47,7 +47,7 @@ func ParseRepository(upstream, path string) (Repository, error) {
 
 // Names converts the repository names in client requests into Repositories.
 type Names struct {
-	Default      string   // upstream of names without one, for example "docker.io"
+	Default      string   // upstream for unqualified names, such as "docker.io"
 	Upstreams    []string // names of all upstreams, including Default
 	HostedPrefix string   // first element of hosted repository names; "": the farm hosts none
 	// IsSelf reports whether an address, such as "localhost:5000", belongs to this registry. Some
@@ -79,7 +79,7 @@ func (n Names) Repository(path, ns string) (Repository, error) {
 	return r, nil
 }
 
-// repository is Repository without the checks of the resulting name.
+// repository is like Repository, but does not validate the resulting name.
 func (n Names) repository(path, ns string) (Repository, error) {
 	if err := CheckPath(path); err != nil {
 		return Repository{}, err
@@ -99,9 +99,9 @@ func (n Names) repository(path, ns string) (Repository, error) {
 	return Repository{}, fmt.Errorf("%w: upstream %q is not configured", ErrNameUnknown, first)
 }
 
-// inNamespace returns the repository for a request whose parameter "ns" names the upstream.
-// Only the hosted prefix may be repeated as the first element of path, as containerd does with override_path. An
-// upstream can have a repository that begins with its own name.
+// inNamespace returns the repository for a request whose "ns" parameter specifies the upstream. It strips a repeated
+// hosted prefix from path, which containerd sends with override_path. Other upstream names are not stripped, because a
+// repository path may legitimately begin with its upstream's name.
 func (n Names) inNamespace(path, upstream string) (Repository, error) {
 	if !n.Serves(upstream) {
 		return Repository{}, fmt.Errorf("%w: upstream %.100q is not configured", ErrNameUnknown, upstream)
@@ -134,7 +134,7 @@ func (n Names) complete(upstream, path string) Repository {
 // DockerHub is the name of the upstream that short image names belong to.
 const DockerHub = "docker.io"
 
-// DefaultHostedPrefix is the name of the farm's own registry, unless the configuration has another.
+// DefaultHostedPrefix is the default name of the farm's own registry.
 const DefaultHostedPrefix = "farm.internal"
 
 // canonicalUpstream returns DockerHub for the aliases of Docker Hub, and any other name unchanged.
@@ -146,8 +146,8 @@ func canonicalUpstream(name string) string {
 	return name
 }
 
-// looksLikeHost reports whether clients take the first element of an image name for a host (rule of
-// distribution/reference).
+// looksLikeHost reports whether clients treat the first element of an image name as a host, following
+// distribution/reference.
 func looksLikeHost(element string) bool {
 	return strings.ContainsAny(element, ".:") || element == "localhost"
 }

@@ -3,8 +3,8 @@ package oci
 import "strings"
 
 // BuiltinUpstreams returns the registries that a node mirrors by default. Because all upstreams share one store, each
-// is trusted to say which digests a repository has. A registry is omitted if its tenants can make it proxy a server of
-// their own, because that server would then speak for it.
+// is trusted to report which digests a repository contains. Registries that let tenants proxy their own servers are
+// omitted, because those servers would inherit that trust.
 func BuiltinUpstreams() []string {
 	return []string{
 		DockerHub, "ghcr.io", "quay.io", "registry.k8s.io", "registry.gitlab.com", "nvcr.io",

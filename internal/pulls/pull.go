@@ -1,7 +1,7 @@
-// Package pulls defines the description of a pull: where its layers came from, and what they waited for.
+// Package pulls defines the types that describe an image pull: where its layers came from and what delayed them.
 //
-// The types pass as JSON through the admin API and between nodes. Package pulls/recorder fills them in. All types are
-// plain values.
+// Start reading at Pull, which has a Layer for each blob. A Query selects pulls. All types are plain values, sent as
+// JSON through the admin API and between nodes. Package pulls/recorder populates them.
 package pulls
 
 import (
@@ -22,9 +22,9 @@ const (
 	Cancelled = "cancelled" // the engine disconnected early
 )
 
-// The sources of bytes.
+// Sources of layer data.
 const (
-	None     = "none" // there are no bytes
+	None     = "none" // no data was sent
 	Disk     = "disk"
 	Peer     = "peer"
 	Upstream = "upstream"
@@ -38,13 +38,13 @@ type Pull struct {
 	Digest  oci.Digest `json:"digest,omitzero"`
 	Engine  string     `json:"engine"` // the first word of the User-Agent, such as docker/27.1.1
 	Started time.Time  `json:"started"`
-	Seconds float64    `json:"seconds"` // until the end of the last request
-	// ManifestSeconds is how long the requests for manifests took together.
+	Seconds float64    `json:"seconds"` // time from Started to the end of the last request
+	// ManifestSeconds is the total duration of the manifest requests.
 	ManifestSeconds float64 `json:"manifest_seconds"`
 	Result          string  `json:"result"`
 	Error           string  `json:"error,omitempty"`
-	// SentAway says that the node refused a private image for lack of a valid login, and that none followed. It is
-	// reset after a day, or when the engine is allowed to read the repository.
+	// SentAway reports that the node denied a private image for lack of valid credentials and no authenticated request
+	// followed. It is reset after a day, or when the engine gains access to the repository.
 	SentAway bool  `json:"sent_away,omitempty"`
 	Bytes    Bytes `json:"bytes"`
 	Mounted  int   `json:"mounted,omitempty"` // the number of layers with Layer.Mounted
@@ -71,25 +71,26 @@ type Bytes struct {
 type Layer struct {
 	Digest oci.Digest `json:"digest,omitzero"`
 	Result string     `json:"result"`
-	Source string     `json:"source"`          // of most bytes
+	Source string     `json:"source"`          // the source that supplied the most bytes
 	Peers  []string   `json:"peers,omitempty"` // IDs of the nodes that sent pieces, the largest sender first
 	Bytes  int64      `json:"bytes"`
-	// Mounted says that the host has mounted the unpacked form of the layer. The other fields then describe that form.
+	// Mounted reports whether the host has mounted the unpacked form of the layer. The other fields then describe that
+	// form.
 	Mounted bool `json:"mounted,omitempty"`
-	// StartSeconds is the time from the start of the pull to the first request. Seconds and FirstByteSeconds count from
-	// there.
+	// StartSeconds is the time from the start of the pull to the first request. Seconds and FirstByteSeconds are
+	// measured from that request.
 	StartSeconds     float64 `json:"start_seconds"`
 	FirstByteSeconds float64 `json:"first_byte_seconds"`
 	Seconds          float64 `json:"seconds"`
-	// WaitedFor names what took most of the time: "upstream", "peers", "lookup", "next piece" or "engine"; "" while the
-	// layer runs.
+	// WaitedFor is the main cause of delay: "upstream", "peers", "lookup", "next piece" or "engine". It is empty while
+	// a request is in progress.
 	WaitedFor string `json:"waited_for"`
 }
 
 // Total returns the sum of all sources.
 func (b Bytes) Total() int64 { return b.Disk + b.Peer + b.Upstream }
 
-// Source returns the source of most bytes, or None without any.
+// Source returns the source that supplied the most bytes, or None if the total is zero.
 func (b Bytes) Source() string {
 	switch max(b.Disk, b.Peer, b.Upstream) {
 	case 0:
@@ -113,11 +114,12 @@ func (l Layer) Rate() float64 {
 // A Query selects pulls. The zero Query selects all.
 type Query struct {
 	ID      string // selects one pull, with its layers
-	Image   string // a part of the image's name
+	Image   string // substring of the image name
 	Private bool   // the client may see the names of private images
 }
 
-// An Origin says where this node fetched a blob from. The zero Origin means that it has not fetched the blob recently.
+// An Origin describes where this node fetched a blob from. The zero Origin means that it has not fetched the blob
+// recently.
 type Origin struct {
 	PeerBytes, UpstreamBytes int64
 	Peers                    []string  // the largest sender first

@@ -20,13 +20,13 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// A scope says from where an address can be reached. A higher scope is nearer to this host.
+// A scope classifies an address by where it is reachable from. Higher scopes are more internal.
 type scope int32
 
 const (
 	scopePublic scope = iota
 	scopePrivate
-	scopeLinkLocal // clouds have their metadata services here
+	scopeLinkLocal // includes cloud metadata services
 	scopeHost
 )
 
@@ -34,7 +34,7 @@ func (s scope) String() string { return [...]string{"public", "private", "link-l
 
 // reservedAddresses are not routed on the internet. Some networks use them like private ones.
 var reservedAddresses = []netip.Prefix{
-	netip.MustParsePrefix("100.64.0.0/10"),  // between a provider and its customers, RFC 6598
+	netip.MustParsePrefix("100.64.0.0/10"),  // carrier-grade NAT, RFC 6598
 	netip.MustParsePrefix("192.0.0.0/24"),   // protocol assignments, RFC 6890
 	netip.MustParsePrefix("198.18.0.0/15"),  // benchmarks, RFC 2544
 	netip.MustParsePrefix("240.0.0.0/4"),    // future use, RFC 1112
@@ -42,7 +42,8 @@ var reservedAddresses = []netip.Prefix{
 	netip.MustParsePrefix("fec0::/10"),      // site-local, RFC 3879
 }
 
-// nat64 has the IPv6 addresses that a gateway translates to the IPv4 address in their last four bytes (RFC 6052).
+// nat64 is the prefix of IPv6 addresses that a gateway translates to the IPv4 address in their last four bytes
+// (RFC 6052).
 var nat64 = netip.MustParsePrefix("64:ff9b::/96")
 
 func scopeOf(ip netip.Addr) scope {
@@ -68,12 +69,13 @@ func scopeOf(ip netip.Addr) scope {
 type addressGuard struct {
 	host       hostnet.Network
 	registry   string   // the registry's host, without port
-	configured []string // "host:port" of the other servers in the configuration: they may have any address
-	least      scope    // allowed in any case
+	configured []string // "host:port" of proxies and Config.AuthRealm, which are exempt from the check
+	least      scope    // scopes up to this one are always allowed
 
 	mu    sync.Mutex
-	known bool // the registry's own address was seen
-	// The lowest scope that the registry has had, so that a public one gains nothing by DNS rebinding.
+	known bool // whether own has been set
+	// own is the most public scope that the registry's address has resolved to. It never increases, so DNS rebinding
+	// cannot unlock redirects to other internal hosts.
 	own scope
 }
 
@@ -82,7 +84,7 @@ func newAddressGuard(cfg Config, proxies *httpproxy.Config) *addressGuard {
 	g := &addressGuard{host: cfg.Network}
 	for _, text := range []string{proxies.HTTPProxy, proxies.HTTPSProxy, cfg.AuthRealm} {
 		if !strings.Contains(text, "://") {
-			text = "http://" + text // as package httpproxy reads it
+			text = "http://" + text // same default as package httpproxy
 		}
 		if u, err := url.Parse(text); err == nil && u.Host != "" {
 			g.configured = append(g.configured, hostPort(u))
@@ -97,7 +99,7 @@ func newAddressGuard(cfg Config, proxies *httpproxy.Config) *addressGuard {
 	return g
 }
 
-// hostPort returns the "host:port" that a client of u connects to. A URL without port has the usual one of its scheme.
+// hostPort returns the "host:port" of u, using the scheme's default port if u has none.
 func hostPort(u *url.URL) string {
 	port := u.Port()
 	if port == "" {
@@ -120,10 +122,10 @@ func (g *addressGuard) dial(ctx context.Context, network, address string) (net.C
 }
 
 // check returns oci.ErrInternalAddress when ip, the address of the server "host:port", is more internal than the guard
-// allows. It learns the scope of the registry's own address.
+// allows. If server is the registry itself, check records its scope instead.
 func (g *addressGuard) check(server string, ip netip.Addr) error {
 	s := scopeOf(ip)
-	host, _, _ := net.SplitHostPort(server) // on an error host is "", which no configuration names
+	host, _, _ := net.SplitHostPort(server) // on error, host is "" and cannot match the registry
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if strings.EqualFold(host, g.registry) {

@@ -24,16 +24,16 @@ type authorizer struct {
 	clientToken string        // a client's Bearer token, sent unchanged
 	malformed   bool          // the client's Authorization header is not usable: every request fails
 	isFarm      bool
-	// lacksCertificate says that the farm has a client certificate for the upstream, which this identity may not use.
+	// lacksCertificate is set if the farm has a client certificate for the upstream that this identity may not use.
 	lacksCertificate bool
 
 	tokens    *lru.Cache[challenge, string]
-	scopes    *lru.Cache[string, string] // by repository, where the registry wants another than defaultScope
+	scopes    *lru.Cache[string, string] // by repository; only scopes that differ from defaultScope
 	redirects *lru.Cache[redirectKey, *url.URL]
 	flight    singleflight.Group
 
-	// failedChallenge gave no valid header, so the next request goes without one and gets a new challenge. It belongs
-	// to the identity, because its credentials may be the reason.
+	// failedChallenge is the last challenge that could not be satisfied. The next request is sent unauthenticated to
+	// obtain a fresh challenge. It is tracked per identity because the credentials may have caused the failure.
 	failedChallenge atomic.Pointer[challenge]
 	refusedLogin    atomic.Pointer[refusedLogin] // nil while the credentials work, and for clients
 }
@@ -48,7 +48,7 @@ func newAuthorizer(r *registry, tokens, redirects int) *authorizer {
 	}
 }
 
-// challengeMemory holds the last challenges of a registry for all identities, so that later requests need no 401 first.
+// challengeMemory caches a registry's latest challenges for all identities, which saves a 401 round trip per request.
 type challengeMemory struct {
 	byRepository *lru.Cache[string, challenge] // "" stands for /v2/
 
@@ -57,8 +57,9 @@ type challengeMemory struct {
 	varies    bool      // the registry has sent different challenges
 }
 
-// get returns the last challenge, or the zero challenge when the registry has sent none. If the challenges vary, only
-// that of the repository counts, or else that of /v2/. A client can choose the repository of the last one.
+// get returns the latest challenge, or the zero challenge if there is none. If the registry's challenges vary, get uses
+// only the challenge for repository or, failing that, for /v2/, because any client can influence which challenge is the
+// latest.
 func (l *challengeMemory) get(repository string) challenge {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -73,7 +74,7 @@ func (l *challengeMemory) get(repository string) challenge {
 }
 
 func (l *challengeMemory) set(repository string, ch challenge) {
-	ch.scope = "" // belongs to one request
+	ch.scope = "" // the scope is request-specific
 	l.byRepository.Set(repository, ch)
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -115,23 +116,22 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 	if err != nil && !callerLeft {
 		a.failedChallenge.Store(&ch)
 		if ctx.Err() == nil && a.registry.lastChallenge.hasVaried() {
-			return "", nil // the repository may have another token service
+			return "", nil // the repository may use a different token service
 		}
 	}
 	return authorization, err
 }
 
-// hasToken reports whether a token for the repository is cached. It must go into the first attempt, because the refusal
-// of a second one is final.
+// hasToken reports whether a token for the repository is cached. A cached token must be used on the first attempt,
+// because a rejected second attempt is not retried.
 func (a *authorizer) hasToken(ch challenge, repository string) bool {
 	ch.scope = a.scopeFor(repository)
 	_, ok := a.tokens.Get(ch)
 	return ok
 }
 
-// retryAfterChallenge returns the Authorization header for a second attempt, after the registry responded with 401 to
-// the header refused. headers are the response's WWW-Authenticate headers. It returns oci.ErrUnauthorized if there is
-// no other one to try.
+// retryAfterChallenge returns the Authorization header to retry with after a 401, or oci.ErrUnauthorized if there is no
+// alternative. refused is the rejected header, and headers are the response's WWW-Authenticate values.
 func (a *authorizer) retryAfterChallenge(
 	ctx context.Context, repository, refused string, headers []string,
 ) (string, error) {
@@ -151,8 +151,8 @@ func (a *authorizer) retryAfterChallenge(
 	return a.renew(ctx, ch, scope, refused)
 }
 
-// retryAfterDenial returns the Authorization header for a second attempt after a 403, or "" when there is no other one
-// to try. Some registries respond to an expired password or token with 403, and send no challenge.
+// retryAfterDenial returns the Authorization header for a second attempt after a 403, or "" when there is no
+// alternative. Some registries respond to an expired password or token with 403, and send no challenge.
 func (a *authorizer) retryAfterDenial(ctx context.Context, repository, refused string) (string, error) {
 	if a.clientToken != "" {
 		return "", nil
@@ -186,7 +186,7 @@ func (a *authorizer) renew(ctx context.Context, ch challenge, scope, refused str
 	return authorization, err
 }
 
-// learnChallenge stores the best of the WWW-Authenticate headers for a repository, or for /v2/ with "".
+// learnChallenge stores the preferred challenge in headers for repository. An empty repository means /v2/.
 func (a *authorizer) learnChallenge(repository string, headers []string) (challenge, bool) {
 	ch, ok := chooseChallenge(parseChallenges(headers))
 	if ok {
@@ -243,9 +243,9 @@ func basicAuthorization(creds Credentials) string {
 	return "Basic " + base64.StdEncoding.EncodeToString([]byte(creds.Username+":"+string(creds.Password)))
 }
 
-// Challenge returns the WWW-Authenticate header with which the upstream challenges requests for a repository.
-// Config.AuthRealm has priority. It returns "" when the upstream has sent no challenge yet, or names a token service
-// that must not receive credentials.
+// Challenge returns the upstream's WWW-Authenticate header for the repository at path. Config.AuthRealm takes
+// precedence. The result is "" if the upstream has not sent a challenge yet, or if its token service is not trusted
+// with credentials.
 func (c *Client) Challenge(path string) string {
 	ch := c.lastChallenge.get(path)
 	if c.cfg.AuthRealm != "" {

@@ -13,17 +13,17 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// StatBlob returns the size of a blob as the upstream announces it, or -1 when the upstream does not. It sends a HEAD
-// request. When the upstream refuses that, or the response has no size, it requests the first byte of the blob.
+// StatBlob returns a blob's size in bytes as reported by the upstream, or -1 if it reports none. It tries HEAD first,
+// and falls back to requesting the blob's first byte if HEAD is rejected or yields no size.
 func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64, error) {
 	get, refused := c.blobRequest(kindBlobSize, path, d), false
 	if !c.unsupported.Has(featureBlobHead) {
-		head := get // with the same budget
+		head := get // shares the retry budget
 		head.method, head.blob, head.operation = http.MethodHead, oci.Digest{}, "stat blob "+d.String()+" of "+path
 		a, err := c.open(ctx, head)
 		if err == nil {
 			_ = a.Close()
-			if a.status == http.StatusOK && a.length > 0 && !a.mayBePage() { // some proxies say 0 for every HEAD
+			if a.status == http.StatusOK && a.length > 0 && !a.mayBePage() { // some proxies always report 0 for HEAD
 				return a.length, nil
 			}
 		} else if !mayAllowGet(err) {
@@ -50,9 +50,9 @@ func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64
 	return s.Size(), s.Close()
 }
 
-// MeasureBlob downloads a blob and returns its true size, proven by the digest, or else an *oci.MismatchError. The
-// upstream may announce another size, or none, and may send more bytes. manifestSize is the size according to a
-// manifest, or 0.
+// MeasureBlob downloads a blob and returns its actual size in bytes, or an *oci.MismatchError if the content does not
+// match d. It tolerates a wrong or missing Content-Length and trailing data. manifestSize is the size listed in a
+// manifest, or 0 if unknown.
 func (c *Client) MeasureBlob(ctx context.Context, path string, d oci.Digest, manifestSize int64) (int64, error) {
 	s, err := c.Stream(ctx, path, d, 0, -1)
 	if err != nil {
@@ -67,7 +67,7 @@ func (c *Client) MeasureBlob(ctx context.Context, path string, d oci.Digest, man
 }
 
 // Location returns the URL to which the registry redirects a request for a blob, without following it. The URL carries
-// the rights of c's identity. method is GET or HEAD, because a URL may be signed for only one.
+// the permissions of c's identity. method is GET or HEAD, because a URL may be signed for only one.
 func (c *Client) Location(ctx context.Context, method, path string, d oci.Digest) (string, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, c.cfg.AuthTimeout, errNoFirstByte)
 	defer cancel()
@@ -88,7 +88,7 @@ func (c *Client) Location(ctx context.Context, method, path string, d oci.Digest
 	return target.String(), nil
 }
 
-// mayBePage reports whether the headers of a response to a request for a blob lack all signs of one.
+// mayBePage reports whether the response could be a web page, because no header identifies it as a blob.
 func (a *response) mayBePage() bool {
 	t := mediaType(a.header.Get("Content-Type"))
 	isBinary := strings.HasSuffix(t, "octet-stream") || strings.HasPrefix(t, "application/vnd.")
@@ -98,9 +98,9 @@ func (a *response) mayBePage() bool {
 // maxPageBytes is how much text isPage reads to compare it with a digest.
 const maxPageBytes = 256 << 10
 
-// isPage reports whether the response to a request for the blob d is a web page. Some registries send blobs with the
-// headers of one, so the content decides. Short text is a page unless it matches d; longer text is one if it begins
-// like HTML. isPage blocks until these bytes have arrived, for at most Config.Timeout.
+// isPage reports whether the response is a web page rather than the blob d. It inspects the content, because some
+// registries serve blobs with web page headers. Short text is a page unless it matches d; longer text is a page if it
+// looks like HTML. isPage waits up to Config.Timeout for the content.
 func (a *response) isPage(d oci.Digest) bool {
 	if !a.mayBePage() || a.status != http.StatusOK {
 		return false
@@ -121,12 +121,12 @@ func (a *response) isPage(d oci.Digest) bool {
 	return detected == "text/html"
 }
 
-// A feature is a part of HTTP that some upstreams lack.
+// A feature is an HTTP capability that some upstreams lack.
 type feature int
 
 const (
 	featureRanges   feature = iota
-	featureParallel         // many downloads at once
+	featureParallel         // many concurrent downloads
 	featureBlobHead
 )
 

@@ -13,16 +13,16 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// minFirstRead is the shortest timeout of the first read. The first byte may already be in the socket when the caller
-// reads late.
+// minFirstRead is the minimum timeout for the first read. A caller that starts reading after the deadline can still
+// receive data that has already arrived.
 const minFirstRead = time.Second
 
-// A response has status 200 or 206. Reading it applies the stall timeout, the minimum rate and the rate limits. It
-// holds a request slot until Close.
+// A response is a successful (200 or 206) upstream response. Reads enforce the stall timeout, the minimum rate and the
+// rate limits. It holds a request slot until closed.
 type response struct {
 	header http.Header
 	status int
-	length int64 // of the body; -1: not known
+	length int64 // body length, or -1 if unknown
 
 	client      *Client
 	ctx         context.Context //nolint:containedctx // Read has no context parameter
@@ -31,24 +31,23 @@ type response struct {
 	release     func()
 	operation   string
 	firstByteBy time.Time
-	meter       *progress.Meter // of the caller
+	meter       *progress.Meter // from the caller's context
 
 	timer       *time.Timer
 	received    int64
-	notBefore   time.Time     // the rate limits allow no read before this time
+	notBefore   time.Time     // earliest next read that the rate limits allow
 	windowWait  time.Duration // time spent in reads since the minimum rate was last checked
 	windowBytes int64         // bytes received in that time
-	err         error         // result of all further reads
+	err         error         // sticky read error
 }
 
-// Read returns io.EOF only after all announced bytes. A body that ends early, is too long or stalls gives
-// oci.ErrUnavailable.
+// Read returns io.EOF only after the full declared length. It returns oci.ErrUnavailable if the body is truncated, is
+// too long or stalls.
 func (a *response) Read(p []byte) (int, error) {
 	if a.err != nil || len(p) == 0 {
 		return 0, a.err
 	}
-	// A read waits for the rate limits that the previous one has exceeded, so each byte is passed on as soon as it
-	// arrives.
+	// Apply the previous read's rate limit delay now, so that received data is never held back.
 	if wait := time.Until(a.notBefore); wait > 0 && sleep.For(a.ctx, wait) != nil {
 		a.err = a.readError(context.Cause(a.ctx))
 		return 0, a.err
@@ -85,7 +84,7 @@ const minBytesPerSecond = 1024
 
 // checkMinimumRate cancels a request whose average rate over two stall timeouts is too low.
 func (a *response) checkMinimumRate(n int, took time.Duration) {
-	if a.received > 0 { // the wait for the first byte says nothing about the rate
+	if a.received > 0 { // exclude the time to first byte
 		a.windowWait += took
 	}
 	a.windowBytes += int64(n)
@@ -130,14 +129,14 @@ func (a *response) readError(err error) error {
 		if a.received == 0 {
 			err = fmt.Errorf("%w: %w", errStalled, errNoFirstByte)
 		}
-	case cause != nil: // the caller's context has ended, or Close was called
+	case cause != nil: // the caller's context is done, or Close was called
 		return fmt.Errorf("%s at %s: %w", a.operation, a.client.cfg.Name, cause)
 	case err == io.EOF:
 		err = io.ErrUnexpectedEOF
 	}
 	a.client.counters.failures.Add(1)
 	scope := oci.ErrUnavailable
-	if errors.Is(err, errNoFirstByte) { // the request has had its whole timeout
+	if errors.Is(err, errNoFirstByte) { // the full request timeout has elapsed
 		scope = oci.ErrUpstreamFailed
 	}
 	return fmt.Errorf("%s at %s: after %d bytes: %w: %w", a.operation, a.client.cfg.Name, a.received, scope, err)

@@ -11,7 +11,7 @@ const (
 type challenge struct {
 	scheme string // lower case: "bearer", "basic", …
 	realm  string
-	// Only with scheme bearer:
+	// Bearer parameters.
 	service string
 	scope   string
 }
@@ -93,7 +93,7 @@ func quoted(text string) string {
 // tokenBytes are the characters of a token (RFC 9110), and "/" for token68 values, which are skipped.
 const tokenBytes = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789!#$%&'*+-.^_`|~/"
 
-// cutValue parses `= value` at the start of text. A quoted value without a closing quote ends with text.
+// cutValue parses `= value` at the start of text. A quoted value without a closing quote extends to the end of text.
 func cutValue(text string) (value, rest string, ok bool) {
 	text, ok = strings.CutPrefix(strings.TrimLeft(text, " \t"), "=")
 	if !ok {
@@ -101,7 +101,7 @@ func cutValue(text string) (value, rest string, ok bool) {
 	}
 	text = strings.TrimLeft(text, " \t=")
 	if !strings.HasPrefix(text, `"`) {
-		// More than a token, because some registries send URLs without quotes.
+		// Accept non-token characters, because some registries send unquoted URLs.
 		if end := strings.IndexAny(text, ", \t"); end >= 0 {
 			return text[:end], text[end:], true
 		}

@@ -34,18 +34,18 @@ type registry struct {
 	cfg      Config
 	log      *slog.Logger
 	base     *url.URL
-	prefix   string // that the names of all repositories begin with at the upstream, such as "proxy/"; or ""
+	prefix   string // prepended to repository names at the upstream, such as "proxy/"; may be empty
 	guard    *addressGuard
 	counters *counters
 	health   health
 
 	transports atomic.Pointer[transports]
-	readingCAs iolock.Mutex // held to replace transports
+	readingCAs iolock.Mutex // held while replacing transports
 
 	authorizers     atomic.Pointer[authorizers]
 	lastChallenge   challengeMemory
-	challengeProbes *rate.Limiter // pings that look for a challenge, at a registry that has never sent one
-	banProbes       *rate.Limiter // pings that tell a refused address from a refused credential
+	challengeProbes *rate.Limiter // limits pings to obtain a challenge from a registry that has sent none
+	banProbes       *rate.Limiter // limits pings that distinguish an address ban from rejected credentials
 	checkingBan     iolock.Mutex
 	canary          singleflight.Group
 
@@ -54,7 +54,8 @@ type registry struct {
 	unsupported           *recent.Set[feature]
 }
 
-// New returns a Client that uses the farm's credentials. It sends no request, so an upstream that is down is no error.
+// New returns a Client that uses the farm's credentials. It sends no request, so it succeeds even if the upstream is
+// down.
 func New(cfg Config, log *slog.Logger) (*Client, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("upstream %s: %w", cfg.Name, err)
@@ -91,7 +92,7 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 // Timeout returns Config.Timeout.
 func (c *Client) Timeout() time.Duration { return c.cfg.Timeout }
 
-// Close ends a running probe, and closes the idle connections of all identities. Open bodies stay open.
+// Close cancels any running probe, and closes the idle connections of all identities. Open bodies stay open.
 func (c *Client) Close() {
 	c.health.stopProbes()
 	c.transports.Load().closeIdle()
@@ -108,8 +109,8 @@ func (c *Client) Ping(ctx context.Context) error {
 	return a.Close()
 }
 
-// wrapError adds the operation and the upstream's name to err, and counts failures. After ctx has ended, its cause
-// replaces err.
+// wrapError adds the operation and the upstream's name to err, and counts failures. If ctx is done, its cause replaces
+// err.
 func (c *Client) wrapError(ctx context.Context, operation string, err error) error {
 	if ctx.Err() != nil {
 		err = context.Cause(ctx)

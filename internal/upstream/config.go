@@ -18,22 +18,23 @@ import (
 type Config struct {
 	// Name is the first element of the upstream's repository names, such as "docker.io".
 	Name string
-	// URL is the registry's base URL. Default "": https:// and Name, or https://registry-1.docker.io for docker.io.
-	// With a path after /v2/, such as https://harbor.example.com/v2/proxy, all repositories are below that one.
+	// URL is the registry's base URL. Default "": https:// and Name, or https://registry-1.docker.io for docker.io. Any
+	// path after /v2/, as in https://harbor.example.com/v2/proxy, is prepended to all repository names.
 	URL string
 	// Proxy is the URL of an HTTP, HTTPS or SOCKS5 proxy for all requests, including those to token services and CDNs.
 	// Requests to loopback addresses never use it. Default "": EnvironmentProxy.
 	Proxy string
 	// NoProxy lists hosts, domains and networks that are reached without a proxy, as in $NO_PROXY.
 	NoProxy []string
-	// EnvironmentProxy has the proxies from the environment of the service, for upstreams without Proxy. Default: none.
+	// EnvironmentProxy holds the service's proxy environment variables. It applies if Proxy is empty. Default: none.
 	EnvironmentProxy httpproxy.Config
 	// CAFile is a file of PEM certificates that are trusted in addition to the system's. Default "": none.
 	CAFile string
-	// HostCAFile is the file with the host's CAs, which is read after a certificate error. Default "": the usual one.
+	// HostCAFile is the host's CA bundle, which is reloaded after a certificate error. Default "": the standard
+	// locations.
 	HostCAFile string
-	// CertFile and KeyFile are a client certificate and its key, as PEM. They are a credential of the farm, so no other
-	// identity uses them. Default "": none.
+	// CertFile and KeyFile are PEM files with a client certificate and its key. Only the farm's identity uses them.
+	// Default "": none.
 	CertFile, KeyFile string
 
 	// Credentials are the farm's own credentials by repository. The first rule that matches applies. Default:
@@ -47,37 +48,35 @@ type Config struct {
 	// registrable domain (auth.docker.io for registry-1.docker.io). Default "": the values that the upstream sent.
 	AuthRealm, AuthService string
 
-	// PrivateRedirects lets an upstream with a public address redirect to private ones. Default false: the addresses of
-	// redirects and token services may only be as near to this host as the registry's own (public, private, link-local,
-	// loopback).
+	// PrivateRedirects allows an upstream with a public address to redirect to private addresses. By default, redirect
+	// targets and token services must not be more internal than the registry itself, in the order public, private,
+	// link-local, loopback.
 	PrivateRedirects bool
 
-	// MaxConcurrent limits the blobs that are read at the same time, and separately all other requests. Default 128.
+	// MaxConcurrent limits concurrent blob downloads and, separately, all other requests. Default 128.
 	MaxConcurrent int
 	// BytesPerSecond limits the total download rate from this upstream. Default 0: no limit.
 	BytesPerSecond int64
-	// Shared is a rate limit for all upstreams with the same Limit together. Default nil: none.
+	// Shared limits the combined download rate of all upstreams that use the same Limit. Default nil: no limit.
 	Shared *Limit
 	// Timeout limits the time from the start of a request to the first byte of its body. It includes connecting, token
-	// requests, redirects and retries. Default 60 s, because a cache may be silent until it has fetched the content.
+	// requests, redirects and retries. Default 60 s, because a cache may not respond until it has fetched the content.
 	Timeout time.Duration
-	// AuthTimeout limits a ping and a token request, for which no server has to fetch anything. Default 15 s.
+	// AuthTimeout limits pings and token requests, which do not require the server to fetch content. Default 15 s.
 	AuthTimeout time.Duration
-	// StallTimeout limits the time between two bytes of a body. A Stream then resumes on a new connection. Default 15
-	// s.
+	// StallTimeout is how long a body may deliver no data before a Stream resumes on a new connection. Default 15 s.
 	StallTimeout time.Duration
 	// Retries limits the retries of a request before its first response. All of them must fit into Timeout. Default 3.
 	Retries int
 	// Resumes replaces Retries once a Stream is open. Progress resets the count. Default 6.
 	Resumes int
-	// RetryWait is the mean wait before the first resume, while the first retry waits half as long. It doubles with
-	// each further one. Default 100 ms.
+	// RetryWait is the mean delay before the first resume; the first retry waits half as long. The delay doubles with
+	// each attempt, up to 32 times its initial value. Default 100 ms.
 	RetryWait time.Duration
-	// RedirectTTL is the time for which the redirect target of a blob is reused without a request to the registry.
-	// Default 60 s; 0: never.
+	// RedirectTTL is how long a blob's redirect target is cached. Zero disables the cache. Default 60 s.
 	RedirectTTL time.Duration
 
-	// Network is the network of this host. Default: hostnet.OS.
+	// Network is used to dial connections. Default: hostnet.OS.
 	Network hostnet.Network
 }
 
@@ -157,7 +156,7 @@ func (c Config) address() string {
 }
 
 // parseBase splits an upstream's URL at /v2/. prefix is the part after it, with a final slash, or "". Errors do not
-// repeat text, which may contain a password.
+// quote text, which may contain a password.
 func parseBase(text string) (base *url.URL, prefix string, err error) {
 	u, err := url.Parse(text)
 	switch {

@@ -28,18 +28,18 @@ func (s Secret) String() string {
 	return "[secret]"
 }
 
-// GoString returns String, for %#v.
+// GoString redacts the secret when it is formatted with %#v.
 func (s Secret) GoString() string { return s.String() }
 
-// LogValue returns String, for slog.
+// LogValue redacts the secret in slog output.
 func (s Secret) LogValue() slog.Value { return slog.StringValue(s.String()) }
 
-// MarshalText returns String, so that a printed configuration shows no password.
+// MarshalText redacts the secret in encoded output, such as a printed configuration.
 func (s Secret) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
 // A CredentialSource supplies credentials, for example from a file or a program. It is called again after some minutes,
-// or when the credentials have expired or were refused. It must return when ctx ends, and be safe for concurrent use.
-// Its errors must not contain secrets or the output of programs.
+// or when the credentials have expired or were rejected. It must return when ctx is done, and be safe for concurrent
+// use. Its errors must not contain secrets or the output of programs.
 type CredentialSource interface {
 	Credentials(ctx context.Context) (Credentials, error)
 }
@@ -52,7 +52,7 @@ type Credentials struct {
 	IdentityToken Secret
 	// Token is a Bearer token for the registry itself. If set, the other credentials are not used.
 	Token Secret
-	// Expires is the end of their validity. Zero: not known.
+	// Expires is when the credentials expire, or zero if unknown.
 	Expires time.Time
 }
 
@@ -98,8 +98,8 @@ type Rule struct {
 
 const (
 	sourceTTL         = 5 * time.Minute  // lifetime of cached credentials
-	minSourceInterval = time.Second      // between two calls of one source
-	sourceTimeout     = 15 * time.Second // of one call
+	minSourceInterval = time.Second      // minimum time between calls to a source
+	sourceTimeout     = 15 * time.Second // per call
 )
 
 // cachedSource caches the result of a CredentialSource. It caches errors too, so that a broken helper program is not
@@ -169,7 +169,6 @@ func (m *cachedSource) expire() {
 	}
 }
 
-// maxCredentialFile limits the bytes that are read from a file with credentials.
 const maxCredentialFile = 1 << 20
 
 // PasswordFile returns a CredentialSource with a fixed user name. The password or access token is the content of the

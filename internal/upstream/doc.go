@@ -1,21 +1,24 @@
-// Package upstream is the client for registries outside the farm. A Client fetches manifests, tags, referrers and blobs
-// from one registry.
+// Package upstream is the client for registries outside the farm.
 //
-// Every request is bounded in time. Config.Timeout limits the time to the first byte; it covers connecting, token
-// requests, redirects and retries together. Config.StallTimeout limits the time between two bytes of a body. Open
-// requests and their bytes are noted on the progress.Meter of the caller's context, so that clients keep waiting.
+// A Client, created by New from a Config, fetches manifests, tags, referrers and blobs from one registry. A Stream is a
+// resumable blob download. Start reading at Client.open in request.go, which implements the request life cycle.
 //
-// A request is sent as an Identity: anonymous, the farm, or one client with its own credentials. Tokens and signed
-// URLs that one identity received are never used for another.
+// Each request is sent as an Identity: anonymous, the farm, or a client with its own credentials. Identities never
+// share their tokens or signed URLs.
 //
-// The package checks manifests against their digest. It does not check blobs: package transfer hashes them as they
-// arrive. It does not cache manifests or tags, and it does not decide which client may read a repository.
+// Config.Timeout limits the time to the first byte, including connecting, token requests, redirects and retries.
+// Config.StallTimeout limits pauses within a body. Requests report their activity to the progress.Meter in the caller's
+// context, so that waiting clients do not time out.
 //
-// Each upstream has one record of its health (health.go). When not even GET /v2/ gets a response (probe.go), requests
-// fail at once with oci.ErrUnreachable. No status code has that effect.
+// The package verifies manifests against their digests, but leaves blob verification to package transfer. It does not
+// cache manifests or tags, or decide which clients may read a repository.
 //
-// All retries follow one policy, in retry.go. A request that still fails returns oci.ErrUpstreamFailed if that concerns
-// everybody, and otherwise oci.ErrUnavailable (see oci.Scope). Refusals are the other errors of package oci.
+// If even GET /v2/ gets no response (see probe.go and health.go), requests other than blob downloads and pings fail
+// fast with oci.ErrUnreachable. An error status from the registry never has that effect.
 //
-// A Client is safe for concurrent use. A Stream belongs to one goroutine, but Close may be called from another.
+// The retry policy is in retry.go. A request that exhausts its retries returns oci.ErrUpstreamFailed if the failure
+// affects all nodes, and oci.ErrUnavailable otherwise (see oci.Scope). Rejections map to the other errors in package
+// oci.
+//
+// A Client is safe for concurrent use. A Stream is not, except for its Close method.
 package upstream

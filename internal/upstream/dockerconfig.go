@@ -36,8 +36,8 @@ type dockerAuth struct {
 	RegistryToken string `json:"registrytoken"`
 }
 
-// Credentials prefers the host's own helper to the one for all hosts. If the helper has no credentials, it uses the
-// entry in the file.
+// Credentials prefers a host-specific helper to the default helper, and falls back to the file's own entry if the
+// helper has no credentials.
 func (d dockerConfigSource) Credentials(ctx context.Context) (Credentials, error) {
 	raw, err := readCredentialFile(d.path)
 	if err != nil {

@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// ErrNoRange is returned when the blob does not have the requested range. It is also an oci.ErrUnavailable.
+// ErrNoRange is returned when the upstream cannot satisfy the requested range. It wraps oci.ErrUnavailable.
 var ErrNoRange = fmt.Errorf("upstream did not serve the requested range: %w", oci.ErrUnavailable)
 
 var (
@@ -27,17 +27,17 @@ var (
 	errPage = fmt.Errorf("%w: response is not from a registry and may be a login page", oci.ErrUnavailable)
 )
 
-// ErrStorage is returned with oci.ErrUnavailable when a redirect target refuses a request that the registry allowed.
+// ErrStorage is returned with oci.ErrUnavailable when a redirect target rejects a request that the registry allowed.
 var ErrStorage = errors.New("the registry redirected the request to a server that rejected it")
 
-// ErrStorageDenied is an ErrStorage with status 403, which may concern only this host's address.
+// ErrStorageDenied is an ErrStorage with status 403, which may be specific to this host's address.
 var ErrStorageDenied = fmt.Errorf("%w", ErrStorage)
 
-// ErrLogin marks an error that is due to the farm's credential: the upstream refuses it, or it cannot be read.
+// ErrLogin indicates that the farm's credentials were rejected by the upstream or could not be read.
 var ErrLogin = errors.New("the farm's credentials were rejected or cannot be read")
 
-// A pathError is an oci.ErrUnavailable for a connection that has failed. Its cause names no repository, so the node's
-// status may show it.
+// A pathError is an oci.ErrUnavailable caused by a connection failure. Its cause contains no repository name, so it is
+// safe to show in the node's status.
 type pathError struct{ cause error }
 
 func (e *pathError) Error() string { return oci.ErrUnavailable.Error() + ": " + e.cause.Error() }
@@ -48,7 +48,7 @@ func (e *pathError) Unwrap() []error { return []error{oci.ErrUnavailable, e.caus
 const maxErrorBytes = 8 << 10
 
 // statusError returns the error for the status of a response, or nil for 200 and 206. It may read from the body, but
-// does not close it. The error's type and scope say what follows from the status; see mirror.resolver.afterFailure.
+// does not close it. The error's type and scope determine how callers react; see mirror.resolver.afterFailure.
 func statusError(resp *http.Response) error {
 	switch status := resp.StatusCode; {
 	case status == http.StatusOK || status == http.StatusPartialContent:
@@ -84,8 +84,8 @@ func isStatusError(err error) bool {
 	return ok
 }
 
-// mayAllowGet reports whether a GET request may succeed although the HEAD request failed with err. Some
-// registries refuse HEAD with any status, and some storage URLs are signed for GET only.
+// mayAllowGet reports whether a GET request may succeed although the HEAD request failed with err. Some registries
+// reject HEAD with an arbitrary status, and some storage URLs are signed for GET only.
 func mayAllowGet(err error) bool {
 	if errors.Is(err, errNoToken) || errors.Is(err, ErrLogin) {
 		return false
@@ -120,8 +120,8 @@ func serverError(resp *http.Response) error {
 // An errorEntry is one error in the body of a registry's response.
 type errorEntry struct{ Code, Message string }
 
-// readErrorBody returns the first error in the body of resp, or the zero value. A hostile upstream could repeat a
-// secret in it, so it belongs in no log.
+// readErrorBody returns the first error in the body of resp, or the zero value. Do not log the result: a malicious
+// upstream could echo a secret in it.
 func readErrorBody(resp *http.Response) errorEntry {
 	var body struct{ Errors []errorEntry }
 	raw, err := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes))

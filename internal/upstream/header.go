@@ -26,7 +26,7 @@ func parseRetryAfter(text string, now time.Time) (wait time.Duration, ok bool) {
 // contentRange is the Content-Range header of a 206 response.
 type contentRange struct {
 	first, length int64
-	total         int64 // size of the whole blob; -1: not known
+	total         int64 // blob size, or -1 if unknown
 }
 
 // parseContentRange parses a Content-Range header such as "bytes 0-9/100" or "bytes 0-9/*", and rejects impossible

@@ -9,40 +9,44 @@ import (
 )
 
 const (
-	// overdueAfter is when a request for a manifest or a list counts as failed, although it may still succeed.
+	// overdueAfter is how long a manifest or list request may be pending before it is recorded as a failure. The
+	// request continues and may still succeed.
 	overdueAfter = 5 * time.Second
-	// problemLifetime ends a problem that no later request has confirmed. A node may rarely send a request of one kind.
+	// problemLifetime is how long a problem is reported unless it recurs. Problems must expire because some kinds of
+	// request are rare.
 	problemLifetime = 5 * time.Minute
-	// maxRequestGap ends a silence in which no request was sent, because the path may have been repaired.
+	// maxRequestGap is the idle time after which unanswered requests are forgotten, since the network may have
+	// recovered.
 	maxRequestGap = 15 * time.Second
-	// canaryLifetime is how long the refusal of an official image holds without another request for it.
+	// canaryLifetime is how long a rejection of the canary image is cached.
 	canaryLifetime = 10 * time.Second
-	// maxRefusalOutage is how long the refusal of all requests counts as an outage. After that it is a policy.
+	// maxRefusalOutage is how long an upstream may reject all requests before this is treated as policy rather than an
+	// outage.
 	maxRefusalOutage = 24 * time.Hour
 )
 
-// health is all that a node thinks of one upstream. Only a failed probe stops requests. Any other failure is kept for
-// the node's status, by kind of request, so that a broken storage shows although manifests work.
+// health is a node's view of one upstream's health. Only a failed probe blocks requests. Other failures are recorded
+// for the node's status by request kind, so that broken blob storage is visible even while manifest requests succeed.
 type health struct {
 	mu   sync.Mutex
-	last [requestKinds]result // that of kindPing comes from probes
+	last [requestKinds]result // the kindPing entry is set by probes
 
-	firstSilent, lastSilent time.Time // of the requests since the last response of any host
-	lastResponse            time.Time // of the registry itself
+	firstSilent, lastSilent time.Time // times of the first and latest request since any host last responded
+	lastResponse            time.Time // from the registry itself
 
-	probe     *probe        // the running one, or nil
-	probeTime time.Duration // of the last one that got a response
+	probe     *probe        // probe in flight, or nil
+	probeTime time.Duration // duration of the last probe; 0 if it failed
 	nextProbe *time.Timer   // non-nil while the upstream counts as unreachable
-	lastNeed  time.Time     // when a request has last wanted a probe; zero after stopProbes
+	lastNeed  time.Time     // when a request last needed a probe; zero after stopProbes
 
-	// When the upstream has first and last refused an official image. Both are zero after an anonymous success.
+	// Times of the first and latest rejection of the canary image. A successful anonymous request resets both.
 	firstRefusal, lastRefusal time.Time
 }
 
 type result struct {
 	problem   string // "" if the upstream responded
 	cause     Cause
-	repeated  bool // it is more than one unlucky request
+	repeated  bool // not an isolated failure
 	began, at time.Time
 }
 
@@ -102,15 +106,15 @@ func (h *health) respondedWithin(d time.Duration) bool {
 	return time.Since(h.lastResponse) < d
 }
 
-// isUnreachable reports whether the last probe has failed, and probes still look for the upstream's return.
+// isUnreachable reports whether the last probe failed and periodic probing is still active.
 func (h *health) isUnreachable() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.nextProbe != nil
 }
 
-// endProbe ends p, unless a response has done that. failure is why it got no response, or nil. After a failure, repeat
-// runs a little later, unless no request has needed the upstream for problemLifetime.
+// endProbe completes p, unless a response already has. failure is the probe's error, or nil. After a failure, it
+// schedules repeat, provided that a request has needed the upstream within problemLifetime.
 func (h *health) endProbe(p *probe, failure error, repeat func()) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -130,7 +134,7 @@ func (h *health) endProbe(p *probe, failure error, repeat func()) {
 	}
 }
 
-// cancelNextProbe makes the upstream count as reachable. The caller holds mu.
+// cancelNextProbe stops periodic probing, which marks the upstream as reachable. The caller holds mu.
 func (h *health) cancelNextProbe() {
 	if h.nextProbe != nil {
 		h.nextProbe.Stop()
@@ -148,27 +152,28 @@ func (h *health) stopProbes() {
 	}
 }
 
-// noteNeed records that a request has had no response, so that a failed probe counts.
+// noteNeed records that a request needs the upstream. Without a recent call, a failed probe does not mark the upstream
+// as unreachable.
 func (h *health) noteNeed() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.lastNeed = time.Now()
 }
 
-// noteProbeProblem records that the upstream has refused a request that it allows everybody.
+// noteProbeProblem records that the upstream rejected a request that should be open to any client.
 func (h *health) noteProbeProblem(problem string, cause Cause) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.last[kindPing] = result{problem: problem, cause: cause, repeated: true, at: time.Now()}
 }
 
-// record notes that a request has ended with err, or is overdue. A failure does not count if the upstream has responded
-// to another request of that kind since began.
+// record stores the result of a completed or overdue request. It ignores a failure if the upstream has responded to
+// another request of the same kind since began.
 func (h *health) record(kind requestKind, began time.Time, err error) {
-	if kind == kindPing { // doctor sends them to upstreams that the farm may never use
+	if kind == kindPing { // p2pctl doctor pings upstreams that the farm may never use
 		return
 	}
-	if kind == kindManifest && oci.IsRejection(err) { // a refusal says nothing about the pull limit
+	if kind == kindManifest && oci.IsRejection(err) { // a rejection does not show that the pull limit has reset
 		kind = kindOther
 	}
 	h.mu.Lock()
@@ -187,22 +192,22 @@ func (h *health) record(kind requestKind, began time.Time, err error) {
 	h.last[kind] = now
 }
 
-// clearOthers ends the problems that a response to a request of another kind disproves. The caller holds mu.
+// clearOthers clears problems of other request kinds that this response shows to be resolved. The caller holds mu.
 func (h *health) clearOthers(kind requestKind, began time.Time, succeeded bool) {
-	if kind == kindOther && h.last[kindManifest].cause != CauseRateLimit { // a node may send no GET for a long time
+	if kind == kindOther && h.last[kindManifest].cause != CauseRateLimit { // manifest GETs can be rare
 		h.last[kindManifest] = result{}
 	}
 	if succeeded {
 		h.last[kindPing] = result{}
 	}
-	for _, other := range []requestKind{kindOther, kindManifest} { // blobs may come from a storage that is out of reach
+	for _, other := range []requestKind{kindOther, kindManifest} { // blob storage may still be unreachable
 		if r := h.last[other]; r.hasNoPath() && r.at.Before(began) {
 			h.last[other] = result{}
 		}
 	}
 }
 
-// resultOf describes a request that has ended with err. It does not repeat err, which can name a private image.
+// resultOf classifies a request's outcome. It omits the text of err, which may identify a private image.
 func resultOf(kind requestKind, began time.Time, err error) result {
 	failed := func(how string, cause Cause) result {
 		what := "requests for manifests "
@@ -222,7 +227,7 @@ func resultOf(kind requestKind, began time.Time, err error) result {
 		return failed("return a server error", CauseOutage)
 	case errors.Is(err, errPage):
 		return failed("return a web page instead of a registry response", CauseUnknown)
-	case isLimited && !kind.isForBlob(): // for blobs, status 429 is a queue
+	case isLimited && !kind.isForBlob(): // for blobs, 429 only limits concurrency
 		return failed("exceed its rate limit", CauseRateLimit)
 	case errors.Is(err, ErrNoRange), errors.Is(err, ErrLogin):
 	case errors.Is(err, oci.ErrUnavailable):
@@ -255,7 +260,7 @@ func (h *health) noteRefusesAll() {
 	h.lastRefusal = time.Now()
 }
 
-// noteAnonymousSuccess reports whether the upstream has refused everybody until now.
+// noteAnonymousSuccess clears the record of canary rejections and reports whether there were any.
 func (h *health) noteAnonymousSuccess() (endsOutage bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -264,8 +269,8 @@ func (h *health) noteAnonymousSuccess() (endsOutage bool) {
 	return endsOutage
 }
 
-// refusesAll returns the time since the upstream has first and last refused an official image. Both are very long if it
-// has not.
+// refusesAll returns the time since the first and the latest rejection of the canary image. Both durations are very
+// large if there was none.
 func (h *health) refusesAll() (sinceFirst, sinceLast time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -14,15 +14,15 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Patience returns how long this node may hear nothing from the upstream before another node tries as well. It is 4 s
-// with the default Config.Timeout, and grows with it, because a slow cache must not get a storm of requests.
+// Patience returns how long this node may wait for a response before another node also tries the upstream. It is 4 s by
+// default, and scales with Config.Timeout to avoid flooding a slow cache with requests.
 func (g *registry) Patience() time.Duration { return g.cfg.Timeout / 15 }
 
-// Silence returns for how long this node's requests have had no response at all, also those that it has given up. It is
-// 0 when the last request got one.
+// Silence returns how long this node's requests, including abandoned requests, have gone unanswered. It returns 0 if a
+// response has arrived since the last request, or if no request was sent recently.
 func (g *registry) Silence() time.Duration { return g.health.silence() }
 
-// roundTrip sends one HTTP request, and returns the response with any status.
+// roundTrip sends one HTTP request. It leaves the interpretation of the registry's status code to the caller.
 func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Response, error) {
 	used := a.registry.transports.Load()
 	sent := a.registry.sendHedged(ctx, used.forIdentity(a), req)
@@ -59,8 +59,8 @@ type attempt struct {
 	err               error
 }
 
-// sendHedged sends req, and returns the finished attempt whose result counts. If an old connection stays silent, it
-// sends req on a new one as well, because a NAT gateway may have forgotten the old one.
+// sendHedged sends req and returns the winning attempt once it has completed. If a reused connection is unresponsive,
+// it also sends req on a new connection, because a NAT gateway may have dropped the old mapping.
 func (g *registry) sendHedged(ctx context.Context, transport *http.Transport, req *http.Request) *attempt {
 	first := g.startAttempt(ctx, transport, req)
 	timer := time.NewTimer(g.Patience() / 2)
@@ -74,7 +74,7 @@ func (g *registry) sendHedged(ctx context.Context, transport *http.Transport, re
 		return first.wait()
 	}
 
-	transport.CloseIdleConnections() // they are as old
+	transport.CloseIdleConnections() // they are probably stale too
 	second := g.startAttempt(ctx, transport, req)
 	select {
 	case <-first.done:
@@ -129,8 +129,8 @@ func (a *attempt) abandon() {
 	}
 }
 
-// isConclusive reports whether a second attempt makes the first one pointless. A rejection does not, because a busy
-// upstream may reject a second connection while it works on the first.
+// isConclusive reports whether this second attempt justifies abandoning the first. A 429, a 5xx or a connection error
+// other than a timeout does not, because a busy upstream may reject the second connection while serving the first.
 func (a *attempt) isConclusive() bool {
 	if a.err != nil {
 		return isTimeout(a.err)
@@ -138,8 +138,8 @@ func (a *attempt) isConclusive() bool {
 	return a.resp.StatusCode != http.StatusTooManyRequests && a.resp.StatusCode < http.StatusInternalServerError
 }
 
-// failure returns the error of an attempt that got no response. It concerns only this node, unless the upstream has
-// accepted the request and kept it waiting: by its timeout, another node has tried too.
+// failure returns the error for an attempt that got no response. The error is scoped to this node unless the upstream
+// accepted the request and let it time out, by which time another node has also tried.
 func (a *attempt) failure(ctx context.Context) error {
 	cause := context.Cause(ctx)
 	switch {
@@ -165,8 +165,8 @@ func isTimeout(err error) bool {
 	return ok && network.Timeout()
 }
 
-// wantsCertificate reports whether the server has rejected a client without a certificate: by a TLS alert, or as nginx
-// does.
+// wantsCertificate reports whether the server appears to require a client certificate. Servers signal this with a TLS
+// alert or, like nginx, with status 400.
 func (a *attempt) wantsCertificate() bool {
 	if a.err == nil {
 		return a.resp.StatusCode == http.StatusBadRequest

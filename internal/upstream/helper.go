@@ -28,14 +28,14 @@ func Helper(name, host string) CredentialSource { return helperSource{name, host
 
 type helperSource struct{ name, host string }
 
-// Credentials runs the Docker credential helper and returns its login for the host, or errNoCredentials if it has none.
+// Credentials runs the helper. It returns errNoCredentials if the helper has no credentials for the host.
 func (h helperSource) Credentials(ctx context.Context) (Credentials, error) {
 	if !isHelperName(h.name) {
 		return Credentials{}, fmt.Errorf("credential helper %.100q: invalid name", h.name)
 	}
 	out, err := runProgram(ctx, helperTimeout, []string{helperPrefix + h.name, "get"}, h.host+"\n")
 	if err != nil {
-		// The text that Docker's protocol prescribes.
+		// This message is part of Docker's credential helper protocol.
 		if strings.Contains(strings.ToLower(string(out)), "credentials not found") {
 			err = errNoCredentials
 		}
@@ -120,11 +120,10 @@ func (p execSource) fromToken(token string) (Credentials, error) {
 	return Credentials{Token: Secret(token)}, nil
 }
 
-// maxProgramOutput limits the bytes that are read from the standard output of a program.
 const maxProgramOutput = 128 << 10
 
-// runProgram returns the standard output of argv, also when the program fails. It kills the program with its children
-// when ctx ends or after timeout. Errors contain neither output nor arguments, because both may be secret.
+// runProgram runs argv and returns its standard output, even after a nonzero exit status. It kills the process group on
+// timeout or when ctx is done. Errors omit the output and arguments, which may be secret.
 func runProgram(ctx context.Context, timeout time.Duration, argv []string, input string) ([]byte, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("no response within %v", timeout))
 	defer cancel()
@@ -134,7 +133,7 @@ func runProgram(ctx context.Context, timeout time.Duration, argv []string, input
 	cmd.Env = withoutNodeVariables(cmd.Environ())
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
-	cmd.WaitDelay = time.Second // for a child process that keeps the output open
+	cmd.WaitDelay = time.Second // in case a child process keeps stdout open
 	err := cmd.Run()
 	switch {
 	case out.full:

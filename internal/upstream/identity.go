@@ -21,7 +21,7 @@ import (
 // The zero Identity is the farm.
 type Identity struct {
 	kind          identityKind
-	authorization Secret // of a client
+	authorization Secret // the client's Authorization header
 }
 
 type identityKind int
@@ -62,10 +62,10 @@ func (i Identity) String() string {
 	return "farm"
 }
 
-// GoString returns String, so that %#v shows no credential.
+// GoString returns i.String(), so that %#v does not reveal credentials.
 func (i Identity) GoString() string { return i.String() }
 
-// LogValue returns String, so that logs show no credential.
+// LogValue returns i.String(), so that logs do not reveal credentials.
 func (i Identity) LogValue() slog.Value { return slog.StringValue(i.String()) }
 
 // As returns a Client that sends requests to the same upstream as identity i. Both share connections, limits, health
@@ -117,18 +117,17 @@ func (c *Client) Reload(hostCAs *x509.CertPool) error {
 }
 
 const (
-	maxRedirectTargets = 4096             // cached for one of the farm's identities
+	maxRedirectTargets = 4096             // per farm or anonymous identity
 	maxClients         = 256              // client identities with cached tokens
 	clientTTL          = 30 * time.Minute // since the client's last request
-	maxClientTokens    = 16               // cached for one client
-	maxClientRedirects = 64               // cached for one client
+	maxClientTokens    = 16               // per client
+	maxClientRedirects = 64               // per client
 )
 
-// authorizers holds the authorizers of all identities.
 type authorizers struct {
 	anonymous *authorizer
 	rules     []ruleAuthorizer
-	// By an HMAC of the Authorization header, so that the keys hold no secret.
+	// clients is keyed by an HMAC of the Authorization header, so that the keys contain no secrets.
 	clients *lru.Cache[[sha256.Size]byte, *authorizer]
 	hmacKey []byte
 }
@@ -161,7 +160,7 @@ func (all *authorizers) forClient(authorization Secret) *authorizer {
 	if !ok {
 		return all.clients.GetOrSet(key, all.newClient(string(authorization)))
 	}
-	all.clients.Set(key, a) // restarts its lifetime
+	all.clients.Set(key, a) // refresh the TTL
 	return a
 }
 
@@ -175,7 +174,7 @@ func (all *authorizers) newClient(authorization string) *authorizer {
 	case schemeBearer:
 		a.malformed = !validToken(value)
 		if !a.malformed {
-			// The header may have megabytes of spaces, and the authorizer is cached.
+			// Copy the token so that the cached authorizer does not retain a header padded with megabytes of spaces.
 			a.clientToken = strings.Clone(value)
 		}
 	case schemeBasic:
@@ -188,7 +187,7 @@ func (all *authorizers) newClient(authorization string) *authorizer {
 	return a
 }
 
-// errBasic contains nothing of the header, which may hold a password.
+// errBasic deliberately omits the header, which may contain a password.
 var errBasic = errors.New("no Basic credentials")
 
 // parseBasic decodes the part of an Authorization header after "Basic ". Every error is errBasic.
@@ -208,8 +207,8 @@ func parseBasic(value string) (Credentials, error) {
 	return creds, nil
 }
 
-// rules returns the rules in Credentials, followed by a rule for Username and Password that matches every repository.
-// A client certificate needs that rule too, even if it has no login.
+// rules returns the rules in Credentials, followed by a rule for Username and Password that matches every repository. A
+// client certificate needs that rule too, even without a user name.
 func (c Config) rules() []Rule {
 	rules := c.Credentials
 	if c.Username != "" || c.CertFile != "" {

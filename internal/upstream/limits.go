@@ -30,7 +30,7 @@ func NewLimit(bytesPerSecond int64) *Limit {
 // requestSlots limits concurrent requests.
 type requestSlots struct {
 	free  *semaphore.Weighted
-	meter progress.Meter // follows the requests that have a slot
+	meter progress.Meter // tracks the progress of requests that hold a slot
 }
 
 // acquireSlot blocks until a request of kind k may be sent, and records it as open on the meter of ctx. Blobs have

@@ -14,8 +14,8 @@ import (
 
 const (
 	maxTagsBytes      = 16 << 20 // some registries send all tags in one page
-	minPageBytes      = 16 << 10 // smaller pages of tags count as this, so that Tags ends when the pages form a cycle
-	minCursorPage     = 100      // tags that Tags requests at least for each page when it must read all pages
+	minPageBytes      = 16 << 10 // minimum size charged per page, so that Tags terminates on cyclic links
+	minCursorPage     = 100      // minimum page size, in tags, when Tags has to merge pages
 	maxReferrersPages = 64
 )
 
@@ -86,8 +86,8 @@ func (c *Client) tagsPage(ctx context.Context, path string, query url.Values) (r
 	return raw, nextPageURL(a.header.Values("Link")), err
 }
 
-// isStandardTagPage reports whether the URL of a next page has the parameters of the OCI distribution specification and
-// no others: a number n, which may be missing, and a tag last.
+// isStandardTagPage reports whether the next-page URL uses only the parameters in the OCI distribution specification:
+// "last", which must be a valid tag, and optionally "n".
 func isStandardTagPage(next string) bool {
 	u, err := url.Parse(next)
 	if err != nil {
@@ -182,7 +182,8 @@ func (c *Client) referrersPage(ctx context.Context, r request) ([]byte, http.Hea
 	return raw, a.header, err
 }
 
-// referrersTag returns the index under the fallback tag, or an empty index when the tag does not exist or is no index.
+// referrersTag returns the index under the fallback tag, or an empty index when the tag does not exist or is not an
+// index.
 func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([]byte, error) {
 	tag := d.Algorithm() + "-" + d.Hex()[:min(len(d.Hex()), 64)]
 	mediaType, raw, _, err := c.Manifest(ctx, path, tag, []string{oci.MediaTypeOCIIndex})
@@ -200,9 +201,9 @@ func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([
 	return raw, nil
 }
 
-// checkVisible returns nil if the upstream shows this identity the manifest d, or else the repository's first tag.
-// Otherwise it returns the error for the manifest. Some upstreams respond with 404 to every request without read
-// access, even for an expired token. For a client's credential, only d counts.
+// checkVisible returns nil if this identity can read the manifest d or, if d is not found, the repository's first tag.
+// Client identities must be able to read d itself. On failure it returns the error for d. The check is needed because
+// some upstreams respond with 404 to all unauthorized requests, even for an expired token.
 func (c *Client) checkVisible(ctx context.Context, path string, d oci.Digest) error {
 	_, _, err := c.Resolve(ctx, path, d.String(), nil)
 	if errors.Is(err, oci.ErrNotFound) && c.identity != identityClient && c.showsFirstTag(ctx, path) {
@@ -211,8 +212,8 @@ func (c *Client) checkVisible(ctx context.Context, path string, d oci.Digest) er
 	return err
 }
 
-// showsFirstTag reports whether this identity gets the repository's list of tags, and the manifest of the first tag if
-// there is one. The list alone proves nothing: an upstream may allow lists and no pulls.
+// showsFirstTag reports whether this identity can list the repository's tags and resolve the first tag, if any. Listing
+// alone is insufficient, because an upstream may allow listing but deny pulls.
 func (c *Client) showsFirstTag(ctx context.Context, path string) bool {
 	raw, _, err := c.tagsPage(ctx, path, url.Values{"n": {"1"}})
 	var page tagList
@@ -231,7 +232,7 @@ type referrersIndex struct {
 
 func marshalIndex(manifests []json.RawMessage) ([]byte, error) {
 	if manifests == nil {
-		manifests = []json.RawMessage{} // not null
+		manifests = []json.RawMessage{} // encode as [] rather than null
 	}
 	return json.Marshal(referrersIndex{SchemaVersion: 2, MediaType: oci.MediaTypeOCIIndex, Manifests: manifests})
 }

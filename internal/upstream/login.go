@@ -10,18 +10,18 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// loginPause is how long credentials that the upstream has refused are not sent again, because failed logins can lock
-// an account.
+// loginPause is how long to wait before resending rejected credentials, because failed logins can lock an account.
 const loginPause = 5 * time.Minute
 
-// A refusedLogin records that the upstream has refused the farm's credentials themselves, and not just one repository.
+// A refusedLogin records that the upstream rejected the farm's credentials, as opposed to denying access to one
+// repository.
 type refusedLogin struct {
 	creds Credentials
 	err   error // wraps ErrLogin
 	at    time.Time
 }
 
-// pausedLogin returns the error of a recently refused login, unless the credentials have changed since.
+// pausedLogin returns the error of a recently rejected login, unless the credentials have changed since.
 func (a *authorizer) pausedLogin(ctx context.Context) error {
 	refused := a.refusedLogin.Load()
 	if refused == nil || time.Since(refused.at) > loginPause {
@@ -34,8 +34,8 @@ func (a *authorizer) pausedLogin(ctx context.Context) error {
 	return refused.err
 }
 
-// checkLogin returns an error while a refused login is paused. If Docker Hub has refused everybody, it first checks
-// whether that outage has ended, which ends the pause too.
+// checkLogin returns an error while rejected credentials are paused. If Docker Hub was recently rejecting all clients,
+// it first checks whether that outage is over, which lifts the pause.
 func (c *Client) checkLogin(ctx context.Context, a *authorizer) error {
 	err := a.pausedLogin(ctx)
 	if _, sinceLast := c.health.refusesAll(); err == nil || !c.IsDockerHub() || sinceLast > problemLifetime {
@@ -60,7 +60,7 @@ func (c *Client) noteLogin(ctx context.Context, r request, err error) error {
 	if !mayConcernLogin || errors.Is(err, ErrLogin) {
 		return err
 	}
-	creds, _ := a.source.get(ctx) // an error gives none
+	creds, _ := a.source.get(ctx) // zero on error
 	ch := c.lastChallenge.get(r.repository)
 	gotToken := ch.scheme == schemeBearer && creds.Token == "" && !errors.Is(err, errNoToken)
 	if creds.isZero() || gotToken {
@@ -69,7 +69,7 @@ func (c *Client) noteLogin(ctx context.Context, r request, err error) error {
 	if isLimited {
 		return a.renewPause(creds, err)
 	}
-	// Many registries refuse a repository that the user may not read in the same way as a wrong password.
+	// Test the credentials separately, because many registries report a missing permission and a wrong password alike.
 	_, loginErr := share(ctx, &a.flight, "login", c.cfg.AuthTimeout, func(ctx context.Context) (struct{}, error) {
 		return struct{}{}, c.logIn(ctx, a, ch, creds)
 	})
@@ -77,15 +77,15 @@ func (c *Client) noteLogin(ctx context.Context, r request, err error) error {
 		return err
 	}
 	if c.IsDockerHub() {
-		c.RefusesEverybody(ctx) // if so, Stats blames the Hub instead of the credential
+		c.RefusesEverybody(ctx) // lets Stats report an outage rather than invalid credentials
 	}
 	err = fmt.Errorf("%w: %w", ErrLogin, err)
 	a.refusedLogin.Store(&refusedLogin{creds: creds, err: err, at: time.Now()})
 	return err
 }
 
-// renewPause handles status 429 for a login. If the upstream has refused creds before, it has probably locked the
-// account, so renewPause restarts their pause and returns that refusal. Otherwise it returns err.
+// renewPause handles a 429 response to a login. If creds were rejected before, the account is probably locked, so it
+// restarts the pause and returns the earlier rejection. Otherwise it returns err.
 func (a *authorizer) renewPause(creds Credentials, err error) error {
 	refused := a.refusedLogin.Load()
 	if refused == nil || !creds.equalSecrets(refused.creds) {
@@ -132,21 +132,20 @@ func (c *Client) loginProblem() string {
 	return ""
 }
 
-// forgetRefusedLogins lets all of the farm's credentials be tried again.
 func (c *Client) forgetRefusedLogins() {
 	for _, rule := range c.authorizers.Load().rules {
 		rule.authorizer.refusedLogin.Store(nil)
 	}
 }
 
-// The official image whose refusal shows that Docker Hub refuses everybody.
+// The canary is an official image. If Docker Hub denies access to it, it is assumed to be rejecting all clients.
 const canaryPath, canaryTag = "library/hello-world", "latest"
 
 // IsDockerHub reports whether the upstream is Docker Hub itself, and not a proxy for it.
 func (c *Client) IsDockerHub() bool { return c.base.Host == "registry-1.docker.io" }
 
-// RefusesEverybody reports whether the upstream is Docker Hub, and has been refusing even an official image for less
-// than a day. That is an outage, although it looks as if all repositories had become private.
+// RefusesEverybody reports whether the upstream is Docker Hub and denies access even to an official image, provided
+// that this began less than a day ago. Such an outage would otherwise look as if all repositories had become private.
 func (c *Client) RefusesEverybody(ctx context.Context) bool {
 	if c.cfg.Name != oci.DockerHub {
 		return false
@@ -158,7 +157,8 @@ func (c *Client) RefusesEverybody(ctx context.Context) bool {
 	return sinceFirst < maxRefusalOutage
 }
 
-// sendCanary updates what health knows about the official image. Without a clear response, the last one stands.
+// sendCanary requests the canary image and updates c.health. An inconclusive response leaves the previous result in
+// place.
 func (c *Client) sendCanary(ctx context.Context) {
 	_, _ = share(ctx, &c.canary, "", c.cfg.AuthTimeout, func(ctx context.Context) (struct{}, error) {
 		return struct{}{}, c.As(Anonymous()).requestCanary(ctx)

@@ -13,9 +13,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Resolve returns the descriptor of the manifest that ref, a tag or a digest, names now. It sends a HEAD request, which
-// Docker Hub does not count against its pull limit. If the upstream refuses HEAD or leaves out a header, it falls back
-// to Manifest and returns raw too. accept lists the accepted media types; nil means oci.ManifestTypes.
+// Resolve returns the current manifest descriptor for ref, a tag or digest. It uses HEAD, which does not count against
+// Docker Hub's pull limit. If the upstream rejects HEAD or omits a header, Resolve falls back to GET and also returns
+// the manifest in raw. accept lists the accepted media types; nil means oci.ManifestTypes.
 func (c *Client) Resolve(
 	ctx context.Context, path, ref string, accept []string,
 ) (d oci.Descriptor, raw []byte, err error) {
@@ -23,7 +23,7 @@ func (c *Client) Resolve(
 	if err != nil {
 		return oci.Descriptor{}, nil, err
 	}
-	head := get // with the same budget
+	head := get // shares the retry budget
 	head.kind, head.method, head.operation = kindOther, http.MethodHead, "resolve "+ref+" of "+path
 	a, err := c.open(ctx, head)
 	switch {
@@ -49,9 +49,9 @@ func (a *response) descriptor() (oci.Descriptor, bool) {
 	return desc, err == nil && desc.Size > 0 && desc.Size <= oci.MaxManifestBytes && !isGenericType(desc.MediaType)
 }
 
-// Manifest downloads the manifest that ref, a tag or a digest, names. It returns an *oci.MismatchError when the bytes
-// do not match the digest in ref or, for a tag, the digest that the upstream sent. Docker schema 1 is
-// oci.ErrUnsupported.
+// Manifest downloads the manifest for ref, a tag or digest. It returns an *oci.MismatchError if the content does not
+// match the digest in ref or, for a tag, the digest reported by the upstream. It returns oci.ErrUnsupported for Docker
+// schema 1.
 func (c *Client) Manifest(
 	ctx context.Context, path, ref string, accept []string,
 ) (mediaType string, raw []byte, d oci.Digest, err error) {
@@ -119,7 +119,7 @@ func (a *response) digestOf(wanted oci.Digest, raw []byte) (oci.Digest, error) {
 	return want, nil
 }
 
-// isManifest reports whether raw may be a manifest: a JSON object that is one by its content or by its Content-Type.
+// isManifest reports whether raw is a JSON object whose fields or Content-Type identify it as a manifest.
 func (a *response) isManifest(raw []byte) bool {
 	if oci.DetectManifestType(raw) != "" {
 		return true

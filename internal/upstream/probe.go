@@ -10,31 +10,31 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// probeWait is how long after its start a probe is waited for, if it is likely to fail. A client may wait for three in
-// a row, at two servers and at its own node, and must get its error within 2 s.
+// probeWait is how long requests wait for a probe that is expected to fail, measured from its start. A client may wait
+// for three probes in sequence (on two servers and its own node) and must get an error within 2 s.
 const probeWait = 600 * time.Millisecond
 
-// probePause is the time between two probes of an unreachable upstream, while no request starts one.
+// probePause is the interval between background probes of an unreachable upstream.
 const probePause = 5 * time.Second
 
-// A probe is a GET /v2/ that tells an upstream that cannot be reached from one request that is slow or fails. Only one
-// runs at a time, and any response of the registry ends it.
+// A probe is a GET /v2/ that distinguishes an unreachable upstream from a single slow or failed request. Only one probe
+// runs at a time, and any response from the registry completes it.
 type probe struct {
 	began   time.Time
-	overdue time.Time // from then on, requests fail instead of waiting for it
+	overdue time.Time // when requests stop waiting for the probe and fail
 	cancel  context.CancelFunc
 	done    chan struct{} // closed when err is set
 	err     error         // nil if the registry has responded
 }
 
-// Probe returns oci.ErrUnreachable unless the registry responds within a moment. It is for a node that has learned that
-// others cannot reach the upstream, and spares it the timeouts of a request.
+// Probe returns oci.ErrUnreachable unless the registry responds promptly. A node that knows that its peers cannot reach
+// the upstream can call Probe to avoid waiting for a full request timeout.
 func (c *Client) Probe(ctx context.Context) error {
 	c.health.noteNeed()
 	return c.startProbe(ctx, probeWait).wait(ctx)
 }
 
-// checkReachable returns nil at once unless the last probe has failed. Otherwise it waits for a probe.
+// checkReachable probes the upstream if it is marked as unreachable, and otherwise returns nil immediately.
 func (c *Client) checkReachable(ctx context.Context) error {
 	if !c.health.isUnreachable() {
 		return nil
@@ -42,8 +42,9 @@ func (c *Client) checkReachable(ctx context.Context) error {
 	return c.Probe(ctx)
 }
 
-// CheckSilence returns an error of this node's scope if the first probe is overdue. The upstream may only be slow, so
-// the error is for a caller that has other sources.
+// CheckSilence waits for the running probe, if any, and returns an error with oci.ScopeNode if it fails or is overdue.
+// It returns nil if the upstream is already marked as unreachable. Because the upstream may merely be slow, it is
+// intended for callers that have other sources.
 func (c *Client) CheckSilence(ctx context.Context) error {
 	c.health.mu.Lock()
 	p, hasFailed := c.health.probe, c.health.nextProbe != nil
@@ -54,11 +55,12 @@ func (c *Client) CheckSilence(ctx context.Context) error {
 	return c.wrapError(ctx, "wait for a response", &pathError{errNoFirstByte})
 }
 
-// watchSilence starts a probe if the registry stays silent, and calls abort if that fails, until stop is called.
+// watchSilence starts a probe if the registry is unresponsive, and calls abort if the probe fails before stop is
+// called.
 func (c *Client) watchSilence(ctx context.Context, abort func(error)) (stop func()) {
 	stopped := make(chan struct{})
 	timer := time.AfterFunc(c.Patience()/2, func() {
-		if c.health.respondedWithin(c.Patience() * 3 / 8) { // more than a pause between two retries
+		if c.health.respondedWithin(c.Patience() * 3 / 8) { // longer than the delay between retries
 			return
 		}
 		c.health.noteNeed()
@@ -85,7 +87,8 @@ func (c *Client) startProbe(ctx context.Context, wait time.Duration) *probe {
 	if h.probe != nil {
 		return h.probe
 	}
-	// It gets as much time as dockerd gives it, and more from an operator who expects a slow upstream.
+	// Allow the probe at least AuthTimeout, whose default matches dockerd, and longer if the operator has raised
+	// Timeout for a slow upstream.
 	timeout := max(c.cfg.AuthTimeout, c.cfg.Timeout/4)
 	ctx = context.WithoutCancel(ctx)
 	limited, cancel := context.WithTimeoutCause(ctx, timeout, errNoFirstByte)
@@ -99,8 +102,8 @@ func (c *Client) startProbe(ctx context.Context, wait time.Duration) *probe {
 	return p
 }
 
-// checkBan updates IsBanned after status 403. It blocks, because the caller would otherwise take a ban of this host for
-// the refusal of its content.
+// checkBan updates IsBanned after a 403. It is synchronous so that the caller does not mistake a ban on this host for
+// denied access to the content.
 func (c *Client) checkBan(ctx context.Context) {
 	c.checkingBan.Lock()
 	defer c.checkingBan.Unlock()
@@ -109,10 +112,10 @@ func (c *Client) checkBan(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.Patience())
 	defer cancel()
-	_ = c.sendProbe(ctx) // silence is no ban
+	_ = c.sendProbe(ctx) // only a 403 indicates a ban
 }
 
-// IsBanned reports whether the upstream refuses every request from this host's address.
+// IsBanned reports whether the upstream rejects every request from this host's address.
 func (c *Client) IsBanned() bool {
 	c.health.mu.Lock()
 	defer c.health.mu.Unlock()
@@ -136,7 +139,7 @@ func (c *Client) sendProbe(ctx context.Context) error {
 	if errors.Is(err, oci.ErrUnavailable) {
 		return errNoFirstByte
 	}
-	return nil // it wants a client certificate
+	return nil // the registry responded, but requires a client certificate
 }
 
 // wait returns nil if the registry responds before the probe is overdue.

@@ -10,27 +10,27 @@ import (
 	"time"
 )
 
-// ErrNoPullToken is returned by Client.PullToken.
+// ErrNoPullToken indicates that Client.PullToken cannot obtain a token restricted to pulls from one repository.
 var ErrNoPullToken = errors.New(
 	"the upstream does not issue tokens that are restricted to pulling from a single repository")
 
-// PullToken returns a token that allows nothing but pulls from the repository at path, with the permissions of c's
-// identity. Another node can use it, as ClientIdentity("Bearer "+token), without learning the identity's login. It is
-// usually valid for some minutes. The error is ErrNoPullToken when the upstream has no token service, or when the token
-// does not itself state these limits.
+// PullToken returns a token for c's identity that allows only pulls from the repository at path. The token is typically
+// valid for a few minutes. Another node can use it, as ClientIdentity("Bearer "+token), without learning the
+// credentials. The error is ErrNoPullToken if the upstream has no token service, the token's claims lack these
+// restrictions, or the identity uses a client certificate.
 func (c *Client) PullToken(ctx context.Context, path string) (token Secret, expires time.Time, err error) {
 	what := "get a pull token for " + path
 	limited, cancel := context.WithTimeoutCause(ctx, c.cfg.AuthTimeout, errNoFirstByte)
 	defer cancel()
 	a := c.authorizer(path)
-	if a.isFarm && c.cfg.CertFile != "" { // the token would not be enough
+	if a.isFarm && c.cfg.CertFile != "" { // the other node would also need the client certificate
 		return "", time.Time{}, c.wrapError(ctx, what, ErrNoPullToken)
 	}
 	if err := a.pausedLogin(limited); err != nil {
 		return "", time.Time{}, c.wrapError(ctx, what, err)
 	}
 	if a.clientToken == "" && c.lastChallenge.get(path).scheme == "" {
-		if err := c.Ping(limited); err != nil { // tells where the token service is
+		if err := c.Ping(limited); err != nil { // discover the token service
 			return "", time.Time{}, err
 		}
 	}
@@ -46,8 +46,8 @@ func (c *Client) PullToken(ctx context.Context, path string) (token Secret, expi
 	return Secret(text), expires, nil
 }
 
-// IsPublic reports whether the token service grants anonymous pulls from the repository at path now. That can be known
-// while the registry itself limits all anonymous requests. It reports false if the tokens do not state what they grant.
+// IsPublic reports whether the token service currently grants anonymous pulls from the repository at path. This works
+// even while the registry rate-limits anonymous requests. It returns false if the token does not list its permissions.
 func (c *Client) IsPublic(ctx context.Context, path string) bool {
 	a, ch := c.authorizers.Load().anonymous, c.lastChallenge.get(path)
 	if ch.scheme != schemeBearer {
@@ -56,7 +56,7 @@ func (c *Client) IsPublic(ctx context.Context, path string) bool {
 	ctx, cancel := context.WithTimeoutCause(ctx, c.cfg.AuthTimeout, errNoFirstByte)
 	defer cancel()
 	ch.scope = a.scopeFor(path)
-	token, _, err := a.fetchToken(ctx, ch) // a cached one may be from before the repository became private
+	token, _, err := a.fetchToken(ctx, ch) // bypass the cache: the repository may have become private
 	_, grantsPulls := pullTokenExpiry(token, c.prefix+path, time.Now())
 	return err == nil && grantsPulls
 }
@@ -66,7 +66,7 @@ func (c *Client) IsPublic(ctx context.Context, path string) bool {
 // distribution project ("Docker Registry v2 Bearer token specification"). The signature is not checked: the registry
 // does that.
 //
-// Some token services return the user's long-lived password in another form. Such a token does not pass.
+// Some token services return the user's long-lived password in encoded form. Such tokens are rejected.
 func pullTokenExpiry(token, path string, now time.Time) (expires time.Time, ok bool) {
 	parts := strings.Split(token, ".")
 	if len(parts) != 3 {

@@ -12,10 +12,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// maxRedirects limits the redirects that one request follows.
 const maxRedirects = 5
 
-// A redirectKey includes the repository, because the registry has checked the permission for it.
+// A redirectKey identifies a cached redirect. It includes the repository because access is granted per repository.
 type redirectKey struct {
 	repository string
 	blob       oci.Digest
@@ -73,8 +72,8 @@ func (c *Client) followRedirects(ctx context.Context, r request, resp *http.Resp
 	return discardOnError(resp, err)
 }
 
-// sendToRedirect returns a response with any status. The identity's Authorization header goes only to the registry's
-// own origin.
+// sendToRedirect sends r to target without checking the response status. It sends the identity's Authorization header
+// only to the registry's own origin.
 func (c *Client) sendToRedirect(ctx context.Context, r request, target *url.URL) (*http.Response, error) {
 	if !sameOrigin(target, c.base) {
 		return c.sendToOtherHost(ctx, r, target)
@@ -86,8 +85,8 @@ func (c *Client) sendToRedirect(ctx context.Context, r request, target *url.URL)
 	return c.sendTo(ctx, r, target, authorization)
 }
 
-// sendToOtherHost sends r to a CDN, or to another registry that wants a token of its own. That token is always
-// anonymous. Otherwise a CDN could name the registry's token service, and would get a token with the identity's rights.
+// sendToOtherHost sends r to a CDN, or to another registry that requires its own token. The token is always anonymous;
+// otherwise a CDN could point its challenge at the registry's token service and obtain the identity's permissions.
 func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL) (*http.Response, error) {
 	resp, err := c.sendTo(ctx, r, target, "")
 	if err != nil || resp.StatusCode != http.StatusUnauthorized {
@@ -102,7 +101,7 @@ func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL
 		ch.scope = anonymous.defaultScope(r.repository)
 	}
 	refused := ""
-	for range 2 { // the first token can be from the cache
+	for range 2 { // the first token may be a stale cache entry
 		authorization, err := anonymous.renew(ctx, ch, ch.scope, refused)
 		if _, temporary := errors.AsType[*transient](err); temporary {
 			return discardOnError(resp, err)
@@ -132,8 +131,8 @@ func isRedirect(resp *http.Response) bool {
 	return false
 }
 
-// targetError is statusError for a redirect target. The registry has allowed the request, so a refusal is not about
-// permissions.
+// targetError is like statusError, but for a redirect target. The registry has already authorized the request, so a
+// rejection is not reported as a permission error.
 func targetError(resp *http.Response) error {
 	switch resp.StatusCode {
 	// Some registries redirect every request, so only the target knows that content is missing.
@@ -152,14 +151,14 @@ func targetError(resp *http.Response) error {
 	err := fmt.Errorf("%w: %w: %s returned status %d",
 		oci.ErrUnavailable, refusal, resp.Request.URL.Host, resp.StatusCode)
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes))
-	if bytes.Contains(bytes.ToLower(text), []byte("expired")) { // as S3 and CloudFront say of a signed URL
+	if bytes.Contains(bytes.ToLower(text), []byte("expired")) { // how S3 and CloudFront report an expired signed URL
 		return &transient{error: err}
 	}
 	return err
 }
 
-// redirectTarget returns the URL that resp redirects to. Errors name only the host, because the rest of a signed URL is
-// a secret.
+// redirectTarget returns the URL that resp redirects to. Errors include only the host, because the rest of a signed URL
+// is a secret.
 func redirectTarget(from *url.URL, resp *http.Response) (*url.URL, error) {
 	target, err := from.Parse(resp.Header.Get("Location"))
 	switch {

@@ -19,13 +19,13 @@ type request struct {
 	kind       requestKind
 	method     string
 	repository string // "" for /v2/ itself
-	path       string // below the repository: "manifests/latest"
+	path       string // relative to the repository: "manifests/latest"
 	query      url.Values
 	accept     string
 	byteRange  string      // value of the Range header, or ""
 	blob       oci.Digest  // set for GET of a blob: its redirect target is cached
 	operation  string      // for errors: "get manifest latest of library/nginx"
-	budget     *budget     // nil: open makes a new one
+	budget     *budget     // if nil, open creates one
 	authorizer *authorizer // set by send
 }
 
@@ -34,10 +34,10 @@ type requestKind int
 const (
 	kindOther requestKind = iota
 	kindPing
-	kindManifest // the GET of one, which counts against a pull limit
-	kindBlob     // for the content of a blob
+	kindManifest // manifest GET, which counts against the pull limit
+	kindBlob     // blob download
 	kindBlobSize
-	requestKinds // their number
+	requestKinds // number of kinds
 )
 
 func (k requestKind) isForBlob() bool { return k == kindBlob || k == kindBlobSize }
@@ -52,7 +52,8 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	if r.budget == nil {
 		r.budget = c.newBudget()
 	}
-	// The content of a blob is always tried, because a client that has its manifest may not fall back any more.
+	// Always attempt blob downloads, because a client that already has the manifest may no longer fall back to the
+	// upstream.
 	failsFast := r.kind != kindBlob && r.kind != kindPing
 	if failsFast {
 		if err := c.checkReachable(ctx); err != nil {
@@ -64,7 +65,7 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 		return nil, c.wrapError(ctx, r.operation, err)
 	}
 	began := time.Now()
-	if !r.kind.isForBlob() { // a cache may be silent until it has fetched a blob
+	if !r.kind.isForBlob() { // a cache may not respond until it has fetched the blob
 		defer time.AfterFunc(overdueAfter, func() { c.health.record(r.kind, began, errNoFirstByte) }).Stop()
 	}
 	own, cancel := context.WithCancelCause(ctx)
@@ -101,7 +102,7 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	}, nil
 }
 
-// noteHealth records the result of a request, and starts a probe if the failure may concern all requests.
+// noteHealth records the result of a request, and starts a probe if the failure may affect all requests.
 func (c *Client) noteHealth(ctx context.Context, kind requestKind, began time.Time, err error) {
 	if err == nil && c.identity == identityAnonymous && c.health.noteAnonymousSuccess() {
 		c.forgetRefusedLogins()
@@ -119,7 +120,8 @@ func (c *Client) noteHealth(ctx context.Context, kind requestKind, began time.Ti
 		}
 		return
 	}
-	// Another node takes over from one that cannot connect, long before its timeout.
+	// If this node cannot connect, another node takes over and the request is cancelled long before it times out.
+	// Record that as a failure too.
 	if oci.ScopeOf(err) == oci.ScopeNode && time.Since(began) >= c.Patience() {
 		c.health.record(kind, began, &pathError{errNoConnection})
 	}
@@ -129,25 +131,26 @@ func (c *Client) noteHealth(ctx context.Context, kind requestKind, began time.Ti
 // and headers.
 const longToken = 4 << 10
 
-// forIdentity adapts an *oci.StatusError to the identity of c, because other clients may get that error too.
+// forIdentity removes identity-specific details from an *oci.StatusError, because the error may be shared with other
+// clients.
 func (c *Client) forIdentity(err error) error {
 	refusal, ok := errors.AsType[*oci.StatusError](err)
 	if !ok || c.identity == identityAnonymous {
 		return err
 	}
-	// A user can get a token that fits only into short requests.
+	// A user can obtain a token so long that only some requests exceed the server's size limit.
 	if a := c.clientAuthorizer; a != nil && len(a.clientToken) > longToken && !refusal.IsPolicy() {
 		return fmt.Errorf(
 			"%w: the request was rejected with status %d, possibly because the token is too long (%d bytes)",
 			oci.ErrUnauthorized, refusal.Status, len(a.clientToken))
 	}
-	return &oci.StatusError{Status: refusal.Status} // the message may say what only this identity may know
+	return &oci.StatusError{Status: refusal.Status} // the message may contain private information
 }
 
 // send makes one attempt at r, with authentication and redirects. A status other than 200 and 206 is an error.
 func (c *Client) send(ctx context.Context, r request) (*http.Response, error) {
 	r.authorizer = c.authorizer(r.repository)
-	if r.kind == kindBlob { // callers take a size as proof of permission, which only the registry checks
+	if r.kind == kindBlob { // size requests serve as access checks, so they must reach the registry
 		if target, ok := r.authorizer.redirects.Get(redirectKey{r.repository, r.blob}); ok {
 			return c.sendToCachedTarget(ctx, r, target)
 		}
@@ -162,8 +165,8 @@ func (c *Client) send(ctx context.Context, r request) (*http.Response, error) {
 	return discardOnError(resp, statusError(resp))
 }
 
-// sendToRegistry sends r to the registry itself, and returns the response with any status. After a refusal it
-// authenticates again and sends r once more.
+// sendToRegistry sends r to the registry itself and returns the response regardless of status. If r is rejected, it
+// reauthenticates and retries once.
 func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response, error) {
 	if r.kind == kindPing {
 		return c.ping(ctx, r.authorizer)
@@ -202,8 +205,8 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 	return c.sendTo(ctx, r, target, second)
 }
 
-// authorizeWithoutChallenge returns an Authorization header for a registry that refuses an anonymous request
-// without a challenge. It returns "" when even /v2/ has none.
+// authorizeWithoutChallenge returns an Authorization header for a registry that rejects an anonymous request without a
+// challenge. It returns "" when even /v2/ has none.
 func (c *Client) authorizeWithoutChallenge(ctx context.Context, a *authorizer, repository string) (string, error) {
 	if c.lastChallenge.get(repository).scheme == "" && c.challengeProbes.Allow() {
 		resp, err := c.ping(ctx, a)

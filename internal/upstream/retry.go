@@ -13,14 +13,14 @@ import (
 )
 
 const (
-	// maxRetryWait is the longest Retry-After that a new request waits for, because a client is waiting meanwhile.
+	// maxRetryWait is the longest Retry-After honored for a new request. It is short because a client is waiting.
 	maxRetryWait = time.Second
-	// minProgress is the number of bytes that refill a budget. A connection that breaks after every few bytes ends in
-	// an error.
+	// minProgress is how many bytes a stream must deliver to refill its budget, so that a connection that breaks every
+	// few bytes eventually fails.
 	minProgress = 64 << 10
 )
 
-// transient marks an error that may be gone after a retry: a broken connection, a 5xx status or an expired redirect.
+// transient marks a retryable error, such as a broken connection, a 5xx status or an expired redirect.
 type transient struct {
 	error
 	wait time.Duration // from Retry-After
@@ -28,13 +28,13 @@ type transient struct {
 
 func (t *transient) Unwrap() error { return t.error }
 
-// A budget is the retry policy. A request has one budget for its retries, token renewals, expired redirects and
-// resumes, so they add up and never multiply. A GET that replaces a failed HEAD shares its budget. Callers may
-// repeat a failed request with a new budget; docs/protocol.md lists all retry mechanisms.
+// A budget implements the retry policy. A request's retries, token renewals, expired redirects and resumes all draw on
+// one budget, so their counts cannot multiply. A fallback GET shares the budget of the failed HEAD. Callers may repeat
+// a failed request with a new budget; docs/protocol.md lists all retry mechanisms.
 //
-// A new request has Config.Retries, and only for transient errors, because its caller may have a cached result or
-// another source. An open Stream has more to lose, so it has Config.Resumes, and waits out a
-// rate limit too. No request is repeated after Config.Timeout without a response.
+// A new request is retried up to Config.Retries times, and only for transient errors, because its caller may have a
+// cached result or another source. An open Stream is costlier to abandon, so it gets Config.Resumes attempts and also
+// waits out short rate limits. No request is retried after Config.Timeout without a response.
 type budget struct {
 	registry  *registry
 	pauses    *backoff.ExponentialBackOff
@@ -61,7 +61,7 @@ func (b *budget) retry(ctx context.Context, err error) bool {
 	}
 	pause := b.pauses.NextBackOff()
 	if !b.streaming {
-		pause /= 2 // the client also waits for the retries of a successor
+		pause /= 2 // the client may also have to wait for the next node's retries
 	}
 	if sleep.For(ctx, max(wait, pause)) != nil {
 		return false

@@ -8,35 +8,35 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// RateLimit is the pull limit that the upstream last sent, in pulls; -1: not known.
+// RateLimit is the pull quota most recently reported by the upstream. Values are in pulls, or -1 if unknown.
 type RateLimit struct{ Limit, Remaining int64 }
 
 // Stats contains one upstream's counters since New.
 type Stats struct {
 	Bytes           int64 // read from response bodies
 	Requests        int64 // HTTP requests, including retries and redirects
-	Responses       int64 // to those, with any status
-	Failures        int64 // requests and bodies that ended with oci.ErrUnavailable
+	Responses       int64 // HTTP responses with any status
+	Failures        int64 // requests and body reads that failed with oci.ErrUnavailable
 	Retries         int64 // including resumes
 	Reread          int64 // unrequested bytes from an upstream without range support
 	TooManyRequests int64 // responses with status 429
 	RateLimit       RateLimit
-	Problem         string // which requests have lately failed, and how; "": none
-	Cause           Cause  // of Problem
-	Repeated        bool   // Problem is more than one unlucky request
-	LoginProblem    string // why a credential of the farm does not work; "": all do
+	Problem         string // description of recent request failures, or ""
+	Cause           Cause  // cause of Problem
+	Repeated        bool   // whether failures are recurring rather than isolated
+	LoginProblem    string // why the farm's credentials are unusable, or ""
 }
 
-// A Cause says what is to blame for a problem, and so what an operator can do about it.
+// A Cause classifies a problem so that an operator knows how to address it.
 type Cause string
 
 // The causes of problems. The admin API shows their values.
 const (
 	CauseUnknown     Cause = ""
-	CauseConnection  Cause = "connection"  // this node gets no connection or no response
+	CauseConnection  Cause = "connection"  // this node cannot connect or gets no response
 	CauseCertificate Cause = "certificate" // this node does not trust a certificate
-	CauseAddress     Cause = "address"     // it gets status 403 for what everybody may request
-	CauseOutage      Cause = "outage"      // the upstream responds, but fails
+	CauseAddress     Cause = "address"     // this node gets status 403 even for public resources
+	CauseOutage      Cause = "outage"      // the upstream responds with errors
 	CauseRateLimit   Cause = "rate_limit"
 )
 
@@ -55,7 +55,7 @@ func (c *Client) Stats() Stats {
 		Reread: n.discarded.Load(), TooManyRequests: n.tooManyRequests.Load(), RateLimit: RateLimit{-1, -1},
 		Responses: n.responses.Load(),
 	}
-	if _, sinceLast := c.health.refusesAll(); sinceLast > problemLifetime { // otherwise the login is not to blame
+	if _, sinceLast := c.health.refusesAll(); sinceLast > problemLifetime { // an outage also makes logins fail
 		s.LoginProblem = c.loginProblem()
 	}
 	c.health.describe(&s)
@@ -65,7 +65,8 @@ func (c *Client) Stats() Stats {
 	return s
 }
 
-// Received returns Stats.Bytes. limited reports whether a configured rate or status 429 holds downloads back now.
+// Received returns Stats.Bytes. limited reports whether a configured rate limit or status 429 is currently throttling
+// downloads.
 func (c *Client) Received() (bytes int64, limited bool) {
 	isSpent := func(l *rate.Limiter) bool { return l.Tokens() <= 0 }
 	return c.counters.bytes.Load(), c.LimitsDownloads() || slices.ContainsFunc(c.limits, isSpent)

@@ -20,17 +20,18 @@ type Stream struct {
 	ctx     context.Context //nolint:containedctx // Read has no context parameter
 	cancel  context.CancelCauseFunc
 	request request
-	body    atomic.Pointer[response] // Close may be called during a Read
+	body    atomic.Pointer[response] // atomic because Close may run during a Read
 
-	offset int64 // of the next byte
-	end    int64 // exclusive; -1: not known
-	size   int64 // of the whole blob; -1: not known
-	skip   int64 // bytes in the body before offset
-	err    error // result of all further reads
+	offset int64 // position of the next byte in the blob
+	end    int64 // exclusive end offset, or -1 if unknown
+	size   int64 // blob size, or -1 if unknown
+	skip   int64 // bytes to discard before reaching offset
+	err    error // sticky read error
 }
 
-// Stream requests n bytes of a blob, starting at off; n below 0 means the rest of the blob. The caller must close the
-// Stream, which frees a slot of Config.MaxConcurrent. The error is ErrNoRange when the blob does not have this range.
+// Stream requests n bytes of a blob, starting at off; a negative n means the rest of the blob. The caller must close
+// the Stream, which frees a slot of Config.MaxConcurrent. The error is ErrNoRange when the blob does not have this
+// range.
 //
 // An upstream without range support sends the whole blob. Read then discards the bytes before off (see Skip), and the
 // stream continues to the end of the blob (see End).
@@ -95,7 +96,7 @@ func (s *Stream) open() error {
 	return nil
 }
 
-// accept checks that a response fits the request and the earlier responses, and adapts the stream to it.
+// accept validates a response against the request and earlier responses, and updates the stream's bounds.
 func (s *Stream) accept(body *response) error {
 	if encoding := body.header.Get("Content-Encoding"); encoding != "" && encoding != "identity" {
 		return fmt.Errorf("%w: response is compressed, although compression was not requested", oci.ErrUnavailable)
@@ -157,7 +158,7 @@ func (s *Stream) Read(p []byte) (int, error) {
 		if n > 0 || err == nil {
 			s.offset += int64(n)
 			s.request.budget.noteProgress(n)
-			return n, nil // the body repeats its error
+			return n, nil // the next read returns any error again
 		}
 		s.err = s.resume(err)
 	}
@@ -197,7 +198,7 @@ func (s *Stream) discardSkipped() error {
 	return err
 }
 
-// resume replaces the body that has ended with err. It returns nil when the stream can continue.
+// resume reopens the stream after a read returned err. It returns nil if reading can continue.
 func (s *Stream) resume(err error) error {
 	_ = s.body.Load().Close()
 	for s.request.budget.retry(s.ctx, err) {
@@ -215,7 +216,7 @@ func (s *Stream) wrapError(err error) error {
 	return s.client.wrapError(s.ctx, s.request.operation, err)
 }
 
-// Close ends the stream and its connection; a concurrent Read fails. It may be called twice, and never fails.
+// Close closes the stream and its connection; a concurrent Read fails. It may be called twice, and never fails.
 func (s *Stream) Close() error {
 	s.cancel(errClosed)
 	if body := s.body.Load(); body != nil {

@@ -21,8 +21,8 @@ import (
 const (
 	defaultTokenTTL  = 60 * time.Second // from the distribution token specification
 	maxTokenTTL      = time.Hour
-	maxTokenResponse = 256 << 10 // response of the token service
-	maxTokens        = 4096      // cached for one identity
+	maxTokenResponse = 256 << 10 // bytes
+	maxTokens        = 4096      // cache entries per identity
 	clientID         = "pullonce"
 )
 
@@ -40,7 +40,7 @@ func (a *authorizer) token(ctx context.Context, ch challenge) (string, error) {
 		if err == nil {
 			a.tokens.SetFor(ch, token, ttl)
 		}
-		// The timeout is short, so this host may be the cause, and another may try.
+		// AuthTimeout is short and the problem may be local, so scope the error to this node and let another node try.
 		if errors.Is(err, errNoFirstByte) && oci.ScopeOf(err) != oci.ScopeNode {
 			err = &pathError{errNoFirstByte}
 		}
@@ -48,8 +48,8 @@ func (a *authorizer) token(ctx context.Context, ch challenge) (string, error) {
 	})
 }
 
-// fetchToken requests a token for ch and returns it with its lifetime. Because refused credentials may have been
-// rotated, it reads them again after a refusal and retries with the new ones.
+// fetchToken requests a token for ch and returns it with its lifetime. If the credentials are rejected, it reloads them
+// in case they have been rotated, and retries with the new credentials.
 func (a *authorizer) fetchToken(ctx context.Context, ch challenge) (token string, ttl time.Duration, err error) {
 	creds, err := a.source.get(ctx)
 	if err != nil {
@@ -93,12 +93,12 @@ func (c *Client) TokenServiceResponds(ctx context.Context) bool {
 	if err != nil {
 		return false
 	}
-	for range 2 { // one broken connection is no outage
+	for range 2 { // tolerate a single broken connection
 		resp, err := c.authorizer("").roundTrip(ctx, req) //nolint:bodyclose // readTokenResponse closes it
 		if err != nil {
 			continue
 		}
-		// Some services refuse every request without a login or without a scope.
+		// Some services reject all requests that lack credentials or a scope.
 		if _, _, err := readTokenResponse(resp); err == nil ||
 			isRefusal(err) || resp.StatusCode == http.StatusBadRequest {
 			return true
@@ -107,8 +107,8 @@ func (c *Client) TokenServiceResponds(ctx context.Context) bool {
 	return false
 }
 
-// readTokenResponse reads and closes a token service's response. Its 404 does not mean that a manifest or blob is
-// missing.
+// readTokenResponse reads and closes a token service's response. It maps 404 to oci.ErrUnavailable, because here that
+// status does not mean that content is missing.
 func readTokenResponse(resp *http.Response) (token string, ttl time.Duration, err error) {
 	defer discard(resp)
 	switch err := statusError(resp); {
@@ -120,7 +120,7 @@ func readTokenResponse(resp *http.Response) (token string, ttl time.Duration, er
 	return readToken(resp.Body)
 }
 
-// tokenRequest returns the request for a token. It refuses to send credentials to a foreign host.
+// tokenRequest builds a token request. It returns an error rather than send credentials to an untrusted host.
 func (g *registry) tokenRequest(ch challenge, creds Credentials) (*http.Request, error) {
 	realm, err := g.tokenServiceURL(ch)
 	if err != nil {
@@ -166,7 +166,7 @@ func setRefreshForm(req *http.Request, ch challenge, creds Credentials) {
 	req.Body, _ = req.GetBody()
 }
 
-// readToken returns the token in body. ttl is nine tenths of its lifetime, which has started before the token arrives.
+// readToken parses a token response. ttl is 90% of the token's lifetime, to allow for the time since it was issued.
 func readToken(body io.Reader) (token string, ttl time.Duration, err error) {
 	raw, err := io.ReadAll(io.LimitReader(body, maxTokenResponse+1))
 	if err != nil {

@@ -14,17 +14,18 @@ import (
 	"golang.org/x/net/http/httpproxy"
 )
 
-// maxHeaderBytes limits the size of response headers. A signed CDN URL in a Location header has a few KiB.
+// maxHeaderBytes limits the size of response headers. A signed CDN URL in a Location header takes a few KiB.
 const maxHeaderBytes = 128 << 10
 
 // transports are the connection pools of one upstream. Both are the same unless the farm has a client certificate.
 type transports struct {
 	plain *http.Transport
 	farm  *http.Transport
-	roots *x509.CertPool // nil for those that the host had at the start
+	roots *x509.CertPool // nil means the system CAs loaded at startup
 }
 
-// newTransports reads the files of cfg. hostCAs may be nil for those that the host had at the start.
+// newTransports creates transports from the certificate files in cfg. A nil hostCAs means the system CAs loaded at
+// startup.
 func newTransports(cfg Config, guard *addressGuard, hostCAs *x509.CertPool) (*transports, error) {
 	roots, err := withCAFile(hostCAs, cfg.CAFile)
 	if err != nil {
@@ -60,14 +61,13 @@ func (t *transports) closeIdle() {
 	t.farm.CloseIdleConnections()
 }
 
-// refreshCAs reads the certificate files again, and returns the current transports, which are new if the CAs have
-// changed. Unlike Reload, it keeps all tokens and the pause of a refused login. It ignores files that are not valid,
-// because they may be half written.
+// refreshCAs reloads the certificate files and returns the current transports, replacing them if the CAs have changed.
+// Unlike Reload, it preserves cached tokens and login pauses. It ignores invalid files, which may be partially written.
 func (g *registry) refreshCAs(used *transports) *transports {
 	g.readingCAs.Lock()
 	defer g.readingCAs.Unlock()
 	current := g.transports.Load()
-	if current != used { // a concurrent request has read them
+	if current != used { // already refreshed by a concurrent request
 		return current
 	}
 	fresh, err := newTransports(g.cfg, g.guard, ReadHostCAs(g.cfg.HostCAFile))
@@ -115,7 +115,7 @@ func proxyConfig(cfg Config) *httpproxy.Config {
 	return &proxies
 }
 
-// withCAFile returns the certificates of hostCAs and those in file, which may be "". nil stands for the system's.
+// withCAFile returns hostCAs plus the certificates in file, if specified. A nil pool means the system CAs.
 func withCAFile(hostCAs *x509.CertPool, file string) (*x509.CertPool, error) {
 	if file == "" {
 		return hostCAs, nil
@@ -146,8 +146,8 @@ var caBundles = []string{
 	"/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem",
 }
 
-// ReadHostCAs returns the CAs that the host had at the start, and those that it has got since: crypto/x509 reads them
-// only once. bundle is their file, or "" for the usual one.
+// ReadHostCAs returns the system CAs, including any added since startup, which crypto/x509 misses because it loads them
+// only once. bundle is the path of the CA bundle, or "" for the standard locations.
 func ReadHostCAs(bundle string) *x509.CertPool {
 	pool, files := systemCAs(), caBundles
 	if bundle != "" {

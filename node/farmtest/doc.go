@@ -1,2 +1,2 @@
-// Package farmtest tests how nodes start, drain and report, with whole farms in virtual time.
+// Package farmtest tests node startup, draining and status reporting by running whole farms in virtual time.
 package farmtest

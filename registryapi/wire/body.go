@@ -6,8 +6,7 @@ import (
 	"time"
 )
 
-// LimitBody limits the time for reading a body that the server does not want, and closes the connection after the
-// response.
+// LimitBody sets a read deadline for an unwanted request body, and closes the connection after the response.
 func LimitBody(w http.ResponseWriter, r *http.Request, timeout time.Duration) {
 	if r.ContentLength == 0 {
 		return

@@ -1,3 +1,6 @@
-// Package wire has the syntax of the Registry API, which pulls and pushes share: it parses URLs, and writes lists and
-// errors. It decides nothing about access or content. Its types are plain values.
+// Package wire implements the Registry API syntax shared by pulls and pushes. It parses URLs and writes lists and
+// errors, but makes no decisions about access or content.
+//
+// Start with [ParseRequest], which parses a URL into a [Request], and [ErrorFor], which maps an error to an [Error]
+// response. All types are plain values.
 package wire

@@ -16,7 +16,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// ContextError returns the cause of ctx if that has ended, unless err names the party at fault.
+// ContextError returns context.Cause(ctx) if ctx is done, and err otherwise. An oci.FarmError is always preserved,
+// because it identifies the source of the failure.
 func ContextError(ctx context.Context, err error) error {
 	_, namesCulprit := errors.AsType[oci.FarmError](err)
 	if cause := context.Cause(ctx); cause != nil && !namesCulprit {
@@ -25,7 +26,7 @@ func ContextError(ctx context.Context, err error) error {
 	return err
 }
 
-// Error codes of the OCI distribution specification, and Docker's codes where that has none.
+// Error codes from the OCI distribution specification, with Docker's extensions.
 const (
 	CodeBlobUnknown         = "BLOB_UNKNOWN"
 	CodeDenied              = "DENIED"
@@ -48,14 +49,14 @@ const (
 	CodeUnsupported         = "UNSUPPORTED"
 )
 
-// Error is an error with the status and code that the client gets.
+// Error is a Registry API error response, with an HTTP status and an error code.
 type Error struct {
 	Status     int
 	Code       string
 	Message    string
 	Detail     string        // part of the client's request; never internal information
 	RetryAfter time.Duration // 0: no Retry-After header
-	Blocked    bool          // the response gets oci.BlockedHeader
+	Blocked    bool          // whether to set oci.BlockedHeader
 	// Challenge is the WWW-Authenticate header, or "".
 	Challenge string
 	// UnknownUpstream is the name of an upstream in the request that is not configured, or "".
@@ -69,7 +70,7 @@ func NewError(status int, code, message string) *Error {
 
 func (f *Error) Error() string { return fmt.Sprintf("%s: %s %s", f.Code, f.Message, f.Detail) }
 
-// ErrNoFirstByte is the cause of contexts that end for lack of progress.
+// ErrNoFirstByte is the cancellation cause when a request times out without progress.
 var ErrNoFirstByte = fmt.Errorf("timed out waiting for data: %w", oci.ErrUnavailable)
 
 // ErrorFor converts an error into the response for the client. k is the kind of the request and selects the code of
@@ -167,8 +168,8 @@ var failing = NewError(http.StatusServiceUnavailable, CodeUnavailable,
 
 var silent = NewError(http.StatusServiceUnavailable, CodeUnavailable, "the upstream did not send any data in time")
 
-// withCulprit returns a copy of f that names the party at fault, if f blames the upstream but err is an oci.FarmError.
-// Otherwise it returns f.
+// withCulprit returns a copy of f with the farm's error message if f attributes the failure to the upstream but err is
+// an oci.FarmError. Otherwise it returns f.
 func (f *Error) withCulprit(err error) *Error {
 	fault, inFarm := errors.AsType[oci.FarmError](err)
 	if !f.blamesUpstream() || !inFarm {
@@ -181,7 +182,8 @@ func (f *Error) withCulprit(err error) *Error {
 
 func (f *Error) blamesUpstream() bool { return f == unavailable || f == failing || f == silent }
 
-// WithUpstream returns f with the upstream's name in the message, if f blames it and the name is known.
+// WithUpstream returns f with the upstream's name in the message, if f describes an upstream failure and the name is
+// not empty.
 func (f *Error) WithUpstream(upstream string) *Error {
 	if !f.blamesUpstream() || upstream == "" {
 		return f
@@ -214,8 +216,8 @@ func BadRequest(code, message, detail string) error {
 // maxShownName limits the length of an upstream's name in an error message.
 const maxShownName = 100
 
-// unknownUpstreamResponse returns a 404 response as an error, for a request that names an upstream that is not
-// configured. The message contains the name only if it looks like a host name, because the client chose it.
+// unknownUpstreamResponse returns a 404 error for an upstream that is not configured. Because name is untrusted input,
+// the message includes it only if it looks like a host name.
 func unknownUpstreamResponse(name string) error {
 	strange := func(r rune) bool {
 		letter, digit := r >= 'a' && r <= 'z', r >= '0' && r <= '9'
@@ -244,10 +246,10 @@ type errorEntry struct {
 // back to the upstream. All of them use containers/image.
 var clientsThatWait = []string{"containers/", "podman/", "skopeo/", "buildah/", "cri-o/"}
 
-// ForClient returns f unchanged for most clients. Some clients wait for the whole Retry-After time instead of pulling
-// from the upstream. For those it returns a copy of f with a Retry-After of at most one second.
+// ForClient adapts f for clients that wait out Retry-After instead of falling back to the upstream. For these clients,
+// it caps Retry-After at one second and adds it to a 429 that has none. It does not modify f.
 func (f *Error) ForClient(userAgent string) *Error {
-	isBare := f.Status == http.StatusTooManyRequests && f.RetryAfter == 0 // they would back off for 30 s
+	isBare := f.Status == http.StatusTooManyRequests && f.RetryAfter == 0 // these clients would back off for 30 s
 	if f.RetryAfter <= time.Second && !isBare {
 		return f
 	}
@@ -287,7 +289,7 @@ func (f *Error) Write(w http.ResponseWriter) {
 	_, _ = w.Write(body)
 }
 
-// RetryQuorum is the Retry-After while servers are missing. It is longer than an election takes.
+// RetryQuorum is the Retry-After delay when the catalog has no quorum. It is longer than a leader election.
 const RetryQuorum = 5 * time.Second
 
 // noQuorum is the response to pushes, and to reads of tags, while the catalog has no leader.

@@ -33,8 +33,8 @@ func TagList(name string, tags []string) []byte {
 	return body
 }
 
-// SetLinkHeader sets the Link header for the next page of a list, with the parameters next and the ns of q. ParseQuery
-// decodes the parameters.
+// SetLinkHeader sets the Link header for the next page of a list. It adds q.NS to the parameters in next and encodes
+// them in the form that ParseQuery expects.
 func SetLinkHeader(header http.Header, path string, q Query, next url.Values) {
 	if q.NS != "" {
 		next.Set("ns", q.NS)
@@ -47,6 +47,6 @@ func WriteJSON(w http.ResponseWriter, mediaType string, body []byte) error {
 	w.Header().Set("Content-Type", mediaType)
 	w.Header().Set("Content-Length", strconv.Itoa(len(body)))
 	w.WriteHeader(http.StatusOK)
-	_, _ = w.Write(body) // fails only when the client has gone; the server sends no body for HEAD
+	_, _ = w.Write(body) // fails only on disconnect; the server omits the body for HEAD
 	return nil
 }

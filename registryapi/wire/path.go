@@ -26,10 +26,10 @@ func ActionOf(method string, q Request) auth.Action {
 	return auth.Write
 }
 
-// Kind is the type of resource that a path names. Metrics use it as a label.
+// Kind is the type of resource that a path identifies. Metrics use it as a label.
 type Kind uint8
 
-// The kinds. KindOther is a path that the API does not have, and KindCount is their number.
+// Resource kinds. KindOther represents a path outside the API, and KindCount is the number of kinds.
 const (
 	KindOther Kind = iota
 	KindBase
@@ -140,8 +140,8 @@ type Query struct{ NS, N, Last, ArtifactType string }
 const maxParameter = 512
 
 // ParseQuery parses the query parameters that the API defines, and ignores all others. It rejects a repeated parameter,
-// because programs disagree on which value counts. It does not decode "+" as a space, because clients send media types
-// such as application/spdx+json unescaped.
+// because implementations disagree on which value to use. It does not decode "+" as a space, because clients send media
+// types such as application/spdx+json unescaped.
 func ParseQuery(raw string) (Query, error) {
 	var q Query
 	for part := range strings.SplitSeq(raw, "&") {
@@ -163,8 +163,7 @@ func ParseQuery(raw string) (Query, error) {
 	return q, nil
 }
 
-// field returns a pointer to the field of q that holds the query parameter key, or nil when the API does not define
-// that parameter.
+// field returns a pointer to the field for the query parameter key, or nil if key is unknown.
 func (q *Query) field(key string) *string {
 	switch key {
 	case "ns":
@@ -251,13 +250,14 @@ const UploadsSuffix = "/blobs/uploads"
 // A Push is the parsed URL of a POST, PUT, PATCH or DELETE.
 type Push struct {
 	Request
-	// Err is the error of ParseRequest. The handler of pushes reports it, because the status depends on the method.
+	// Err is the error from ParseRequest. The push handler reports it, because the status depends on the method.
 	Err error
-	// Names are the client's names, with which the repository of a mount is parsed.
+	// Names holds the client's naming rules, for parsing the source repository of a blob mount.
 	Names oci.Names
 }
 
-// ParsePush is like ParseRequest. It also accepts the path that starts an upload, which alone may end in a slash.
+// ParsePush is like ParseRequest. It also accepts the path that starts an upload, the only repository path that may end
+// in a slash.
 func ParsePush(u *url.URL, names oci.Names) Push {
 	name, startsUpload := strings.CutSuffix(strings.TrimSuffix(u.Path, "/"), UploadsSuffix)
 	if !startsUpload || strings.HasSuffix(name, "/") {
@@ -265,21 +265,21 @@ func ParsePush(u *url.URL, names oci.Names) Push {
 		return Push{q, err, names}
 	}
 	at := *u
-	at.Path = name + UploadsSuffix + "/new" // no id is so short
+	at.Path = name + UploadsSuffix + "/new" // placeholder, shorter than any real upload ID
 	at.RawPath = strings.TrimSuffix(u.RawPath, "/")
 	q, err := ParseRequest(&at, names)
 	q.UploadID = ""
 	return Push{q, err, names}
 }
 
-// IsPartOfPush reports whether a GET or HEAD asks for the state of an upload, or may be a client's check whether it has
-// to upload a blob.
+// IsPartOfPush reports whether a GET or HEAD request may belong to a push, as an upload status query or a blob
+// existence check.
 func (q Request) IsPartOfPush(method string) bool {
 	checksBlob := q.Kind == KindBlob && method == http.MethodHead
 	return checksBlob || q.Kind == KindUpload
 }
 
-// Location returns the path of something in the repository of q, with the repository name that the client uses.
+// Location returns the API path for suffix within q's repository, preserving the client's repository name and ns.
 func (q Request) Location(suffix string) string {
 	path := "/v2/" + q.Name + suffix
 	if q.Query.NS != "" {

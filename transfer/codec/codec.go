@@ -1,4 +1,5 @@
-// Package codec converts the values that several calls of the swarm protocol carry to their messages, and back.
+// Package codec converts values shared by several swarm RPCs to and from protobuf messages: node descriptions
+// (EncodeNode), piece list headers (EncodeHeader, DecodeList) and progress reports (EncodeProgress, DecodeProgress).
 package codec
 
 import (
@@ -12,12 +13,12 @@ import (
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 )
 
-// EncodeNode returns the description of a node.
+// EncodeNode converts m to a protobuf message.
 func EncodeNode(m member.Member) *transferpb.Node {
 	return &transferpb.Node{Id: m.ID, Address: m.PeerAddr, Zone: m.Zone}
 }
 
-// EncodeHeader returns the message for the header of a piece list.
+// EncodeHeader converts a piece list header to a protobuf message.
 func EncodeHeader(h piece.Header) *transferpb.ListHeader {
 	return &transferpb.ListHeader{
 		Digest: h.Digest.String(), Size: h.Size, PieceSize: h.PieceSize, Issuer: h.Issuer, Nonce: h.Nonce[:],
@@ -39,13 +40,13 @@ func DecodeList(h *transferpb.ListHeader) (*piece.List, error) {
 	})
 }
 
-// EncodeProgress converts r for another node. Nodes send each other ages, because their clocks may differ.
+// EncodeProgress converts r to a protobuf message. Times are encoded as ages, because node clocks may differ.
 func EncodeProgress(r progress.Report) *transferpb.Progress {
 	age := func(t time.Time) int64 { return max(0, time.Since(t).Milliseconds()) }
 	return &transferpb.Progress{MovedAgeMs: age(r.Moved), OpenAgeMs: age(r.Open), TimeoutMs: r.Timeout.Milliseconds()}
 }
 
-// DecodeProgress converts the progress of another node. p may be nil.
+// DecodeProgress converts a peer's progress report to local time. It returns the zero Report if p is nil.
 func DecodeProgress(p *transferpb.Progress) progress.Report {
 	if p == nil {
 		return progress.Report{}

@@ -27,9 +27,9 @@ type announcer struct {
 	uploads    *uploader
 	observer   Observer
 
-	offered    bool     // a parent has offered neighbours before
-	spare      []string // nodes that were offered as neighbours and not needed so far
-	wasSeeding bool     // what the neighbours were last told
+	offered    bool     // whether a parent has already offered neighbours
+	spare      []string // offered nodes that have not been needed yet
+	wasSeeding bool     // the seeding state last announced
 }
 
 // choose returns the nodes to connect to when a parent has offered some. For a small blob, which needs few neighbours,
@@ -45,13 +45,13 @@ func (a *announcer) choose(offered []string) []string {
 		return ok && m.Zone != a.cfg.Self.Zone
 	})
 	shared = shared[max(0, len(shared)-wanted):]
-	fresh := min(len(offered), max(1, wanted-len(shared))) // one at least, or the swarm could fall apart
+	fresh := min(len(offered), max(1, wanted-len(shared))) // at least one, to keep the swarm connected
 	a.offered, a.spare = true, offered[fresh:]
 	return slices.Concat(shared, offered[:fresh])
 }
 
-// findNeighbours gets more neighbours when package swarm needs them. When no piece arrives, it also allows requests to
-// other zones. The caller holds mu.
+// findNeighbours looks for more neighbours when the fetcher needs them. If the download is starving, it also enables
+// requests to other zones. The caller holds mu.
 func (a *announcer) findNeighbours(now time.Duration) {
 	isStarving := a.fetcher.Starving(now)
 	if isStarving {
@@ -71,8 +71,8 @@ func (a *announcer) findNeighbours(now time.Duration) {
 	}
 }
 
-// isBusy reports whether pieces may be late only because this host is short of CPU. More neighbours would then cost it
-// more handshakes.
+// isBusy reports whether local CPU contention could explain late pieces. If so, handshakes with more neighbours would
+// only add load.
 func (a *announcer) isBusy() bool {
 	return a.peers.IsShortOfCPU() && time.Since(a.meter().Report().Moved) < timing.MaxPatience
 }
@@ -102,7 +102,7 @@ func (a *announcer) connect(ids []string) {
 	}
 }
 
-// call opens an Exchange stream to a neighbour and uses it until either side ends it. It always returns an error.
+// call opens an Exchange stream to n and runs it until either side closes it. It always returns an error.
 func (a *announcer) call(n *neighbour) error {
 	ctx, cancel := context.WithCancel(a.ctx)
 	defer cancel()
@@ -139,7 +139,7 @@ func (a *announcer) accept(stream transferpb.Transfer_ExchangeServer, first *tra
 	return err
 }
 
-// firstHaves returns the first message of an Exchange stream, and the pieces in it: all that this node has.
+// firstHaves returns the first message of an Exchange stream and the bitmap of local pieces that it announces.
 func (a *announcer) firstHaves() (*transferpb.Haves, *piece.Bitmap) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -161,8 +161,8 @@ type haveStream interface {
 	Context() context.Context
 }
 
-// talk runs an Exchange stream until either side ends it. first is the neighbour's first message, and announced are the
-// pieces in this node's. It always returns an error.
+// talk runs an Exchange stream until either side closes it. first is the neighbour's first message, and announced holds
+// the pieces that this node has already announced. It always returns an error.
 func (a *announcer) talk(n *neighbour, stream haveStream, first *transferpb.Haves, announced *piece.Bitmap) error {
 	out, err := a.join(n, first, announced)
 	if err != nil {
@@ -178,7 +178,7 @@ func (a *announcer) talk(n *neighbour, stream haveStream, first *transferpb.Have
 		}
 		ended <- err
 	})
-	select { // the goroutines end with the stream
+	select { // both goroutines exit when the stream closes
 	case err := <-ended:
 		return err
 	case <-a.ctx.Done():
@@ -234,12 +234,12 @@ func addedPieces(before, after *piece.Bitmap) (pieces []uint32) {
 	return pieces
 }
 
-// ErrIncompatibleList means that two nodes cannot check each other's pieces.
+// ErrIncompatibleList indicates that two nodes cannot verify each other's pieces.
 var ErrIncompatibleList = errors.New("this node has a different list of piece checksums for the blob")
 
-// compatiblePieces returns the pieces in a neighbour's first message, or an error when this node could not check them.
-// Both piece lists must be the same, or one side must have the whole blob, which proves its list, with pieces of the
-// same size. The caller holds mu.
+// compatiblePieces returns the pieces in a neighbour's first message, or an error if this node cannot verify them. The
+// blob and piece sizes must match. The piece lists must also match, unless one side has the whole blob and has
+// therefore verified its list. The caller holds mu.
 func (a *announcer) compatiblePieces(first *transferpb.Haves) (*piece.Bitmap, error) {
 	h := first.GetHeader()
 	if h.GetSize() != a.List.Size() || h.GetPieceSize() != a.List.PieceSize() {
@@ -255,8 +255,8 @@ func (a *announcer) compatiblePieces(first *transferpb.Haves) (*piece.Bitmap, er
 	return have, nil
 }
 
-// leave ends one stream of the neighbour n. When it was the last one, n is no longer a neighbour, and this node
-// requests the pieces that n was to send from others.
+// leave closes one of n's streams. If no streams remain, it removes n from the fetcher, which reassigns n's pending
+// requests.
 func (a *announcer) leave(n *neighbour, out *outbox.Outbox[*transferpb.Haves]) {
 	out.Close()
 	a.mu.Lock()
@@ -268,8 +268,7 @@ func (a *announcer) leave(n *neighbour, out *outbox.Outbox[*transferpb.Haves]) {
 	}
 }
 
-// noteHaves records the pieces that a neighbour has announced, its load, and whether it still has pieces that no other
-// node has.
+// noteHaves records the pieces, load and seeding state that a neighbour has announced.
 func (a *announcer) noteHaves(n *neighbour, h *transferpb.Haves) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -291,8 +290,7 @@ func (a *announcer) noteHaves(n *neighbour, h *transferpb.Haves) {
 	a.Notify()
 }
 
-// announcePieces tells the neighbours which pieces are new here, and when this node starts or stops seeding. The caller
-// holds mu.
+// announcePieces notifies neighbours of new pieces and of changes to the seeding state. The caller holds mu.
 func (a *announcer) announcePieces(now time.Duration) {
 	send := func(n *neighbour, pieces []uint32) {
 		if len(n.exchanges) > 0 {

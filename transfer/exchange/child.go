@@ -13,18 +13,18 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-// A Child is one open Register stream of another node to this one.
+// A Child represents an incoming Register stream.
 type Child struct {
-	// Replies holds the messages for that node. It is closed when the exchange is.
+	// Replies queues messages for the child. Closing the exchange closes it.
 	Replies *outbox.Outbox[*transferpb.RegisterReply]
 
 	x    *Exchange
 	node *neighbour
 }
 
-// AddChild adds the sender of q to the swarm, and returns the neighbours that it should connect to. The caller calls
-// Child.Remove. An error has a gRPC status.
-// otherHolders is how many further holders the sender can use.
+// AddChild adds the sender of q to the swarm and returns the neighbours that it should connect to. otherHolders is the
+// number of other holders available to the sender. The caller must call Child.Remove when done. Errors carry a gRPC
+// status.
 func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ *Child, neighbours []string, _ error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -37,19 +37,19 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ 
 	}
 	register := x.uploads.openRegister()
 	if len(n.registrations) > 0 && q.GetNeighbours() == 0 {
-		register.Leave(n.handle) // it has started again, and needs its earlier neighbours and pieces once more
+		register.Leave(n.handle) // the node started over, so reset its neighbours and pieces
 	}
 	c := &Child{Replies: outbox.New[*transferpb.RegisterReply](), x: x, node: n}
 	n.registrations = append(n.registrations, c.Replies)
-	// A node with a download limit gets no scatters, because only requests let it choose when bytes arrive.
+	// Don't scatter to a node with a download limit: it enforces the limit by pacing its requests.
 	takesScatters := x.neighbours.isNear(n) && q.GetDownloadLimit() == 0
 	isFetchingElsewhere := q.GetList() != nil && q.GetNeighbours() > 0
 	if isFetchingElsewhere && x.fetcher.Bitmap().Full() {
-		takesScatters = false // a further holder would send the pieces that it is requesting from others
+		takesScatters = false // scatters would duplicate its requests to other holders
 	}
 	have := piecesOf(q, x.List)
 	if x.isImpaired(n.node.ID) {
-		takesScatters, have = false, nil // others need its pieces from here
+		takesScatters, have = false, nil // other nodes cannot rely on it for pieces
 	}
 	introduced := register.Join(n.handle, false, have, neighboursToOffer(q, x.List))
 	if takesScatters {
@@ -58,13 +58,11 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ 
 	return c, x.neighbours.ids(introduced), nil
 }
 
-// neighboursToOffer returns how many more neighbours the sender of q gets.
 func neighboursToOffer(q *transferpb.RegisterRequest, list *piece.List) int {
 	return max(minNeighbours, swarm.NeighboursFor(list.Count())-int(q.GetNeighbours()))
 }
 
-// piecesOf returns the pieces that a registering node has, or nil when they belong to another piece list than want or
-// are malformed.
+// piecesOf returns a registering node's pieces, or nil if they are malformed or belong to a list other than want.
 func piecesOf(q *transferpb.RegisterRequest, want *piece.List) *piece.Bitmap {
 	list, err := codec.DecodeList(q.GetList())
 	if err != nil || list.ID() != want.ID() {
@@ -77,7 +75,7 @@ func piecesOf(q *transferpb.RegisterRequest, want *piece.List) *piece.Bitmap {
 	return have
 }
 
-// Remove closes Replies, and removes the node from the register with its last stream.
+// Remove closes Replies and unregisters the node if this was its last stream.
 func (c *Child) Remove() {
 	x, n := c.x, c.node
 	c.Replies.Close()
@@ -93,8 +91,8 @@ func (c *Child) Remove() {
 	x.Notify()
 }
 
-// NoteReport processes a later request of the node. It gets more neighbours if it needs them, and is recorded as a
-// holder if it has the whole blob.
+// NoteReport handles a follow-up message from the child. It offers more neighbours on request, and records the child as
+// a holder once it has the whole blob.
 func (c *Child) NoteReport(q *transferpb.RegisterRequest) {
 	x, n := c.x, c.node
 	x.mu.Lock()

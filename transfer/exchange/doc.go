@@ -1,9 +1,10 @@
-// Package exchange moves the pieces of one piece list between this node and its neighbours. It drives the scheduler of
-// package swarm with a real clock and network, and serves the calls Exchange, Piece and Scatter of docs/protocol.md.
+// Package exchange transfers a blob's pieces between this node and its neighbours. It drives the scheduler in package
+// swarm with a real clock and network, and serves the Exchange, Piece and Scatter RPCs (see docs/protocol.md). A
+// scatter is a piece sent without a request.
 //
-// All exchanges of a node share its Resources: the memory for pieces in flight, the send window and the cores that
-// hash. An Exchange reads and writes pieces through a Store, and reports to an Observer. It does not know where the
-// list came from or who leads the swarm; package transfer decides that, and gives it a Role.
+// An Exchange handles one piece list. It reads and writes pieces through a Store and reports events to an Observer.
+// Package transfer chooses the list and assigns the exchange a Role. All exchanges on a node share one Resources value,
+// which limits memory use, bytes in flight and concurrent hashing.
 //
 // Start reading in exchange.go. All exported types are safe for concurrent use.
 package exchange

@@ -23,7 +23,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-// A downloader gets pieces from other nodes: it requests them, and receives those that are scattered.
+// A downloader requests pieces from other nodes and receives scattered pieces.
 type downloader struct {
 	*pieceTable
 	neighbours *neighbourTable
@@ -31,33 +31,34 @@ type downloader struct {
 	observer   Observer
 
 	requests map[swarm.Request]openRequest
-	pipeline pipeline // of the requests
+	pipeline pipeline // limits concurrent requests
 }
 
 type openRequest struct {
 	cancel        context.CancelFunc
 	sent          time.Duration
-	releaseBudget func() // stops counting the piece in Resources.receiving; it may be called more than once
+	releaseBudget func() // subtracts the piece from Resources.receiving; idempotent
 }
 
 var (
 	errBusy     = fmt.Errorf("%w: peer is busy", peers.ErrDeclined)
 	errNoPiece  = fmt.Errorf("%w: peer does not have the piece", peers.ErrDeclined)
-	errNotSaved = errors.New("piece could not be stored") // the fault is on this node
+	errNotSaved = errors.New("piece could not be stored") // a local failure
 )
 
-// firstRequests is how many pieces are requested before the first has arrived. More would delay the one that the client
-// needs.
+// firstRequests limits concurrent requests until the first piece arrives. More requests would delay the piece that the
+// client needs.
 const firstRequests = 2
 
-// maxGap is the longest pause in the data of a peer that is still sending. It outlasts one retransmission of TCP.
+// maxGap is the longest pause after which a peer is still considered to be sending. It allows for one TCP
+// retransmission.
 const maxGap = 2 * timing.Tick
 
-// requestPieces starts the requests that package swarm has chosen, and cancels those that it no longer needs. It
-// returns how long the download limit delays the next request. The caller holds mu.
+// requestPieces starts and cancels requests as directed by the fetcher. It returns the delay imposed by the download
+// limit, or the maximum duration if there is none. The caller holds mu.
 func (d *downloader) requestPieces(now time.Duration) time.Duration {
 	d.noteProgress(now)
-	d.cancelUnneeded() // first, because Next may repeat one of these requests
+	d.cancelUnneeded() // must precede Next, which may reissue a cancelled request
 	for _, r := range d.fetcher.Next(now, d.requestLimit()) {
 		d.request(r)
 	}
@@ -65,7 +66,7 @@ func (d *downloader) requestPieces(now time.Duration) time.Duration {
 	if d.role.Passive || !d.fetcher.HasCandidates() {
 		return math.MaxInt64
 	}
-	// A blob that waits for one of this node's limits has not stalled.
+	// Waiting for a local limit does not count as a stall.
 	if len(d.requests) == 0 && d.requestable(d.List.PieceSize()) == 0 {
 		d.meter().Note()
 	}
@@ -85,10 +86,10 @@ func (d *downloader) requestLimit() int {
 	return limit
 }
 
-// noteProgress tells the scheduler and the blob's meter which requests are still receiving data. It also frees the
-// memory budget of requests to silent peers.
+// noteProgress tells the scheduler and the blob's meter which requests are still receiving data. It also releases the
+// memory budget held by requests to unresponsive peers.
 func (d *downloader) noteProgress(now time.Duration) {
-	usual := d.pieceTimes.Recent() // of all swarms, because a small blob has too few pieces to measure it
+	usual := d.pieceTimes.Recent() // across all swarms, because a small blob provides too few samples
 	for r, open := range d.requests {
 		n := d.neighbours.byHandle[r.Peer]
 		if min(now-open.sent, n.conn.Load().Silent()) > timing.MinPatience {
@@ -147,7 +148,7 @@ func (d *downloader) request(r swarm.Request) {
 			d.noteStored(r.Piece, r.Peer, true)
 		}
 		if err != nil && ctx.Err() != nil && d.fetcher.Has(r.Piece) {
-			d.traffic.Duplicates.Add(1) // most of its bytes were already on their way
+			d.traffic.Duplicates.Add(1) // most of the piece was already in flight
 		}
 		if ctx.Err() != nil {
 			return // d.requests may have a later request for the same piece
@@ -190,8 +191,8 @@ func (d *downloader) fetchPiece(
 	}
 }
 
-// requestFailed tells package swarm why a piece did not come, so that it is requested from another neighbour. The
-// sender of a wrong piece is blamed, see blameForPiece. The caller holds mu.
+// requestFailed reports a failure to the fetcher so that it can try another neighbour. Corrupt pieces are handled by
+// blameForPiece. The caller holds mu.
 func (d *downloader) requestFailed(n *neighbour, r swarm.Request, err error) {
 	now := d.now()
 	switch {
@@ -206,7 +207,8 @@ func (d *downloader) requestFailed(n *neighbour, r swarm.Request, err error) {
 	}
 }
 
-// receiveScatter fails only for a wrong piece on a clear lane, which the sender must repeat over TLS.
+// receiveScatter returns an error only if a corrupt piece arrives on an unencrypted lane. The sender must then retry
+// over TLS.
 func (d *downloader) receiveScatter(
 	ctx context.Context, b *bulk.Message, isParent bool,
 ) (*transferpb.ScatterReply, error) {
@@ -245,8 +247,8 @@ func (d *downloader) receiveScatter(
 	return &transferpb.ScatterReply{}, nil
 }
 
-// expectScatter records that a scattered piece is arriving, so that it is not requested. It returns the sender, or nil
-// to refuse the piece. had reports that the piece is here already.
+// expectScatter marks a scattered piece as in flight so that it is not requested. It returns the sender, or nil to
+// reject the piece. had reports whether the piece is already stored.
 func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isParent bool) (from *neighbour, had bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -260,7 +262,7 @@ func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isParent bool) 
 	from = d.neighbours.byID[q.GetNode()]
 	if from == nil && isParent {
 		if m, ok := d.lookup(q.GetNode()); ok {
-			from, _ = d.neighbours.add(m) // it fails only while this node stops
+			from, _ = d.neighbours.add(m) // fails only during shutdown
 		}
 	}
 	if from == nil || d.fetcher.Blocked(from.handle) {
@@ -270,8 +272,8 @@ func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isParent bool) 
 	return from, false
 }
 
-// awaitMidstate blocks until piece i can be checked, for a limited time. A scatter may arrive before the midstate,
-// which is sent on another stream.
+// awaitMidstate waits, with a timeout, until piece i can be verified. Midstates are sent on a separate stream, so a
+// scatter may arrive first.
 func (d *downloader) awaitMidstate(ctx context.Context, i int) error {
 	deadline := time.NewTimer(d.peers.Patience() + d.peers.CPUDelay())
 	defer deadline.Stop()
@@ -292,8 +294,8 @@ func (d *downloader) awaitMidstate(ctx context.Context, i int) error {
 	}
 }
 
-// savePiece checks a piece that a peer has sent, requested or scattered, and stores it. It blocks while too many pieces
-// are being hashed or written. An *oci.MismatchError is the sender's fault, and errNotSaved is not.
+// savePiece verifies and stores a piece from a peer. It blocks while too many pieces are being hashed or written. It
+// returns an *oci.MismatchError for corrupt data and errNotSaved for a local failure.
 func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice, from *neighbour) error {
 	_, size := d.List.Bounds(i)
 	if int64(data.Len()) != size {
@@ -308,7 +310,7 @@ func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice,
 	d.mu.Unlock()
 	d.traffic.AddReceived(size, zone)
 	d.traffic.PiecesReceived.Add(1)
-	parts := make([][]byte, len(data)) // as they have arrived: joining them would be a copy
+	parts := make([][]byte, len(data)) // keep the buffers separate to avoid a copy
 	for k, part := range data {
 		parts[k] = part.ReadOnlyData()
 	}
@@ -325,9 +327,9 @@ func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice,
 	return nil
 }
 
-// noteStored records that piece i is checked and stored, and tells the observer when the blob is complete. from is the
-// node that has sent the piece; selfHandle stands for the upstream and the disk. requested is false for a piece that
-// was scattered. The caller holds mu.
+// noteStored records that piece i is verified and stored, and notifies the observer if the blob is complete. from is
+// the sender, or selfHandle if the piece came from the upstream or the disk. requested is false for scattered pieces.
+// The caller holds mu.
 func (d *downloader) noteStored(i int, from swarm.Peer, requested bool) {
 	d.meter().Note()
 	var isNew bool
@@ -349,8 +351,8 @@ func (d *downloader) noteStored(i int, from swarm.Peer, requested bool) {
 	d.Notify()
 }
 
-// logBadPiece logs and counts a wrong piece. It logs a piece that could not be stored, unless the piece list has
-// changed. It ignores all other errors.
+// logBadPiece logs and counts corrupt pieces. It also logs storage failures, unless the piece list was replaced. Other
+// errors are ignored.
 func (d *downloader) logBadPiece(node string, i int, err error) {
 	switch {
 	case oci.IsMismatch(err):
@@ -361,9 +363,9 @@ func (d *downloader) logBadPiece(node string, i int, err error) {
 	}
 }
 
-// blameForPiece records that the neighbour n has sent a wrong piece i, and requests no more pieces from it. The last
-// piece is an exception, because it also fails when the piece list is false: n is excluded only after it has sent a
-// wrong last piece twice. blameForPiece also tells the observer, which may end the swarm. The caller holds mu.
+// blameForPiece blocks n for sending a corrupt piece and notifies the observer, which may stop the swarm. An incorrect
+// piece list also makes the last piece fail verification, so for that piece n is blocked only on the second failure.
+// The caller holds mu.
 func (d *downloader) blameForPiece(n *neighbour, i int) {
 	why := swarm.Mismatch
 	if i == d.List.Count()-1 && !n.sentWrongLast {

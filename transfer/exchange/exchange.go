@@ -16,32 +16,32 @@ import (
 )
 
 const (
-	// MaxNeighbours is how many neighbours a node gets at most when it registers.
+	// MaxNeighbours is the maximum number of neighbours offered to a registering node.
 	MaxNeighbours = 24
-	minNeighbours = 3 // that a node gets even if it has enough
+	minNeighbours = 3 // offered even to a node that has enough
 )
 
 // An Exchange moves the pieces of one piece list between this node and its neighbours. It drives the scheduler of
 // package swarm with a real clock and network. When a blob's piece list is replaced, so is its exchange.
 type Exchange struct {
-	// Each part uses only the parts above it.
+	// Each component depends only on the components above it.
 	*pieceTable
 	neighbours *neighbourTable
 	slots      *uploadSlots
-	uploads    *uploader   // the calls Piece and Scatter, as the sender of the piece
-	downloads  *downloader // the same calls, as its receiver
-	streams    *announcer  // the call Exchange
+	uploads    *uploader   // sends pieces (Piece and Scatter RPCs)
+	downloads  *downloader // receives pieces (Piece and Scatter RPCs)
+	streams    *announcer  // handles the Exchange RPC
 
 	cancel    context.CancelFunc
 	elsewhere *piece.Bitmap // pieces that live nodes had when this node took over from a lost owner; may be nil
-	checked   time.Duration // when step has last looked for impaired neighbours
+	checked   time.Duration // time of the last check for impaired neighbours
 }
 
-// A Role says what a node does in a swarm besides the exchange of pieces.
+// A Role describes a node's responsibilities in a swarm.
 type Role struct {
-	Root    bool // it reads the upstream for the swarm, or has the whole blob
-	Gateway bool // it fetches the blob for its zone from another zone
-	Passive bool // nobody here wants the blob: no pieces are requested
+	Root    bool // downloads from the upstream for the swarm, or has the whole blob
+	Gateway bool // fetches the blob from another zone on behalf of its own zone
+	Passive bool // requests no pieces, because the blob is not needed locally
 }
 
 // hasOwnPieces reports whether pieces enter the swarm or the zone through this node, so that others depend on it.
@@ -51,29 +51,29 @@ func (r Role) hasOwnPieces() bool { return r.Root || r.Gateway }
 // into the exchange.
 type Observer interface {
 	BlobComplete()                                           // this node has all pieces
-	NeedsNeighbours()                                        // this node has too few, or gets nothing from them
-	ReceivedWrongPiece(list *piece.List, i int, node string) // a node has sent bytes that are not piece i of list
+	NeedsNeighbours()                                        // neighbours are too few or are not sending
+	ReceivedWrongPiece(list *piece.List, i int, node string) // piece i from node failed verification
 }
 
-// A Store holds the pieces of one blob on this node. Each call names its piece list, because that can be replaced.
+// A Store holds a blob's pieces on this node. Its methods take the piece list because the list can be replaced.
 type Store interface {
 	// ReadPiece returns piece i in a buffer from Parts.Buffers.
 	ReadPiece(ctx context.Context, list *piece.List, i int) (*[]byte, error)
-	// OpenPiece returns a file at the start of piece i, which the caller closes, or nil if only ReadPiece can deliver
-	// it.
+	// OpenPiece returns a file positioned at piece i, or nil if the piece is only available through ReadPiece. The
+	// caller must close the file.
 	OpenPiece(list *piece.List, i int) *os.File
 	// WritePiece stores the verified piece i, whose bytes are in parts.
 	WritePiece(list *piece.List, i int, parts ...[]byte) error
 	// Lacks reports whether WritePiece would add piece i.
 	Lacks(list *piece.List, i int) bool
-	// IsWhole reports whether the pieces are those of a whole blob, which cannot lose a single one.
+	// IsWhole reports whether the blob is stored whole, in which case individual pieces cannot be dropped.
 	IsWhole() bool
 }
 
-// ErrOtherList is the error of a Store whose piece list has been replaced. A reader must start over.
+// ErrOtherList is returned by a Store whose piece list has been replaced. The reader must start over.
 var ErrOtherList = oci.FarmError("the farm restarted the download")
 
-// A Blob is what an exchange works on.
+// A Blob describes the blob that an exchange transfers.
 type Blob struct {
 	List     *piece.List
 	Have     *piece.Bitmap // the pieces in Store
@@ -81,8 +81,8 @@ type Blob struct {
 	Observer Observer
 }
 
-// New returns the exchange for a blob's piece list. It reports progress to the meter in ctx. The caller starts Run, and
-// ends it with Close.
+// New returns an exchange for blob that reports progress to the meter in ctx. Call Run to start it and Close to stop
+// it.
 func New(ctx context.Context, shared *Resources, blob Blob, r Role, log *slog.Logger) *Exchange {
 	list, have, o := blob.List, blob.Have, blob.Observer
 	cfg := swarm.Default(list.Count())
@@ -128,7 +128,7 @@ func (x *Exchange) Run() {
 	}
 }
 
-// step does what package swarm has chosen, and returns how long Run may wait before the next step.
+// step runs one scheduling round and returns how long Run may wait before the next.
 func (x *Exchange) step() time.Duration {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -152,19 +152,20 @@ func (x *Exchange) step() time.Duration {
 	return max(wait, 200*time.Microsecond)
 }
 
-// noteImpaired tells package swarm which neighbours are impaired, lost or bypassed. They are the last choice for
-// requests, and a source reads their pieces from the upstream. Requests in flight continue. The caller holds mu.
+// noteImpaired tells the fetcher which neighbours are impaired, lost or bypassed. They become the last choice for
+// requests, and a root downloads their pieces from the upstream instead. Requests in flight continue. The caller holds
+// mu.
 func (x *Exchange) noteImpaired() {
 	for _, n := range x.neighbours.byHandle {
 		x.neighbours.checkHealth(n, x.fetcher)
 		if n.impaired {
-			x.uploads.stopScattersTo(n) // it would pass the pieces on too late
+			x.uploads.stopScattersTo(n) // it would be slow to forward them
 		}
 	}
 }
 
-// SetRole changes what this node does in the swarm. A node with the whole blob stays a source. A node that becomes a
-// source or a gateway starts to scatter its pieces to the registered nodes.
+// SetRole changes this node's role. A node with the whole blob remains a root. A node that becomes a root or a gateway
+// starts scattering its pieces to registered nodes.
 func (x *Exchange) SetRole(r Role) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -180,7 +181,7 @@ func (x *Exchange) SetRole(r Role) {
 	x.Notify()
 }
 
-// StorePiece writes piece i, which the caller has verified and which has come from no neighbour, and announces it.
+// StorePiece stores and announces a piece that did not come from a neighbour. The caller must have verified it.
 func (x *Exchange) StorePiece(i int, data []byte) error {
 	if err := x.store.WritePiece(x.List, i, data); err != nil {
 		return err
@@ -191,26 +192,25 @@ func (x *Exchange) StorePiece(i int, data []byte) error {
 	return nil
 }
 
-// SendPiece serves a neighbour's call Piece. The status of the reply says whether it has the piece, this node is busy,
-// or the piece is not here.
+// SendPiece serves the Piece RPC. The reply either contains the piece or has a busy or absent status.
 func (x *Exchange) SendPiece(ctx context.Context, q *transferpb.PieceRequest) (*bulk.Message, error) {
 	return x.uploads.sendPiece(ctx, q)
 }
 
-// ReceiveScatter serves the call Scatter: it checks and stores the piece in b. isParent says that this node has
-// registered with the sender; other senders must be neighbours.
+// ReceiveScatter serves the Scatter RPC by verifying and storing the piece in b. isParent indicates that this node has
+// registered with the sender; any other sender must be a neighbour.
 func (x *Exchange) ReceiveScatter(
 	ctx context.Context, b *bulk.Message, isParent bool,
 ) (*transferpb.ScatterReply, error) {
 	return x.downloads.receiveScatter(ctx, b, isParent)
 }
 
-// Accept serves the call Exchange, until either side ends it. first is the caller's first message.
+// Accept serves an Exchange stream until either side closes it. first is the peer's first message.
 func (x *Exchange) Accept(stream transferpb.Transfer_ExchangeServer, first *transferpb.Haves) error {
 	return x.streams.accept(stream, first)
 }
 
-// Done returns a channel that is closed when the exchange is closed, or its context ends.
+// Done returns a channel that is closed when the exchange is closed or its context is done.
 func (x *Exchange) Done() <-chan struct{} { return x.ctx.Done() }
 
 // Connect opens an Exchange stream to each of the members that is not a neighbour yet. It does not block.
@@ -220,7 +220,7 @@ func (x *Exchange) Connect(ids []string) {
 	x.streams.connect(ids)
 }
 
-// OfferNeighbours connects to as many of the nodes that a parent has introduced as the blob needs.
+// OfferNeighbours takes the nodes offered by a parent and connects to as many as the blob needs.
 func (x *Exchange) OfferNeighbours(offered []string) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -238,15 +238,15 @@ func (x *Exchange) AddAddresses(addresses map[string]bool) {
 	}
 }
 
-// IsUsed reports whether another node gets or awaits a piece from this one.
+// IsUsed reports whether a peer is receiving or waiting for a piece from this node.
 func (x *Exchange) IsUsed() bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	return x.slots.isSending() || x.uploads.expectsRetry()
 }
 
-// Close cancels all requests and ends all streams. It may be called twice. The other methods may still be called, but
-// start nothing.
+// Close cancels all requests and closes all streams. It is idempotent. Other methods remain safe to call but start no
+// new work.
 func (x *Exchange) Close() {
 	x.mu.Lock()
 	defer x.mu.Unlock()

@@ -15,7 +15,7 @@ func (x *Exchange) SetElsewhere(pieces *piece.Bitmap) {
 // ExpectKnown records that all pieces with a midstate are on other nodes.
 func (x *Exchange) ExpectKnown() { x.SetElsewhere(piece.FullBitmap(x.List.Count())) }
 
-// MarkStalled stops waiting for the pieces of other nodes, because none has arrived for too long.
+// MarkStalled stops relying on other nodes for pieces. Call it when no piece has arrived for too long.
 func (x *Exchange) MarkStalled() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -23,8 +23,8 @@ func (x *Exchange) MarkStalled() {
 	x.fetcher.MarkStalled()
 }
 
-// SetBypassed stops relying on the pieces of the slow node id, without cancelling requests to it. An empty id undoes
-// that.
+// SetBypassed stops relying on the slow node id for pieces, without cancelling requests to it. An empty id clears the
+// bypass.
 func (x *Exchange) SetBypassed(id string) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -32,9 +32,8 @@ func (x *Exchange) SetBypassed(id string) {
 	x.noteImpaired()
 }
 
-// missing returns a function that reports whether a piece must be read from the upstream. That is the case when the
-// piece is not here, and either its midstate is unknown or no neighbour can be expected to send it. The caller holds mu
-// for as long as it uses the function.
+// missing returns a predicate that reports whether a piece must be downloaded from the upstream: it is not stored, and
+// either its midstate is unknown or no neighbour is expected to send it. The caller holds mu while using the predicate.
 func (x *Exchange) missing() func(i int) bool {
 	known := x.List.Known()
 	return func(i int) bool {
@@ -42,7 +41,7 @@ func (x *Exchange) missing() func(i int) bool {
 			return false
 		}
 		if i >= known {
-			return true // without a midstate no piece can be accepted from a node
+			return true // a peer's piece cannot be verified without a midstate
 		}
 		if x.fetcher.Held(i) {
 			return false
@@ -51,8 +50,8 @@ func (x *Exchange) missing() func(i int) bool {
 	}
 }
 
-// Gap returns the first run of pieces that must be read from the upstream, from up to, not including, to. ok is false
-// when there is none.
+// Gap returns the first range of pieces [from, to) that must be downloaded from the upstream. ok is false if there is
+// none.
 func (x *Exchange) Gap() (from, to int, ok bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
@@ -63,16 +62,16 @@ func (x *Exchange) Gap() (from, to int, ok bool) {
 	return from, x.endOfGap(from, n), from < n
 }
 
-// GapEnd returns where the gap that begins at from ends now, and at most to.
+// GapEnd returns the current end of the gap starting at from, capped at to.
 func (x *Exchange) GapEnd(from, to int) int {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	return x.endOfGap(from, to)
 }
 
-// endOfGap returns the first piece in [from, to) that need not be read from the upstream, or to. While a slow node is
-// bypassed, the gap includes the few pieces that it has sent, because each of them would cost one more request. The
-// caller holds mu.
+// endOfGap returns the first piece in [from, to) that is not needed from the upstream, or to if all are needed. While a
+// slow node is bypassed, the gap includes the few pieces that it sent, because skipping each would cost an extra
+// request. The caller holds mu.
 func (x *Exchange) endOfGap(from, to int) int {
 	missing := x.missing()
 	if x.neighbours.bypassed != "" {

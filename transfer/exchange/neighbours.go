@@ -22,19 +22,19 @@ const selfHandle swarm.Peer = 0
 type neighbour struct {
 	node          member.Member
 	handle        swarm.Peer
-	conn          atomic.Pointer[peers.Conn]                  // calls go through call, which checks the peer's identity
+	conn          atomic.Pointer[peers.Conn]                  // use call for RPCs; it verifies the peer's identity
 	exchanges     []*outbox.Outbox[*transferpb.Haves]         // open Exchange streams
 	registrations []*outbox.Outbox[*transferpb.RegisterReply] // open Register streams to this node
-	dialing       bool                                        // an Exchange stream is about to be opened
-	// standby are the pieces of a node in another zone, which are requested only when no others arrive. It is nil for
-	// all other nodes, and when this node fetches for its zone.
+	dialing       bool                                        // an outgoing Exchange stream is opening or open
+	// standby holds the pieces of a node in another zone, which are requested only if the download is starving. It is
+	// nil for same-zone nodes and when this node is a gateway.
 	standby       *piece.Bitmap
 	impaired      bool // see checkHealth
-	sentWrongLast bool // it has sent a last piece that did not match
+	sentWrongLast bool // its copy of the last piece failed verification
 }
 
-// call returns the connection for calls to the node, bound to its id. The address comes from other nodes, and a wrong
-// piece must be blamed on the node that has really sent it.
+// call returns a connection that verifies the node's ID. The address comes from other nodes, so without this check a
+// corrupt piece could be blamed on the wrong node.
 func (n *neighbour) call() grpc.ClientConnInterface { return peerid.Bind(n.conn.Load(), n.node.ID) }
 
 // inUse reports whether there are streams to or from the node.
@@ -42,11 +42,11 @@ func (n *neighbour) inUse() bool {
 	return len(n.exchanges) > 0 || len(n.registrations) > 0 || n.dialing
 }
 
-// isActive reports whether the connection to the node has received bytes a moment ago.
+// isActive reports whether data was recently received from the node.
 func (n *neighbour) isActive() bool { return n.conn.Load().Silent() < 2*timing.Tick }
 
-// A neighbourTable holds the nodes that one exchange has met. A node keeps its record when it leaves. The pieceTable's
-// lock guards the table.
+// A neighbourTable holds every node that an exchange has seen, including nodes that have left. It is guarded by
+// pieceTable.mu.
 type neighbourTable struct {
 	*Resources
 	byID     map[string]*neighbour
@@ -107,7 +107,6 @@ func (t *neighbourTable) connecting() (count int) {
 	return count
 }
 
-// ids returns the node ids behind handles.
 func (t *neighbourTable) ids(handles []swarm.Peer) []string {
 	var out []string
 	for _, h := range handles {

@@ -11,15 +11,15 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-// A pieceTable knows which pieces of one list this node has, and which its neighbours have. All parts of an exchange
-// share it, and its lock also guards their state, so that the arrival of a piece takes only one lock.
+// A pieceTable tracks which pieces this node and its neighbours have. All components of an exchange share it. Its lock
+// also guards their state, so handling a new piece takes only one lock.
 type pieceTable struct {
 	*Resources
 	List    *piece.List
 	store   Store
 	log     *slog.Logger
 	ctx     context.Context //nolint:containedctx // of all requests and streams; it ends when the exchange is closed
-	changed chan struct{}   // has a value when the exchange must look for work
+	changed chan struct{}   // wakes Exchange.Run
 
 	mu      sync.Mutex
 	fetcher *swarm.Fetcher
@@ -27,14 +27,13 @@ type pieceTable struct {
 	closed  bool
 }
 
-// Notify makes the exchange take a step. It never blocks.
+// Notify wakes the exchange's scheduling loop. It never blocks.
 func (t *pieceTable) Notify() { chans.Notify(t.changed) }
 
-// meter returns the meter of the blob's progress on this node.
 func (t *pieceTable) meter() *progress.Meter { return progress.From(t.ctx) }
 
-// AddMidstates adds midstates that another node has sent to the piece list, so that more pieces can be checked. first
-// is the number of pieces before the first state.
+// AddMidstates extends the piece list with midstates from another node so that more pieces can be verified. first is
+// the number of pieces that precede the first state.
 func (t *pieceTable) AddMidstates(first int, states []byte) error {
 	if len(states) == 0 {
 		return nil
@@ -46,7 +45,7 @@ func (t *pieceTable) AddMidstates(first int, states []byte) error {
 	return nil
 }
 
-// ListGrew tells package swarm that more pieces can be checked now.
+// ListGrew notifies the scheduler that more pieces can be verified.
 func (t *pieceTable) ListGrew() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -54,10 +53,10 @@ func (t *pieceTable) ListGrew() {
 	t.Notify()
 }
 
-// wantedAhead is how many pieces from the client's position on are requested before all others.
+// wantedAhead is the number of pieces to prioritize, starting at the client's read position.
 const wantedAhead = 8
 
-// SetWanted tells package swarm that a client waits for the byte at off.
+// SetWanted notifies the scheduler that a client is waiting for the byte at off.
 func (t *pieceTable) SetWanted(off int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -91,7 +90,7 @@ func (t *pieceTable) Pieces() *piece.Bitmap {
 	return t.fetcher.Bitmap()
 }
 
-// MissingBytes returns the size of the pieces that this node lacks. It counts the last one as full.
+// MissingBytes returns the total size of the missing pieces, counting the last piece as full-sized.
 func (t *pieceTable) MissingBytes() int64 {
 	return int64(t.List.Count()-t.Pieces().Count()) * t.List.PieceSize()
 }
@@ -103,15 +102,15 @@ func (t *pieceTable) LagsBehindRoot() bool {
 	return first >= 0 && first < min(t.List.Known(), t.List.Count()-1)
 }
 
-// NeighbourCount returns how many nodes exchange pieces with this one now.
+// NeighbourCount returns the current number of neighbours.
 func (t *pieceTable) NeighbourCount() int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.fetcher.Peers()
 }
 
-// isList reports whether pieces of the list with that id can be exchanged with this node's pieces. A node that has the
-// whole blob accepts every list: the digest has proven its pieces. The caller holds mu.
+// isList reports whether the piece list with the given ID is compatible with this node's list. A node with the whole
+// blob accepts any list, because its pieces have been verified against the digest. The caller holds mu.
 func (t *pieceTable) isList(id []byte) bool {
 	if t.fetcher.Complete() {
 		return true

@@ -23,7 +23,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/traffic"
 )
 
-// Config holds the settings of all exchanges of a node. transfer.Config describes them.
+// Config holds the settings shared by a node's exchanges. See transfer.Config for details.
 type Config struct {
 	Self        member.Member
 	Outstanding int   // pieces
@@ -31,18 +31,18 @@ type Config struct {
 	Budget      int64 // bytes
 }
 
-// Parts are the dependencies of all exchanges of a node.
+// Parts holds the dependencies shared by a node's exchanges.
 type Parts struct {
 	Peers   *peers.Network
 	Lookup  func(id string) (member.Member, bool) // finds a member, whether it is alive or not
 	Buffers *piece.Buffers
 	Traffic *traffic.Counters
-	Group   *sync.WaitGroup // gets all goroutines
-	// UpstreamBytes returns the bytes of pieces from the upstream that are in memory. They count against Config.Budget.
+	Group   *sync.WaitGroup // tracks all goroutines
+	// UpstreamBytes returns the number of upstream bytes buffered in memory, which count against Config.Budget.
 	UpstreamBytes func() int64
 }
 
-// Resources are the limits and services that all exchanges of a node share.
+// Resources holds the limits and services shared by a node's exchanges.
 type Resources struct {
 	cfg           Config
 	peers         *peers.Network
@@ -53,14 +53,14 @@ type Resources struct {
 	upstreamBytes func() int64
 
 	start      time.Time
-	sendMeter  progress.Meter      // of the pieces that this node sends
+	sendMeter  progress.Meter      // upload progress
 	partners   *recent.Set[string] // nodes that have recently been neighbours in any swarm
 	pieceTimes latency.Meter       // from request to arrival, in all swarms
 
 	receiving atomic.Int64        // bytes of pieces in flight from peers
 	sending   sendWindow          // bytes of pieces in flight to peers
-	hashing   chan struct{}       // limits how many pieces are hashed at once
-	writing   *semaphore.Weighted // limits the bytes of pieces that are hashed or written at once
+	hashing   chan struct{}       // limits concurrent hashing
+	writing   *semaphore.Weighted // limits the bytes being hashed or written
 }
 
 // NewResources returns the Resources of a node.
@@ -82,7 +82,7 @@ func (r *Resources) IsSending() bool { return !r.sending.isIdle() }
 // IsBacklogged reports whether this node's upload bandwidth may be a bottleneck now.
 func (r *Resources) IsBacklogged() bool { return r.sending.isBacklogged() }
 
-// now returns the time for package swarm, which counts from the start of the node.
+// now returns the time since the node started, which serves as the scheduler's clock.
 func (r *Resources) now() time.Duration { return time.Since(r.start) }
 
 // isImpaired reports whether gossip marks another node as impaired.
@@ -91,8 +91,8 @@ func (r *Resources) isImpaired(node string) bool {
 	return m.Impaired
 }
 
-// sender returns the sender of a message as gossip knows it. A node may call before gossip has announced it, in which
-// case its own description is used.
+// sender looks up a message's sender in gossip. If gossip has not announced the node yet, it uses the description in
+// the message.
 func (r *Resources) sender(n *transferpb.Node) member.Member {
 	if m, ok := r.lookup(n.GetId()); ok {
 		return m
@@ -100,8 +100,8 @@ func (r *Resources) sender(n *transferpb.Node) member.Member {
 	return member.Member{ID: n.GetId(), PeerAddr: n.GetAddress(), Zone: n.GetZone()}
 }
 
-// requestable returns how many more pieces may be requested within Config.Budget. Pieces from the upstream count as
-// well, but a quarter of the budget is left to pieces from peers.
+// requestable returns how many more pieces fit within Config.Budget. Upstream pieces count against the budget, but a
+// quarter of it is reserved for pieces from peers.
 func (r *Resources) requestable(pieceSize int64) int {
 	all, fromPeers := r.cfg.Budget, r.receiving.Load()
 	return max(0, int(max(all/4-fromPeers, all-fromPeers-r.upstreamBytes())/max(pieceSize, 1)))
@@ -118,8 +118,8 @@ func (r *Resources) hashPiece(ctx context.Context, list *piece.List, i int, part
 	return list.Check(i, parts...)
 }
 
-// limitWait records on m that a blob is queued for a bandwidth limit, and returns for how long. While the limit allows
-// a piece, it returns the longest duration, because there is nothing to wait for.
+// limitWait returns the delay imposed by a bandwidth limit and records the wait as progress on m. If there is no delay,
+// it returns the maximum duration, because no wakeup is needed.
 func limitWait(limit peers.Limiter, m *progress.Meter) time.Duration {
 	delay := limit.Delay()
 	if delay == 0 {
@@ -137,12 +137,12 @@ func (r *Resources) sendProgress() progress.Report {
 		report.Moved = time.Now()
 	}
 	if !r.sending.isIdle() {
-		report.Open, report.Timeout = time.Now(), timing.GiveUp // only whole pieces can be seen leaving
+		report.Open, report.Timeout = time.Now(), timing.GiveUp // progress within a piece is not observable
 	}
 	return report
 }
 
-// A recycler is a mem.BufferPool that takes the buffer of one piece back.
+// A recycler is a mem.BufferPool that calls after when a piece's buffer is released.
 type recycler struct {
 	*Resources
 	after func()

@@ -9,38 +9,39 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/timing"
 )
 
-// A sendWindow limits the bytes of pieces in flight to other nodes, in all swarms together.
+// A sendWindow limits the bytes in flight to other nodes across all swarms.
 //
-// As in TCP's slow start, it begins with two pieces and grows with what the network link has carried in about the last
-// second. A larger window would build a queue on a slow network link, delaying every piece and this node's own
-// requests. One receiver can take only half of it.
+// Like TCP slow start, the window starts small and grows with the amount sent in roughly the last second. A larger
+// window would build a queue on a slow link, delaying every piece and this node's own requests. A single receiver may
+// use at most half of the window.
 //
-// A piece that takes twice the usual time is overdue. It no longer counts against the window, and its receiver gets no
-// other piece for a while.
+// A piece that takes twice the usual time is overdue. It no longer counts against the window, and further sends to its
+// receiver are paused.
 type sendWindow struct {
-	limit int64 // the largest window in bytes. With overdue pieces, twice as much may be in flight
+	limit int64 // maximum window in bytes; including overdue pieces, twice this may be in flight
 
 	mu        sync.Mutex
 	all       int64
 	to        map[string]backlog // by node id
 	busySince time.Time          // when all was last 0
-	lastSent  time.Time          // when a piece has last left
-	newest    time.Time          // the latest start of a piece that has left
-	carried   float64            // bytes that had left shortly before lastSent
-	usual     time.Duration      // moving average of the time that a piece needs to leave
+	lastSent  time.Time          // when the last send completed
+	newest    time.Time          // latest start time of any completed send
+	carried   float64            // exponentially decayed count of bytes sent, as of lastSent
+	usual     time.Duration      // moving average of the time to send a piece
 }
 
-// minWindow is the window in bytes of a node that has sent nothing lately, unless two pieces are larger.
+// minWindow is the window, in bytes, of a node that has not sent anything recently. It is raised if necessary to fit
+// two pieces.
 const minWindow = 2 << 20
 
 // A backlog is the bytes in flight to one node.
 type backlog struct {
 	onTime, overdue int64
-	pausedUntil     time.Time // counts only while a piece is overdue
+	pausedUntil     time.Time // applies only while a piece is overdue
 }
 
-// overduePause is how long a node with an overdue piece gets no other. It must end, because gRPC can lose the buffer of
-// a cancelled call, whose piece then stays overdue although its receiver is healthy.
+// overduePause is how long sends to a node are paused after a piece becomes overdue. The pause must expire because gRPC
+// can leak a cancelled call's buffer, leaving the piece overdue even though the receiver is healthy.
 const overduePause = 5 * time.Second
 
 // A flight is one piece in a sendWindow.
@@ -86,7 +87,7 @@ func (w *sendWindow) carriedNow() float64 {
 	return w.carried * math.Exp(-time.Since(w.lastSent).Seconds())
 }
 
-// begin counts a piece as in flight until end is called. It returns after how long the piece is overdue.
+// begin counts a piece as in flight until end is called. It returns the time until the piece is overdue.
 func (w *sendWindow) begin(f flight) time.Duration {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -106,7 +107,7 @@ func (w *sendWindow) markOverdue(f flight) {
 	w.add(f.node, -f.size, f.size)
 }
 
-// end removes a piece. Only one that was sent says something about the network link.
+// end removes a piece from the window. It updates the link estimates only if the piece was sent.
 func (w *sendWindow) end(f flight, isSent bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -137,14 +138,13 @@ func (w *sendWindow) add(node string, onTime, overdue int64) {
 	}
 }
 
-// hasSentLater reports whether a piece that started after t has left.
+// hasSentLater reports whether a send that started after t has completed.
 func (w *sendWindow) hasSentLater(t time.Time) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.newest.After(t)
 }
 
-// isIdle reports whether no piece is in flight.
 func (w *sendWindow) isIdle() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -159,9 +159,9 @@ func (w *sendWindow) isBacklogged() bool {
 	return w.all > 0 && time.Since(w.busySince) > timing.MinPatience/2
 }
 
-// A pipeline says how many pieces of one blob to keep in flight in one direction. Its depth follows rate × delay, as
-// the window of TCP Vegas does: it grows while pieces are as fast as the fastest one, and shrinks when they queue. The
-// sendWindow and Config.Budget bound all pipelines of a node together.
+// A pipeline determines how many of a blob's pieces to keep in flight in one direction. As in TCP Vegas, its depth
+// tracks the bandwidth-delay product: it grows while latency stays near the minimum and shrinks when pieces queue. The
+// sendWindow and Config.Budget limit the total across a node's pipelines.
 type pipeline struct {
 	depth, least, most int
 	pieceSize          int64
@@ -186,5 +186,5 @@ func (p *pipeline) note(size int64, took time.Duration, inFlight int) {
 	}
 }
 
-// extra returns by how many pieces the pipeline has grown.
+// extra returns the depth in excess of the minimum.
 func (p *pipeline) extra() int { return p.depth - p.least }

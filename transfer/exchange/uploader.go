@@ -21,22 +21,22 @@ import (
 )
 
 const (
-	minScatters     = 4 // pieces that a source scatters at once, on a network without delay
-	scattersPerNode = 2 // of these, to one node, unless there are few nodes
+	minScatters     = 4 // concurrent scatters on a low-latency network
+	scattersPerNode = 2 // concurrent scatters per receiver; raised if there are few receivers
 )
 
-// An uploader sends pieces to other nodes: it serves their requests, and scatters the pieces that only this node has to
-// the nodes that have registered here. Only sendPiece and sendScatter are called without mu.
+// An uploader serves piece requests and scatters pieces that only this node has to registered nodes. Callers hold mu,
+// except for sendPiece, sendScatter and their helpers admit and attach.
 type uploader struct {
 	*pieceTable
 	neighbours *neighbourTable
 	slots      *uploadSlots
 
-	register  *swarm.Register     // the nodes that have registered here; nil before the first
-	receivers map[swarm.Peer]bool // those that lack the blob and accept scatters; true once they get any
+	register  *swarm.Register     // nil until the first node registers
+	receivers map[swarm.Peer]bool // nodes eligible for scatters; true once added as a seeder target
 	scatters  map[swarm.Scatter]openScatter
-	pipeline  pipeline      // of the scatters
-	busyUntil time.Duration // until then, a node that was told "busy" is expected to retry
+	pipeline  pipeline      // limits concurrent scatters
+	busyUntil time.Duration // retries after a busy reply are expected until this time
 }
 
 type openScatter struct {
@@ -68,11 +68,11 @@ func (u *uploader) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 	return reply, nil
 }
 
-// attach puts piece i into m: for sendfile if asFile is true, and otherwise in a buffer. sent is called when the bytes
-// have left for the socket.
+// attach adds piece i to m, as a file for sendfile if asFile is true and the store allows it, or otherwise as a buffer.
+// sent is called once the data has been written to the socket.
 //
-// A disk error during sendfile only breaks the lane. The piece is then sent again from a buffer, and that read finds
-// the error.
+// A disk error during sendfile appears only as a broken lane. The error is detected when the piece is resent from a
+// buffer.
 func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bool, sent func()) error {
 	_, size := u.List.Bounds(i)
 	if asFile {
@@ -89,7 +89,7 @@ func (u *uploader) attach(ctx context.Context, m *bulk.Message, i int, asFile bo
 	if err != nil {
 		return err
 	}
-	if ctx.Err() != nil { // gRPC would never put the buffer back
+	if ctx.Err() != nil { // gRPC would never release the buffer
 		u.buffers.Put(buf)
 		return ctx.Err()
 	}
@@ -115,7 +115,7 @@ func (u *uploader) admit(ctx context.Context, q *transferpb.PieceRequest, head *
 		if isOnItsWay || !shares.Admit(to.handle, isUrgent, u.now()) {
 			return false
 		}
-		// The seeder comes last, because it counts the piece as sent.
+		// Check the seeder last, because its Admit marks the piece as sent.
 		if u.isSeeding() && !u.register.Seeder().Admit(to.handle, i, q.GetOnlySource()) {
 			shares.Done(to.handle)
 			return false
@@ -139,7 +139,7 @@ func (u *uploader) openRegister() *swarm.Register {
 		return u.register
 	}
 	cfg := swarm.DefaultRegister(u.List.Count())
-	// With few scatters at once, each arrives sooner on a slow network link and is passed on sooner.
+	// On a slow link, fewer concurrent scatters let each piece arrive and be forwarded sooner.
 	cfg.Seeder.Slots, cfg.Seeder.PerPeer = u.pipeline.depth, scattersPerNode
 	cfg.Connected = func(a, b swarm.Peer) bool { // known only for this node's own connections
 		if a != selfHandle && b != selfHandle {
@@ -155,8 +155,8 @@ func (u *uploader) openRegister() *swarm.Register {
 	return u.register
 }
 
-// addReceiver adds a registered node that accepts scatters. Those begin only when the receivers outnumber the other
-// holders, because a node learns of a scatter only when it has arrived, and may have requested that piece elsewhere.
+// addReceiver adds a registered node that accepts scatters. Scattering starts only once receivers outnumber the other
+// holders, because a node has no advance notice of a scatter and may already have requested the piece elsewhere.
 func (u *uploader) addReceiver(p swarm.Peer, otherHolders int) {
 	u.receivers[p] = false
 	if len(u.receivers) <= otherHolders {
@@ -178,14 +178,14 @@ func (u *uploader) isSeeding() bool {
 	return u.mayScatter() && !u.register.Seeder().Done() && u.register.Seeder().HasTargets()
 }
 
-// seed queues a piece that no other node has for a scatter.
+// seed queues piece i, which no other node has, for scattering.
 func (u *uploader) seed(i int) {
 	if u.register != nil {
 		u.register.Seeder().Add(i)
 	}
 }
 
-// seedAll queues the pieces that are here. The seeder skips those that a registered node has.
+// seedAll queues all local pieces. The seeder skips any that a registered node already has.
 func (u *uploader) seedAll() {
 	if !u.mayScatter() {
 		return
@@ -237,8 +237,8 @@ func (u *uploader) cancelScatters(match func(swarm.Scatter) bool) {
 	}
 }
 
-// scatterPieces starts to scatter pieces that no other node has yet, each to one registered node. A piece whose scatter
-// is overdue goes to a second node, and the slower scatter is cancelled. It returns when to call it again.
+// scatterPieces sends each piece that no other node has to one registered node. An overdue piece is also sent to a
+// second node, and the slower scatter is cancelled. It returns the delay until the next call.
 func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 	if !u.mayScatter() {
 		return math.MaxInt64
@@ -251,7 +251,7 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 			s.RemoveTarget(p.Peer) // the call continues, and the node can still request pieces
 		}
 		if p.Piece == 0 && u.neighbours.registered() == 1 {
-			slots = 0 // a client waits for this piece, and further ones would share its connection
+			slots = 0 // a client is waiting for this piece; don't compete for its connection
 		}
 	}
 	for _, p := range s.Next(now, slots) {
@@ -260,7 +260,7 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 	s.Overdue() // overdue calls keep running
 	wait = math.MaxInt64
 	if u.isSeeding() {
-		wait = limitWait(u.peers.Upload, u.meter()) // heartbeats pass this progress on to the nodes that wait
+		wait = limitWait(u.peers.Upload, u.meter()) // heartbeats relay this progress to waiting nodes
 	}
 	if at, ok := s.NextWake(now); ok {
 		wait = min(wait, at-now)
@@ -271,7 +271,7 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 // scatter starts a goroutine that sends a piece to a registered node, and reports the result to the seeder.
 func (u *uploader) scatter(p swarm.Scatter) {
 	n, s := u.neighbours.byHandle[p.Peer], u.register.Seeder()
-	if _, ok := u.scatters[p]; ok { // an overdue scatter of this piece to this node still runs
+	if _, ok := u.scatters[p]; ok { // the same scatter is overdue but still running
 		return
 	}
 	if !u.fetcher.Has(p.Piece) {
@@ -295,7 +295,7 @@ func (u *uploader) scatter(p swarm.Scatter) {
 	u.group.Go(func() {
 		defer cancel()
 		reply, err := u.sendScatter(ctx, n, p.Piece)
-		up.end(err == nil) // not in the buffer's Put: a call that fails early never puts the buffer back
+		up.end(err == nil) // can't rely on Put: a call that fails early never releases the buffer
 		u.mu.Lock()
 		defer u.mu.Unlock()
 		delete(u.scatters, p)
@@ -319,7 +319,6 @@ func (u *uploader) scatter(p swarm.Scatter) {
 	})
 }
 
-// sendScatter sends piece i to a registered node and returns its reply.
 func (u *uploader) sendScatter(ctx context.Context, n *neighbour, i int) (*transferpb.ScatterReply, error) {
 	id, reply := u.List.ID(), &transferpb.ScatterReply{}
 	head := &transferpb.ScatterRequest{

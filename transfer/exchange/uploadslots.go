@@ -11,12 +11,12 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-// uploadSlots decides whether one more piece of a blob may be in flight to a node. Each piece needs a slot of its blob,
-// room in the node's send window, and bytes of the upload limit. It has a lock of its own, because gRPC's writer ends
-// uploads: the writer serves all swarms and must not wait for one.
+// uploadSlots controls admission for a blob's uploads. Each piece needs a free slot, room in the node's send window and
+// capacity under the upload limit. It has its own lock because uploads are completed by gRPC's writer, which serves all
+// swarms and must not block on any of them.
 type uploadSlots struct {
 	*Resources
-	freed chan struct{} // gets a value when a slot becomes free
+	freed chan struct{} // signalled when a slot is released
 
 	mu       sync.Mutex
 	shares   *swarm.Uploads
@@ -37,7 +37,7 @@ func (s *uploadSlots) load() int {
 	return s.shares.Load()
 }
 
-// resize gives the blob so many slots beyond Config.UploadSlots.
+// resize sets the number of slots to Config.UploadSlots plus extra.
 func (s *uploadSlots) resize(extra int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -50,9 +50,9 @@ func (s *uploadSlots) isSending() bool {
 	return s.inFlight > 0
 }
 
-// begin returns a new upload of size bytes, which the caller must end, or nil if the piece may not be sent now.
-// takeSlot is called last. When ctx is that of an incoming call, the upload also ends with the call's connection,
-// because gRPC does not free the buffers of a broken one.
+// begin starts an upload of size bytes, or returns nil if the piece may not be sent now. It calls takeSlot only if all
+// other checks pass. The caller must call end on the result. If ctx belongs to an incoming RPC, a disconnect abandons
+// the upload, because gRPC does not free a broken connection's buffers.
 func (s *uploadSlots) begin(
 	ctx context.Context, to *neighbour, size int64, takeSlot func(*swarm.Uploads) bool,
 ) *upload {
@@ -70,21 +70,21 @@ func (s *uploadSlots) begin(
 	return u
 }
 
-// An upload is a piece in flight to a neighbour. A requested piece ends when its bytes have left for the socket, and a
-// scatter with its reply.
+// An upload is a piece in flight to a neighbour. A requested upload completes when its data is written to the socket; a
+// scatter completes when the reply arrives.
 type upload struct {
 	slots *uploadSlots
 	to    swarm.Peer
 
-	// slots.mu guards the fields that change.
+	// slots.mu guards the mutable fields.
 	flight
 	timer  *time.Timer // calls expire
 	unhook func() bool
 	ended  bool
 }
 
-// expire frees the slot and the send window of a piece that takes too long, so that a silent receiver delays no other
-// node. The piece stays in flight, because the receiver may only be slow.
+// expire releases an overdue piece's slot and window space so that an unresponsive receiver does not delay other nodes.
+// The upload continues, because the receiver may just be slow.
 func (u *upload) expire() {
 	s := u.slots
 	s.mu.Lock()
@@ -93,18 +93,18 @@ func (u *upload) expire() {
 		return
 	}
 	u.isOverdue = true
-	// gRPC never puts back the buffer of a reply whose call is cancelled at the wrong moment.
+	// gRPC can leak the reply buffer if the call is cancelled, so abandon the upload after a timeout.
 	u.timer = time.AfterFunc(timing.GiveUp, u.abandon)
 	s.shares.Done(u.to)
 	s.sending.markOverdue(u.flight)
 	chans.Notify(s.freed)
 }
 
-// isOvertaken reports whether the piece is overdue although a later one has left. The cause is then its receiver, and
-// not this node's network link.
+// isOvertaken reports whether the piece is overdue even though a later piece has been sent. If so, the bottleneck is
+// the receiver rather than this node's link.
 func (u *upload) isOvertaken() bool {
 	if time.Since(u.began) < timing.MinPatience {
-		return false // the usual case takes no lock
+		return false // avoid locking in the common case
 	}
 	s := u.slots
 	s.mu.Lock()
@@ -114,7 +114,7 @@ func (u *upload) isOvertaken() bool {
 
 func (u *upload) abandon() { u.end(false) }
 
-// end frees all that the upload holds. isSent says that the piece has left. It may be called more than once.
+// end releases the upload's resources. isSent indicates whether the piece was sent. end is idempotent.
 func (u *upload) end(isSent bool) {
 	s := u.slots
 	s.mu.Lock()

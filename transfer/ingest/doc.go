@@ -1,9 +1,9 @@
-// Package ingest reads blobs from the upstreams into the farm.
+// Package ingest downloads blobs from upstream registries into the farm.
 //
-// A Reader reads those pieces of one blob that no other node can deliver, in order, and issues the blob's piece list if
-// there is none. It hashes each piece and hands it to the blob's exchange. All Readers of a node share its Upstreams,
-// which queue the downloads, wait out status 429, and remember sizes that were in doubt.
+// A Reader downloads, in order, the pieces of a blob that no other node can supply, creating the piece list if
+// necessary. It hashes each piece and passes it to the blob's exchange. All Readers on a node share one Upstreams
+// value, which queues downloads, retries after status 429 and caches measured blob sizes.
 //
-// Package transfer decides whether this node reads a blob at all, and package upstream speaks HTTP. Start reading in
-// reader.go. Upstreams and the methods of a Reader other than Run are safe for concurrent use.
+// Package transfer decides whether this node downloads a blob, and package upstream implements the HTTP client. Start
+// reading in reader.go. Upstreams and all Reader methods except Run are safe for concurrent use.
 package ingest

@@ -16,34 +16,34 @@ import (
 )
 
 const (
-	// longRequest is the number of pieces in one request while a single connection is measured, and shortRequest the
-	// number with several connections. Pieces that are read ahead are buffered in memory.
+	// longRequest is the number of pieces per request while measuring a single connection. shortRequest applies with
+	// multiple connections, where read-ahead must be buffered in memory.
 	longRequest, shortRequest = 16, 4
-	// early is how many pieces before the end of a request the next one is sent, to hide its round trip.
+	// early is the number of remaining pieces at which the next request is sent, to hide its round trip.
 	early = 3
 )
 
-// A feed delivers the pieces of a blob in order. It uses one connection to the upstream, or several that read ahead
-// when one does not saturate the network link. It never requests a byte twice, and cancels no request while it is in
-// use, because the bytes of an aborted response are already spent. It is not safe for concurrent use.
+// A feed delivers a blob's pieces in order. If one upstream connection does not saturate the link, it reads ahead on
+// additional connections. It never requests a byte twice, and cancels requests only on close, because aborting a
+// response wastes the data already sent. It is not safe for concurrent use.
 type feed struct {
 	*Upstreams
 	open      func(ctx context.Context, part Range) (Body, error)
 	speed     *speedometer
 	x         *exchange.Exchange
-	to        int             // the first piece that is not read
+	to        int             // end of the piece range, exclusive
 	ctx       context.Context //nolint:containedctx // of the requests; it ends with close
 	cancel    context.CancelFunc
 	readers   sync.WaitGroup
 	requests  []*upstreamRequest
 	requested int // all pieces before this one have been requested
 	width     int // connections in use
-	depth     int // pieces of one request that may wait in memory
+	depth     int // maximum buffered pieces per request
 	pacer     pacer
 
-	arrived atomic.Int64 // bytes of all requests
+	arrived atomic.Int64 // total bytes received
 	running atomic.Int64 // requests that use a connection
-	widest  atomic.Int64 // the largest width at which a request was sent that has brought a piece
+	widest  atomic.Int64 // largest width of any request that has delivered a piece
 
 	firstStored chan struct{} // closed when piece 0 from this feed is stored
 }
@@ -51,13 +51,13 @@ type feed struct {
 // An upstreamRequest reads a run of pieces from one upstream response.
 type upstreamRequest struct {
 	from, to int
-	width    int // of the feed, when the request was sent
+	width    int // feed.width when the request was sent
 	pieces   chan *[]byte
 	err      error // set before pieces is closed
 	taken    int
 }
 
-// waitingPieces returns how many pieces of one request may wait in memory while feeds blobs are read at once.
+// waitingPieces returns how many pieces each request may buffer, given the number of concurrent feeds.
 func waitingPieces(feeds int64) int { return int(min(shortRequest, 4*shortRequest/max(feeds, 1))) }
 
 // start reads the pieces of r in a new goroutine, from body or, if body is empty, from a new upstream request.
@@ -103,7 +103,7 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 			f.recycle(buf)
 			return f.ctx.Err()
 		}
-		// Clients wait for this piece, and reading ahead would compete with it for the processors.
+		// Clients are waiting for the first piece, so don't compete with it for CPU by reading ahead.
 		if i == 0 && r.to > 1 {
 			select {
 			case <-f.firstStored:
@@ -115,7 +115,7 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 	return nil
 }
 
-// readOne reads piece i from an open response, in a buffer that recycle takes back.
+// readOne reads piece i from body. The caller must recycle the buffer.
 func (f *feed) readOne(body io.Reader, i int) (*[]byte, error) {
 	_, n := f.x.List.Bounds(i)
 	buf := f.buffers.Get(n)
@@ -133,7 +133,6 @@ func (f *feed) readOne(body io.Reader, i int) (*[]byte, error) {
 	return nil, err
 }
 
-// A countingReader counts the bytes that arrive for a feed.
 type countingReader struct {
 	io.Reader
 	feed *feed
@@ -146,7 +145,8 @@ func (r countingReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// hasMore reports whether the piece with the number at must still be read from the upstream, and requests it if so.
+// hasMore sends any requests that are due and reports whether the piece with index at must still be read from this
+// feed.
 func (f *feed) hasMore(at int) bool {
 	f.requestMore()
 	return at < f.to
@@ -155,19 +155,19 @@ func (f *feed) hasMore(at int) bool {
 // hasWaiting reports whether the next piece has arrived.
 func (f *feed) hasWaiting() bool { return len(f.requests) > 0 && len(f.requests[0].pieces) > 0 }
 
-// next blocks until the next piece has arrived, and returns it in a buffer that recycle takes back.
+// next waits for the next piece and returns it. The caller must recycle the buffer.
 func (f *feed) next(ctx context.Context) (*[]byte, error) {
 	for len(f.requests) > 0 {
 		r := f.requests[0]
 		if r.from == 0 && r.taken == 1 {
-			runtime.Gosched() // the clients that piece 0 has woken run first
+			runtime.Gosched() // let the clients woken by piece 0 run first
 			chans.CloseOnce(f.firstStored)
 		}
 		select {
 		case buf, ok := <-r.pieces:
 			if ok {
 				r.taken++
-				// A measurement does not count the time that a new connection needs to start.
+				// Exclude connection setup time from the measurement.
 				if f.widest.Load() >= int64(f.width) {
 					f.width = f.pacer.noteTotal(f.arrived.Load(), time.Now())
 				}
@@ -185,15 +185,15 @@ func (f *feed) next(ctx context.Context) (*[]byte, error) {
 	return nil, fmt.Errorf("upstream sent fewer pieces of %s than expected: %w", f.x.List.Digest(), oci.ErrUnavailable)
 }
 
-// requestMore sends the next requests: one when the current one is nearly read, or as many as there are connections. It
-// ends the feed before the first piece that has arrived from another source.
+// requestMore keeps each connection busy. With a single connection, it sends the next request shortly before the
+// current one finishes. It truncates the feed at the first piece available from another source.
 func (f *feed) requestMore() {
 	for f.requested < f.to {
 		length := longRequest
 		if f.width > 1 {
 			length = shortRequest
 		} else if f.pacer.settled {
-			// More ranges gain nothing on one connection, and some registries serve each by skipping from byte 0.
+			// Splitting gains nothing on one connection, and some registries scan from byte 0 for every range.
 			length = f.to - f.requested
 		}
 		if !f.hasFreeConnection() {
@@ -221,12 +221,12 @@ func (f *feed) hasFreeConnection() bool {
 	if f.width == 1 {
 		return open == 0
 	}
-	// A request that is complete leaves its connection to the next one, while its pieces wait for the earlier ones.
+	// A finished request frees its connection, but its pieces stay buffered until earlier pieces are consumed.
 	hasMemory := open < f.width || f.buffered.Load() < f.budget/4
 	return hasMemory && f.running.Load() < int64(f.width)
 }
 
-// unread returns how many pieces of the open requests have not been taken.
+// unread returns the number of requested pieces not yet consumed.
 func (f *feed) unread() int {
 	n := 0
 	for _, r := range f.requests {
@@ -235,7 +235,7 @@ func (f *feed) unread() int {
 	return n
 }
 
-// close cancels the open requests and waits until they have ended.
+// close cancels open requests and waits for their goroutines to exit.
 func (f *feed) close() {
 	f.cancel()
 	for _, r := range f.requests {
@@ -248,30 +248,29 @@ func (f *feed) close() {
 }
 
 const (
-	// firstSample is how long the speed of one connection is measured. Several need longer, because they pause between
-	// requests.
+	// firstSample and laterSample are the measurement periods for one and for multiple connections. Multiple
+	// connections need longer because they pause between requests.
 	firstSample, laterSample = 700 * time.Millisecond, 2 * time.Second
-	// distantLatency is the time to the first response from which an upstream counts as distant.
+	// distantLatency is the minimum initial response time of an upstream that is considered distant.
 	distantLatency = 100 * time.Millisecond
-	// fastConnection is the rate in bytes a second from which a measurement of all connections cannot starve the first
-	// one.
+	// fastConnection is the rate, in bytes per second, above which trying all connections cannot starve the first.
 	fastConnection = 2e6
-	// minGain is how many times faster more connections must be to be kept.
+	// minGain is the speedup required to keep additional connections.
 	minGain = 1.2
 )
 
-// A pacer finds the number of connections that saturates the network link, by doubling it for as long as throughput
-// improves. Each new connection to a distant upstream needs a second to ramp up, so there it tries all at once, unless
-// the network link may be slow.
+// A pacer finds the number of connections that saturates the link by doubling it while throughput improves. Connections
+// to a distant upstream take a second to ramp up, so in that case it goes straight to the maximum, unless the link may
+// be slow.
 type pacer struct {
 	distant bool
 	most    int
-	width   int // in use now
-	best    int // the fastest number so far
+	width   int // current number of connections
+	best    int // width with the highest throughput so far
 	rate    float64
 	settled bool
 	since   time.Time // when the measurement began; zero between measurements
-	before  int64     // bytes that had arrived by then
+	before  int64     // total bytes at the start of the measurement
 }
 
 // newPacer returns a pacer that starts with one connection and tries up to most. The first response took responseTime.
@@ -302,8 +301,8 @@ func (p *pacer) noteTotal(total int64, now time.Time) int {
 	return p.width
 }
 
-// compare ends a measurement in which rate bytes a second have arrived. When this is clearly faster than with fewer
-// connections, the next measurement uses more, up to most. Otherwise the fastest number stays.
+// compare evaluates a measured rate in bytes per second. If throughput improved by minGain, it tries more connections,
+// up to p.most. Otherwise it settles on the best width so far.
 func (p *pacer) compare(rate float64) {
 	if p.width == 1 || rate >= minGain*p.rate {
 		p.rate, p.best = rate, p.width
@@ -318,7 +317,7 @@ func (p *pacer) compare(rate float64) {
 	p.width, p.settled = p.best, true
 }
 
-// A speedometer measures a read from the upstream, counted from its first byte.
+// A speedometer measures download speed, starting at the first byte.
 type speedometer struct {
 	mu    sync.Mutex
 	first time.Time
@@ -334,7 +333,7 @@ func (m *speedometer) add(n int) {
 	m.bytes += int64(n)
 }
 
-// read returns the bytes so far, and the time since the first of them.
+// read returns the bytes received and the time since the first byte.
 func (m *speedometer) read() (bytes int64, took time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

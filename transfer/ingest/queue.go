@@ -12,43 +12,43 @@ import (
 )
 
 const (
-	// bytesPerBlob is how many bytes of pieces a blob keeps in memory at least while it is read from the upstream.
+	// bytesPerBlob is the minimum buffer memory used by a download.
 	bytesPerBlob = 1 << 20
-	// smallBlob is the size up to which a blob does not wait for larger ones.
+	// smallBlob is the maximum size of a blob that does not queue behind large blobs.
 	smallBlob = 1 << 20
-	// slowStart is how long a client waits for the first piece of a blob before other blobs yield, and maxYield for how
-	// long they do so between two of their own pieces.
+	// slowStart is how long a client waits for a blob's first piece before other downloads yield. They pause for at
+	// most maxYield per piece.
 	slowStart, maxYield = 500 * time.Millisecond, time.Second
-	// A blob that needs longer than slowPiece for a piece has too little bandwidth. Prefetched blobs then yield to it,
-	// for up to maxAheadPause between two of their pieces: upstreams close connections that are not read for a minute.
+	// A download that takes longer than slowPiece per piece needs more bandwidth, so prefetches yield to it. They pause
+	// for at most maxAheadPause per piece, because upstreams close connections that go unread for a minute.
 	slowPiece, maxAheadPause = 2 * time.Second, 20 * time.Second
 )
 
-// A readQueue limits how many blobs are read from upstreams at once. Blobs that a client is waiting for have priority
-// over prefetches; otherwise the order is first come, first served. Neither prefetches nor the blobs of a single
-// upstream, which may hang, can take all slots. Small blobs have separate slots.
+// A readQueue limits concurrent upstream downloads. Blobs that a client is waiting for have priority over prefetches;
+// otherwise the order is first come, first served. Neither prefetches nor a single upstream, which may hang, can take
+// all slots. Small blobs have separate slots.
 //
 // All blobs of an upstream share its bandwidth. While a client waits for the first piece of one blob, the others yield
 // to it. For as long as that blob is slow, prefetches keep yielding.
 type readQueue struct {
-	most        int // blobs in all
-	ahead       int // blobs that no client waits for
+	most        int // maximum concurrent downloads
+	ahead       int // maximum concurrent prefetches
 	perUpstream int
-	spare       int // slots beyond most, for upstreams of which nothing is read
+	spare       int // extra slots for upstreams with no active download
 
 	mu      sync.Mutex
 	running []*queueSlot
 	waiting []*queueSlot
 }
 
-// A queueSlot is one blob that is being read or is waiting to be read.
+// A queueSlot represents a running or queued download.
 type queueSlot struct {
 	upstream string
 	wanted   *atomic.Bool  // a client waits for the blob
 	ready    chan struct{} // closed when the blob may be read
 	small    bool          // the blob has at most smallBlob bytes
-	resting  bool          // it waits for the blob's readers, or after status 429
-	since    time.Time     // when the blob could be read, and later when its last piece arrived
+	resting  bool          // paused after status 429
+	since    time.Time     // time of admission or of the latest piece
 	started  bool          // its first piece has arrived
 	slow     bool          // its last piece took longer than slowPiece
 }
@@ -59,8 +59,8 @@ func newReadQueue(budget int64) *readQueue {
 	return &readQueue{most: most, ahead: max(2, most/8), perUpstream: most - most/4, spare: most / 2}
 }
 
-// enqueue adds a blob to the queue of reads from upstreams, and returns its slot; see queueSlot for the parameters. The
-// caller calls await, and then leave.
+// enqueue queues a download and returns its slot; see queueSlot for the parameters. The caller must call await and then
+// leave.
 func (q *readQueue) enqueue(upstream string, small bool, wanted *atomic.Bool) *queueSlot {
 	s := &queueSlot{upstream: upstream, small: small, wanted: wanted, ready: make(chan struct{})}
 	q.mu.Lock()
@@ -70,7 +70,7 @@ func (q *readQueue) enqueue(upstream string, small bool, wanted *atomic.Bool) *q
 	return s
 }
 
-// await blocks until the blob may be read. When ctx ends first, it removes the blob from the queue.
+// await blocks until the download may start. If ctx is done first, it removes s from the queue.
 func (q *readQueue) await(ctx context.Context, s *queueSlot) error {
 	select {
 	case <-s.ready:
@@ -81,10 +81,8 @@ func (q *readQueue) await(ctx context.Context, s *queueSlot) error {
 	}
 }
 
-// isWaiting reports whether the blob may not be read yet.
 func (s *queueSlot) isWaiting() bool { return !chans.IsClosed(s.ready) }
 
-// leave removes a blob from the queue.
 func (q *readQueue) leave(s *queueSlot) {
 	is := func(other *queueSlot) bool { return other == s }
 	q.mu.Lock()
@@ -105,7 +103,6 @@ func (q *readQueue) setResting(s *queueSlot, resting bool) {
 	q.admit()
 }
 
-// notePiece notes that a piece of a blob has arrived.
 func (q *readQueue) notePiece(s *queueSlot) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -123,8 +120,8 @@ func (q *readQueue) yield(ctx context.Context, s *queueSlot) error {
 	return nil
 }
 
-// pauseFor returns for how long the read of s must pause between two pieces, to leave bandwidth for the other blobs of
-// its upstream that clients wait for.
+// pauseFor returns how long s must pause between pieces to free bandwidth for blobs that clients are waiting for from
+// the same upstream.
 func (q *readQueue) pauseFor(s *queueSlot) (pause time.Duration) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -162,16 +159,16 @@ func (q *readQueue) admit() {
 	}
 }
 
-// hasSlotFor reports whether the queued download s can start without exceeding a concurrency limit: the total one, the
-// one per upstream, or the one for prefetches. The last does not apply if wanted is true, which means that a client is
-// waiting for the blob. Small and large blobs are counted separately. The caller holds mu.
+// hasSlotFor reports whether s can start within the total, per-upstream and prefetch limits. The prefetch limit does
+// not apply if wanted is true, meaning that a client is waiting. Small and large blobs are counted separately. The
+// caller holds mu.
 func (q *readQueue) hasSlotFor(s *queueSlot, wanted bool) bool {
 	all, same, ahead, resting := 0, 0, 0, 0
 	for _, r := range q.running {
 		if r.small != s.small {
 			continue
 		}
-		if r.resting && resting < q.most { // more would not fit into memory
+		if r.resting && resting < q.most { // paused downloads still use memory
 			resting++
 			continue
 		}

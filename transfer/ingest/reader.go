@@ -22,9 +22,9 @@ import (
 type Blob interface {
 	// Exchange returns the exchange of the current piece list, or nil before there is a list.
 	Exchange() *exchange.Exchange
-	// Whole returns a channel that is closed when every piece is here and checked.
+	// Whole returns a channel that is closed once every piece is stored and verified.
 	Whole() <-chan struct{}
-	// UseList gives the blob a piece list that the Reader has issued.
+	// UseList installs a piece list created by the Reader.
 	UseList(*piece.List) error
 	// IsOwnList reports whether a list comes neither from another node nor from an interrupted download.
 	IsOwnList(*piece.List) bool
@@ -32,7 +32,7 @@ type Blob interface {
 	Refute(*piece.List)
 }
 
-// A Demand says for whom a Reader reads.
+// A Demand describes the requests that a download serves.
 type Demand interface {
 	// Access returns the repository and credential for the next request.
 	Access() Access
@@ -46,8 +46,7 @@ type Demand interface {
 	Confirm(oci.Repository)
 }
 
-// A Reader reads the pieces of a blob that no other node has from the upstream, in order, and issues the blob's piece
-// list if there is none.
+// A Reader downloads, in order, the pieces of a blob that no other node has. It creates the piece list if necessary.
 type Reader struct {
 	upstreams *Upstreams
 	digest    oci.Digest
@@ -61,35 +60,36 @@ type Reader struct {
 	isRequesting atomic.Bool
 
 	slot             *queueSlot  // held while pieces are read
-	sizeFromManifest bool        // the piece list has the size of a manifest, because the upstream announces none
-	sizeIsProven     atomic.Bool // the digest has proven the size of the piece list
+	sizeFromManifest bool        // the list uses the manifest's size because the upstream reported none
+	sizeIsProven     atomic.Bool // the list's size has been verified against the digest
 }
 
-// NewReader returns a Reader for the blob d, which does nothing until Run is called.
+// NewReader returns a Reader for blob d. Call Run to start it.
 func (u *Upstreams) NewReader(d oci.Digest, local Blob, demand Demand) *Reader {
 	return &Reader{upstreams: u, digest: d, local: local, demand: demand, gaps: make(chan struct{}, 1)}
 }
 
-// SetTrial says whether the read is a trial beside another root. A trial uses only one connection.
+// SetTrial sets whether the download is a trial: a speculative download in parallel with another root. A trial uses
+// only one connection.
 func (r *Reader) SetTrial(isTrial bool) { r.isTrial.Store(isTrial) }
 
-// CheckGaps makes the Reader look again for pieces that other nodes were expected to send, and will not.
+// CheckGaps wakes the Reader to look for pieces that other nodes are no longer expected to send.
 func (r *Reader) CheckGaps() { chans.Notify(r.gaps) }
 
-// IsRequesting reports whether the Reader waits for the upstream, and not for the queue or for other nodes.
+// IsRequesting reports whether the Reader is waiting for the upstream rather than for the queue or other nodes.
 func (r *Reader) IsRequesting() bool { return r.isRequesting.Load() }
 
-// Arrived returns the bytes that the upstream has sent so far, and the time since the first of them.
+// Arrived returns the number of bytes received from the upstream and the time since the first byte.
 func (r *Reader) Arrived() (bytes int64, took time.Duration) { return r.speed.read() }
 
-// Stored returns the bytes of the pieces that the Reader has verified and stored.
+// Stored returns the number of bytes that the Reader has verified and stored.
 func (r *Reader) Stored() int64 { return r.stored.Load() }
 
-// ErrNoHolder says that no member has a hosted blob, which has no upstream.
+// ErrNoHolder indicates that no reachable member has a hosted blob. Hosted blobs have no upstream to fall back to.
 var ErrNoHolder = oci.FarmError("no reachable node has the blob")
 
-// Run reads every piece that no live node has, until the blob is whole here. It reports progress to the meter in ctx.
-// It returns ErrNoHolder when a hosted blob has a gap.
+// Run downloads the pieces that no live node has until the local blob is whole. It reports progress to the meter in
+// ctx. It returns ErrNoHolder if part of a hosted blob is unavailable.
 func (r *Reader) Run(ctx context.Context) error {
 	err := r.fillGaps(ctx)
 	if chans.IsClosed(r.local.Whole()) {
@@ -98,7 +98,6 @@ func (r *Reader) Run(ctx context.Context) error {
 	return cmp.Or(context.Cause(ctx), err)
 }
 
-// blob returns what the reader requests now.
 func (r *Reader) blob() upstreamBlob {
 	return upstreamBlob{access: r.demand.Access(), digest: r.digest, slot: r.slot}
 }
@@ -183,7 +182,7 @@ func (r *Reader) readPieces(ctx context.Context, from, to int) error {
 // read. The caller closes the feed.
 func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 	most := max(1, r.upstreams.connections(r.demand.Access().Repository))
-	if r.isTrial.Load() { // a trial measures one connection
+	if r.isTrial.Load() {
 		most = 1
 	}
 	to, part := r.firstRequest(from, to, most)
@@ -207,7 +206,7 @@ func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 	}
 	f.depth = waitingPieces(r.upstreams.feeds.Add(1))
 	if f.depth < shortRequest || body.Skip > 0 {
-		// Many blobs saturate the network link together. Without ranges, every request would start at byte 0.
+		// Concurrent downloads already saturate the link. Without range support, every request would start at byte 0.
 		most = 1
 	}
 	f.pacer = newPacer(most, time.Since(sent))
@@ -287,8 +286,8 @@ func (r *Reader) useFeed(ctx context.Context, f *feed, w *pieceWriter) error {
 	return nil
 }
 
-// A pieceWriter stores one piece from the upstream while its caller hashes the next. Hashing in order cannot be spread
-// over processors, so its goroutine must do nothing else.
+// A pieceWriter stores one piece while its caller hashes the next. Sequential hashing cannot be parallelized, so other
+// work is kept off the hashing goroutine.
 type pieceWriter struct {
 	upstreams *Upstreams
 	x         *exchange.Exchange
@@ -298,7 +297,7 @@ type pieceWriter struct {
 	next      int // the first piece that is not stored; valid after wait
 }
 
-// start begins to store the next piece, and takes over its buffer. The caller has called wait before.
+// start stores the next piece in the background, taking ownership of buf. The caller must call wait first.
 func (w *pieceWriter) start(buf *[]byte) {
 	w.group.Go(func() error {
 		defer w.upstreams.recycle(buf)
@@ -313,7 +312,7 @@ func (w *pieceWriter) start(buf *[]byte) {
 	})
 }
 
-// wait blocks until no piece is being stored, and returns the first error of all pieces.
+// wait blocks until the pending write finishes and returns the first error from any write.
 func (w *pieceWriter) wait() error { return w.group.Wait() }
 
 // enterQueue blocks until the blob may be read from the upstream. The caller calls leave after the read.
@@ -339,8 +338,8 @@ func (r *Reader) enterQueue(ctx context.Context) (slot *queueSlot, leave func(),
 	}, nil
 }
 
-// request asks the upstream for a part of the blob. If there is no piece list, it issues one with the size in the
-// response. When sizes disagree, it measures the blob first. The caller closes the body.
+// request opens a range of the blob on the upstream. If there is no piece list, it creates one using the size in the
+// response. If the reported sizes disagree, it measures the blob first. The caller must close the body.
 func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 	x, blob := r.local.Exchange(), r.blob()
 	var list *piece.List
@@ -365,11 +364,11 @@ func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 	if list != nil {
 		return body, nil
 	}
-	// The disk may hang, and an open request keeps clients waiting.
+	// Close the body on cancellation even if the disk hangs, because an open request keeps clients waiting.
 	defer context.AfterFunc(ctx, func() { _ = body.Close() })()
 	err = r.issueList(body.Size)
 	if err == nil && chans.IsClosed(r.local.Whole()) {
-		// Something else has stored it in the meantime.
+		// Another writer stored the blob in the meantime.
 		err = fmt.Errorf("read %s: %w", r.digest, blobstore.ErrWhole)
 	}
 	if err != nil {
@@ -379,8 +378,8 @@ func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 	return body, nil
 }
 
-// checkPiece checks piece i from the upstream. The next piece of the chain extends the piece list; an earlier one must
-// match it. When it does not match a list from another node, it refutes that list.
+// checkPiece verifies piece i against the piece list, or extends the list if i is the next piece to hash. If the piece
+// contradicts a known midstate, checkPiece refutes the list, unless the list is this node's own.
 func (r *Reader) checkPiece(x *exchange.Exchange, h *piece.Hasher, i int, data []byte) error {
 	known := x.List.Known()
 	var err error

@@ -8,11 +8,10 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// The size of a blob comes from the upstream's headers or from a manifest. Both can be wrong; only the digest decides.
-// While the two agree, nothing is checked. Otherwise the Reader measures the blob, which costs one more read of
-// it.
+// A blob's size comes from the upstream's headers or from a manifest, and either can be wrong. If they agree, the size
+// is accepted. Otherwise the Reader measures the blob and verifies its digest, which costs an extra download.
 
-// maxMeasured limits the blobs whose measured size is remembered.
+// maxMeasured is the capacity of the measured-size cache.
 const maxMeasured = 4096
 
 // isDoubtful reports whether the blob's size must be measured before the blob is read: the sizes from the upstream, the
@@ -37,8 +36,8 @@ func (r *Reader) isDoubtful(list *piece.List, announced int64) bool {
 	return inManifest > 0 && inManifest != announced
 }
 
-// proveSize measures the blob. Without a piece list, it issues one with that size. If list has another size, it
-// refutes the list.
+// proveSize measures the blob and refutes list if its size differs. If list is nil, it creates a list with the measured
+// size.
 func (r *Reader) proveSize(ctx context.Context, list *piece.List) error {
 	size, err := r.upstreams.measure(ctx, r.blob(), r.demand.ManifestSize())
 	if err != nil {
@@ -56,8 +55,7 @@ func (r *Reader) proveSize(ctx context.Context, list *piece.List) error {
 	return r.issueList(size)
 }
 
-// issueList issues the piece list of the blob with the size that the upstream has announced or, if that is negative,
-// with the manifest's.
+// issueList creates the blob's piece list. If size is negative, it uses the size from the manifest.
 func (r *Reader) issueList(size int64) error {
 	r.sizeFromManifest = size < 0
 	if r.sizeFromManifest {

@@ -18,13 +18,13 @@ import (
 )
 
 const (
-	// maxRetryAfter is the longest Retry-After that a download waits for. A longer one means that a quota is used up.
+	// maxRetryAfter is the longest Retry-After to wait for. A longer value indicates an exhausted quota.
 	maxRetryAfter = 30 * time.Second
 	// maxThrottled is how long a download is retried after status 429 while no other download from its upstream makes
 	// progress on this node.
 	maxThrottled = 45 * time.Second
-	// After status 429, a blob pauses for retryWanted when a client waits for it. Otherwise it pauses for retryAhead,
-	// which leaves the upstream's next free connection to a client.
+	// retryWanted is the delay after status 429 if a client is waiting. Prefetches use the longer retryAhead so that
+	// clients get the upstream's next free connection.
 	retryWanted, retryAhead = 500 * time.Millisecond, 10 * time.Second
 )
 
@@ -34,15 +34,15 @@ type OpenFunc func(ctx context.Context, a Access, d oci.Digest, off, n int64) (B
 // Parts are the dependencies of Upstreams.
 type Parts struct {
 	Upstream Upstream
-	// Connections returns how many ranges of one blob of a repository may be read at once.
+	// Connections returns the maximum number of concurrent range requests per blob for a repository.
 	Connections func(oci.Repository) int
-	// Proxy returns the way through another node while this one has no egress, and nil otherwise.
+	// Proxy returns a function that downloads through another node, or nil if this node has egress.
 	Proxy   func() OpenFunc
 	Buffers *piece.Buffers
 	Traffic *traffic.Counters
 }
 
-// Upstreams is this node's way to the upstreams, for all swarms and pass-throughs.
+// Upstreams coordinates a node's upstream downloads, for both swarms and pass-through requests.
 type Upstreams struct {
 	budget      int64    // bytes
 	upstream    Upstream // only open may read from it
@@ -53,8 +53,8 @@ type Upstreams struct {
 	log         *slog.Logger
 
 	queue    *readQueue
-	meters   progress.Table                // of all reads from one upstream, by its name
-	measured *lru.Cache[oci.Digest, int64] // sizes that the digest has proven, of blobs whose size was in doubt
+	meters   progress.Table                // combined progress, by upstream name
+	measured *lru.Cache[oci.Digest, int64] // verified sizes, cached by measure
 	feeds    atomic.Int64                  // blobs that are being read
 	buffered atomic.Int64                  // bytes of pieces in memory
 }
@@ -68,26 +68,24 @@ func New(budget int64, parts Parts, log *slog.Logger) *Upstreams {
 	}
 }
 
-// Buffered returns the bytes of pieces that were read and are not stored yet.
+// Buffered returns the number of bytes downloaded but not yet stored.
 func (u *Upstreams) Buffered() int64 { return u.buffered.Load() }
 
-// Flow is Upstream.Flow.
+// Flow calls Upstream.Flow.
 func (u *Upstreams) Flow(repo oci.Repository) Flow { return u.upstream.Flow(repo) }
 
 // Reprioritize starts queued reads that may run now. Call it when a client begins to wait for a blob.
 func (u *Upstreams) Reprioritize() { u.queue.admit() }
 
-// recycle takes back the buffer of a piece.
 func (u *Upstreams) recycle(buf *[]byte) {
 	u.buffered.Add(-int64(len(*buf)))
 	u.buffers.Put(buf)
 }
 
-// An upstreamBlob says what is read from an upstream.
 type upstreamBlob struct {
 	access Access
 	digest oci.Digest
-	slot   *queueSlot // nil for bytes that are passed through
+	slot   *queueSlot // nil for pass-through requests
 }
 
 // Open is like Upstream.Blob, for bytes that are not stored. It does not wait in the queue.
@@ -95,8 +93,8 @@ func (u *Upstreams) Open(ctx context.Context, a Access, d oci.Digest, off, n int
 	return u.open(ctx, upstreamBlob{access: a, digest: d}, exactRange(off, n))
 }
 
-// Measure finds out the size of a blob in bytes by reading all of it, and caches the result. inManifest is the size
-// according to a manifest, or 0.
+// Measure downloads a blob to determine its size in bytes, and caches the result. inManifest is the size according to a
+// manifest, or 0 if unknown.
 func (u *Upstreams) Measure(ctx context.Context, a Access, d oci.Digest, inManifest int64) (int64, error) {
 	return u.measure(ctx, upstreamBlob{access: a, digest: d}, inManifest)
 }

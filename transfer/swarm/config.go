@@ -6,34 +6,34 @@ import (
 	"time"
 )
 
-// MaxNeighbours is the largest number of neighbours of a Fetcher.
+// MaxNeighbours is the maximum number of neighbours that a Fetcher can track.
 const MaxNeighbours = 64
 
 // A Config holds the settings of a node for one swarm.
 type Config struct {
 	// Pieces is the number of pieces of the blob; it has no default.
 	Pieces int
-	// Outstanding is how many pieces may be in flight to this node at once, scatters included; default 8. Overdue
-	// requests do not count, but there are never more than three times as many in all.
+	// Outstanding limits the pieces in flight to this node, including scatters. Overdue requests do not count, but the
+	// total is capped at three times this value. The default is 8.
 	Outstanding int
-	// WantedOutstanding is how many of these may be requested because the local client waits for them, default 2. Every
-	// client reads from the start, and nodes that all request the same pieces have nothing to exchange.
+	// WantedOutstanding limits how many outstanding requests are prioritized for the local client. All clients read
+	// from the start, so without a limit nodes would fetch the same pieces and have nothing to exchange. The default is
+	// 2.
 	WantedOutstanding int
-	// HaveEvery is how long the announcement of a new piece may be delayed, default 5 ms. A piece that few neighbours
-	// have is announced at once.
+	// HaveEvery is the maximum delay before announcing a new piece. Rare pieces are announced immediately. The default
+	// is 5 ms.
 	HaveEvery time.Duration
-	// BusyRetry is the delay before retrying a busy peer that did not specify one, default 2 ms. It grows with each
-	// refusal.
+	// BusyRetry is the initial backoff for a busy peer that did not specify a retry delay. The default is 2 ms.
 	BusyRetry time.Duration
-	// StallAfter is how long a node may receive nothing before it counts as starving, default 2 s. A request is never
-	// cancelled for being slow: when it is overdue, it is also sent to a second neighbour.
+	// StallAfter is how long a node may receive nothing before it is considered starving. A request is never cancelled
+	// just for being slow. Once it is overdue, it is also sent to a second neighbour. The default is 2 s.
 	StallAfter time.Duration
-	// Patience is how long a node waits for neighbours before it requests a piece from a peer that is still seeding,
-	// default 1 s. On a slow network link, a piece that was scattered to another node needs that long to get here. A
-	// source that served everybody sooner would waste its bandwidth on copies.
+	// Patience is how long a node waits for other neighbours before requesting a piece from a seeding peer. On a slow
+	// link, a piece scattered to another node can take this long to arrive, and asking sooner would waste the seeder's
+	// bandwidth on duplicates. The default is 1 s.
 	Patience time.Duration
-	// FewPeers is the number of neighbours below which a node requests more, default NeighboursFor(Pieces). When
-	// uploads are scarce, a node with fewer neighbours than others gets less.
+	// FewPeers is the neighbour count below which a node requests more. When upload capacity is scarce, nodes with
+	// fewer neighbours get a smaller share. The default is NeighboursFor(Pieces).
 	FewPeers int
 }
 

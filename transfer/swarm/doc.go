@@ -1,8 +1,8 @@
-// Package swarm decides which node of a swarm sends which piece of a blob to which other node, and when.
+// Package swarm schedules piece transfers between the nodes that share a blob.
 //
-// It is pure logic: no clock, no network, no goroutine. A driver reports events (a piece has arrived, a peer is busy)
-// and queries what to do next. Package transfer drives it over gRPC, and test/p2psim drives the same code with
-// thousands of simulated hosts.
+// The package uses no clock, network or goroutines. A driver reports events, such as a received piece or a busy peer,
+// and asks what to do next. Package exchange drives it over gRPC, and test/p2psim drives it with thousands of simulated
+// hosts. Start reading in fetcher.go and next.go. The main types are:
 //
 //   - Fetcher is one node's side of a swarm: which piece to request from which neighbour, and what to announce to
 //     neighbours.
@@ -11,17 +11,14 @@
 //   - Register is the owner's list of members: it gives them neighbours, and knows which pieces no member has.
 //   - Tree delegates the nodes of a large swarm to those that have registered before.
 //
-// The rarest piece goes first. Pieces are kept in buckets by the number of neighbours that have them, and the
-// neighbours with a piece are a 64-bit mask, so a decision touches only a few machine words even with thousands of
-// pieces.
+// Pieces are requested rarest first. They are bucketed by the number of neighbours that have them, and each piece's
+// holders are stored as a 64-bit mask, so decisions stay cheap even with thousands of pieces.
 //
-// Times are durations since an instant that the driver chooses once; they must not go backwards. Random choices use the
-// generator that the driver passes, so that a run can be repeated. No type in this package is safe for concurrent use.
+// Times are monotonic durations since an epoch chosen by the driver. The driver also supplies the random number
+// generator, which makes runs reproducible. No type in this package is safe for concurrent use.
 package swarm
 
-// A Peer identifies another node. The driver chooses the numbers, from 0 up. A number means the same node in all parts
-// of one swarm.
+// A Peer identifies a node. The driver assigns non-negative numbers and must use them consistently within a swarm.
 type Peer int32
 
-// none stands for no peer.
 const none Peer = -1

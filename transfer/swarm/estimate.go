@@ -2,14 +2,12 @@ package swarm
 
 import "time"
 
-// An estimate tracks a duration by a moving mean and a moving deviation, as TCP tracks its
-// round-trip time.
+// An estimate tracks a duration's moving mean and deviation, like TCP's round-trip time estimator.
 type estimate struct {
 	mean, dev time.Duration
 	n         int
 }
 
-// add includes another measured duration.
 func (e *estimate) add(d time.Duration) {
 	e.n++
 	if e.n == 1 {
@@ -21,7 +19,7 @@ func (e *estimate) add(d time.Duration) {
 	e.dev += (diff.Abs() - e.dev) / 4
 }
 
-// limit returns the duration above which a wait counts as late: twice the mean, and more when the duration varies much.
+// limit returns the threshold for a late response: twice the mean, or more if the deviation is high.
 func (e *estimate) limit() time.Duration {
 	return max(2*e.mean, e.mean+4*e.dev)
 }

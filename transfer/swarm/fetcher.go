@@ -12,8 +12,8 @@ import (
 type PeerInfo struct {
 	// OtherZone marks a peer in another zone. It loses ties against other peers, and never gets a duplicate request.
 	OtherZone bool
-	// Seeding marks a peer that still has pieces that it has never sent. It gets requests only when no other neighbour
-	// could help for Config.Patience.
+	// Seeding marks a peer that has not yet sent each of its pieces once. It is used only after waiting Config.Patience
+	// for other neighbours.
 	Seeding bool
 }
 
@@ -21,51 +21,51 @@ type PeerInfo struct {
 type Request struct {
 	Peer  Peer
 	Piece int
-	// Duplicate says that the piece is already in flight from another peer.
+	// Duplicate indicates that the piece is already in flight from another peer.
 	Duplicate bool
-	// LastResort says that no other neighbour can help. A seeding peer then serves the request, although it normally
-	// prefers pieces that it has never sent.
+	// LastResort indicates that no other neighbour can supply the piece. A seeding peer serves such requests even
+	// though it normally prioritizes unsent pieces.
 	LastResort bool
 }
 
 // Urgent reports whether the request may take a peer's last upload slot, which Uploads reserves.
 func (r Request) Urgent() bool { return r.Duplicate || r.LastResort }
 
-// A Reason says why a request failed.
+// A Reason describes why a request failed.
 type Reason uint8
 
-// Why a request failed.
+// Reasons passed to Fetcher.Failed.
 const (
 	Broken   Reason = iota // the connection or the peer reported an error
 	Mismatch               // the bytes did not match the piece list; the peer gets no more requests
 	Gone                   // the peer does not have the piece any more
 )
 
-// A Fetcher decides for one node which pieces of a blob it requests, and from which neighbours.
+// A Fetcher decides which pieces a node requests and from which neighbours.
 type Fetcher struct {
 	cfg Config
 	rng *rand.Rand
 
 	has         *piece.Bitmap // pieces that this node has
-	known       int           // pieces below this number can be verified, and so requested
+	known       int           // pieces below this index can be verified and requested
 	wanted      span          // pieces that the local client waits for
-	wantedSince time.Duration // when it began to wait for the first of them
-	order       *order        // pieces that can be requested now, by how many neighbours have them
+	wantedSince time.Duration // when the client started waiting for wanted.from
+	order       *order        // requestable pieces, by rarity
 
-	// Neighbours have a slot each. A set of neighbours is a mask with one bit for each slot.
+	// Each neighbour occupies a slot. Sets of neighbours are bitmasks indexed by slot.
 	slots    [MaxNeighbours]neighbour
 	slotOf   map[Peer]int8
 	present  uint64   // slots in use
-	seeding  uint64   // neighbours that still have pieces that they have never sent
+	seeding  uint64   // neighbours with PeerInfo.Seeding set
 	impaired uint64   // neighbours that are known to be slow
 	stalled  uint64   // neighbours that have sent nothing since MarkStalled
-	useless  uint64   // neighbours without a piece that can be requested now
-	holders  []uint64 // for each piece the neighbours that have it
+	useless  uint64   // neighbours with no requestable pieces
+	holders  []uint64 // neighbours that have each piece
 	blocked  map[Peer]struct{}
 
 	pending     pending
 	usual       estimate      // time from request to arrival
-	idleSince   time.Duration // since when another request could be sent and no neighbour has a piece for it, or never
+	idleSince   time.Duration // when the fetcher ran out of pieces to request despite spare capacity, or never
 	lastArrival time.Duration
 	slack       time.Duration // see SetSlack
 	search      search
@@ -81,8 +81,8 @@ func (s span) has(i int) bool { return i >= s.from && i < s.to }
 
 const never = time.Duration(1<<63 - 1)
 
-// NewFetcher returns a Fetcher for a node that has the given pieces; nil means none. It copies them. No piece is
-// requested before SetKnown. It panics when the Config is not valid.
+// NewFetcher returns a Fetcher that starts with a copy of has, which may be nil. It requests nothing until SetKnown is
+// called. NewFetcher panics if cfg is invalid.
 func NewFetcher(cfg Config, has *piece.Bitmap, rng *rand.Rand) *Fetcher {
 	if err := cfg.Validate(); err != nil {
 		panic(err)
@@ -101,8 +101,8 @@ func NewFetcher(cfg Config, has *piece.Bitmap, rng *rand.Rand) *Fetcher {
 	return f
 }
 
-// SetKnown records that pieces below n can be verified now. Only these are requested. A smaller n
-// than before has no effect.
+// SetKnown records that pieces below n can be verified, which makes them eligible for requests. Decreasing n has no
+// effect.
 func (f *Fetcher) SetKnown(n int) {
 	n = min(n, f.cfg.Pieces)
 	for i := f.known; i < n; i++ {
@@ -111,9 +111,9 @@ func (f *Fetcher) SetKnown(n int) {
 	}
 }
 
-// SetWanted records that the local client waits for the pieces in [from, to). They are requested first and in order.
-// When the client has waited for Config.Patience and only a seeding peer has the first of them, it is requested from
-// that peer. Two equal numbers mean that the client waits for nothing.
+// SetWanted records that the local client is waiting for the pieces in [from, to), which are then requested first and
+// in order. If only a seeding peer has the first piece, it is requested from that peer after Config.Patience. An empty
+// range means that the client is not waiting.
 func (f *Fetcher) SetWanted(from, to int) {
 	if from != f.wanted.from {
 		f.wantedSince = never // Next sets it
@@ -121,8 +121,8 @@ func (f *Fetcher) SetWanted(from, to int) {
 	f.wanted = span{max(from, 0), min(to, f.cfg.Pieces)}
 }
 
-// SetSlack extends all waits for a piece. A host that is short of CPU sets it, because a second request would only add
-// to its load.
+// SetSlack extends all piece timeouts by slack. It is used under CPU contention, when duplicate requests would only add
+// load.
 func (f *Fetcher) SetSlack(slack time.Duration) { f.slack = slack }
 
 // Has reports whether the node has piece i.
@@ -134,19 +134,18 @@ func (f *Fetcher) Count() int { return f.has.Count() }
 // Complete reports whether the node has all pieces.
 func (f *Fetcher) Complete() bool { return f.has.Full() }
 
-// Bitmap returns a copy of the set of pieces that the node has. It is sent at the first contact with a peer.
+// Bitmap returns a copy of the node's piece set, for sending to new peers.
 func (f *Fetcher) Bitmap() *piece.Bitmap { return f.has.Clone() }
 
 // Outstanding returns the number of pieces in flight that are not overdue.
 func (f *Fetcher) Outstanding() int { return len(f.pending.all) - f.pending.overdue }
 
-// HasCandidates reports whether a neighbour has a piece that this node neither has nor waits for.
+// HasCandidates reports whether a neighbour has a verifiable piece that is neither stored nor in flight.
 func (f *Fetcher) HasCandidates() bool { return f.order.count > 0 }
 
-// Expect records that a piece will arrive without a request: a peer scatters it, or the upstream
-// sends it. The blob must have such a piece. It counts as outstanding and is not requested until it
-// is overdue. Expect returns false and changes nothing when the node has the piece or already waits
-// for it.
+// Expect records that a piece will arrive unrequested, from a scatter or the upstream. The index must be in range. The
+// piece counts as outstanding and is not requested until it is overdue. If it is already stored or in flight, Expect
+// does nothing and returns false.
 func (f *Fetcher) Expect(piece int, now time.Duration) bool {
 	if f.has.Has(piece) || f.pending.ways[piece] > 0 {
 		return false
@@ -169,8 +168,8 @@ func (f *Fetcher) Stored(piece int, now time.Duration) bool {
 	return f.store(int32(piece), notRequested, now)
 }
 
-// Received records that a piece that was requested from p has arrived and is verified and stored. It returns false when
-// the node had the piece already. Other requests for the piece are added to Cancels.
+// Received records that a piece requested from p has been verified and stored, and adds other requests for it to
+// Cancels. It returns false if the node already had the piece.
 func (f *Fetcher) Received(p Peer, piece int, now time.Duration) bool {
 	s, ok := f.slotOf[p]
 	if !ok {
@@ -187,9 +186,9 @@ func (f *Fetcher) Drop(piece int) {
 	}
 }
 
-// store marks a piece as present, after it has arrived from the neighbour in slot. It ends all requests for the piece;
-// those to other neighbours are added to Cancels. The piece is announced with the next Haves. It returns false when the
-// node had the piece already.
+// store marks a piece from the neighbour in slot as present and queues its announcement. It removes all pending
+// requests for the piece, adding requests to other neighbours to Cancels. It returns false if the node already had the
+// piece.
 func (f *Fetcher) store(piece int32, slot int8, now time.Duration) bool {
 	for i := len(f.pending.all) - 1; i >= 0; i-- {
 		pd := f.pending.all[i]
@@ -212,9 +211,8 @@ func (f *Fetcher) store(piece int32, slot int8, now time.Duration) bool {
 	return true
 }
 
-// updateOrder updates the position of piece p in f.order, the list of the pieces that can be requested, sorted by
-// rarity. It removes p when p cannot be requested now. Call it after anything about the piece has changed. When it adds
-// p, the nodes that have p no longer count as useless.
+// updateOrder adds, moves or removes piece p in f.order, and must be called whenever the piece's state changes. Adding
+// p also removes its holders from f.useless.
 func (f *Fetcher) updateOrder(p int32) {
 	i := int(p)
 	may := i < f.known && f.pending.ways[p] == 0 && f.holders[p] != 0 && !f.has.Has(i)

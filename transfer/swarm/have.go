@@ -5,11 +5,10 @@ import (
 	"time"
 )
 
-// fewHave is the largest number of neighbours with a piece for which this node announces it at
-// once.
+// fewHave is the rarity threshold: a piece held by at most this many neighbours is announced immediately.
 const fewHave = 2
 
-// A Batch is a message to one neighbour: this node has these pieces.
+// A Batch announces new pieces to one neighbour.
 type Batch struct {
 	Peer   Peer
 	Pieces []uint32
@@ -17,14 +16,14 @@ type Batch struct {
 
 // news holds the new pieces that this node still has to announce to its neighbours.
 type news struct {
-	// All pieces in the order in which this node got them; a neighbour remembers how much of it was announced.
+	// log lists pieces in arrival order. neighbour.announced is an offset into it.
 	log     []int32
 	due     time.Duration // when the next batches are sent
 	batches []Batch       // result of Haves
-	buffer  []uint32      // memory of the pieces in batches
+	buffer  []uint32      // backing array for the pieces in batches
 }
 
-// announce adds a new piece to the next batches. A piece that few neighbours have is due at once.
+// announce queues a piece for the next batches. A rare piece makes them due immediately.
 func (f *Fetcher) announce(piece int32, now time.Duration) {
 	f.news.log = append(f.news.log, piece)
 	wait := f.cfg.HaveEvery
@@ -34,9 +33,8 @@ func (f *Fetcher) announce(piece int32, now time.Duration) {
 	f.news.due = min(f.news.due, now+wait)
 }
 
-// Haves returns the announcements of new pieces to send now, one batch for each neighbour. The pieces count as
-// announced from then on. It returns nil before they are due. It leaves out pieces that the neighbour has. The result
-// is valid until the next call of any method.
+// Haves returns a batch of new pieces for each neighbour and marks them as announced, omitting pieces that the
+// neighbour has. It returns nil if no announcements are due. The result is valid until the next method call.
 func (f *Fetcher) Haves(now time.Duration) []Batch {
 	f.news.batches, f.news.buffer = f.news.batches[:0], f.news.buffer[:0]
 	if now < f.news.due {
@@ -53,9 +51,9 @@ func (f *Fetcher) Haves(now time.Duration) []Batch {
 	return f.news.batches
 }
 
-// TakeHaves returns the pieces that p lacks and that have not been announced to it yet, and counts them as announced.
-// It returns nil when there are none or p is not a neighbour. The driver adds them to a message that it sends to p
-// anyway. The result is valid until the next call of any method.
+// TakeHaves returns the unannounced pieces that p lacks and marks them as announced, so that the driver can piggyback
+// them on another message. It returns nil if there are none or p is not a neighbour. The result is valid until the next
+// method call.
 func (f *Fetcher) TakeHaves(p Peer) []uint32 {
 	s, ok := f.slotOf[p]
 	f.news.buffer = f.news.buffer[:0]
@@ -65,8 +63,8 @@ func (f *Fetcher) TakeHaves(p Peer) []uint32 {
 	return f.news.buffer
 }
 
-// collectNews appends to f.news.buffer the new pieces that this node has not announced yet to the neighbour in slot s,
-// except those that the neighbour has. They count as announced from then on. It returns false when there were none.
+// collectNews appends the unannounced pieces that the neighbour in slot s lacks to f.news.buffer and marks them as
+// announced. It reports whether there were any.
 func (f *Fetcher) collectNews(s int8) bool {
 	n := &f.slots[s]
 	before := len(f.news.buffer)

@@ -15,15 +15,15 @@ type neighbour struct {
 	load      int           // upload slots that the peer has in use
 	inFlight  int           // requests that are not overdue
 	late      int           // requests that are overdue
-	busyUntil time.Duration // it gets no request before
-	refusals  int           // busy responses and failures in a row
+	busyUntil time.Duration // earliest time of the next request
+	refusals  int           // consecutive busy replies and failures
 	usual     estimate
-	announced int // how many elements of news.log were announced to it
+	announced int // number of news.log entries already announced
 }
 
-// AddPeer adds p as a neighbour that has the given pieces; nil means none. The caller must tell p which pieces this
-// node has. For a known neighbour it updates the info and adds the pieces. It returns false, and adds nothing, when p
-// has sent a wrong piece, and when there are MaxNeighbours already.
+// AddPeer adds p as a neighbour with the pieces in have, which may be nil. The caller must send p this node's bitmap.
+// If p is already a neighbour, AddPeer updates its info and adds the pieces. It returns false and adds nothing if p is
+// blocked for sending a corrupt piece, or if adding p would exceed MaxNeighbours.
 func (f *Fetcher) AddPeer(p Peer, info PeerInfo, have *piece.Bitmap) bool {
 	if _, ok := f.blocked[p]; ok {
 		return false
@@ -98,18 +98,16 @@ func (f *Fetcher) Have(p Peer, pieces []uint32) {
 	}
 }
 
-// Held reports whether a piece can be expected from a neighbour: one that is neither impaired nor stalled has announced
-// it.
+// Held reports whether a neighbour that is neither impaired nor stalled has announced the piece.
 func (f *Fetcher) Held(piece int) bool { return f.holders[piece]&^(f.impaired|f.stalled) != 0 }
 
-// SetSeeding changes PeerInfo.Seeding of a neighbour. It does nothing for other nodes.
+// SetSeeding updates PeerInfo.Seeding for p. It ignores unknown neighbours.
 func (f *Fetcher) SetSeeding(p Peer, seeding bool) {
 	if s, ok := f.slotOf[p]; ok {
 		f.setSeeding(s, seeding)
 	}
 }
 
-// setSeeding changes PeerInfo.Seeding of the neighbour in slot s.
 func (f *Fetcher) setSeeding(s int8, seeding bool) {
 	f.seeding &^= 1 << s
 	if seeding {
@@ -131,10 +129,8 @@ func (f *Fetcher) SetImpaired(p Peer, impaired bool) {
 	}
 }
 
-// isImpaired reports whether the neighbour in slot s is known to be slow.
 func (f *Fetcher) isImpaired(s int) bool { return f.impaired&(1<<s) != 0 }
 
-// addHolder records that the neighbour in slot s has a piece.
 func (f *Fetcher) addHolder(s int8, piece int32) {
 	bit := uint64(1) << s
 	if f.holders[piece]&bit != 0 {
@@ -145,20 +141,20 @@ func (f *Fetcher) addHolder(s int8, piece int32) {
 	f.useless &^= bit
 }
 
-// Load sets how many upload slots p has in use. Peers send this number with their messages. A negative one counts as 0:
-// it would attract all requests.
+// Load records how many upload slots p reports in use. Negative values are treated as 0, because they would attract all
+// requests.
 func (f *Fetcher) Load(p Peer, load int) {
 	if s, ok := f.slotOf[p]; ok {
 		f.slots[s].load = max(0, load)
 	}
 }
 
-// maxRetry bounds the pause after repeated refusals, unless pieces take more than twice as long.
+// maxRetry caps the backoff for a busy peer. The cap rises to half the mean piece time if that is longer.
 const maxRetry = 250 * time.Millisecond
 
-// Busy ends a request that neighbour p has refused because all its upload slots are in use. The piece can be requested
-// from others at once. p gets no new requests for the time retryAfter; with 0 the Fetcher chooses a time that grows
-// with each refusal. It ignores unknown neighbours.
+// Busy records that p rejected a request because its upload slots are full. The piece can immediately be requested
+// elsewhere. Requests to p are paused for retryAfter, or with exponential backoff if retryAfter is 0. Busy ignores
+// unknown neighbours.
 func (f *Fetcher) Busy(p Peer, piece int, now, retryAfter time.Duration) {
 	s, ok := f.slotOf[p]
 	if !ok {
@@ -190,9 +186,9 @@ func (f *Fetcher) Progress(p Peer, piece int, now time.Duration) {
 	}
 }
 
-// Postpone keeps the request to p for a piece from becoming overdue before the time until, because p is sending.
-// All swarms share a node's link, so a piece is often late only because it queues behind others. The request still
-// becomes overdue when it has taken Config.StallAfter, and four times as long as those to another neighbour.
+// Postpone extends a request's deadline to until, because p is still sending. All swarms share a node's link, so a late
+// piece is often just queued behind others. Measured from when the request was sent, the extension is limited to
+// Config.StallAfter or four times the fastest other neighbour's mean piece time, whichever is longer.
 func (f *Fetcher) Postpone(p Peer, piece int, until time.Duration) {
 	s, ok := f.slotOf[p]
 	if !ok {
@@ -204,7 +200,7 @@ func (f *Fetcher) Postpone(p Peer, piece int, until time.Duration) {
 	}
 }
 
-// fastestExcept returns the shortest usual time among the neighbours in other slots, or 0 if none is known.
+// fastestExcept returns the lowest mean piece time among the other neighbours, or 0 if none is known.
 func (f *Fetcher) fastestExcept(slot int8) (fastest time.Duration) {
 	for m := f.present &^ (1 << slot); m != 0; m &= m - 1 {
 		if usual := f.slots[bits.TrailingZeros64(m)].usual; usual.n > 0 {
@@ -214,9 +210,8 @@ func (f *Fetcher) fastestExcept(slot int8) (fastest time.Duration) {
 	return fastest
 }
 
-// Failed ends a request that neighbour p did not fulfil; the piece can be requested from others at once. why determines
-// what happens to p. After Mismatch, p is removed and never added again. After Gone, only this piece is no longer
-// requested from p. For all other reasons, p gets no requests for a time that grows with each failure in a row. It
+// Failed records that a request to p failed, so the piece can immediately be requested elsewhere. Mismatch blocks p
+// permanently, Gone removes p as a source for this piece only, and any other reason causes exponential backoff. Failed
 // ignores unknown neighbours.
 func (f *Fetcher) Failed(p Peer, piece int, why Reason, now time.Duration) {
 	s, ok := f.slotOf[p]
@@ -244,11 +239,11 @@ func (f *Fetcher) Failed(p Peer, piece int, why Reason, now time.Duration) {
 // MarkStalled stops relying on each current neighbour until it sends a piece. Their requests stay open.
 func (f *Fetcher) MarkStalled() { f.stalled = f.present }
 
-// Begin sets the time at which the node started to fetch. Starving counts from there until a piece arrives.
+// Begin records the start of the download. Starving measures from this time until the first piece arrives.
 func (f *Fetcher) Begin(now time.Duration) { f.lastArrival = now }
 
-// Starving reports whether pieces are missing and none has arrived for Config.StallAfter. The node then also uses
-// neighbours that it would rather avoid.
+// Starving reports whether pieces are missing and none has arrived for Config.StallAfter. A starving node falls back to
+// less preferred neighbours.
 func (f *Fetcher) Starving(now time.Duration) bool {
 	return !f.has.Full() && now-f.lastArrival >= f.cfg.StallAfter+f.slack
 }
@@ -262,12 +257,12 @@ const (
 // A search bounds how often a node requests more neighbours.
 type search struct {
 	at   time.Duration // earliest time of the next request
-	wait time.Duration // between the last two times
+	wait time.Duration // current backoff interval
 }
 
-// NeedsPeers reports whether to request more neighbours from the owner now: pieces are missing, and the node has fewer
-// than Config.FewPeers neighbours or has received nothing for a while. The first call returns false, because the first
-// neighbours may still be joining. After each true result, it returns false for a time that grows.
+// NeedsPeers reports whether to request more neighbours from the owner: pieces are missing, and the node is starving or
+// has fewer than Config.FewPeers neighbours. The first call returns false, because the initial neighbours may still be
+// connecting. True results are spaced with exponential backoff.
 func (f *Fetcher) NeedsPeers(now time.Duration) bool {
 	if now < f.search.at || f.has.Full() {
 		return false

@@ -5,13 +5,11 @@ import (
 	"time"
 )
 
-// lightLoad is the number of uploads up to which a peer is preferred over busier peers, even when those have rarer
-// pieces.
+// lightLoad is the maximum load at which a peer is preferred over busier peers with rarer pieces.
 const lightLoad = 2
 
-// Next returns the requests to send now, at most budget, and counts them as pending: the caller must send all of them.
-// It returns none when this node has all pieces.
-// The slice is valid until the next call.
+// Next returns up to budget requests and marks them as pending. The caller must send all of them. The slice is valid
+// until the next call, and is empty if the node has all pieces.
 func (f *Fetcher) Next(now time.Duration, budget int) []Request {
 	f.requests = f.requests[:0]
 	f.expirePending(now)
@@ -84,7 +82,7 @@ func (f *Fetcher) NextWake(now time.Duration) (time.Duration, bool) {
 // patience returns how long to wait for other neighbours before falling back to a seeding one.
 func (f *Fetcher) patience() time.Duration { return f.cfg.Patience + f.slack }
 
-// SetOutstanding changes Config.Outstanding. Requests in flight go on.
+// SetOutstanding changes Config.Outstanding without affecting requests in flight.
 func (f *Fetcher) SetOutstanding(requests int) { f.cfg.Outstanding = requests }
 
 // canRequest reports whether Config.Outstanding allows another request.
@@ -92,14 +90,13 @@ func (f *Fetcher) canRequest() bool {
 	return f.Outstanding() < f.cfg.Outstanding && len(f.pending.all) < 3*f.cfg.Outstanding
 }
 
-// requestsPerPeer returns how many requests one peer gets at once. The number grows when there are few neighbours.
+// requestsPerPeer returns the per-peer concurrency limit, which is higher when there are few neighbours.
 func (f *Fetcher) requestsPerPeer() int {
 	n := max(bits.OnesCount64(f.present&^f.seeding), 1)
 	return min(max(2, (2*f.cfg.Outstanding+n-1)/n), f.cfg.Outstanding)
 }
 
-// available returns the set of neighbours that can get a request now. It leaves out those that were busy or failed a
-// moment ago, and those that have requestsPerPeer requests pending.
+// available returns the neighbours that are neither in backoff nor at the requestsPerPeer limit.
 func (f *Fetcher) available(now time.Duration) uint64 {
 	free := f.present
 	most := f.requestsPerPeer()
@@ -113,16 +110,15 @@ func (f *Fetcher) available(now time.Duration) uint64 {
 	return free
 }
 
-// pickRequest chooses the next piece and the neighbour to request it from, and adds the request to the pending ones.
-// free is the set of neighbours that accept a request now. The order is: a second source for an overdue piece; a piece
-// from a neighbour that does not seed; after Config.Patience, a piece that only seeding neighbours have. It returns
-// false when there is nothing to request now.
+// pickRequest chooses the next request to a neighbour in free and marks it as pending. It first tries to duplicate an
+// overdue request, then looks for a piece on a non-seeding neighbour, and after Config.Patience falls back to seeding
+// neighbours. It returns false if there is nothing to request.
 func (f *Fetcher) pickRequest(free uint64, now time.Duration) (Request, bool) {
 	peers := free &^ f.seeding
 	if r, ok := f.pickDuplicate(peers, now); ok {
 		return r, true
 	}
-	if len(f.pending.all) >= 2*f.cfg.Outstanding { // the last room is for second sources
+	if len(f.pending.all) >= 2*f.cfg.Outstanding { // reserve the remaining capacity for duplicates
 		return Request{}, false
 	}
 	if piece, from, ok := f.pickPiece(peers); ok {
@@ -152,8 +148,7 @@ func (f *Fetcher) needsSeeder(now time.Duration) bool {
 		f.order.has(int32(i)) && f.holders[i]&^f.seeding == 0
 }
 
-// requestFromSeeder requests a piece as a last resort from one of the neighbours in free that seed and have it. There
-// must be one.
+// requestFromSeeder makes a last-resort request. free must include a seeding neighbour that has the piece.
 func (f *Fetcher) requestFromSeeder(piece int32, free uint64, now time.Duration) Request {
 	r := f.request(piece, f.bestPeer(f.holders[piece]&free&f.seeding), now,
 		pendingPiece{wanted: f.wanted.has(int(piece))})
@@ -161,8 +156,8 @@ func (f *Fetcher) requestFromSeeder(piece int32, free uint64, now time.Duration)
 	return r
 }
 
-// lightlyLoaded returns the subset of peers that have few uploads. They get requests first, because unused upload
-// bandwidth is the largest loss for a swarm. The result may be empty.
+// lightlyLoaded returns the peers with few uploads, if any. They are preferred because idle upload bandwidth is a
+// swarm's main source of inefficiency.
 func (f *Fetcher) lightlyLoaded(peers uint64) uint64 {
 	var q uint64
 	for m := peers; m != 0; m &= m - 1 {
@@ -174,8 +169,8 @@ func (f *Fetcher) lightlyLoaded(peers uint64) uint64 {
 	return q
 }
 
-// pickDuplicate requests an overdue piece from a second neighbour. free is the set of neighbours that accept a request
-// now. It returns false when no piece is overdue, or when no free neighbour has one.
+// pickDuplicate requests an overdue piece from another same-zone neighbour in free. It returns false if no such
+// neighbour has an overdue piece.
 func (f *Fetcher) pickDuplicate(free uint64, now time.Duration) (Request, bool) {
 	if f.pending.overdue == 0 {
 		return Request{}, false
@@ -230,9 +225,8 @@ func (f *Fetcher) pickPiece(peers uint64) (piece int32, from uint64, ok bool) {
 	return piece, peers, ok
 }
 
-// rarest returns a requestable piece that at least one of peers has and that the fewest neighbours have. It chooses at
-// random among equals. It returns false when peers have no such piece, and remembers that in f.useless to skip the next
-// search.
+// rarest returns the rarest requestable piece held by any of peers, breaking ties randomly. If there is none, it
+// returns false and adds peers to f.useless to avoid repeating the search.
 func (f *Fetcher) rarest(peers uint64) (int32, bool) {
 	if peers&^f.useless == 0 || f.order.count == 0 {
 		return 0, false
@@ -258,9 +252,8 @@ func (f *Fetcher) rarest(peers uint64) (int32, bool) {
 	return 0, false
 }
 
-// bestPeer returns the slot of the neighbour in peers to send a request to. Those that are not slow come first, then
-// those with the lowest load, then those in this node's zone. It chooses at random among equals. peers must not be
-// empty.
+// bestPeer returns the slot of the best neighbour in peers, which must not be empty. It avoids slow neighbours, then
+// prefers the lowest load, then the local zone. Ties are broken randomly.
 func (f *Fetcher) bestPeer(peers uint64) int8 {
 	var found int8
 	least, same := int(^uint(0)>>1), 0
@@ -295,8 +288,8 @@ func (f *Fetcher) isSlow(n *neighbour) bool {
 	return n.usual.n >= 2 && n.usual.mean > 2*f.usual.mean
 }
 
-// request records that a piece is requested now from the neighbour in slot s, and returns the request for the driver.
-// pd has only the fields that say why the piece is requested.
+// request records and returns a request to the neighbour in slot s. The caller sets only pd's wanted and duplicate
+// flags.
 func (f *Fetcher) request(piece int32, s int8, now time.Duration, pd pendingPiece) Request {
 	pd.piece, pd.slot, pd.sent, pd.touched = piece, s, now, now
 	f.addPending(pd)

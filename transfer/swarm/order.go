@@ -5,11 +5,10 @@ package swarm
 type order struct {
 	buckets [MaxNeighbours + 1][]int32
 	at      []int32 // index of each piece in its bucket
-	in      []int8  // bucket of each piece, -1 when it is in none
+	in      []int8  // bucket of each piece, or -1
 	count   int
 }
 
-// newOrder returns an empty order for a blob with this number of pieces.
 func newOrder(pieces int) *order {
 	o := &order{at: make([]int32, pieces), in: make([]int8, pieces)}
 	for i := range o.in {
@@ -18,10 +17,9 @@ func newOrder(pieces int) *order {
 	return o
 }
 
-// has reports whether a piece is in a bucket, and so can be requested.
 func (o *order) has(piece int32) bool { return o.in[piece] >= 0 }
 
-// add puts a piece that is in no bucket into one. rarity is the number of neighbours that have the piece.
+// add inserts a piece, which must not already be present. rarity is the number of neighbours that have it.
 func (o *order) add(piece int32, rarity int) {
 	o.at[piece] = int32(len(o.buckets[rarity]))
 	o.in[piece] = int8(rarity)
@@ -29,7 +27,7 @@ func (o *order) add(piece int32, rarity int) {
 	o.count++
 }
 
-// remove takes a piece out of its bucket. It must be in one.
+// remove deletes a piece, which must be present.
 func (o *order) remove(piece int32) {
 	b := o.buckets[o.in[piece]]
 	last := b[len(b)-1]
@@ -40,7 +38,6 @@ func (o *order) remove(piece int32) {
 	o.count--
 }
 
-// move puts a piece from its bucket into that for another number of neighbours.
 func (o *order) move(piece int32, rarity int) {
 	if int(o.in[piece]) == rarity {
 		return

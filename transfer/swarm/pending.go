@@ -5,29 +5,28 @@ import (
 	"time"
 )
 
-// notRequested stands for the slot of a neighbour in a pendingPiece that this node did not request.
+// notRequested is the pendingPiece.slot value for an unsolicited piece.
 const notRequested int8 = -1
 
 // A pendingPiece is a piece in flight to this node from one source. The same piece can be in flight from several.
 type pendingPiece struct {
 	piece         int32
-	slot          int8 // of the neighbour, or notRequested
+	slot          int8 // the sender's slot, or notRequested
 	duplicate     bool // requested while the piece was in flight from another neighbour
 	overdue       bool // takes longer than usual; it no longer counts against Config.Outstanding
 	wanted        bool // requested because the local client waits for it
 	sent, touched time.Duration
-	postponed     time.Duration // it is not overdue before this time
+	postponed     time.Duration // earliest time at which the piece can become overdue
 }
 
 // pending holds the pieces in flight.
 type pending struct {
 	all     []pendingPiece
-	ways    []uint8 // for each piece of the blob the number of elements in all
+	ways    []uint8 // number of entries in all for each piece
 	overdue int     // number of elements in all that are overdue
 	wanted  int     // number of elements in all that are wanted
 }
 
-// add adds an element and updates the counters.
 func (p *pending) add(pd pendingPiece) {
 	p.all = append(p.all, pd)
 	p.ways[pd.piece]++
@@ -36,8 +35,7 @@ func (p *pending) add(pd pendingPiece) {
 	}
 }
 
-// remove deletes the element at index i, updates the counters, and returns the element. The last element moves to index
-// i.
+// remove deletes and returns entry i, moving the last entry into its place.
 func (p *pending) remove(i int) pendingPiece {
 	pd := p.all[i]
 	last := len(p.all) - 1
@@ -53,7 +51,7 @@ func (p *pending) remove(i int) pendingPiece {
 	return pd
 }
 
-// find returns the index of a piece that is in flight from the neighbour in a slot, and -1 when it is not.
+// find returns the index of the entry for piece and slot, or -1.
 func (p *pending) find(piece int, slot int8) int {
 	return slices.IndexFunc(p.all, func(pd pendingPiece) bool { return pd.piece == int32(piece) && pd.slot == slot })
 }
@@ -67,8 +65,7 @@ func (f *Fetcher) addPending(pd pendingPiece) {
 	f.updateOrder(pd.piece)
 }
 
-// removePending ends the pending request at index i, and updates the neighbour's counters. The piece may then be
-// requested again.
+// removePending removes pending request i, which allows the piece to be requested again.
 func (f *Fetcher) removePending(i int) {
 	pd := f.pending.remove(i)
 	switch {
@@ -81,17 +78,16 @@ func (f *Fetcher) removePending(i int) {
 	f.updateOrder(pd.piece)
 }
 
-// cancelPending ends the pending request at index i, which has no response yet, and adds it to Cancels.
+// cancelPending removes the unanswered request i and adds it to Cancels.
 func (f *Fetcher) cancelPending(i int) {
 	pd := f.pending.all[i]
 	f.cancel = append(f.cancel, Request{Peer: f.slots[pd.slot].id, Piece: int(pd.piece), Duplicate: pd.duplicate})
 	f.removePending(i)
 }
 
-// recordTime adds the duration of the request pd to the average times of its neighbour and of all neighbours. slot is
-// the neighbour from which the piece has arrived. If pd went to another one, its duration is a lower bound, because
-// that one has not responded yet. If the neighbour of pd has sent the piece, its pause, refusals and stalls are
-// forgotten. recordTime does nothing for a piece that was not requested.
+// recordTime adds pd's duration to the per-neighbour and overall estimates, ignoring unsolicited pieces. slot
+// identifies the neighbour that delivered the piece. If pd was sent to that neighbour, its backoff and stalled state
+// are reset. Otherwise pd is still unanswered, and its duration is a lower bound.
 func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 	if pd.slot == notRequested {
 		return
@@ -121,14 +117,14 @@ func (f *Fetcher) expiresAt(pd *pendingPiece) time.Duration {
 	return pd.touched + f.cfg.StallAfter + f.slack
 }
 
-// hasBetterSource reports whether a piece is in flight from an impaired neighbour although a healthy one has it.
-// overdueAt misses this case: the impaired neighbour's own pieces have made the usual time long.
+// hasBetterSource reports whether a piece requested from an impaired neighbour is available from a healthy one.
+// overdueAt misses this case because the impaired neighbour inflates the time estimate.
 func (f *Fetcher) hasBetterSource(pd *pendingPiece) bool {
 	return pd.slot != notRequested && f.isImpaired(int(pd.slot)) && f.holders[pd.piece]&^f.impaired != 0
 }
 
-// expirePending marks requests as overdue that take longer than usual or have a better source. It stops waiting for a
-// piece that Expect has announced and that does not come, so that the piece can be requested.
+// expirePending marks requests as overdue if they are late or have a better source. It also drops expired entries added
+// by Expect so that those pieces can be requested.
 func (f *Fetcher) expirePending(now time.Duration) {
 	for i := len(f.pending.all) - 1; i >= 0; i-- {
 		pd := &f.pending.all[i]

@@ -11,14 +11,14 @@ import (
 type RegisterConfig struct {
 	// Pieces is the number of pieces of the blob; it has no default.
 	Pieces int
-	// Neighbours is how many neighbours a new node gets, default 12 for a large blob. Later nodes get it as a
-	// neighbour, and it can request more.
+	// Neighbours is the number of neighbours offered to a new node. It gains more on request and as other nodes join.
+	// The default is 12 for a large blob.
 	Neighbours int
-	// MostNeighbours is the number above which a node is no longer given to others, default 32. It is exceeded when all
-	// nodes have so many.
+	// MostNeighbours is the neighbour count at which a node is no longer offered to others, unless there are too few
+	// alternatives. The default is 32.
 	MostNeighbours int
-	// Connected reports whether two nodes are connected already, for example by another swarm. Such pairs are
-	// preferred. Nil means that no nodes are.
+	// Connected, if non-nil, reports whether two nodes already have a connection, for example from another swarm. Such
+	// pairs are preferred.
 	Connected func(a, b Peer) bool
 	// Seeder configures the owner's seeding. Its zero value is DefaultSeeder(Pieces).
 	Seeder SeederConfig
@@ -31,25 +31,25 @@ func DefaultRegister(pieces int) RegisterConfig {
 	}
 }
 
-// A Register is a node's list of the nodes that have registered with it, and of holders that it knows. JoinOwner adds
-// the node itself, so that others get it as a neighbour.
+// A Register tracks the nodes that have registered with this node, as well as known holders of the blob. Use JoinOwner
+// to offer this node itself as a neighbour.
 type Register struct {
 	cfg     RegisterConfig
 	rng     *rand.Rand
 	members map[Peer]*member
 	all     []*member
 	holders []Peer
-	had     []int32 // for each piece the number of members, without the owner, that have announced it
+	had     []int32 // number of members that have announced each piece, excluding the owner
 	owner   *member // nil until JoinOwner
 	seeder  *Seeder
-	result  []Peer // of introduce
+	result  []Peer // reused by introduce
 }
 
 type member struct {
 	id         Peer
 	have       *piece.Bitmap
-	neighbours []Peer // its neighbours
-	index      int    // in Register.all
+	neighbours []Peer
+	index      int // in Register.all
 }
 
 // NewRegister returns a Register without members.
@@ -66,19 +66,19 @@ func NewRegister(cfg RegisterConfig, rng *rand.Rand) *Register {
 // Seeder returns the owner's Seeder. It scatters to the members of the register.
 func (r *Register) Seeder() *Seeder { return r.seeder }
 
-// JoinOwner adds the owner itself, with the pieces that it has. Others get it as a neighbour. It gets none, since they
-// contact it.
+// JoinOwner adds the owner and its pieces. The owner is offered to other nodes but needs no introductions itself,
+// because they connect to it.
 func (r *Register) JoinOwner(p Peer, have *piece.Bitmap) {
 	r.owner = r.enter(p)
 	r.noteAll(r.owner, have)
 }
 
-// Join adds a node with the pieces that it has (nil means none), and returns the neighbours that it should contact: at
-// most want and at most RegisterConfig.Neighbours. They learn of the node by its first message. A node that joins again
-// keeps its neighbours, adds pieces and gets new neighbours. The result is valid until the next call.
+// Join adds p with the pieces in have, which may be nil, and returns about min(want, RegisterConfig.Neighbours)
+// neighbours for it to contact. They learn of p from its first message. Joining again adds to a node's existing pieces
+// and neighbours. The result is valid until the next call.
 //
-// isTarget says whether pieces are scattered to a new node. It should be false outside of the owner's zone, because a
-// scattered piece can coincide with a request for it and would then cross zones twice.
+// isTarget specifies whether to scatter pieces to a new node. It should be false outside the owner's zone, because a
+// scatter can race with a request and send the same piece across zones twice.
 func (r *Register) Join(p Peer, isTarget bool, have *piece.Bitmap, want int) []Peer {
 	m, ok := r.members[p]
 	if !ok {
@@ -108,7 +108,7 @@ func (r *Register) noteAll(m *member, have *piece.Bitmap) {
 	}
 }
 
-// note records that a member has piece i. A member that has all pieces now is added to Holders.
+// note records that m has piece i, and adds m to r.holders once it has every piece.
 func (r *Register) note(m *member, i int) {
 	if m.have.Set(i) {
 		if m != r.owner {
@@ -120,8 +120,8 @@ func (r *Register) note(m *member, i int) {
 	}
 }
 
-// Leave removes a node that has left, died or sent wrong pieces from the swarm and from its neighbours' lists. Pieces
-// that no other node is known to have are scattered again. It does nothing when p is the owner or not in the swarm.
+// Leave removes a node from the swarm and from its neighbours' lists, for example after it fails or sends corrupt data.
+// Pieces that no other node is known to have are scattered again. Leave does nothing if p is the owner or not a member.
 func (r *Register) Leave(p Peer) {
 	m, ok := r.members[p]
 	if !ok || m == r.owner {
@@ -148,7 +148,7 @@ func (r *Register) Leave(p Peer) {
 	r.seeder.RemoveTarget(p)
 }
 
-// without removes p from list, which it changes, and returns the rest in another order.
+// without removes p from list in place, without preserving order.
 func without(list []Peer, p Peer) []Peer {
 	for i, q := range list {
 		if q == p {
@@ -159,9 +159,8 @@ func without(list []Peer, p Peer) []Peer {
 	return list
 }
 
-// Have records that a member has these pieces now. The driver calls it for the owner, for
-// acknowledged scatters and for neighbours of the owner, so that Missing and Holders are right.
-// Members need not report each piece to the owner.
+// Have records that p has the given pieces. The driver calls it for the owner, its neighbours and acknowledged scatters
+// to keep Missing and the holder list accurate. Members need not report every piece to the owner.
 func (r *Register) Have(p Peer, pieces []uint32) {
 	if m, ok := r.members[p]; ok {
 		for _, i := range pieces {
@@ -184,8 +183,9 @@ func (r *Register) Missing() *piece.Bitmap {
 	return b
 }
 
-// More returns up to n new neighbours for a member, at most RegisterConfig.MostNeighbours, and nil for a node that is
-// not one. The result is valid until the next call.
+// More returns about n additional neighbours for p, or nil if p is not a member. n is capped at
+// RegisterConfig.MostNeighbours. The result can exceed n, because up to two holders of the whole blob are added even if
+// n is 1. The result is valid until the next call.
 func (r *Register) More(p Peer, n int) []Peer {
 	m, ok := r.members[p]
 	if !ok {
@@ -194,8 +194,8 @@ func (r *Register) More(p Peer, n int) []Peer {
 	return r.introduce(m, min(n, r.cfg.MostNeighbours), true)
 }
 
-// introduce pairs m with up to about n new neighbours and returns them: up to two members with the whole blob, and then
-// random ones. It prefers members that m has a connection to. With level, it also prefers members with few neighbours.
+// introduce pairs m with about n new neighbours and returns them: up to two holders of the whole blob, followed by
+// random members. It prefers members already connected to m and, if level is true, members with few neighbours.
 func (r *Register) introduce(m *member, n int, level bool) []Peer {
 	r.result = r.result[:0]
 	if n <= 0 {
@@ -224,7 +224,7 @@ func (r *Register) introduce(m *member, n int, level bool) []Peer {
 	if len(r.result) >= n || len(r.all) > 8*n {
 		return r.result
 	}
-	for _, k := range r.rng.Perm(len(r.all)) { // random draws find few that are left, so look at each
+	for _, k := range r.rng.Perm(len(r.all)) { // sampling can miss the last few candidates, so try them all
 		if len(r.result) < n {
 			r.pair(m, r.all[k])
 		}

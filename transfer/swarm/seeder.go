@@ -12,12 +12,13 @@ import (
 type SeederConfig struct {
 	// Pieces is the number of pieces of the blob; it has no default.
 	Pieces int
-	// Slots is how many scatters run at once, default 8.
+	// Slots limits concurrent scatters. The default is 8.
 	Slots int
-	// PerPeer is how many of these go to one peer, default 4. It is more when there are too few peers to use all slots.
+	// PerPeer limits concurrent scatters to one peer. It is raised if there are too few peers to fill all slots. The
+	// default is 4.
 	PerPeer int
-	// StallAfter is how long a scatter may make no progress while fewer than four scatters were measured, default 10 s.
-	// Later it is four times the usual time, and at least 50 ms.
+	// StallAfter is the initial timeout for a scatter that makes no progress. After four samples, the timeout is at
+	// least four times the mean duration and at least 50 ms. The default is 10 s.
 	StallAfter time.Duration
 }
 
@@ -38,18 +39,18 @@ type Scatter struct {
 type Seeder struct {
 	cfg      SeederConfig
 	rng      *rand.Rand
-	mine     *piece.Bitmap // pieces that are here
+	mine     *piece.Bitmap // pieces stored locally
 	out      *piece.Bitmap // pieces that were scattered or that others have
 	heard    *piece.Bitmap // pieces that others have announced
-	to       []Peer        // for each piece the peer that it was scattered to, or none
+	to       []Peer        // the peer that each piece was scattered to, or none
 	again    *piece.Bitmap // pieces whose scatter failed; they are scattered next
-	queue    []int32       // pieces in the order of Add
+	queue    []int32       // pieces in the order they were added
 	head     int           // all pieces before this index of queue are in out
 	targets  []target
 	indexOf  map[Peer]int
 	cursor   int // index in targets at which the search for the next target starts
 	scatters []scatter
-	result   []Scatter // of Next
+	result   []Scatter // reused by Next
 	lost     []Scatter // result of Overdue
 	usual    estimate
 	slack    time.Duration // see SetSlack
@@ -62,7 +63,7 @@ type scatter struct {
 	sent, touched time.Duration
 }
 
-// NewSeeder returns a Seeder that has no pieces to scatter and no targets. Add and AddTarget add them.
+// NewSeeder returns an empty Seeder. Use Add and AddTarget to populate it.
 func NewSeeder(cfg SeederConfig, rng *rand.Rand) *Seeder {
 	s := &Seeder{
 		cfg: cfg, rng: rng, indexOf: map[Peer]int{}, to: make([]Peer, cfg.Pieces),
@@ -86,7 +87,7 @@ func (s *Seeder) Add(piece int) {
 // SetSlack extends the wait for each scatter, like Fetcher.SetSlack.
 func (s *Seeder) SetSlack(slack time.Duration) { s.slack = slack }
 
-// SetSlots changes SeederConfig.Slots. Scatters in flight go on.
+// SetSlots changes SeederConfig.Slots without affecting scatters in flight.
 func (s *Seeder) SetSlots(slots int) { s.cfg.Slots = slots }
 
 // requeue makes Next scatter piece i again, unless another node is known to have it.
@@ -97,8 +98,8 @@ func (s *Seeder) requeue(i int) {
 	}
 }
 
-// forgotten tells the seeder that no other node has piece i any more. The piece is scattered again, or as soon as this
-// node has it. It does nothing if no other node was known to have the piece.
+// forgotten records that the last known remote copy of piece i is gone, so it must be scattered again once it is
+// available locally. It does nothing if no remote copy was known.
 func (s *Seeder) forgotten(i int) {
 	if !s.out.Has(i) || !s.heard.Clear(i) {
 		return
@@ -121,8 +122,7 @@ func (s *Seeder) Elsewhere(pieces []uint32) {
 	}
 }
 
-// MarkOut marks pieces that another node is known to have, so that they are not scattered. It is the same as Elsewhere,
-// for a bitmap. A nil bitmap contains no pieces.
+// MarkOut is like Elsewhere but takes a bitmap, which may be nil.
 func (s *Seeder) MarkOut(pieces *piece.Bitmap) {
 	if pieces == nil {
 		return
@@ -134,9 +134,9 @@ func (s *Seeder) MarkOut(pieces *piece.Bitmap) {
 	}
 }
 
-// Next returns the scatters to start now, at most slots, and counts them as running: the caller must start all of them.
-// It returns none when no piece waits or no target can accept one. It also gives up scatters that have stalled, see
-// Overdue. The slice is valid until the next call.
+// Next returns up to slots scatters and marks them as running. The caller must start all of them. The result is empty
+// if no piece is queued or no target is available, and is valid until the next call. Next also expires stalled
+// scatters; see Overdue.
 func (s *Seeder) Next(now time.Duration, slots int) []Scatter {
 	s.result = s.result[:0]
 	s.expire(now)
@@ -162,17 +162,16 @@ func (s *Seeder) Next(now time.Duration, slots int) []Scatter {
 	return s.result
 }
 
-// Overdue returns the scatters that were given up since the last call, because nobody has acknowledged them in time.
-// The driver may go on sending them, while the pieces are scattered to other peers too. The slice is valid until the
-// next call of Next.
+// Overdue returns the scatters that have timed out since the last call. The driver may let them continue while the
+// pieces are also scattered to other peers. The slice is valid until the next call to Next.
 func (s *Seeder) Overdue() []Scatter {
 	l := s.lost
 	s.lost = s.lost[:0]
 	return l
 }
 
-// nextWaiting returns the number of the piece to scatter next. again is true when the piece was scattered
-// before and must be sent once more. ok is false when no piece waits.
+// nextWaiting returns the next piece to scatter. again reports whether it is a retry, and ok is false if nothing is
+// queued.
 func (s *Seeder) nextWaiting() (i int, again, ok bool) {
 	if i := s.again.Next(0); i >= 0 {
 		return i, true, true
@@ -198,9 +197,8 @@ func (s *Seeder) Acked(p Peer, piece int, now time.Duration) {
 	}
 }
 
-// Refused ends a scatter that p did not accept. If had is true, p has the piece or is receiving it already. Otherwise p
-// has no capacity now: the piece is scattered to another peer, and p gets no scatter for a short time. It does nothing
-// when there is no such scatter.
+// Refused records that p rejected a scatter. If had is true, p already has or is receiving the piece. Otherwise p is at
+// capacity, so the piece is requeued and scatters to p are paused briefly. Unknown scatters are ignored.
 func (s *Seeder) Refused(p Peer, piece int, had bool, now time.Duration) {
 	j := s.find(p, piece)
 	if j < 0 {
@@ -216,8 +214,7 @@ func (s *Seeder) Refused(p Peer, piece int, had bool, now time.Duration) {
 	}
 }
 
-// Failed records that a scatter was interrupted. The piece goes to another peer, and p gets no scatter
-// for a time that grows with each failure in a row.
+// Failed records that a scatter was interrupted. It requeues the piece and applies exponential backoff to p.
 func (s *Seeder) Failed(p Peer, piece int, now time.Duration) {
 	if j := s.find(p, piece); j >= 0 {
 		s.requeue(piece)
@@ -234,17 +231,16 @@ func (s *Seeder) block(p Peer, now time.Duration) {
 	}
 }
 
-// Progress records that bytes of a scatter are leaving, so it has not stalled. Drivers must call it
-// when a piece can take longer than SeederConfig.StallAfter.
+// Progress resets a scatter's stall timer. Drivers must call it if sending a piece can take longer than
+// SeederConfig.StallAfter.
 func (s *Seeder) Progress(p Peer, piece int, now time.Duration) {
 	if j := s.find(p, piece); j >= 0 {
 		s.scatters[j].touched = now
 	}
 }
 
-// expire gives up scatters that have made no progress for stallAfter. Overdue returns them, and the pieces are
-// scattered again. Their peers get no scatter for a while, as after Failed. Nothing expires while all other targets are
-// waiting too, because this node's own network link may be the cause, and starting over would only waste bandwidth.
+// expire fails scatters that have made no progress for stallAfter and adds them to Overdue. A scatter expires only if
+// another target is idle. Otherwise this node's own link may be the bottleneck, and resending would waste bandwidth.
 func (s *Seeder) expire(now time.Duration) {
 	after := s.stallAfter()
 	for j := len(s.scatters) - 1; j >= 0; j-- {
@@ -272,8 +268,8 @@ func (s *Seeder) deadline(p scatter, after time.Duration) time.Duration {
 	return p.touched + after + s.slack
 }
 
-// stallAfter returns how long a scatter may make no progress. It grows with each scatter that is given up, since the
-// time until then counts as its duration.
+// stallAfter returns the timeout for a scatter that makes no progress. Expired scatters count as samples, so each one
+// increases the timeout.
 func (s *Seeder) stallAfter() time.Duration {
 	if s.usual.n < 4 {
 		return s.cfg.StallAfter
@@ -299,11 +295,11 @@ func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
 	return at, at != never
 }
 
-// Admit reports whether this node may serve p's request for a piece; the caller must also get a slot from Uploads. It
-// saves upload bandwidth for pieces that no other node has: while there are targets and scatters are in flight or
-// queued, it rejects requests, unless lastResort says that p has no other source.
+// Admit reports whether this node may serve p's request for a piece. The caller must also get a slot from Uploads. To
+// save bandwidth for pieces that no other node has, Admit rejects requests while there are targets and scatters are
+// queued or in flight, unless lastResort indicates that p has no other source.
 //
-// A target may always have a piece that waits for a scatter, which Admit then records as scattered to it.
+// A target's request for a queued piece is always admitted, and the piece is recorded as scattered to it.
 func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
 	isWaiting := !s.out.Has(piece) || s.again.Has(piece)
 	if s.Target(p) && isWaiting {
@@ -322,8 +318,7 @@ func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
 // HasTargets reports whether any peer accepts scatters.
 func (s *Seeder) HasTargets() bool { return len(s.targets) > 0 }
 
-// Done reports whether every piece of the blob has reached at least one other node. The node is
-// then a peer like any other.
+// Done reports whether every piece has reached at least one other node, after which this node acts as an ordinary peer.
 func (s *Seeder) Done() bool {
 	if len(s.scatters) > 0 || !s.out.Full() {
 		return false
@@ -332,12 +327,12 @@ func (s *Seeder) Done() bool {
 	return !waiting
 }
 
-// find returns the index in s.scatters of the scatter of a piece to p, and -1 when there is none.
+// find returns the index of the matching entry in s.scatters, or -1.
 func (s *Seeder) find(p Peer, piece int) int {
 	return slices.IndexFunc(s.scatters, func(other scatter) bool { return other.Scatter == Scatter{p, piece} })
 }
 
-// drop removes the scatter with index j from s.scatters. Another one takes its index.
+// drop removes s.scatters[j], moving the last entry into its place.
 func (s *Seeder) drop(j int) {
 	if i, ok := s.indexOf[s.scatters[j].Peer]; ok {
 		s.targets[i].unacked--

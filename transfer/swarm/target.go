@@ -14,8 +14,8 @@ type target struct {
 	blockedUntil time.Duration
 }
 
-// AddTarget adds a peer that accepts scatters. have contains the pieces that it has already; nil means none. Those
-// pieces are not scattered to anybody any more. For a known target, only the pieces are marked.
+// AddTarget adds p as a scatter target if it is not one already. The pieces in have, which may be nil, are no longer
+// scattered to any peer.
 func (s *Seeder) AddTarget(p Peer, have *piece.Bitmap) {
 	s.MarkOut(have)
 	if _, ok := s.indexOf[p]; ok {
@@ -23,7 +23,7 @@ func (s *Seeder) AddTarget(p Peer, have *piece.Bitmap) {
 	}
 	s.indexOf[p] = len(s.targets)
 	s.targets = append(s.targets, target{id: p})
-	// At a random index, so that nodes that joined together do not get pieces in that order.
+	// Shuffle so that the scatter order does not follow the join order.
 	last, other := len(s.targets)-1, s.rng.IntN(len(s.targets))
 	s.swap(last, other)
 }
@@ -31,8 +31,8 @@ func (s *Seeder) AddTarget(p Peer, have *piece.Bitmap) {
 // Target reports whether p is a target.
 func (s *Seeder) Target(p Peer) bool { _, ok := s.indexOf[p]; return ok }
 
-// RemoveTarget stops all scatters to a peer that is gone, slow or has sent wrong pieces. Pieces that were scattered to
-// it are scattered again to others, unless another node is known to have them. It does nothing when p is not a target.
+// RemoveTarget stops scattering to a peer that has left, is slow or has sent corrupt data. Pieces scattered to it are
+// requeued unless another node is known to have them. It does nothing if p is not a target.
 func (s *Seeder) RemoveTarget(p Peer) {
 	if !s.Target(p) {
 		return
@@ -83,8 +83,8 @@ func (s *Seeder) target(now time.Duration) *target {
 	return &s.targets[found]
 }
 
-// perPeer returns how many scatters may go to one peer. The first peer does not get all slots at once: others may be
-// about to come, and on a slow network link they would wait long for a slot.
+// perPeer returns the limit on concurrent scatters to one peer. It stays low until the first acknowledgement, because
+// more peers may be about to join and would wait a long time for a slot on a slow link.
 func (s *Seeder) perPeer() int {
 	if !s.delivered {
 		return s.cfg.PerPeer

@@ -8,15 +8,15 @@ import (
 const (
 	// MaxChildren is how many nodes may be registered with one node.
 	MaxChildren = 32
-	// crossNeighbours is how many neighbours from other branches a node gets with a delegation. It uses those of the
-	// root.
+	// crossNeighbours is the number of neighbours from other branches offered with a delegation. A node that is
+	// delegated several times keeps only the neighbours offered by the root.
 	crossNeighbours = 24
-	// maxSample bounds the nodes from which these are drawn.
+	// maxSample limits the sample from which cross-branch neighbours are drawn.
 	maxSample = 1024
 )
 
-// A Tree is one node's part of the tree of registrations (ADR 28). The swarm's source is its root. A node with
-// MaxChildren children delegates a newcomer to one of them, so no node serves more streams in a larger swarm.
+// A Tree is one node's part of the registration tree (ADR 28), which is rooted at the swarm's source. A node with
+// MaxChildren children delegates new nodes to them, so its stream count does not grow with the swarm.
 //
 // The piece list, midstates and heartbeats travel down the tree. Pieces do not: a newcomer also gets neighbours from
 // other branches. N identifies a node.
@@ -24,7 +24,7 @@ type Tree[N comparable] struct {
 	rng      *rand.Rand
 	children []N
 	cursor   int          // index of the child that gets the next newcomer
-	sample   []sampled[N] // a uniform sample of all nodes that have come here
+	sample   []sampled[N] // a uniform sample of the nodes passed to Admit
 	seen     int
 }
 
@@ -53,7 +53,7 @@ func (t *Tree[N]) Admit(n N, usable func(child N) bool) (parent N, neighbours []
 	return parent, nil, false
 }
 
-// Remove undoes one Admit that has made n a child.
+// Remove reverses one Admit call that added n as a child.
 func (t *Tree[N]) Remove(n N) {
 	if i := slices.Index(t.children, n); i >= 0 {
 		t.children = slices.Delete(t.children, i, i+1)
@@ -73,9 +73,8 @@ func (t *Tree[N]) note(n N) {
 	}
 }
 
-// draw returns crossNeighbours random nodes of the sample, and may return one twice. It prefers nodes with few
-// neighbours, because otherwise the first nodes would get most of them, and a node with fewer neighbours than others
-// gets fewer pieces.
+// draw returns crossNeighbours random nodes from the sample, possibly with duplicates. It prefers nodes with few
+// neighbours. Otherwise early nodes would collect most of the connections, and later nodes would receive fewer pieces.
 func (t *Tree[N]) draw() []N {
 	nodes := make([]N, crossNeighbours)
 	for i := range nodes {

@@ -2,13 +2,13 @@ package swarm
 
 import "time"
 
-// Uploads shares a node's upload slots of one swarm between the peers that request pieces. It has no queue: a request
-// without a free slot is refused at once.
+// Uploads divides a node's upload slots for one swarm among requesting peers. It has no queue: if no slot is free, a
+// request is rejected immediately.
 type Uploads struct {
 	slots   int
 	used    int
 	byPeer  map[Peer]int
-	refused map[Peer]time.Duration // who was refused while it had no slot, and when
+	refused map[Peer]time.Duration // time of the last rejection, for peers that held no slot
 	wait    time.Duration
 }
 
@@ -19,12 +19,12 @@ func NewUploads(slots int) *Uploads {
 	}
 }
 
-// SetSlots changes the number of slots. Uploads in flight go on.
+// SetSlots changes the number of slots without affecting uploads in flight.
 func (u *Uploads) SetSlots(slots int) { u.slots = slots }
 
-// Admit reserves an upload slot for p. It returns false when p must be told that this node is busy: when all slots are
-// in use, when p has three quarters of them, or when p has its equal share and another peer was refused a moment ago.
-// The last of several slots is reserved for urgent requests. Call Done to free the slot.
+// Admit reserves an upload slot for p; call Done to release it. It returns false if all slots are in use, if p holds
+// three quarters of them, or if p has its fair share and another peer was recently rejected. The caller must then send
+// a busy reply. If there are several slots, the last is reserved for urgent requests.
 func (u *Uploads) Admit(p Peer, urgent bool, now time.Duration) bool {
 	mine := u.byPeer[p]
 	slots := u.slots
@@ -46,9 +46,8 @@ func (u *Uploads) Admit(p Peer, urgent bool, now time.Duration) bool {
 	return true
 }
 
-// share returns how many upload slots p may use now. That is three quarters of them, so that a slow
-// peer leaves some to others. If other peers were refused a moment ago, it is an equal part, at
-// least one.
+// share returns how many slots p may use. The limit is normally three quarters, so that a slow peer cannot occupy them
+// all. After a recent rejection, each peer gets an equal share of at least one slot.
 func (u *Uploads) share(p Peer, now time.Duration) int {
 	requesters := len(u.byPeer)
 	for q, at := range u.refused {
@@ -64,10 +63,10 @@ func (u *Uploads) share(p Peer, now time.Duration) int {
 	return max(1, u.slots/max(requesters, 1))
 }
 
-// largestShare returns how many upload slots one peer may use while no other one waits.
+// largestShare returns the per-peer slot limit when there is no contention.
 func (u *Uploads) largestShare() int { return max(1, u.slots*3/4) }
 
-// Exhausted reports whether p uses as many upload slots as one peer may ever have.
+// Exhausted reports whether p holds the maximum number of slots for one peer.
 func (u *Uploads) Exhausted(p Peer) bool { return u.byPeer[p] >= u.largestShare() }
 
 // Force takes a slot even when none is free. Scatters use it, since the node itself starts them.
@@ -76,7 +75,7 @@ func (u *Uploads) Force(p Peer) {
 	u.byPeer[p]++
 }
 
-// Done frees a slot of p. It does nothing when p has none.
+// Done releases one of p's slots, if it holds any.
 func (u *Uploads) Done(p Peer) {
 	if u.byPeer[p] == 0 {
 		return

@@ -23,15 +23,15 @@ import (
 )
 
 const (
-	// announceEvery is how often the announcer checks for changes of the ring and of the members.
+	// announceEvery is the interval between checks for ring and membership changes.
 	announceEvery = timing.MinPatience / 2
-	// membersPerPause spaces out these checks in a large farm, because each costs time for every member.
+	// membersPerPause scales that interval with the farm's size, because each check visits every member.
 	membersPerPause = 32
-	// maxAnnouncing is how many members are sent announcements at once.
+	// maxAnnouncing limits the number of concurrent announcements.
 	maxAnnouncing = 32
-	// smallFarm is the size up to which nodes also announce that they have nothing new. An owner then knows at once
-	// that it has heard of all blobs. The cost grows with the square of the size, so in a larger farm an owner waits
-	// for timing.Settle.
+	// smallFarm is the largest farm in which nodes send announcements even if they have nothing new, so that an owner
+	// knows immediately when its records are complete. The cost is quadratic, so owners in larger farms wait for
+	// timing.Settle instead.
 	smallFarm = 16
 	// spreadPerMember spreads the announcements to a new owner over time: 10 s for 10,000 members.
 	spreadPerMember = time.Millisecond
@@ -53,18 +53,18 @@ type announcer struct {
 
 	mu      sync.Mutex
 	clock   uint64                // counts changes
-	changed map[oci.Digest]uint64 // blobs that were stored or deleted and not announced since, and when by clock
+	changed map[oci.Digest]uint64 // clock value of each blob's latest unannounced change
 	members map[string]*recipient
 }
 
-// A recipient is a member that is sent announcements.
+// A recipient holds the announcement state for one member.
 type recipient struct {
-	informed bool      // it needs no full announcement for boot and placement
-	known    digestSet // the blobs that it has heard of since it started
+	informed bool      // no full announcement is needed for this boot and placement
+	known    digestSet // blobs announced to the member since it started
 	busy     bool      // an announcement is in flight
 
-	boot      string // of the member at the last attempt
-	placement string // the key of the placement at the last attempt
+	boot      string // member's boot ID at the last attempt
+	placement string // placement key at the last attempt
 	next      time.Time
 	failed    bool // the last attempt has failed
 	backoff   backoff.ExponentialBackOff
@@ -72,8 +72,7 @@ type recipient struct {
 
 type digestSet map[oci.Digest]struct{}
 
-// A placement says which live node keeps the holders of each blob: its owner, or the successor of an owner that is
-// gone.
+// A placement determines which live node tracks each blob's holders: the owner, or its successor if the owner is down.
 type placement struct {
 	view *ring.View
 	gone []string // nil while all owners are alive
@@ -105,7 +104,7 @@ func (a *announcer) blobChanged(d oci.Digest) {
 	chans.Notify(a.wake)
 }
 
-// run sends announcements until ctx is done, and returns when all have ended.
+// run sends announcements until ctx is done, then waits for any that are in flight.
 func (a *announcer) run(ctx context.Context) {
 	defer a.group.Wait()
 	for {
@@ -120,18 +119,18 @@ func (a *announcer) run(ctx context.Context) {
 	}
 }
 
-// A message is what one member is sent now: everything or only the changes.
+// A message is a full or incremental announcement to one member.
 type message struct {
 	to        member.Member
 	ringHash  uint64
-	placement string // changes when any blob gets another owner
+	placement string // changes whenever any blob's owner changes
 	farmSize  int
 	changes   map[oci.Digest]uint64
-	inventory func() map[string]*inventoryDigests // what this node has, by owner
+	inventory func() map[string]*inventoryDigests // local blobs, grouped by owner
 
 	full  bool      // set by begin
 	retry bool      // set by begin: the last attempt has failed
-	known digestSet // set by begin to that of the recipient; send updates it
+	known digestSet // set by begin to recipient.known; updated by send
 	err   error
 }
 
@@ -173,7 +172,7 @@ func (a *announcer) round(ctx context.Context) {
 // their rings.
 func (a *announcer) recipients(view *ring.View, owners []string) []member.Member {
 	if view.Len() <= smallFarm {
-		// A node that joins a large farm has its members before it has their ring.
+		// A node joining a large farm learns of the members before its ring is updated.
 		if others := a.t.parts.Members.Others(); len(others) <= smallFarm {
 			return others
 		}
@@ -187,8 +186,8 @@ func (a *announcer) recipients(view *ring.View, owners []string) []member.Member
 	return members
 }
 
-// pending returns the changed blobs that were not announced yet, by their owner. The value of a blob is the number of
-// its last change. Changes of blobs that this node owns itself are deleted.
+// pending returns the unannounced changes and their clock values, grouped by owner. It discards changes to blobs that
+// this node owns.
 func (a *announcer) pending(p placement) map[string]map[oci.Digest]uint64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -226,7 +225,7 @@ func (a *announcer) begin(m *message) bool {
 			r.known = digestSet{}
 		}
 		r.boot, r.placement = m.to.BootID, m.placement
-		r.informed = false // even if an earlier ring returns: changes have gone to other owners meanwhile
+		r.informed = false // even if the ring reverts, since changes went to other owners in between
 		r.failed, r.next = false, time.Time{}
 		r.backoff.Reset()
 		if m.farmSize > smallFarm {
@@ -242,8 +241,7 @@ func (a *announcer) begin(m *message) bool {
 	return true
 }
 
-// end records the result of a message. After success its changes need not be sent again. After an error the member is
-// tried again later.
+// end records the result of sending m. It clears the announced changes on success and schedules a retry on failure.
 func (a *announcer) end(ctx context.Context, m *message) {
 	if m.err != nil && ctx.Err() == nil {
 		a.t.log.Debug("cannot announce blobs", slog.String("peer", m.to.ID), slog.Any("error", m.err))
@@ -283,11 +281,10 @@ func (a *announcer) forget(others []member.Member) {
 	}
 }
 
-// inventoryDigests are the blobs of one owner that this node has.
+// inventoryDigests lists the local blobs that belong to one owner.
 type inventoryDigests struct{ whole, parts []oci.Digest }
 
-// takeInventory returns the digests of all blobs on this node, whole and partial, by their owner. For each owner it
-// returns at most maxAnnounced partial ones.
+// takeInventory returns all local blobs, grouped by owner, with at most maxAnnounced partial blobs per owner.
 func (a *announcer) takeInventory(p placement) map[string]*inventoryDigests {
 	out := make(map[string]*inventoryDigests)
 	of := func(d oci.Digest) *inventoryDigests {
@@ -297,7 +294,7 @@ func (a *announcer) takeInventory(p placement) map[string]*inventoryDigests {
 		}
 		return out[owner]
 	}
-	// Parts first: a blob that becomes whole in between must not be missed.
+	// List partial blobs first, so that a blob that completes concurrently is not missed.
 	for _, d := range a.t.partialBlobs() {
 		if i := of(d); len(i.parts) < maxAnnounced {
 			i.parts = append(i.parts, d)
@@ -311,8 +308,7 @@ func (a *announcer) takeInventory(p placement) map[string]*inventoryDigests {
 	return out
 }
 
-// send tells a member which blobs that it owns are on this node: all of them when m.full is true, and otherwise the
-// changes.
+// send announces the local blobs owned by m.to: all of them if m.full is set, and otherwise only the changes.
 func (a *announcer) send(ctx context.Context, m *message) error {
 	if !m.full {
 		return a.sendChanges(ctx, m)
@@ -356,8 +352,8 @@ func (a *announcer) sendInventory(ctx context.Context, m *message, i *inventoryD
 	}
 }
 
-// sendChanges tells a member which blobs in m.changes are in this node's store now and which are not. A member with
-// another ring stores them anyway.
+// sendChanges announces whether each blob in m.changes is now stored or deleted. The recipient records the changes even
+// if its ring differs.
 func (a *announcer) sendChanges(ctx context.Context, m *message) error {
 	for batch := range slices.Chunk(slices.Collect(maps.Keys(m.changes)), maxAnnounced) {
 		q := &trackerpb.AnnounceRequest{}

@@ -18,9 +18,9 @@ type ClaimRequest struct {
 	Digest    oci.Digest
 	HasPieces bool     // this node has pieces of the blob already
 	Without   []string // holders that the search for the blob has skipped
-	Avoid     []string // nodes that have stalled or sent wrong bytes: their responses are ignored
-	Everybody bool     // always query all members: the blob is hosted
-	Final     bool     // no other node could serve: read the upstream whatever others say
+	Avoid     []string // nodes to ignore because they stalled or sent corrupt data
+	Everybody bool     // hosted blob: always query the servers and other members; see whoMayKnow
+	Final     bool     // last resort: download regardless of other claims
 }
 
 // A Claim is this node's announcement that it will fetch a blob from the upstream, made after checking that no other
@@ -32,16 +32,18 @@ type Claim struct {
 	once    sync.Once
 }
 
-// Release ends the claim. If ok is true, the read succeeded, and other nodes are redirected here for a while.
+// Release releases the claim. ok indicates that the download succeeded, in which case peers are still redirected to
+// this node for timing.Remember.
 func (c *Claim) Release(ok bool) { c.once.Do(func() { c.tracker.claims.release(c.of, ok) }) }
 
-// Claim announces that this node will read a blob from the upstream. It returns a MovedError when another node has the
-// whole blob, is reading it, or has a claim that takes precedence. A settled owner decides locally; other nodes query
-// their peers first. With q.Final, Claim queries nobody and always succeeds. The caller releases the claim.
+// Claim announces that this node will download a blob from the upstream. It returns a MovedError if another node has
+// the whole blob, is downloading it, or has a claim that takes precedence. An owner that knows all holders decides
+// locally; other nodes query their peers first. If q.Final is set, Claim sends no queries and always succeeds. The
+// caller must release the claim.
 //
-// Two nodes may both think that they own the blob, while their rings differ. Each announces its claim to the other
-// before it decides. The one that has pieces continues, otherwise the one with the lower id. There is no consensus:
-// nodes that cannot reach each other both read the blob.
+// While their rings differ, two nodes may both consider themselves the owner. Each announces its claim to the other
+// before deciding. A node that has pieces wins, and ties go to the lower ID. This is not a consensus protocol: nodes
+// that cannot reach each other both download the blob.
 func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 	c := &Claim{tracker: t, of: q.Digest}
 	if q.Final {
@@ -71,8 +73,8 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 	return c, nil
 }
 
-// queryRivals announces this node's claim to the nodes that may know of the blob, and returns those that have a part.
-// It returns a MovedError when one of them has the whole blob, reads it, or has a claim that goes first.
+// queryRivals announces this node's claim to peers that may know of the blob and returns their partial copies. It
+// returns a MovedError if a peer has the whole blob, is downloading it, or has a claim that takes precedence.
 func (t *Tracker) queryRivals(ctx context.Context, q ClaimRequest) ([]Holding, error) {
 	mine := &rivalClaim{node: t.cfg.Self.ID, hasPieces: q.HasPieces}
 	nodes := t.whoMayKnow(q.Digest, q.Everybody)
@@ -100,9 +102,8 @@ func (t *Tracker) queryRivals(ctx context.Context, q ClaimRequest) ([]Holding, e
 	return slices.DeleteFunc(found, func(h Holding) bool { return h.List == nil }), nil
 }
 
-// rivalsNamedBy returns the nodes that the responses name as rivals, holders or the blob's owner, and that have not
-// been queried yet. It skips an owner that is gone, because every response names it for as long as it stays on the
-// ring.
+// rivalsNamedBy returns the rivals, holders and owners listed in found that have not been queried yet. It skips a dead
+// owner, which every response lists until it is removed from the ring.
 func (t *Tracker) rivalsNamedBy(found []Holding, queried []member.Member) []member.Member {
 	seen := map[string]bool{t.cfg.Self.ID: true}
 	for _, m := range queried {
@@ -131,16 +132,15 @@ type claims struct {
 
 	mu    sync.Mutex
 	mine  map[oci.Digest]*ownClaim
-	all   map[oci.Digest][]rivalClaim // of other nodes
-	clock uint64                      // counts the claims of other nodes, to tell which came after one of this node
+	all   map[oci.Digest][]rivalClaim // peers' claims
+	clock uint64                      // logical clock that orders peers' claims relative to local claims
 }
 
-// An ownClaim is this node's claim of one blob.
 type ownClaim struct {
-	users     int  // calls of Claim that have not released it
-	reading   bool // the decision has been made: this node reads the upstream
+	users     int  // number of unreleased Claim calls
+	reading   bool // the claim succeeded and this node is downloading
 	hasPieces bool
-	until     time.Time // without users: how long the claim still counts
+	until     time.Time // expiry time once there are no users
 }
 
 // counts reports whether other nodes must respect the claim, which may be nil.
@@ -151,15 +151,15 @@ func (m *ownClaim) counts() bool {
 	return m.users > 0 || time.Now().Before(m.until)
 }
 
-// A rivalClaim is a node's announcement that it is about to read a blob.
+// A rivalClaim is a node's announcement that it is about to download a blob.
 type rivalClaim struct {
 	node      string
 	hasPieces bool
-	arrived   uint64    // by claims.clock
-	until     time.Time // how long it counts
+	arrived   uint64    // value of claims.clock on arrival
+	until     time.Time // expiry time
 }
 
-// goesBefore reports whether the node of r may read the blob rather than the node of other.
+// goesBefore reports whether r takes precedence over other.
 func (r *rivalClaim) goesBefore(other *rivalClaim) bool {
 	if r.hasPieces != other.hasPieces {
 		return r.hasPieces
@@ -171,9 +171,9 @@ func newClaims(self string) *claims {
 	return &claims{self: self, mine: make(map[oci.Digest]*ownClaim), all: make(map[oci.Digest][]rivalClaim)}
 }
 
-// begin adds a user to this node's claim of a blob, and creates the claim if necessary. It reports whether this node
-// has already decided to read the upstream, so that the caller need not query other nodes. hasPieces says that this
-// node has pieces of the blob. The caller passes began to start, and must call release.
+// begin adds a user to this node's claim on d, creating the claim if necessary. It reports whether this node is already
+// downloading the blob, in which case the caller need not query peers. The caller passes began to start, and must call
+// release.
 func (c *claims) begin(d oci.Digest, hasPieces bool) (reading bool, began uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -187,9 +187,9 @@ func (c *claims) begin(d oci.Digest, hasPieces bool) (reading bool, began uint64
 	return m.reading, c.clock
 }
 
-// start marks a blob as being read by this node and returns "". When another node's claim goes first, it returns that
-// node instead and marks nothing. Only claims that have arrived since begin count: the caller has already queried the
-// nodes that made earlier ones. Claims of nodes in without do not count; with final none counts.
+// start marks d as being downloaded by this node and returns "". If a peer's claim takes precedence, it returns that
+// peer instead. Only claims received since begin are considered, because the caller has already queried earlier
+// claimants. It ignores claims from nodes in without, and all claims if final is set.
 func (c *claims) start(d oci.Digest, began uint64, without []string, final bool) (rival string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -206,9 +206,9 @@ func (c *claims) start(d oci.Digest, began uint64, without []string, final bool)
 	return ""
 }
 
-// release removes a user from this node's claim to read a blob from the upstream. The claim ends with its last user. If
-// the blob was read, which ok says, other nodes still see the claim for timing.Remember, until they know that this node
-// has the blob.
+// release removes a user from this node's claim on d, and deletes the claim when no users remain. After a successful
+// download (ok), the claim stays visible for timing.Remember, so that peers have time to learn that this node has the
+// blob.
 func (c *claims) release(d oci.Digest, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -223,9 +223,8 @@ func (c *claims) release(d oci.Digest, ok bool) {
 	}
 }
 
-// compare stores the claim of the calling node, if it has one, and returns the competing claims. reading reports that
-// this node reads the blob. about is this node's claim while it is only about to read, and nil otherwise. others are
-// the other nodes with claims.
+// compare records the caller's claim, if any, and returns the competing claims. reading reports whether this node is
+// downloading the blob, about is this node's pending claim or nil, and others lists the remaining claimants.
 func (c *claims) compare(
 	d oci.Digest, caller string, claim *rivalClaim,
 ) (reading bool, about *rivalClaim, others []string) {
@@ -251,7 +250,6 @@ func (c *claims) compare(
 	return reading, about, others
 }
 
-// isReading reports whether this node reads a blob from the upstream, or has done so a moment ago.
 func (c *claims) isReading(d oci.Digest) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -259,8 +257,8 @@ func (c *claims) isReading(d oci.Digest) bool {
 	return m.counts() && m.reading
 }
 
-// IsReading reports whether this node reads a blob from the upstream, or has done so within the last 10 s. It then
-// serves the blob to others, whoever owns it by the ring.
+// IsReading reports whether this node is downloading d from the upstream, or finished doing so within timing.Remember.
+// If so, it serves the blob to peers regardless of ring ownership.
 func (t *Tracker) IsReading(d oci.Digest) bool { return t.claims.isReading(d) }
 
 // rivalNodes returns the other nodes that have recently claimed a blob.
@@ -285,7 +283,6 @@ func (c *claims) rivals(d oci.Digest) []rivalClaim {
 	return left
 }
 
-// expire forgets all claims that no longer count.
 func (c *claims) expire() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

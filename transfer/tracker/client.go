@@ -19,15 +19,15 @@ import (
 	"github.com/pullonce/pullonce/transfer/search"
 )
 
-// maxDocument is the largest response of a peer in bytes: a list of tags from a registry that does not page.
+// maxDocument is the maximum size of a peer's response in bytes. It allows for an unpaginated tag list.
 const maxDocument = 17 << 20
 
-// QueryOwner sends q to the server that owns key, and returns its response or its error, such as oci.ErrNotFound.
-// Gossip only suggests which node to call; the table of roles ensures that it has a server's certificate. When that
-// server cannot reach the upstream, or gets status 403, 429 or 5xx, the next one gets the query.
+// QueryOwner sends q to the server that owns key and returns its response or error, such as oci.ErrNotFound. Gossip
+// only suggests which node to call; the role table ensures that it has a server certificate. If the server cannot reach
+// the upstream, or receives status 403, 429 or 5xx, the query fails over to the next server.
 //
-// QueryOwner calls local instead in three cases: this node is that server; only a client of this node can read the
-// repository; or no server has delivered. In the last case it returns an error if this node may not read the upstream.
+// QueryOwner calls local instead if this node is the owner, if only a local client can access the repository, or if all
+// servers fail. In the last case it returns an error if this node may not contact the upstream.
 func (t *Tracker) QueryOwner(
 	ctx context.Context, key string, q Query, local func(context.Context, search.Attempt) (Response, error),
 ) (Response, error) {
@@ -45,8 +45,8 @@ func (t *Tracker) QueryOwner(
 		},
 		Local:      func(ctx context.Context, a search.Attempt) error { return keep(local(ctx, a)) },
 		HedgeDelay: q.Patience,
-		// If the upstream is slow for everybody, all nodes end up asking it. That is harmless only for a tag: a
-		// manifest counts against rate limits, and a blob may have to be downloaded as a proof.
+		// If the upstream is slow for all nodes, they all end up querying it. That is harmless only for tags: manifests
+		// count against rate limits, and a blob may have to be downloaded for verification.
 		RepeatHedge: q.Kind == ResolveTag,
 		SecondTry: func(err error, _ bool) bool {
 			_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
@@ -73,11 +73,11 @@ func (t *Tracker) IsOwnedByServer(d oci.Digest) bool {
 	return t.IsServer(t.parts.Members.View().OwnerWithout(d, t.Lost()...))
 }
 
-// queryServer sends q to one server. Its errors are those of search.Request.Remote.
+// queryServer sends q to one server. See search.Request.Remote for the errors.
 func (t *Tracker) queryServer(ctx context.Context, m member.Member, q Query) (_ Response, err error) {
 	if q.Token == "" && !q.Anonymous {
 		if q.Token, err = t.pullToken(ctx, q.Repository); err != nil {
-			return Response{}, &search.MovedError{Node: t.cfg.Self.ID} // a client's login stays on its node
+			return Response{}, &search.MovedError{Node: t.cfg.Self.ID} // client credentials never leave the node
 		}
 	}
 	client, err := t.client(m)
@@ -89,7 +89,7 @@ func (t *Tracker) queryServer(ctx context.Context, m member.Member, q Query) (_ 
 		return Response{}, fmt.Errorf("%w: server %s: %w", search.ErrInterrupted, m.Label(), err)
 	}
 	t.parts.Peers.MarkAlive(m.ID)
-	_ = t.parts.Peers.Download.Spend(int64(len(reply.GetBody()))) // a client waits: pieces make up for it
+	_ = t.parts.Peers.Download.Spend(int64(len(reply.GetBody()))) // delay later pieces, not the waiting client
 	return t.checkedResponse(m, q, reply)
 }
 
@@ -107,8 +107,7 @@ func (t *Tracker) checkedResponse(m member.Member, q Query, reply *trackerpb.Doc
 	return a, nil
 }
 
-// isManifest reports whether raw, which the node id has sent, has the digest d. If not, that node does not count as a
-// holder of d for some time.
+// isManifest reports whether raw matches d. If not, it temporarily distrusts the sender, id, as a holder of d.
 func (t *Tracker) isManifest(id string, d oci.Digest, raw []byte) bool {
 	if oci.FromBytes(d.Algorithm(), raw) == d {
 		return true
@@ -139,8 +138,8 @@ func (t *Tracker) QueryServers(ctx context.Context, q Query) []Response {
 const maxHolders = 3
 
 // FetchManifest gets the manifest d from any node that has it, and verifies it against the digest. It tries the known
-// holders first, then those that the digest's owner reports. Finally it queries all members, but only if everywhere is
-// set or the owner may not know every holder.
+// holders first, then the holders reported by the digest's owner. Finally, if everywhere is set or the owner may not
+// know every holder, it queries the members selected by whoMayKnow, which in a large farm are only a subset.
 func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, everywhere bool) (manifest []byte, ok bool) {
 	tried := t.Distrusted(d)
 	trySome := func(ids []string) bool {

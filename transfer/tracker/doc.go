@@ -1,9 +1,13 @@
 // Package tracker determines which node owns a name and which nodes have a blob.
 //
 // The ring assigns every digest, tag and list to one node, its owner. Nodes announce their blobs to the owners and
-// query the owner before they read an upstream, so the farm fetches everything once. RunSearch selects a source
-// using the failover policy in package search. Before a node downloads a blob from the upstream, it calls Claim, which
-// defers to any node that already has the blob or is reading it.
+// query the owner before contacting an upstream, so the farm fetches everything once. An owner is settled once it is no
+// longer waiting for announcements.
 //
-// Package mirror handles the queries, and package transfer moves the blobs. A Tracker is safe for concurrent use.
+// Start with Tracker in tracker.go, which is safe for concurrent use. RunSearch selects a source using the failover
+// policy in package search. Before downloading a blob, a node calls Claim, which defers to any node that has the blob
+// or is downloading it. QueryOwner sends a metadata Query to a server, and a Copier replicates metadata between
+// servers.
+//
+// Package mirror handles the queries, and package transfer moves the blobs.
 package tracker

@@ -33,7 +33,7 @@ func (s *service) Document(ctx context.Context, q *trackerpb.DocumentRequest) (*
 	return encodeResponse(a), nil
 }
 
-// Manifest sends another node the bytes of a manifest on this node's disk.
+// Manifest returns a locally stored manifest to a peer.
 func (s *service) Manifest(_ context.Context, q *trackerpb.ManifestRequest) (*trackerpb.ManifestReply, error) {
 	d, err := oci.ParseDigest(q.GetDigest())
 	if err != nil {
@@ -56,10 +56,10 @@ func encodeQuery(q Query) *trackerpb.DocumentRequest {
 	}
 }
 
-// maxLast limits Query.Last, in bytes. The registry API accepts no longer parameter from clients.
+// maxLast is the maximum length of Query.Last in bytes. It matches the registry API's limit.
 const maxLast = 512
 
-// parseQuery returns the query in a message. It checks the names, because they become part of a URL at the upstream.
+// parseQuery decodes q. It validates the names because they become part of an upstream URL.
 func parseQuery(q *trackerpb.DocumentRequest) (Query, error) {
 	repo, err := oci.ParseRepository(q.GetUpstream(), q.GetRepository())
 	if err != nil {
@@ -89,7 +89,7 @@ func encodeResponse(a Response) *trackerpb.DocumentReply {
 	}
 }
 
-// decodeResponse returns the response or the error in the reply of the server with that name.
+// decodeResponse returns the response or error in reply. server identifies the sender in error messages.
 func decodeResponse(server string, reply *trackerpb.DocumentReply) (a Response, err error) {
 	if reply.GetError() != nil {
 		return Response{}, peers.DecodeError(reply.GetError(), server, oci.Digest{})

@@ -9,10 +9,9 @@ import (
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 )
 
-// MayDrop returns those of the blobs that this node may evict, because another node has them as well. It queries the
-// owner of each blob. The owner no longer counts this node as a holder of the returned blobs, so the caller must evict
-// them, or else call BlobChanged. An owner that does not respond within timing.Connect allows everything: the blobs are
-// only a cache.
+// MayDrop asks each blob's owner whether another node has a copy, and returns the blobs that this node may evict. The
+// owner removes this node as a holder of those blobs, so the caller must evict them or call BlobChanged. If an owner
+// does not respond within timing.Connect, all of its blobs may be evicted, since they are only cached.
 func (t *Tracker) MayDrop(ctx context.Context, digests []oci.Digest) []oci.Digest {
 	p := t.placement()
 	byOwner := make(map[string][]oci.Digest)
@@ -52,8 +51,7 @@ func (t *Tracker) mayDropAt(ctx context.Context, owner string, digests []oci.Dig
 	})
 }
 
-// release returns those of the blobs that the node holder may evict, because another node has them. It is MayDrop on
-// their owner.
+// release implements the owner's side of MayDrop. It returns the blobs that holder may evict.
 func (t *Tracker) release(holder string, digests []oci.Digest) []oci.Digest {
 	var may []oci.Digest
 	for _, d := range digests {

@@ -13,9 +13,9 @@ import (
 )
 
 const (
-	// maxAnnounced is how many digests one message carries, and how many partial blobs of one member are recorded.
+	// maxAnnounced limits the digests per message and the partial blobs recorded per member.
 	maxAnnounced = 4096
-	// partFor is how long an announced part of a blob counts. Nodes keep partial blobs for about a day.
+	// partFor is how long the announcement of a partial blob is valid. Nodes keep partial blobs for about a day.
 	partFor = 24 * time.Hour
 	// pruneEvery is how often outdated records are removed.
 	pruneEvery = 10 * time.Second
@@ -30,32 +30,33 @@ type holders struct {
 	mu       sync.Mutex
 	byDigest map[oci.Digest][]string // the members that have the whole blob
 	byNode   map[string]*inventory
-	clock    uint64 // counts announcements, to find what a full announcement leaves out
+	clock    uint64 // logical clock for detecting blobs omitted from a full announcement
 
 	view     *ring.View // the current ring; nil at first
 	previous *ring.View // the ring before the latest changes; may be nil
-	since    time.Time  // when the ring changed last
-	pruned   uint64     // hash of the ring for which the blobs of other owners were removed last
+	since    time.Time  // time of the last ring change
+	pruned   uint64     // ring hash at the last call to dropForeign
 	pruneAt  time.Time
 }
 
 // An inventory is what one member has announced.
 type inventory struct {
-	whole map[oci.Digest]uint64    // and when, by holders.clock
-	parts map[oci.Digest]time.Time // and until when that counts
-	begun uint64                   // when its current full announcement began
-	boot  string                   // of the member at its last announcement
-	heard time.Time                // when this node last learned of a blob there
-	life  life                     // for which the inventory is complete; zero while it is not
+	whole map[oci.Digest]uint64    // value of holders.clock when each blob was announced
+	parts map[oci.Digest]time.Time // expiry time of each partial blob
+	begun uint64                   // value of holders.clock when the current full announcement began
+	boot  string                   // member's boot ID at its last announcement
+	heard time.Time                // time of the last update
+	life  life                     // boot and ring for which the inventory is complete; zero if incomplete
 }
 
-// isOutdated reports whether m has restarted and has announced nothing since. In a large farm, a node with an empty
-// cache is silent. An announcement can arrive before gossip shows the restart, so the boot ID alone does not decide.
+// isOutdated reports whether m has restarted and announced nothing since. In a large farm, a node with an empty cache
+// sends no announcements. Comparing boot IDs is not enough, because an announcement can arrive before gossip reports
+// the restart.
 func (i *inventory) isOutdated(m member.Member) bool {
 	return i.boot != m.BootID && m.Since.After(i.heard)
 }
 
-// A life is one run of a member together with the ring that it used.
+// A life identifies one boot of a member and the ring it used.
 type life struct {
 	boot string
 	ring uint64
@@ -98,7 +99,7 @@ func (h *holders) withPart(d oci.Digest) []string {
 	return ids
 }
 
-// addPart records for partFor that a member has a part of a blob.
+// addPart records that a member has part of a blob. The record expires after partFor.
 func (h *holders) addPart(d oci.Digest, id string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -158,11 +159,12 @@ func (h *holders) drop(d oci.Digest, id string) {
 	}
 }
 
-// unannounced returns those of the live members in others that have not announced their blobs for the current ring. An
-// owner must query them before it reads the upstream; it is settled when there are none.
+// unannounced returns the members in others that have not announced their blobs for the current ring. An owner must
+// query them before downloading from the upstream, and is settled when there are none.
 //
-// A member that stays silent for timing.Settle is left out: it has nothing to announce, or it would delay every cold
-// pull. That limit does not hold while rings differ: a member with another ring tells other owners what it has.
+// A member that sends nothing for timing.Settle is omitted, since it may have nothing to announce, and querying it
+// would delay every cold pull. This timeout does not apply while rings differ, because a member with a different ring
+// announces to different owners.
 func (h *holders) unannounced(others []member.Member, view *ring.View, ringsDiffer bool) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -202,16 +204,16 @@ func (h *holders) previousOwner(d oci.Digest) string {
 	return h.previous.Owner(d)
 }
 
-// An announcement is one message in which a member says what it has.
+// An announcement is one message listing a member's blobs.
 type announcement struct {
 	node                  string
 	life                  life
-	first, last           bool // of a full announcement
+	first, last           bool // mark the start and end of a full announcement
 	whole, parts, dropped []oci.Digest
 }
 
-// announced stores one message of an announcement. A full announcement consists of several messages. Its last one
-// deletes the blobs and parts that the member has not named. view is this node's ring.
+// announced applies one announcement message. A full announcement may span several messages, the last of which removes
+// any whole or partial blobs that were not listed. view is this node's ring.
 func (h *holders) announced(view *ring.View, a announcement) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -249,8 +251,8 @@ func (h *holders) announced(view *ring.View, a announcement) {
 	}
 }
 
-// prune removes outdated records: those of members that have left the ring for good or have restarted, expired parts,
-// and blobs that other nodes own now. It does its work at most once in pruneEvery.
+// prune removes the records of members that have restarted or permanently left the ring, of expired partial blobs, and
+// of blobs that other nodes now own. It runs at most once per pruneEvery.
 func (h *holders) prune(p placement, lookup func(id string) (member.Member, bool)) {
 	view := p.view
 	h.mu.Lock()
@@ -273,7 +275,7 @@ func (h *holders) prune(p placement, lookup func(id string) (member.Member, bool
 		}
 		delete(h.byNode, id)
 	}
-	// Right after a change, other nodes may still send requests by the old ring.
+	// Just after a change, peers may still route requests using the old ring.
 	if h.pruned != view.Hash() && now.Sub(h.since) >= timing.Settle {
 		h.pruned = view.Hash()
 		h.dropForeign(p)
@@ -293,9 +295,9 @@ func (h *holders) dropForeign(p placement) {
 	}
 }
 
-// release reports whether the member id may evict a blob, because another live member has it. storedHere says that this
-// node is such a member. The member then no longer counts as a holder, so that two holders never evict the last two
-// copies together.
+// release reports whether member id may evict a blob because another live member has it. storedHere indicates that this
+// node has such a copy. On success, id is removed as a holder, so that two holders never evict the last two copies
+// concurrently.
 func (h *holders) release(d oci.Digest, id string, storedHere bool) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -10,25 +10,25 @@ import (
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 )
 
-// A Holding is what another node has of a blob.
+// A Holding describes a node's whole or partial copy of a blob.
 type Holding struct {
 	Node  member.Member
 	Whole bool
-	List  *piece.List   // of a partial blob; nil when the node has no piece
-	Have  *piece.Bitmap // the pieces; nil with List
-	// Restored says that List comes from the file of an interrupted download, and that nothing has confirmed it since.
+	List  *piece.List   // piece list of a partial blob; nil if the node has no pieces
+	Have  *piece.Bitmap // available pieces; nil if List is nil
+	// Restored indicates that List was restored from an interrupted download and has not been confirmed since.
 	Restored bool
 
-	reading bool        // the node reads the blob from the upstream
-	claim   *rivalClaim // it is about to; nil if not
-	claims  []string    // other nodes that are, as that node has heard
-	owner   string      // the blob's owner by that node's ring
-	holders []string    // some nodes that have the whole blob, as far as that node knows
-	settled bool        // that node owns the blob and knows all holders
+	reading bool        // Node is downloading the blob from the upstream
+	claim   *rivalClaim // Node's pending claim, or nil
+	claims  []string    // other claimants and partial holders known to Node
+	owner   string      // the blob's owner according to Node's ring
+	holders []string    // some holders of the whole blob known to Node
+	settled bool        // Node owns the blob and knows all holders
 }
 
-// locate queries nodes for what they have of a blob, and returns the responses of those that are not silent. If claim
-// is not nil, it is announced to them. Nodes that count as lost are queried too, because they may only have been busy.
+// locate queries nodes for their copies of d and returns the successful responses. It also announces claim, if non-nil.
+// Nodes marked as lost are queried too, because they may just have been busy.
 func (t *Tracker) locate(ctx context.Context, d oci.Digest, nodes []member.Member, claim *rivalClaim) []Holding {
 	q := &trackerpb.LocateRequest{Digest: d.String(), Node: t.cfg.Self.ID}
 	if claim != nil {
@@ -69,8 +69,8 @@ func (t *Tracker) locateAt(
 	return h, nil
 }
 
-// FindHolder returns a node that has the whole blob and is not in without, or "" for none. It announces no claim. With
-// everybody, it queries all members.
+// FindHolder returns a node that has the whole blob and is not in without, or "" if there is none. It does not announce
+// a claim. If everybody is set, it does not rely on announcements to choose which members to query.
 func (t *Tracker) FindHolder(ctx context.Context, d oci.Digest, without []string, everybody bool) string {
 	for _, h := range t.locate(ctx, d, t.whoMayKnow(d, everybody), nil) {
 		if h.Whole && !slices.Contains(without, h.Node.ID) {
@@ -80,8 +80,8 @@ func (t *Tracker) FindHolder(ctx context.Context, d oci.Digest, without []string
 	return ""
 }
 
-// IsCold reports whether the blob's owner is sure that no other node than this one has or fetches any part of the blob.
-// It is false in case of doubt: while the owner is lost, or some members have not announced their blobs to it.
+// IsCold reports whether the blob's owner confirms that no other node has or is fetching any part of the blob. It
+// returns false if the owner is unreachable or is still waiting for announcements.
 func (t *Tracker) IsCold(ctx context.Context, d oci.Digest) bool {
 	id := t.parts.Members.View().Owner(d)
 	if id == "" || id == t.cfg.Self.ID {
@@ -103,14 +103,16 @@ func (t *Tracker) IsCold(ctx context.Context, d oci.Digest) bool {
 // maxQueried limits how many members a node queries about a blob without any sign that they have it.
 const maxQueried = 32
 
-// whoMayKnow returns the nodes that must be queried about a blob before this node reads it from the upstream.
+// whoMayKnow returns the nodes to query before downloading d from the upstream.
 //
-// The owner queries the members that have or claim the blob or a part of it, one member of each other ring, and the
-// members that have not announced their blobs yet. A settled owner therefore queries nobody about a blob that is new to
-// the farm. Any other node has received no announcements, and queries all live members.
+// The owner queries the blob's claimants and its whole or partial holders, one member of each differing ring, and
+// members that have not announced their blobs yet. A settled owner therefore sends no queries for a blob that is new to
+// the farm. Other nodes receive no announcements, so they treat every live member's holdings as unknown and query those
+// members. If everybody is set, the owner does the same, and all live servers are included because they may hold
+// replicas.
 //
-// If there are more than maxQueried such members, a node queries those with the lowest ids, so that the claims of two
-// nodes meet there. It then also queries the nodes that have received the announcements.
+// If more than maxQueried members have unknown holdings, only the maxQueried with the lowest IDs are queried, so that
+// competing claims reach the same members. The nodes that received the announcements are then queried as well.
 func (t *Tracker) whoMayKnow(d oci.Digest, everybody bool) []member.Member {
 	others, view := t.parts.Members.Others(), t.parts.Members.View()
 	otherRings := t.parts.Rings.OtherRings()

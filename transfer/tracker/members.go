@@ -17,19 +17,18 @@ import (
 	"github.com/pullonce/pullonce/ring"
 )
 
-// Lost returns the nodes that a new search skips: those that are silent, down or impaired, and the members of the ring
-// that are gone. These keep their place on the ring for gossip's hold-down time.
+// Lost returns the nodes that a new search skips because they are unresponsive, down or impaired. It includes dead
+// members, which stay on the ring for the gossip hold-down time.
 func (t *Tracker) Lost() []string { return slices.Concat(t.parts.Peers.Lost(), t.gone(), t.impaired()) }
 
-// absences are the members that a search avoids, according to one ring and one version of the members.
+// absences caches the members that a search avoids, for one ring and membership version.
 type absences struct {
 	view           *ring.View
 	version        uint64
 	gone, impaired []string
 }
 
-// absent returns the current absences. It looks at all members only after a change, because each registration needs
-// them.
+// absent returns the current absences. Every registration needs them, so they are recomputed only after a change.
 func (t *Tracker) absent() *absences {
 	members := t.parts.Members
 	version, view := members.Version(), members.View()
@@ -51,10 +50,10 @@ func (t *Tracker) absent() *absences {
 	return a
 }
 
-// impaired returns the other live members that say they are impaired. Callers share the result.
+// impaired returns the live peers that report being impaired. The caller must not modify the result.
 func (t *Tracker) impaired() []string { return slices.Clip(t.absent().impaired) }
 
-// gone returns the members of the ring that do not run any more. Callers share the result.
+// gone returns the ring members that are no longer running. The caller must not modify the result.
 func (t *Tracker) gone() []string { return slices.Clip(t.absent().gone) }
 
 func (t *Tracker) isOtherAndGone(id string) bool { return id != t.cfg.Self.ID && t.isGone(id) }
@@ -79,9 +78,8 @@ func (t *Tracker) reachesNobody() bool {
 	return hasOthers
 }
 
-// serverOwner returns the owner of a name among the servers, or "" when none is left. That is the name's owner on the
-// ring if it is a server, and otherwise a server with egress. All nodes choose the same one. Nodes in without do not
-// count.
+// serverOwner returns the server that owns key, excluding nodes in without, or "" if none remains. It prefers the ring
+// owner if that is a server, and then a server with egress. All nodes make the same choice.
 func (t *Tracker) serverOwner(view *ring.View, key string, without []string) string {
 	owner := view.OwnerOf(key)
 	if t.IsServer(owner) && !slices.Contains(without, owner) {
@@ -96,8 +94,8 @@ func (t *Tracker) serverOwner(view *ring.View, key string, without []string) str
 	return ""
 }
 
-// call makes one short call to a node, outside of a search. It waits for as long as the node responds to pings, up to
-// timing.MaxPatience, and retries once, because the connection may have led to the node's previous process.
+// call makes a short RPC outside of a search. It waits as long as the node responds to pings, up to timing.MaxPatience.
+// It retries once on Unavailable, because the connection may predate a restart of the node.
 func (t *Tracker) call(
 	ctx context.Context, m member.Member, call func(context.Context, trackerpb.TrackerClient) error,
 ) error {
@@ -136,11 +134,11 @@ func queryAll[T any](nodes []member.Member, query func(member.Member) (T, error)
 			return nil
 		})
 	}
-	_ = group.Wait() // none fails
+	_ = group.Wait() // always nil
 	return results
 }
 
-// client returns the client for calls to a node, bound to its id. It sends nothing yet.
+// client returns a client bound to m's ID. It does not contact the node.
 func (t *Tracker) client(m member.Member) (trackerpb.TrackerClient, error) {
 	c, err := t.parts.Peers.Conn(m.PeerAddr)
 	if err != nil {

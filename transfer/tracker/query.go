@@ -16,24 +16,25 @@ type Query struct {
 	Accept     []string      // ResolveTag: media types
 
 	Anonymous bool // accept only a response that any client may see
-	// Allows pulls from Repository at the upstream; a secret. QueryOwner fills it in, unless Anonymous is set.
+	// Token is a secret that authorizes upstream pulls from Repository. QueryOwner fills it in unless Anonymous is set.
 	Token string
-	// The server only tries Token at the upstream. Response.Private says that it allows pulls from the whole
-	// repository.
+	// CheckToken asks the server only to validate Token with the upstream. Response.Private then indicates that the
+	// token authorizes pulls from the whole repository.
 	CheckToken bool
 	CachedOnly bool // the server responds from its own cache, regardless of age
-	// StatBlob: no client waits for the blob. The response has no Digest if the link lacks its proof.
+	// Background marks a StatBlob query that no client is waiting for. The response has no Digest if the blob's link to
+	// the repository is unverified.
 	Background bool
 
-	// Patience is how long QueryOwner waits for the owner before it queries the next server too. 0 means for as long as
-	// the owner is alive. It is not sent.
+	// Patience is how long QueryOwner waits for the owner before also querying the next server. If zero, it waits as
+	// long as the owner is alive. Patience is not sent to the server.
 	Patience time.Duration
 }
 
 // A Kind is the type of a Query.
 type Kind int
 
-// The kinds of queries. The comment names the fields of Query and Response that belong to each.
+// Query kinds, with the Query and Response fields that each uses.
 const (
 	ResolveTag    Kind = iota + 1 // Reference is a tag; the response has its descriptor
 	GetManifest                   // Reference is a digest; Body is the manifest, unless CachedOnly is set
@@ -46,14 +47,14 @@ const (
 type Response struct {
 	Digest     oci.Digest
 	MediaType  string
-	Size       int64 // bytes; -1 if the upstream has named none
+	Size       int64 // in bytes; -1 if the upstream did not report a size
 	Body       []byte
 	LinkHeader string // ListTags: the Link header that leads to the next page
 	Filtered   bool   // ListReferrers: only the wanted artifact type is in Body
 
 	Private bool // the response needed a credential
-	Shared  bool // that credential was the farm's own, in a repository that the operator shares
-	Gone    bool // CachedOnly: the upstream has refused the last request, or has not found the content
+	Shared  bool // the farm's own credential was used, and the operator shares the repository
+	Gone    bool // CachedOnly: the last upstream request was denied or returned "not found"
 
 	Age time.Duration // time since the upstream was queried
 

@@ -24,11 +24,11 @@ import (
 )
 
 const (
-	copySources    = 4                // servers whose records a server copies
-	copyEvery      = 5 * time.Second  // between two rounds
-	firstCopyWait  = 10 * time.Second // after which a server is ready without its copies
-	firstCopyRetry = time.Second      // between two rounds until then
-	copyTimeout    = 5 * time.Minute  // of one call, which can carry tens of megabytes
+	copySources    = 4                // number of servers to copy from
+	copyEvery      = 5 * time.Second  // interval between rounds
+	firstCopyWait  = 10 * time.Second // maximum time that the first copy may delay readiness
+	firstCopyRetry = time.Second      // interval between rounds until ready
+	copyTimeout    = 5 * time.Minute  // per call, which can carry tens of megabytes
 	recordsPerPage = 1000
 )
 
@@ -40,8 +40,8 @@ type Record struct {
 
 // A RecordSource provides this server's records to the servers that copy them.
 type RecordSource interface {
-	// RecordsSince returns the records that were stored after a cursor, and the next cursor. Cursor 0 selects
-	// everything, including copies. Ages count back from the time of the call.
+	// RecordsSince returns the records stored after cursor, and the next cursor. Cursor 0 selects all records,
+	// including copies. Ages are relative to the time of the call.
 	RecordsSince(cursor uint64) (records iter.Seq[Record], next uint64)
 }
 
@@ -69,19 +69,19 @@ func (s *service) Records(q *trackerpb.RecordsRequest, stream trackerpb.Tracker_
 	return send(&trackerpb.RecordsReply{Records: page, Cursor: next})
 }
 
-// A Copier copies the records of other servers to this one, so that the farm can serve its images in an outage after
-// it has lost a server (ADR 46).
+// A Copier replicates other servers' records to this server, so that the farm can serve its images during an upstream
+// outage even after losing a server (ADR 46).
 type Copier struct {
 	t     *Tracker
 	keep  func(r Record, asked time.Time)
 	ready atomic.Bool
 
 	mu      sync.Mutex
-	cursors map[string]uint64 // by the id of the server
+	cursors map[string]uint64 // keyed by server ID
 }
 
-// NewCopier returns a Copier that passes each record to keep, with the time from which its age counts back. It calls
-// keep concurrently.
+// NewCopier returns a Copier that calls keep with each record and the time that its age is relative to. keep must be
+// safe for concurrent use.
 func (t *Tracker) NewCopier(keep func(r Record, asked time.Time)) *Copier {
 	return &Copier{t: t, keep: keep, cursors: map[string]uint64{}}
 }
@@ -89,7 +89,8 @@ func (t *Tracker) NewCopier(keep func(r Record, asked time.Time)) *Copier {
 // Ready reports whether Run has copied from all its sources once, or has tried for 10 s.
 func (c *Copier) Ready() bool { return c.ready.Load() }
 
-// Run copies records until ctx ends, and returns its error. Call it only on a server that knows the farm's members.
+// Run copies records until ctx is done and returns the context's error. Call it only on a server that knows the farm's
+// members.
 func (c *Copier) Run(ctx context.Context) error {
 	defer time.AfterFunc(firstCopyWait, func() { c.ready.Store(true) }).Stop()
 	for {
@@ -109,7 +110,7 @@ func (c *Copier) Run(ctx context.Context) error {
 	}
 }
 
-// liveServers returns the other servers that are alive and not known to be silent.
+// liveServers returns the other servers that are alive and not known to be unresponsive.
 func (t *Tracker) liveServers() []member.Member {
 	var servers []member.Member
 	for _, m := range t.parts.Members.Others() {
@@ -137,7 +138,7 @@ func (c *Copier) forgetRemoved() {
 	})
 }
 
-// copyFrom copies the new records of one server. A server of a release without the call counts as having none.
+// copyFrom copies new records from m. An older server that lacks the Records RPC is treated as having none.
 func (c *Copier) copyFrom(ctx context.Context, m member.Member) error {
 	ctx, cancel := context.WithTimeout(ctx, copyTimeout)
 	defer cancel()
@@ -159,7 +160,7 @@ func (c *Copier) receive(ctx context.Context, m member.Member) error {
 	c.mu.Lock()
 	cursor := c.cursors[m.ID]
 	c.mu.Unlock()
-	asked := time.Now() // before the request, so that a record never gets younger by being copied
+	asked := time.Now() // taken before the request, so that copying never reduces a record's age
 	stream, err := client.Records(ctx, &trackerpb.RecordsRequest{Cursor: cursor})
 	if err != nil {
 		return err
@@ -173,7 +174,7 @@ func (c *Copier) receive(ctx context.Context, m member.Member) error {
 		for _, r := range page.GetRecords() {
 			query, queryErr := parseQuery(r.GetQuery())
 			response, responseErr := decodeResponse(m.Label(), r.GetResponse())
-			if queryErr == nil && responseErr == nil { // a later release may know other names
+			if queryErr == nil && responseErr == nil { // a newer release may send names that this one cannot parse
 				c.keep(Record{query, response}, asked)
 			}
 		}

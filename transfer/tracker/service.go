@@ -11,7 +11,7 @@ import (
 	trackerpb "github.com/pullonce/pullonce/proto/tracker"
 )
 
-// A service handles the tracker's calls of other nodes.
+// A service implements the Tracker gRPC service.
 type service struct {
 	trackerpb.UnimplementedTrackerServer
 	t         *Tracker
@@ -19,8 +19,8 @@ type service struct {
 	swarms    Swarms
 }
 
-// Locate tells another node what this one has of a blob and whether it reads the blob from the upstream. It also stores
-// the other node's claim.
+// Locate describes this node's copy of a blob and reports whether it is downloading the blob. It also records the
+// caller's claim.
 func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trackerpb.LocateReply, error) {
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
@@ -42,7 +42,7 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 	}
 	var mine *rivalClaim
 	r.Reading, mine, r.Claims = s.t.claims.compare(d, q.GetNode(), theirs)
-	r.Claims = append(r.Claims, s.t.holders.withPart(d)...) // one of them may read the upstream for its zone
+	r.Claims = append(r.Claims, s.t.holders.withPart(d)...) // a partial holder may be downloading for its zone
 	if mine != nil {
 		r.Claim, r.HasPieces = true, mine.hasPieces
 	}
@@ -57,7 +57,6 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 	return r, err
 }
 
-// holding returns what this node has of a blob.
 func (s *service) holding(d oci.Digest) Holding {
 	h, inUse := s.swarms.Holding(d)
 	if !inUse {
@@ -69,7 +68,6 @@ func (s *service) holding(d oci.Digest) Holding {
 	return h
 }
 
-// storedHolding returns what the disk has of a blob.
 func (s *service) storedHolding(d oci.Digest) Holding {
 	if s.t.isStored(d) {
 		return Holding{Whole: true}
@@ -89,8 +87,8 @@ func (s *service) storedHolding(d oci.Digest) Holding {
 	return Holding{List: p.List(), Have: have, Restored: true}
 }
 
-// Announce stores which blobs of this owner another node has or has deleted. The reply has this node's ring hash. It is
-// 0, and nothing is stored, when gossip has not announced the other node yet.
+// Announce records the blobs that a peer has stored or deleted, and replies with this node's ring hash. If gossip has
+// not discovered the peer yet, nothing is recorded and the hash is 0.
 func (s *service) Announce(ctx context.Context, q *trackerpb.AnnounceRequest) (*trackerpb.AnnounceReply, error) {
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
@@ -107,7 +105,7 @@ func (s *service) Announce(ctx context.Context, q *trackerpb.AnnounceRequest) (*
 	return &trackerpb.AnnounceReply{RingHash: view.Hash()}, nil
 }
 
-// MayDrop returns those of a holder's blobs that it may evict, because others have them.
+// MayDrop returns the blobs that the caller may evict because other nodes have copies.
 func (s *service) MayDrop(ctx context.Context, q *trackerpb.MayDropRequest) (*trackerpb.MayDropReply, error) {
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
@@ -116,7 +114,7 @@ func (s *service) MayDrop(ctx context.Context, q *trackerpb.MayDropRequest) (*tr
 	return &trackerpb.MayDropReply{Digests: oci.Strings(may)}, nil
 }
 
-// parseDigests returns the valid ones among the digests that a peer has sent.
+// parseDigests parses texts, skipping invalid digests.
 func parseDigests(texts []string) []oci.Digest {
 	out := make([]oci.Digest, 0, len(texts))
 	for _, text := range texts {

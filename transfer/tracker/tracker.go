@@ -24,7 +24,7 @@ import (
 type Config struct {
 	Self member.Member // this node, with its boot id
 
-	// UpstreamFallback lets this node read the upstream itself when no owner is reachable. Default: true.
+	// UpstreamFallback lets this node contact the upstream directly when no owner is reachable. Default: true.
 	UpstreamFallback bool
 }
 
@@ -43,13 +43,13 @@ func (c Config) Validate() error {
 
 // Members provides the membership of the farm.
 type Members interface {
-	// View returns the ring as this node sees it now.
+	// View returns this node's current view of the ring.
 	View() *ring.View
-	// Lookup returns the member with an id, whether it is alive or not.
+	// Lookup returns the member with the given ID, whether or not it is alive.
 	Lookup(id string) (member.Member, bool)
-	// Others returns the members that are alive, without this node.
+	// Others returns the live members, excluding this node.
 	Others() []member.Member
-	// Version returns a number that changes with every change of a member.
+	// Version returns a number that changes whenever a member changes.
 	Version() uint64
 }
 
@@ -64,10 +64,9 @@ type Rings interface {
 
 // Credentials lets other nodes read private repositories from the upstream for this node's clients.
 type Credentials interface {
-	// PullToken returns a token for pulls from one repository, to be sent to another node together with a request. It
-	// returns "" when none is needed. It fails when a client's login is needed and the upstream gives no token for it:
-	// then only this node can read the repository from the upstream. It may block until the upstream's token service
-	// responds.
+	// PullToken returns a pull token for repo to send with a request to a peer, or "" if none is needed. It fails if a
+	// client's credentials are required and the upstream issues no token for them, in which case only this node can
+	// access the repository. It may block on the upstream's token service.
 	PullToken(ctx context.Context, repo oci.Repository) (string, error)
 }
 
@@ -77,8 +76,8 @@ type Parts struct {
 	Store       *blobstore.Store
 	Members     Members
 	Rings       Rings
-	Credentials Credentials // nil means that there are none
-	// IsServer reports whether gossip says that a node is a server. nil means that all are.
+	Credentials Credentials // optional
+	// IsServer reports whether a node is a server according to gossip. If nil, all nodes are servers.
 	IsServer func(id string) bool
 }
 
@@ -93,7 +92,7 @@ type Tracker struct {
 	liars     *recent.Set[liar]
 	absences  atomic.Pointer[absences]
 	searcher  *search.Searcher
-	swarms    Swarms // set by Register; nil before
+	swarms    Swarms // nil until Register is called
 }
 
 // A liar is a node that has sent a manifest, a blob or a piece list that does not match its digest.
@@ -102,7 +101,7 @@ type liar struct {
 	node   string
 }
 
-// New returns a Tracker. The caller calls Register, and then Run.
+// New returns a Tracker. Call Register and then Run to start it.
 func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -118,7 +117,8 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
 	return t, nil
 }
 
-// Run announces this node's blobs to their owners until ctx is done. It returns when all announcements have ended.
+// Run announces this node's blobs to their owners until ctx is done. It waits for announcements in flight and returns
+// ctx.Err().
 func (t *Tracker) Run(ctx context.Context) error {
 	t.announcer.run(ctx)
 	return ctx.Err()
@@ -130,7 +130,7 @@ type Documents interface {
 	Document(ctx context.Context, q Query) (Response, error)
 }
 
-// Swarms knows the blobs that this node is fetching or serving now.
+// Swarms reports on the blobs that this node is fetching or serving.
 type Swarms interface {
 	// Holding returns the piece list of a blob and the pieces that this node has. ok is false when the blob is not in
 	// use or has no piece list yet.
@@ -139,7 +139,7 @@ type Swarms interface {
 	Unfinished() []oci.Digest
 }
 
-// Register adds the tracker's calls to the gRPC server of the peer listener. Call it once, before Run.
+// Register registers the Tracker service with the peer gRPC server. Call it once, before Run.
 func (t *Tracker) Register(s *grpc.Server, documents Documents, swarms Swarms) {
 	t.swarms = swarms
 	trackerpb.RegisterTrackerServer(s, &service{t: t, documents: documents, swarms: swarms})
@@ -148,9 +148,8 @@ func (t *Tracker) Register(s *grpc.Server, documents Documents, swarms Swarms) {
 // BlobChanged makes Run announce to a blob's owner that this node has stored or deleted the blob. It does not block.
 func (t *Tracker) BlobChanged(d oci.Digest) { t.announcer.blobChanged(d) }
 
-// Holder returns a live node that has the whole blob and is not impaired, or "" when this node knows of none. It
-// prefers a node of the given zone. Nodes in without are left out. An owner knows the holders that have announced
-// themselves; other nodes know few.
+// Holder returns a live, unimpaired node that has the whole blob, or "" if none is known. It prefers nodes in zone and
+// excludes nodes in without. Only the owner receives announcements, so other nodes know few holders.
 func (t *Tracker) Holder(d oci.Digest, zone string, without []string) string {
 	without = slices.Concat(without, t.Distrusted(d))
 	for _, anyZone := range []bool{false, true} {
@@ -166,8 +165,7 @@ func (t *Tracker) Holder(d oci.Digest, zone string, without []string) string {
 	return ""
 }
 
-// Holders returns at most limit live nodes that have the whole blob, as far as this node knows. Nodes in without are
-// left out.
+// Holders returns up to limit live nodes known to have the whole blob, excluding nodes in without.
 func (t *Tracker) Holders(d oci.Digest, without []string, limit int) []string {
 	without = slices.Concat(without, t.Distrusted(d))
 	return t.holders.find(d, limit, func(id string) bool { return !slices.Contains(without, id) })
@@ -176,18 +174,18 @@ func (t *Tracker) Holders(d oci.Digest, without []string, limit int) []string {
 // AddHolder records that a node has the whole blob, as if the node had announced it.
 func (t *Tracker) AddHolder(d oci.Digest, id string) { t.holders.add(d, id) }
 
-// AddPart records that a member has a part of a blob. It ignores a node that is no member.
+// AddPart records that a member has part of a blob. It ignores non-members.
 func (t *Tracker) AddPart(d oci.Digest, id string) {
 	if _, ok := t.parts.Members.Lookup(id); ok {
 		t.holders.addPart(d, id)
 	}
 }
 
-// Forget removes nodes from the holders of a blob: they turned out to have nothing of it.
+// Forget removes the given nodes from the blob's holders. Call it when they turn out to have no part of the blob.
 func (t *Tracker) Forget(d oci.Digest, ids ...string) { t.holders.remove(d, ids...) }
 
-// Distrust records that a node has sent wrong bytes or a false piece list for d. It does not count as a holder of d for
-// timing.Distrust.
+// Distrust records that a node sent corrupt data or a corrupt piece list for d. The node is excluded from the holders
+// of d for timing.Distrust.
 func (t *Tracker) Distrust(d oci.Digest, id string) { t.liars.Add(liar{d, id}) }
 
 // Distrusted returns the nodes that Distrust has recently recorded for d.
@@ -201,20 +199,20 @@ func (t *Tracker) Distrusted(d oci.Digest) []string {
 	return ids
 }
 
-// IsServer reports whether gossip says that a node is a server. It is a hint for choosing which node to call, never a
-// permission.
+// IsServer reports whether a node is a server according to gossip. It is a routing hint and must not be used for
+// authorization.
 func (t *Tracker) IsServer(id string) bool { return t.parts.IsServer == nil || t.parts.IsServer(id) }
 
-// Heard records that another node has sent a message: it is reachable, and its ring has this hash.
+// Heard marks a peer as reachable and records its ring hash. Call it on receiving a message from the peer.
 func (t *Tracker) Heard(id string, ringHash uint64) {
 	t.parts.Peers.MarkAlive(id)
 	t.parts.Rings.ObserveRingHash(id, ringHash)
 }
 
-// AllowsFallback reports whether this node may read blobs from the upstream that it does not own.
+// AllowsFallback reports whether this node may download blobs it does not own from the upstream.
 func (t *Tracker) AllowsFallback() bool { return t.cfg.UpstreamFallback }
 
-// Fallbacks returns how often this node has read the upstream because no owner was reachable.
+// Fallbacks returns the number of times this node contacted the upstream because no owner was reachable.
 func (t *Tracker) Fallbacks() int64 { return t.searcher.Fallbacks() }
 
 // pullToken returns the token that accompanies a query about a repository, or "" when none is needed. An error means
@@ -226,7 +224,7 @@ func (t *Tracker) pullToken(ctx context.Context, repo oci.Repository) (string, e
 	return t.parts.Credentials.PullToken(ctx, repo)
 }
 
-// partialBlobs returns the blobs of which this node has a part, or which it is fetching.
+// partialBlobs returns the blobs that are partially stored or being fetched.
 func (t *Tracker) partialBlobs() []oci.Digest {
 	stored := t.parts.Store.PartialDigests()
 	if t.swarms == nil {

@@ -13,15 +13,15 @@ import (
 )
 
 const (
-	maxOrigins     = 1024        // blobs whose origin is remembered
-	maxOriginPeers = 32          // senders that are remembered for one blob
-	originPause    = time.Minute // bytes after so long a pause belong to a new fetch
+	maxOrigins     = 1024        // maximum number of blobs tracked
+	maxOriginPeers = 32          // maximum number of senders tracked per blob
+	originPause    = time.Minute // idle time after which further data counts as a new fetch
 )
 
 // Origins remembers where recent blobs came from. It outlives the swarms, because engines may request a prefetched
 // layer much later.
 type Origins struct {
-	mu    sync.Mutex // guards the values
+	mu    sync.Mutex // guards the values in blobs
 	blobs *lru.Cache[oci.Digest, *blobOrigin]
 }
 
@@ -76,8 +76,8 @@ func (o *Origins) Of(d oci.Digest) pulls.Origin {
 	return origin
 }
 
-// BytesBySender returns the bytes of the last fetch of a blob by the ID of their sender. "" stands for the upstream. It
-// returns nil when this node does not remember a fetch.
+// BytesBySender returns the bytes received in the last fetch of d, keyed by sender ID, with "" for the upstream. It
+// returns nil if no fetch is recorded.
 func (o *Origins) BytesBySender(d oci.Digest) map[string]int64 {
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -1,5 +1,5 @@
-// Package traffic counts the bytes and pieces that a node sends and receives, and remembers where recent blobs came
-// from. It decides nothing. Counters are safe for concurrent use.
+// Package traffic collects a node's transfer statistics. Start with Counters, which totals the bytes and pieces sent
+// and received. Origins records where recent blobs came from. Both are safe for concurrent use.
 package traffic
 
 import (
@@ -9,7 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/lru"
 )
 
-// Counters are the totals of one node since its start. transfer.Stats describes them.
+// Counters holds a node's totals since startup. See transfer.Stats for the meaning of each field.
 type Counters struct {
 	UpstreamBytes, ColdRangeBytes              atomic.Int64
 	SentBytes, ReceivedBytes, CrossZoneBytes   atomic.Int64
@@ -21,7 +21,7 @@ type Counters struct {
 	zone    string
 }
 
-// New returns the Counters of a node in a zone.
+// New returns Counters for a node in the given zone.
 func New(zone string) *Counters {
 	return &Counters{zone: zone, Origins: Origins{blobs: lru.New[oci.Digest, *blobOrigin](maxOrigins, 0)}}
 }
@@ -40,7 +40,7 @@ func (c *Counters) AddSent(n int64) {
 	c.PiecesSent.Add(1)
 }
 
-// AddReceived counts n bytes that came from a peer in a zone.
+// AddReceived counts n bytes received from a peer in the given zone.
 func (c *Counters) AddReceived(n int64, zone string) {
 	c.ReceivedBytes.Add(n)
 	if zone != c.zone {

@@ -22,10 +22,10 @@ import (
 )
 
 const (
-	// Keys is the key prefix of all settings that hold users, rights and login records.
+	// Keys is the key prefix of all settings that hold users, access rules and login records.
 	Keys = "access/"
-	// RightsKey is the key of the catalog setting that holds the farm's rights document. Without that setting the farm
-	// has no access control.
+	// RightsKey is the key of the catalog setting that holds the farm's access rules. Without that setting the farm has
+	// no access control.
 	RightsKey = Keys + "rights"
 	// UserKeys is the key prefix of the settings that hold password hashes. The user name follows it.
 	UserKeys = Keys + "user/"
@@ -36,10 +36,10 @@ const (
 	loginMemory = 5 * time.Minute
 	// maxLogins is how many successful logins are cached.
 	maxLogins = 4096
-	// Rate per second and burst of the password checks for one member, which keep an attacker on that member from
-	// guessing passwords quickly.
+	// Per-member rate (per second) and burst of password checks. They slow down password guessing from a compromised
+	// member.
 	checkRate, checkBurst = 1, 60
-	// maxMembers is how many members are limited separately.
+	// maxMembers is the maximum number of per-member rate limiters.
 	maxMembers = 4096
 )
 
@@ -60,9 +60,9 @@ type Settings interface {
 	SetSetting(ctx context.Context, key string, value []byte) error
 }
 
-// An Authority checks logins against the farm's users and rights. It reads them from the catalog on every call, so
-// changes take effect immediately. It runs only on the catalog's servers, because password hashes must not reach other
-// nodes.
+// An Authority checks credentials against the farm's users and access rules. It reads them from the catalog on every
+// call, so changes take effect immediately. It runs only on the catalog's servers, because password hashes must not
+// reach other nodes.
 type Authority struct {
 	prefix               string
 	settings             Settings
@@ -70,19 +70,19 @@ type Authority struct {
 	log                  *slog.Logger
 	limitLog             *rate.Limiter // for warnings about members that send too many logins
 
-	isOpen  atomic.Bool            // the leader has confirmed that the farm has no rights, and none were seen since
-	rights  atomic.Pointer[rights] // the document that was parsed last
+	isOpen  atomic.Bool            // the leader confirmed that there are no access rules; reset when any appear
+	rights  atomic.Pointer[rights] // most recently parsed document
 	secret  *auth.Secret
 	logins  *lru.Cache[auth.Key, successfulLogin]
-	shown   *lru.Cache[memberLogin, successfulLogin] // logins that do not count against their member's limit again
+	shown   *lru.Cache[memberLogin, successfulLogin] // verified logins, exempt from the member's rate limit
 	members *lru.Cache[string, *memberLimit]         // by node ID
 	checks  chan struct{}                            // semaphore: one slot for each password being hashed
 	sample  atomic.Pointer[[]byte]                   // a user's hash, see hashFor
 
-	recorded *lru.Cache[string, struct{}] // keys of logins that need no new record now, see recordLogin
+	recorded *lru.Cache[string, struct{}] // record keys that need no write yet; see recordLogin
 
 	oldMu sync.Mutex
-	old   []string // keys of records that may be too old, see oldRecords
+	old   []string // keys of possibly expired records; see oldRecords
 	oldAt string   // the day on which old was read
 }
 
@@ -95,21 +95,21 @@ type memberLogin struct {
 	credential auth.Key
 }
 
-// A memberLimit limits the password checks for one member.
 type memberLimit struct {
 	rate *rate.Limiter
 	busy chan struct{} // semaphore held while one of the member's passwords is hashed
 }
 
-// NewAuthority returns an Authority that reads users and rights from settings. prefix is the first element of the names
-// of hosted repositories, such as "farm.internal". takesAnonymousWrites applies while the farm has no rights.
+// NewAuthority returns an Authority that reads users and access rules from settings. prefix is the first element of the
+// names of hosted repositories, such as "farm.internal". takesAnonymousWrites applies while the farm has no access
+// rules.
 func NewAuthority(prefix string, settings Settings, takesAnonymousWrites func() bool, log *slog.Logger) *Authority {
 	a := &Authority{
 		prefix: prefix, settings: settings, takesAnonymousWrites: takesAnonymousWrites,
 		log: log, limitLog: rate.NewLimiter(rate.Every(time.Minute), 1),
 		secret: auth.NewSecret(), logins: lru.New[auth.Key, successfulLogin](maxLogins, loginMemory),
 		members: lru.New[string, *memberLimit](maxMembers, time.Hour),
-		// Pulls need the rest of the CPU, however many clients try to log in.
+		// Leave most of the CPU for pulls, however many clients try to log in.
 		checks:   make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/4)),
 		recorded: lru.New[string, struct{}](maxLogins, 0),
 		shown:    lru.New[memberLogin, successfulLogin](maxLogins, loginMemory),
@@ -121,9 +121,9 @@ func NewAuthority(prefix string, settings Settings, takesAnonymousWrites func() 
 // unknownUserHash is the bcrypt hash of a random password, with the default cost.
 var unknownUserHash = []byte("$2a$10$Xq3vTn8sWb5yKd1mRf7uJeL/NiuSDWo6monfgkcub8.e1LdZp/KR6")
 
-// Run polls the leader until it confirms whether the farm has rights, and then returns nil. Without that confirmation,
-// a freshly started node may have to deny hosted content when the quorum is lost. On an agent, which may not read the
-// setting, Run also returns nil. It returns the error of ctx if ctx ends first.
+// Run polls the leader until it confirms whether the farm has access rules, and then returns nil. Without that
+// confirmation, a freshly started node may have to deny hosted content when the quorum is lost. On an agent, which may
+// not read the setting, Run also returns nil. It returns the error of ctx if ctx ends first.
 func (a *Authority) Run(ctx context.Context) error {
 	for {
 		// An agent is denied, and gets its Grants from servers instead.
@@ -136,10 +136,10 @@ func (a *Authority) Run(ctx context.Context) error {
 	}
 }
 
-// Grant returns what a login allows. An empty login is that of an anonymous client. node is the ID of the member that
-// has received the login from its client; the number of logins of each member is limited. A wrong login and an exceeded
-// rate limit are not errors: see Grant.Wrong and Grant.RetryAfter. Grant may block while a password is hashed, and
-// records a successful password login in the catalog.
+// Grant returns the permissions for login, which is empty for an anonymous client. node is the ID of the member that
+// received the credentials; password checks are rate-limited per member. Invalid credentials and rate limiting are
+// reported in Grant.Wrong and Grant.RetryAfter rather than as errors. Grant may block while hashing a password, and
+// records successful password logins in the catalog.
 func (a *Authority) Grant(ctx context.Context, node string, login auth.Credential) (Grant, error) {
 	r, err := a.currentRights(ctx)
 	mayGoOn := errors.Is(err, ErrUnconfirmed) && mayBeStale(ctx) // pulls continue without a quorum
@@ -174,12 +174,11 @@ func (a *Authority) Grant(ctx context.Context, node string, login auth.Credentia
 	return g, nil
 }
 
-// currentRights returns the farm's rights, or nil when it has none. It parses the document only when that has changed.
+// currentRights returns the farm's access rules, or nil if there are none. It reparses them only after a change.
 func (a *Authority) currentRights(ctx context.Context) (*rights, error) {
 	raw, err := a.settings.Setting(ctx, RightsKey, mayBeStale(ctx))
 	if err == nil && len(raw) == 0 && !a.isOpen.Load() {
-		// After a restart this node's replica may not have the rights yet, so the leader must confirm that there are
-		// none.
+		// The local replica may be behind after a restart, so the leader must confirm that there are no rules.
 		raw, err = a.settings.Setting(ctx, RightsKey, false)
 	}
 	if err == nil {
@@ -211,8 +210,8 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 	if err != nil {
 		return "", err
 	}
-	// A login that only other members have sent still counts against the limit. Otherwise a member could guess a cached
-	// password as fast as it can call.
+	// Credentials cached for other members still count against this member's limit. Otherwise it could guess cached
+	// passwords at an unlimited rate.
 	own := memberLogin{node, a.secret.KeyOf(c)}
 	if known, ok := a.shown.Get(own); ok && bytes.Equal(known.hash, hash) {
 		a.recordLogin(ctx, node, user)
@@ -255,8 +254,8 @@ func (a *Authority) compare(ctx context.Context, limit *memberLimit, hash []byte
 	return bcrypt.CompareHashAndPassword(hash, []byte(password)) == nil, nil
 }
 
-// hashFor returns the hash with which a password is compared. For an unknown user, whose hash is empty, it returns that
-// of the user who was looked up last, so that timing does not reveal which users exist.
+// hashFor returns the hash to compare a password against. For an unknown user (empty hash), it substitutes the most
+// recently used hash, so that timing does not reveal which users exist.
 func (a *Authority) hashFor(hash []byte) []byte {
 	if len(hash) == 0 {
 		return *a.sample.Load()
@@ -265,8 +264,7 @@ func (a *Authority) hashFor(hash []byte) []byte {
 	return hash
 }
 
-// limitOf returns the limiter for the password checks of a member. It creates a missing one, and keeps it for another
-// hour.
+// limitOf returns a member's password check limiter, creating it if necessary, and refreshes its TTL.
 func (a *Authority) limitOf(node string) *memberLimit {
 	var found *memberLimit
 	a.members.Update(node, func(old *memberLimit, ok bool) *memberLimit {

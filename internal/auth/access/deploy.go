@@ -21,10 +21,10 @@ func (d Deployer) May(repo oci.Repository) bool {
 }
 
 // Deployer authenticates the caller as Login does, and returns what the user may deploy. With confirm, the check uses
-// the leader's users and rights. A rejection is an UnauthorizedError, a TooManyLoginsError, or a DeniedError for a user
-// who may deploy nothing.
+// the leader's users and access rules. A rejection is an UnauthorizedError, a TooManyLoginsError, or a DeniedError for
+// a user who may deploy nothing.
 func (p *Policy) Deployer(ctx context.Context, c auth.Caller, confirm bool) (Deployer, error) {
-	g, err := p.grantOf(ctx, c, auth.Deploy) // a confirmation alone would not slow down wrong passwords
+	g, err := p.grantOf(ctx, c, auth.Deploy) // confirmation alone would bypass the failed-login delay
 	if err == nil && g.User != "" && confirm {
 		g, err = p.grantFor(ctx, auth.Request{Caller: c, ConfirmAt: time.Now()})
 	}
@@ -41,7 +41,7 @@ func (p *Policy) Deployer(ctx context.Context, c auth.Caller, confirm bool) (Dep
 	return Deployer{User: g.User, names: g.Deploy}, nil
 }
 
-// patternsFor returns the patterns of the rules that allow a user anything.
+// patternsFor returns the patterns of all rules that grant the user at least one action.
 func (r Rules) patternsFor(user string) (patterns []auth.Pattern) {
 	for _, rule := range r {
 		if rule.allowed(user) != 0 {

@@ -6,21 +6,22 @@ import (
 	"github.com/pullonce/pullonce/internal/auth"
 )
 
-// A Grant is an Authority's verdict on one login: what it allows on all hosted repositories. Nodes exchange it as JSON.
+// A Grant describes a client's permissions on all hosted repositories, as determined by an Authority. Nodes exchange it
+// as JSON.
 type Grant struct {
-	// Open means that the farm has no access control and needs no login. Only ReadOnly can be set then.
+	// Open means that the farm has no access control. If it is set, ReadOnly is the only other field in use.
 	Open bool `json:"open,omitempty"`
-	// ReadOnly means that an open farm takes no writes.
+	// ReadOnly means that an open farm rejects writes.
 	ReadOnly bool `json:"read_only,omitempty"`
-	// Wrong means that the user, the password or the token is wrong. The login then allows nothing.
+	// Wrong means that the user name, password or token is invalid. The Grant then allows nothing.
 	Wrong bool `json:"wrong,omitempty"`
-	// RetryAfter is nonzero if the login was not checked because the node has sent too many. It says when to retry.
+	// RetryAfter, if nonzero, is how long to wait because the node was rate-limited. The credentials were not checked.
 	RetryAfter time.Duration `json:"retry_after,omitempty"`
 
 	User  string `json:"user,omitempty"`  // "" for anonymous clients and for tokens
-	Rules Rules  `json:"rules,omitempty"` // all rules of the farm, each with what it allows this login
-	Token *token `json:"token,omitempty"` // nil unless the login is a token
-	// Deploy matches the whole names of the repositories that the user may deploy.
+	Rules Rules  `json:"rules,omitempty"` // all rules, reduced to this client's permissions
+	Token *token `json:"token,omitempty"` // nil unless the client sent a token
+	// Deploy matches the fully qualified names of the repositories that the user may deploy.
 	Deploy []auth.Pattern `json:"deploy,omitempty"`
 
 	// Realm and Service tell clients where they get a token. They are empty when the farm has no token service.
@@ -35,7 +36,7 @@ func (g *Grant) isUsableFor(action auth.Action) bool {
 	return g.unconfirmed == nil || action&^(auth.Read|auth.List) == 0
 }
 
-// allowed returns the actions that the login allows on the repository with that path.
+// allowed returns the actions that g allows on the repository at path.
 func (g *Grant) allowed(path string) auth.Action {
 	if g.Wrong || g.RetryAfter > 0 {
 		return 0
@@ -47,8 +48,8 @@ func (g *Grant) allowed(path string) auth.Action {
 	return actions
 }
 
-// allowedEverywhere returns the actions that the login allows on every repository. It may leave out actions that only
-// several rules together allow everywhere.
+// allowedEverywhere returns the actions that g allows on every repository. It may omit actions that are allowed
+// everywhere only by a combination of rules.
 func (g *Grant) allowedEverywhere() auth.Action {
 	if g.Wrong || g.RetryAfter > 0 {
 		return 0

@@ -13,12 +13,12 @@ import (
 	"github.com/pullonce/pullonce/internal/auth"
 )
 
-// maxCost is the largest bcrypt cost that is accepted. Each step doubles the time of a login; this one takes seconds.
+// maxCost is the highest accepted bcrypt cost. Each increment doubles the hashing time, which is seconds at this cost.
 const maxCost = 16
 
 // ParseHtpasswd parses lines of user:hash, as `htpasswd -B` writes them, and returns the hashes by user. It skips empty
-// lines and comments. The error names the number of every invalid line and every user that occurs twice, but no hash.
-// The valid lines are returned even with an error.
+// lines and comments. The error lists invalid lines and duplicate users, but never includes a hash. The valid lines are
+// returned even with an error.
 func ParseHtpasswd(raw []byte) (map[string]string, error) {
 	users := make(map[string]string)
 	var problems []error
@@ -42,8 +42,7 @@ func ParseHtpasswd(raw []byte) (map[string]string, error) {
 	return users, errors.Join(append(problems, lines.Err())...)
 }
 
-// checkUser returns an error when a user cannot have that name, when the hash is not from bcrypt, and when its cost is
-// above maxCost.
+// checkUser returns an error unless the user name is valid and hash is a bcrypt hash with a cost of at most maxCost.
 func checkUser(user, hash string) error {
 	if err := checkUserName(user); err != nil {
 		return err

@@ -20,8 +20,8 @@ const (
 	failureMemory = 15 * time.Minute
 )
 
-// loginDelays slows down the guessing of passwords. It delays logins after failed ones of the same user from the same
-// address. Logins from other addresses are not delayed, so nobody can lock out a user.
+// loginDelays slows down password guessing by delaying logins after a failure. Delays apply per user and address, so an
+// attacker cannot lock a user out from another address.
 type loginDelays struct {
 	failed *lru.Cache[loginSource, failedLogins]
 }
@@ -36,14 +36,13 @@ type failedLogins struct {
 	next  time.Time // when the next login may be checked
 }
 
-// newLoginDelays returns loginDelays that remember the failures of at most limit sources.
 func newLoginDelays(limit int) loginDelays {
 	return loginDelays{lru.New[loginSource, failedLogins](limit, failureMemory)}
 }
 
 // wait blocks until the next login from source may be checked. It reserves that slot, so later logins wait longer. It
-// returns at once when there were no recent failures. If the delay would exceed maxLoginWait, it returns a
-// TooManyLoginsError at once.
+// returns immediately when there were no recent failures. If the delay would exceed maxLoginWait, it returns a
+// TooManyLoginsError immediately.
 func (l loginDelays) wait(ctx context.Context, source loginSource) error {
 	now := time.Now()
 	known, ok := l.failed.Get(source)
@@ -67,8 +66,8 @@ func (l loginDelays) wait(ctx context.Context, source loginSource) error {
 	return sleep.For(ctx, wait)
 }
 
-// addFailure counts a failed login for source, a user name and an address. Each further failure makes the next login
-// wait longer. Failures are forgotten after failureMemory without another one.
+// addFailure records a failed login from source, which increases its delay. The count expires after failureMemory
+// without a login attempt.
 func (l loginDelays) addFailure(source loginSource) {
 	now := time.Now()
 	l.failed.Update(source, func(old failedLogins, _ bool) failedLogins {

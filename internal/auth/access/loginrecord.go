@@ -14,9 +14,9 @@ const (
 	// loginKeys is the key prefix of the settings that record logins. It is followed by a node ID, a slash and the user
 	// name. The value is the day of the last login.
 	loginKeys = Keys + "login/"
-	// loginRecordTime is how long a login stays recorded.
+	// loginRecordTime is the retention period for login records.
 	loginRecordTime = 30 * 24 * time.Hour
-	// recordTimeout limits the time that a login waits until it is recorded.
+	// recordTimeout limits how long a login waits for its record to be written.
 	recordTimeout = time.Second
 	// recordRetry is the delay before a failed write of a login record is retried.
 	recordRetry = time.Minute
@@ -42,15 +42,15 @@ func (a *Authority) UsersThrough(ctx context.Context, node string) ([]string, er
 	return users, nil
 }
 
-// recordLogin writes to the catalog that a user has logged in through a member, once a day. It blocks until the record
-// is written, so no member uses a login that is not recorded. After recordTimeout it gives up and logs a warning,
-// because users must be able to log in without a quorum. After a failure it skips this record for recordRetry.
+// recordLogin records in the catalog, once a day, that a user logged in through a member. It waits for the write so
+// that the record exists before the member gains access. After recordTimeout it logs a warning and gives up, because
+// logins must work without a quorum. A failed write is not retried until recordRetry has passed.
 func (a *Authority) recordLogin(ctx context.Context, node, user string) {
 	key, now := loginKeys+node+"/"+user, time.Now()
 	if _, isRecorded := a.recorded.Get(key); isRecorded {
 		return
 	}
-	// Otherwise a member could avoid the record by cancelling the call.
+	// Ignore cancellation, which a member could otherwise use to avoid being recorded.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), recordTimeout)
 	defer cancel()
 	next := now.UTC().Truncate(24 * time.Hour).Add(24 * time.Hour)
@@ -62,8 +62,8 @@ func (a *Authority) recordLogin(ctx context.Context, node, user string) {
 	a.recorded.SetFor(key, struct{}{}, time.Until(next))
 }
 
-// writeRecord sets the login record with that key to the day of now, and removes some old records. It writes nothing
-// when another server has done so today.
+// writeRecord sets the login record at key to the current date and removes some expired records. It does nothing if the
+// record is already up to date.
 func (a *Authority) writeRecord(ctx context.Context, key string, now time.Time) error {
 	last, err := a.settings.Setting(ctx, key, true)
 	if err != nil || string(last) == day(now) {
@@ -114,7 +114,7 @@ func (a *Authority) oldRecords(ctx context.Context, now time.Time) ([]string, er
 	return some, nil
 }
 
-// isOld reports whether a record with that day is older than loginRecordTime.
+// isOld reports whether the date in last is more than loginRecordTime ago.
 func isOld(last []byte, now time.Time) bool { return string(last) < day(now.Add(-loginRecordTime)) }
 
 // day returns the day of t in UTC, such as "2026-01-31". Such strings sort chronologically.

@@ -19,7 +19,7 @@ const (
 	grantRetry = 10 * time.Second
 	// maxGrants and maxFailures limit how many Grants and failed logins are cached.
 	maxGrants, maxFailures = 4096, 16384
-	// maxPerAddress limits the passwords from one client address that are being checked or wait for it.
+	// maxPerAddress limits the running and queued password checks per client address.
 	maxPerAddress = 8
 )
 
@@ -28,13 +28,12 @@ const (
 // reachable.
 type GrantFunc func(ctx context.Context, login auth.Credential) (g Grant, isLocal bool, err error)
 
-// logins fetches the Grants of clients from a server and caches them. Failed logins delay the next ones of the same
-// user from the same address.
+// logins fetches and caches clients' Grants. A failed login delays further attempts by the same user and address.
 type logins struct {
 	fetch  GrantFunc
 	secret *auth.Secret
 	grants *lru.Cache[auth.Key, cachedGrant]
-	shown  *lru.Cache[clientLogin, struct{}] // correct passwords, which are not delayed for the same address
+	shown  *lru.Cache[clientLogin, struct{}] // verified passwords, exempt from delays at the same address
 	delays loginDelays
 
 	mu         sync.Mutex
@@ -48,8 +47,8 @@ type clientLogin struct {
 	credential auth.Key
 }
 
-// A cachedGrant is the latest Grant for a login. It is fresh until freshUntil, and usable until the time until while no
-// server is reachable.
+// A cachedGrant is the latest Grant for a credential. After freshUntil it is used only while no server is reachable. It
+// expires completely at the time in the until field.
 type cachedGrant struct {
 	grant             *Grant
 	freshUntil, until time.Time
@@ -60,10 +59,9 @@ type loginCheck struct {
 	done      chan struct{} // closed when the other fields are set
 	grant     *Grant
 	err       error
-	cancelled bool // the request that started the check ended before the response
+	cancelled bool // the initiating request was cancelled before the check completed
 }
 
-// newLogins returns logins that get their Grants from fetch.
 func newLogins(fetch GrantFunc) *logins {
 	return &logins{
 		fetch: fetch, secret: auth.NewSecret(), grants: lru.New[auth.Key, cachedGrant](maxGrants, 0),
@@ -87,7 +85,9 @@ func (l *logins) grantOf(ctx context.Context, c auth.Caller, action auth.Action)
 		known, ok := l.grants.Get(credential)
 		isFresh := ok && time.Now().Before(known.freshUntil) && known.grant.isUsableFor(action)
 		if isFresh && known.grant.Open && action&^(auth.Read|auth.List) != 0 {
-			isFresh = !known.grant.ReadOnly && c.Local // the refusal advises to add a user, which must help at once
+			// Do not deny a write based on a cached Grant. The error message suggests adding a user, and doing so must
+			// take effect immediately.
+			isFresh = !known.grant.ReadOnly && c.Local
 		}
 		mayBeGuess := isPassword && !l.wasShown(source, credential)
 		if isFresh && !mayBeGuess {
@@ -143,8 +143,7 @@ func (l *logins) join(
 	return check, true, nil
 }
 
-// finish ends a check that join created: it removes the check, frees its slot of maxPerAddress, and wakes all waiting
-// requests.
+// finish removes a check created by join, releases its per-address slot and wakes all waiters.
 func (l *logins) finish(credential auth.Key, check *loginCheck, from netip.Addr, isPassword bool) {
 	l.mu.Lock()
 	delete(l.inFlight, credential)
@@ -206,7 +205,6 @@ func (l *logins) check(
 	return &g, nil
 }
 
-// remember caches a Grant until it expires.
 func (l *logins) remember(credential auth.Key, cached cachedGrant) {
 	l.grants.SetFor(credential, cached, time.Until(cached.until))
 }

@@ -12,8 +12,8 @@ import (
 
 // A Policy decides what clients may do with hosted repositories. It implements pushapi.Access.
 //
-// While the farm has no access control, every client may read, and one on loopback may write unless the Grant is
-// ReadOnly. Otherwise the Grant of the client's login decides, on every address.
+// Without access control, all clients may read, and loopback clients may also write unless the Grant is ReadOnly. With
+// access control, the client's Grant applies regardless of its address.
 type Policy struct {
 	prefix     string
 	logins     *logins
@@ -31,7 +31,7 @@ func NewPolicy(prefix string, fetch GrantFunc, log *slog.Logger) *Policy {
 }
 
 // Login returns nil if the caller's credential is valid or the farm has no access control. It returns an
-// UnauthorizedError for a missing or wrong credential, and a TooManyLoginsError after many of them. Checking an
+// UnauthorizedError for a missing or wrong credential, and a TooManyLoginsError after too many attempts. Checking an
 // uncached password needs a server and takes a fraction of a second.
 func (p *Policy) Login(ctx context.Context, c auth.Caller) error {
 	g, err := p.grantOf(ctx, c, 0)
@@ -53,7 +53,8 @@ func (p *Policy) Login(ctx context.Context, c auth.Caller) error {
 // While no server is reachable, Allow can only authorize reads with a cached credential.
 func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 	c, path, action := r.Caller, r.Repository.Path, r.Action
-	// After the challenge of a mirror, Docker sends the upstream's token with every request.
+	// Once a mirror has challenged it, Docker sends the upstream's token with every request, so try anonymous access
+	// first.
 	if _, hasToken := c.Authorization.Bearer(); hasToken && !c.OwnName && action == auth.Read {
 		anonymous := r
 		anonymous.Caller.Authorization = ""
@@ -78,8 +79,8 @@ func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 }
 
 // Everywhere reports whether the caller may perform the action on every hosted repository. It reports false for a wrong
-// credential, and when no server is reachable. It may also report false when only several rules together allow the
-// action everywhere.
+// credential, and when no server is reachable. It may also report false if the action is allowed everywhere only by a
+// combination of rules.
 func (p *Policy) Everywhere(ctx context.Context, c auth.Caller, action auth.Action) bool {
 	g, err := p.grantOf(ctx, c, action)
 	if err != nil {
@@ -107,14 +108,14 @@ func (p *Policy) grantFor(ctx context.Context, r auth.Request) (*Grant, error) {
 	return &g, err
 }
 
-// mayBeStale reports whether this server's own replica may be used to check the login of ctx.
+// mayBeStale reports whether ctx allows credentials to be checked against the local, possibly stale, replica.
 func mayBeStale(ctx context.Context) bool { return ctx.Value(confirmKey{}) == nil }
 
 // grantOf returns what the caller's credential allows. It logs a wrong credential without the user's name, because some
 // people type their password there.
 func (p *Policy) grantOf(ctx context.Context, c auth.Caller, action auth.Action) (*Grant, error) {
 	g, err := p.logins.grantOf(ctx, c, action)
-	if err == nil && !g.isUsableFor(action) { // nobody checks the login after this
+	if err == nil && !g.isUsableFor(action) { // the credentials are not checked again later
 		return nil, g.unconfirmed
 	}
 	if err == nil && g.Wrong && p.failureLog.Allow() {
@@ -140,10 +141,10 @@ func allowWithoutLogins(c auth.Caller, g *Grant, action auth.Action) error {
 	return nil
 }
 
-// unauthorized returns an UnauthorizedError that challenges the client for a different credential than that of g. If
-// the farm has a token service, the challenge is for a token that allows the action on the repository path; path is ""
-// when any login will do. Otherwise a client that used the farm's own name is challenged for a password. Under any
-// other name it only gets a message, because it might send another registry's password.
+// unauthorized returns an UnauthorizedError that challenges the client for other credentials. If the farm has a token
+// service, the challenge requests a token for action on path, or any token if path is "". Otherwise it is a Basic
+// challenge, sent only if the client used the farm's own name. Under any other name the client gets just a message,
+// because it might reply with another registry's password.
 func (p *Policy) unauthorized(c auth.Caller, g *Grant, path string, action auth.Action) error {
 	e := &auth.UnauthorizedError{Message: "log in as a user who has the required permissions"}
 	_, hasToken := c.Authorization.Bearer()

@@ -12,15 +12,15 @@ import (
 	"github.com/pullonce/pullonce/internal/auth"
 )
 
-// rights is the parsed form of the farm's rights document.
+// rights holds the farm's parsed access rules.
 type rights struct {
 	raw    []byte
-	rules  Rules   // for hosted paths
-	deploy Rules   // for whole names
+	rules  Rules   // matched against hosted repository paths
+	deploy Rules   // matched against fully qualified names
 	tokens *tokens // nil: the farm has no token service
 }
 
-// DefaultRights is the document of a farm that has users, but no rules yet.
+// DefaultRights is the access rules document for a farm that has users but no rules yet.
 const DefaultRights = `# Anyone can pull images. Logged-in users can also push and delete them.
 rules: []
 `
@@ -54,8 +54,8 @@ func (w *words) UnmarshalYAML(n *yaml.Node) error {
 	return err
 }
 
-// CheckRights validates a rights document. The error lists all problems found, with line numbers where possible. An
-// empty document is valid and disables access control. prefix is as for NewAuthority.
+// CheckRights validates an access rules document. The error lists all problems found, with line numbers where possible.
+// An empty document is valid and disables access control. prefix is as for NewAuthority.
 func CheckRights(prefix string, document []byte) error {
 	if len(document) == 0 {
 		return nil
@@ -64,7 +64,6 @@ func CheckRights(prefix string, document []byte) error {
 	return err
 }
 
-// parseRights parses and validates the YAML rights document.
 func parseRights(prefix string, document []byte) (*rights, error) {
 	var d rightsDocument
 	if err := yaml.Load(document, &d, yaml.WithKnownFields()); err != nil {
@@ -90,8 +89,8 @@ func parseRights(prefix string, document []byte) (*rights, error) {
 	return r, errors.Join(problems...)
 }
 
-// add adds a rule of the document, which matches whole names. It rejects a pattern without a registry, because that
-// would match nothing, and so leave open the repositories that it was meant to restrict.
+// add adds a rule whose pattern is fully qualified. It rejects a pattern without a registry, which would match nothing
+// and leave the intended repositories unprotected.
 func (r *rights) add(prefix string, rule Rule) error {
 	registry, path, hasPath := strings.Cut(rule.Match.String(), "/")
 	isHosted := hasPath && registry == prefix
@@ -103,7 +102,7 @@ func (r *rights) add(prefix string, rule Rule) error {
 		r.deploy = append(r.deploy, rule)
 	}
 	if rule.Allow == auth.Deploy {
-		return nil // the rule restricts no repository
+		return nil // deploy-only rules do not restrict repository access
 	}
 	if isUpstream {
 		return fmt.Errorf("only the deploy permission can be granted outside %s/: "+
@@ -118,7 +117,6 @@ func (r *rights) add(prefix string, rule Rule) error {
 	return err
 }
 
-// parse converts the YAML form into a Rule.
 func (d ruleDocument) parse() (Rule, error) {
 	if d.Match == nil || d.Who == nil || d.Allow == nil {
 		return Rule{}, errors.New(

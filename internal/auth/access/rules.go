@@ -6,10 +6,10 @@ import (
 	"github.com/pullonce/pullonce/internal/auth"
 )
 
-// Names that stand for many clients in Rule.Who.
+// Special values for Rule.Who.
 const (
-	WhoAll       = "*"         // every user
-	WhoAnonymous = "anonymous" // everybody, with or without a login
+	WhoAll       = "*"         // any authenticated user
+	WhoAnonymous = "anonymous" // any client, authenticated or not
 )
 
 // A Rule allows some users some actions on the repositories that match a pattern.
@@ -19,14 +19,12 @@ type Rule struct {
 	Allow auth.Action  `json:"allow"`
 }
 
-// Rules define what users may do with hosted repositories. A repository that any rule matches is accessible only to
-// those named in its rules, and the actions of all matching rules add up. Any other repository can be read by
-// everybody, and written and deleted by every user.
+// Rules define what users may do with hosted repositories. If any rules match a repository, a client gets the union of
+// the actions that those rules grant it. Otherwise any client may read the repository, and any authenticated user may
+// write and delete.
 type Rules []Rule
 
-// allowed returns the actions that a user may perform on the repository path: all actions that any matching rule
-// allows. If no rule matches the path, everybody may read, and logged-in users may also write and delete. An empty user
-// is an anonymous client.
+// allowed returns the actions that user may perform on the repository at path. An empty user is an anonymous client.
 func (r Rules) allowed(user, path string) auth.Action {
 	actions, matched := auth.Action(0), false
 	for _, rule := range r {
@@ -41,9 +39,8 @@ func (r Rules) allowed(user, path string) auth.Action {
 	return withList(actions)
 }
 
-// allowedEverywhere returns the actions that a user may perform on every repository, whatever its path. It may leave
-// out actions that only several rules with different patterns together allow everywhere. An empty user is an anonymous
-// client.
+// allowedEverywhere returns the actions that user may perform on every repository. It may omit actions that are allowed
+// everywhere only by a combination of patterns. An empty user is an anonymous client.
 func (r Rules) allowedEverywhere(user string) auth.Action {
 	anyPath, everyRule := auth.Action(0), auth.RegistryActions
 	for _, rule := range r {
@@ -59,8 +56,8 @@ func (r Rules) allowedEverywhere(user string) auth.Action {
 	return withList(everyRule & allowedByDefault(user))
 }
 
-// forUser returns the rules with what they allow one user, and without the names of other users. The result of allowed
-// stays the same for this user. An empty user is an anonymous client.
+// forUser returns rules that are equivalent to r for user but do not reveal other user names. An empty user is an
+// anonymous client.
 func (r Rules) forUser(user string) Rules {
 	own := make(Rules, len(r))
 	for i, rule := range r {
@@ -77,7 +74,7 @@ func allowedByDefault(user string) auth.Action {
 	return auth.Read | auth.Write | auth.Delete
 }
 
-// withList returns a, with List if a has Read.
+// withList adds List to a if it includes Read.
 func withList(a auth.Action) auth.Action {
 	if a&auth.Read != 0 {
 		return a | auth.List
@@ -85,7 +82,6 @@ func withList(a auth.Action) auth.Action {
 	return a
 }
 
-// allowed returns the actions that the rule allows a user.
 func (r Rule) allowed(user string) auth.Action {
 	for _, who := range r.Who {
 		namesUser := user != "" && (who == WhoAll || who == user)

@@ -15,9 +15,8 @@ import (
 )
 
 const (
-	// maxKeys bounds the keys that one token may be checked with.
-	maxKeys = 16
-	// minRSABits is the smallest RSA key that is accepted.
+	// maxKeys limits the number of keys tried when verifying a token.
+	maxKeys    = 16
 	minRSABits = 2048
 )
 
@@ -75,7 +74,7 @@ func parsePEM(raw []byte) ([]jose.JSONWebKey, error) {
 			key, err = x509.ParsePKIXPublicKey(block.Bytes)
 		case "RSA PUBLIC KEY":
 			key, err = x509.ParsePKCS1PublicKey(block.Bytes)
-		default: // private keys, above all: they must not leave the token service
+		default: // notably private keys, which must not leave the token service
 			err = fmt.Errorf("unsupported PEM block %.40q: expected a certificate or public key", block.Type)
 		}
 		if err != nil {

@@ -24,7 +24,7 @@ const (
 	maxTokens = 4096
 )
 
-// algorithms are the accepted signature algorithms. "none" and the symmetric ones are missing on purpose.
+// algorithms are the accepted signature algorithms. "none" and the symmetric algorithms are deliberately excluded.
 var algorithms = []jose.SignatureAlgorithm{
 	jose.ES256, jose.ES384, jose.ES512, jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512,
 	jose.EdDSA,
@@ -37,8 +37,8 @@ var errWrongToken = errors.New("invalid token")
 // of the distribution project. All fields are required.
 type TokenService struct {
 	Realm   string `yaml:"realm"`   // the URL where clients get tokens
-	Service string `yaml:"service"` // the name of this registry there, and the audience of its tokens
-	Issuer  string `yaml:"issuer"`  // the issuer that tokens must name
+	Service string `yaml:"service"` // this registry's service name, and the required token audience
+	Issuer  string `yaml:"issuer"`  // the required token issuer
 	Keys    string `yaml:"keys"`    // certificates or public keys in PEM form, or a JWKS
 }
 
@@ -52,7 +52,7 @@ type tokens struct {
 
 // A token holds the permissions of a verified Bearer token.
 type token struct {
-	Until   time.Time    `json:"until"` // leeway is included
+	Until   time.Time    `json:"until"` // expiry time, including leeway
 	Access  []tokenGrant `json:"access,omitempty"`
 	ListAll bool         `json:"catalog,omitempty"` // may read the repository list
 }
@@ -86,8 +86,8 @@ func newTokens(service TokenService) (*tokens, error) {
 }
 
 // check verifies the Bearer token in c and returns what it allows. It caches valid tokens for a short time. Every error
-// is errWrongToken; a nil t accepts no token. prefix is the farm's own name, with which the repository names in a token
-// may start.
+// is errWrongToken; a nil t accepts no token. prefix is the farm's own name, which may precede repository names in a
+// token.
 func (t *tokens) check(c auth.Credential, prefix string, now time.Time) (*token, error) {
 	text, ok := c.Bearer()
 	if !ok || t == nil {
@@ -105,7 +105,7 @@ func (t *tokens) check(c auth.Credential, prefix string, now time.Time) (*token,
 	return valid, nil
 }
 
-// accessClaims are the claims of registry tokens beside the standard claims of a JWT.
+// accessClaims holds the registry-specific claims of a JWT.
 type accessClaims struct {
 	Access []struct {
 		Type    string   `json:"type"`
@@ -150,7 +150,7 @@ func (t *tokens) verify(text, prefix string, now time.Time) (*token, error) {
 func (t *tokens) isSigned(parsed *jwt.JSONWebToken, claims ...any) bool {
 	id := parsed.Headers[0].KeyID
 	for _, key := range t.keys {
-		// The keys of a PEM file have no ids, and not every service that has ids sends them.
+		// Key IDs are optional: PEM keys have none, and some services omit them from tokens.
 		otherID := id != "" && key.KeyID != "" && id != key.KeyID
 		otherAlgorithm := key.Algorithm != "" && key.Algorithm != parsed.Headers[0].Algorithm
 		if otherID || otherAlgorithm {
@@ -163,9 +163,9 @@ func (t *tokens) isSigned(parsed *jwt.JSONWebToken, claims ...any) bool {
 	return false
 }
 
-// grant adds one entry of a token's access claim to t: the actions on a repository, or the right to read the repository
-// list. It ignores entries of other kinds. prefix is the farm's own name, which is removed from the start of the
-// repository name.
+// grant adds one entry of a token's access claim to t: the actions on a repository, or permission to read the
+// repository list. It ignores entries of other kinds. prefix is the farm's own name, which is removed from the start of
+// the repository name.
 func (t *token) grant(kind, name string, actions []string, prefix string) {
 	switch {
 	case kind == "registry" && name == "catalog" && slices.Contains(actions, "*"):

@@ -1,8 +1,8 @@
-// Package disk implements the file operations of a blob store: a directory locked by one process, atomic file
-// replacement, and system calls into which tests can inject faults. Names are relative to the directory and cannot
-// escape it.
+// Package disk implements the blob store's file operations.
 //
-// Package blobstore defines what the files contain. A Dir is safe for concurrent use.
+// Start with Dir, an exclusively locked directory that supports atomic file replacement. File names are relative to it
+// and cannot escape it. Its Watchdog detects a hung disk, and tests inject faults through Syscalls. A Dir is safe for
+// concurrent use. File formats are defined by package blobstore.
 package disk
 
 import (
@@ -18,10 +18,10 @@ import (
 	"time"
 )
 
-// TempSuffix ends the names of files that are still being written. After a crash they can be deleted.
+// TempSuffix is the suffix of temporary files, which are safe to delete after a crash.
 const TempSuffix = ".tmp"
 
-// A Dir is a directory that this process has locked. Its Watchdog watches all operations that need the disk.
+// A Dir is a directory locked by this process. Its Watchdog monitors disk operations for hangs.
 type Dir struct {
 	*Watchdog
 	calls Syscalls
@@ -116,7 +116,7 @@ func (d *Dir) Rename(from, to string) error {
 	return d.calls.Rename(d.root, from, to)
 }
 
-// Free returns the bytes of the file system that are available to unprivileged processes.
+// Free returns the free disk space available to unprivileged processes, in bytes.
 func (d *Dir) Free() (int64, error) { return d.calls.Free(d.path) }
 
 // Chmod changes the permissions of a file.
@@ -125,7 +125,7 @@ func (d *Dir) Chmod(name string, mode fs.FileMode) error {
 	return d.root.Chmod(name, mode)
 }
 
-// Stat describes a file. The error is fs.ErrNotExist when there is none.
+// Stat describes the named file. It returns fs.ErrNotExist if the file is missing.
 func (d *Dir) Stat(name string) (fs.FileInfo, error) { return d.root.Stat(name) }
 
 // Remove deletes a file or an empty directory. A missing file is not an error.
@@ -184,14 +184,14 @@ func (d *Dir) MakeDirs(name string) error {
 			return err
 		}
 	}
-	// Blobs have mode 0444, and the data directory may be open to all users.
+	// Exclude other users, because blobs have mode 0444 and the data directory may be world-readable.
 	if err := d.root.Mkdir(name, 0o750); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
 	return d.SyncDir(parent)
 }
 
-// SyncDir blocks until the names in a directory have reached the disk.
+// SyncDir flushes a directory's entries to disk.
 func (d *Dir) SyncDir(name string) error {
 	defer d.Watch()()
 	f, err := d.root.Open(name)
@@ -229,8 +229,7 @@ func (d *Dir) WriteTemp(parent string, data []byte) (name string, err error) {
 	return name, nil
 }
 
-// TimeWrite returns how long it takes to write n bytes to a new file in the directory parent, without a sync. It
-// deletes the file again.
+// TimeWrite measures how long it takes to write n bytes, without syncing, to a temporary file in parent.
 func (d *Dir) TimeWrite(parent string, n int) (time.Duration, error) {
 	name, data, start := d.tempName(parent), make([]byte, n), time.Now()
 	err := d.write(name, os.O_EXCL, data, false)

@@ -31,7 +31,7 @@ func Full(err error) bool { return errors.Is(err, syscall.ENOSPC) || errors.Is(e
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// AddChecksum returns data with its CRC-32C in front (4 bytes).
+// AddChecksum returns data prefixed with its 4-byte CRC-32C.
 func AddChecksum(data []byte) []byte {
 	return append(binary.BigEndian.AppendUint32(nil, crc32.Checksum(data, castagnoli)), data...)
 }
@@ -44,13 +44,12 @@ func VerifyChecksum(raw []byte) ([]byte, bool) {
 	return raw[4:], binary.BigEndian.Uint32(raw) == crc32.Checksum(raw[4:], castagnoli)
 }
 
-// AppendPart appends part to b with its length in front (4 bytes). CutPart is its inverse.
+// AppendPart appends part to b with a 4-byte length prefix.
 func AppendPart(b, part []byte) []byte {
 	return append(binary.BigEndian.AppendUint32(b, uint32(len(part))), part...)
 }
 
-// CutPart splits b, which starts with the length of its first part in 4 bytes. It returns that part and the bytes after
-// it. ok is false when b is too short.
+// CutPart decodes a part written by AppendPart and returns it with the rest of b. ok is false if b is too short.
 func CutPart(b []byte) (part, rest []byte, ok bool) {
 	if len(b) < 4 {
 		return nil, nil, false

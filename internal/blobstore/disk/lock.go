@@ -16,7 +16,7 @@ const lockName = "lock"
 // A LockedError reports that another process uses the directory.
 type LockedError struct {
 	Dir string
-	PID int // 0 when the other process has not written it yet
+	PID int // 0 if unknown
 }
 
 func (e *LockedError) Error() string {
@@ -41,7 +41,7 @@ func lockFile(root *os.Root, dir string) (*os.File, error) {
 		}
 		return nil, fmt.Errorf("lock data directory %s: %w", dir, err)
 	}
-	// The process id only helps in error messages: a full disk must not keep a node from starting.
+	// Ignore errors: the PID is only used in error messages, and a full disk must not prevent startup.
 	_ = f.Truncate(0)
 	_, _ = f.WriteAt(lockContent(), 0)
 	_ = f.Sync() // allocates the block that probes write
@@ -56,7 +56,7 @@ func unlockFile(f *os.File) error {
 	return errors.Join(unix.Flock(int(f.Fd()), unix.LOCK_UN), f.Close())
 }
 
-// readPID returns the process ID in a lock file, or 0 when there is no valid one.
+// readPID returns the process ID in a lock file, or 0 if it is missing or invalid.
 func readPID(f *os.File) int {
 	buf := make([]byte, 32)
 	n, _ := f.ReadAt(buf, 0)

@@ -83,7 +83,7 @@ func skip(parts [][]byte, n int) [][]byte {
 	return parts
 }
 
-// Truncate sets the size of f; bytes that it adds are zeros and take no space on disk.
+// Truncate sets the size of f. Extending a file creates a hole that uses no disk space.
 func (Kernel) Truncate(f *os.File, size int64) error { return f.Truncate(size) }
 
 // Sync blocks until the data of f is on disk, using fdatasync. After an error, any of the data that was written since
@@ -103,7 +103,7 @@ func (Kernel) Sync(f *os.File) error {
 // Rename moves a file below root, replacing any file at the new name.
 func (Kernel) Rename(root *os.Root, from, to string) error { return root.Rename(from, to) }
 
-// Free returns the bytes of dir's file system that are available to unprivileged processes.
+// Free returns the space available to unprivileged processes on dir's file system, in bytes.
 func (Kernel) Free(dir string) (int64, error) {
 	var st unix.Statfs_t
 	if err := unix.Statfs(dir, &st); err != nil {

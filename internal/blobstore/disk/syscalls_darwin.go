@@ -25,13 +25,13 @@ func Uncache(*os.File, int64, int64) error { return nil }
 // use /dev/fd, because macOS shares the offset there.
 func Reopen(f *os.File) (*os.File, error) {
 	again, err := openCurrentPath(f)
-	if errors.Is(err, os.ErrNotExist) { // a blob is renamed once, and that may just have happened
+	if errors.Is(err, os.ErrNotExist) { // may have raced with the blob's only rename
 		return openCurrentPath(f)
 	}
 	return again, err
 }
 
-// openCurrentPath opens the path that f has now. It fails with os.ErrNotExist when no file or another file is there.
+// openCurrentPath reopens f by its current path. It returns os.ErrNotExist if that path no longer refers to f.
 func openCurrentPath(f *os.File) (*os.File, error) {
 	path := new([unix.PathMax]byte)
 	var pinner runtime.Pinner

@@ -17,12 +17,12 @@ func StartWriting(f *os.File, off, n int64) {
 	_ = unix.SyncFileRange(int(f.Fd()), off, n, unix.SYNC_FILE_RANGE_WRITE)
 }
 
-// Uncache writes n bytes at offset off to disk and removes them from the page cache. A later sync does not repeat its
-// error.
+// Uncache writes n bytes at offset off to disk and drops them from the page cache. Errors that it returns are not
+// reported again by a later sync.
 func Uncache(f *os.File, off, n int64) error {
 	const written = unix.SYNC_FILE_RANGE_WAIT_BEFORE | unix.SYNC_FILE_RANGE_WRITE | unix.SYNC_FILE_RANGE_WAIT_AFTER
 	err := unix.SyncFileRange(int(f.Fd()), off, n, written)
-	_ = unix.Fadvise(int(f.Fd()), off, n, unix.FADV_DONTNEED) // without it the bytes only stay longer
+	_ = unix.Fadvise(int(f.Fd()), off, n, unix.FADV_DONTNEED) // best effort
 	return err
 }
 

@@ -15,12 +15,12 @@ var ErrHangs = errors.New("the disk is unresponsive")
 // syncing one block, which a busy disk completes quickly. The disk counts as hung from the timeout until the probe
 // returns. An idle disk is never probed.
 type Watchdog struct {
-	timeout time.Duration // from the start of an operation until the disk counts as hung
+	timeout time.Duration // how long an operation may block before the disk is considered hung
 	probe   func()
 
 	mu     sync.Mutex
-	probed time.Time     // when the probe in flight began; zero without one
-	hangs  chan struct{} // closed while the disk hangs
+	probed time.Time     // start time of the probe in flight, or zero
+	hangs  chan struct{} // closed while the disk is hung
 }
 
 func newWatchdog(timeout time.Duration, probe func()) *Watchdog {
@@ -75,12 +75,12 @@ func (w *Watchdog) untilHang() <-chan struct{} {
 	return w.hangs
 }
 
-// Hangs reports whether the disk hangs now. It never blocks.
+// Hangs reports whether the disk is currently hung. It never blocks.
 func (w *Watchdog) Hangs() bool {
 	return chans.IsClosed(w.untilHang())
 }
 
-// HasHungFor reports whether the disk has not responded for at least d, which must be above the timeout.
+// HasHungFor reports whether the disk has been unresponsive for at least d, which must exceed the timeout.
 func (w *Watchdog) HasHungFor(d time.Duration) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()

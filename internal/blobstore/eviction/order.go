@@ -12,18 +12,17 @@ import (
 // A Candidate is a blob that may be deleted to free disk space.
 type Candidate struct {
 	Digest   oci.Digest
-	Size     int64 // bytes that its deletion frees
+	Size     int64 // bytes freed by evicting the blob
 	LastUse  int64 // Unix seconds
-	Partial  bool  // a partial blob that nobody has open
+	Partial  bool  // a closed partial blob
 	Manifest bool  // a manifest or an index
-	Version  any   // identifies the blob's version at the call of Candidates; a changed blob is not deleted
+	Version  any   // lets Pool.Evict skip a blob that has changed since Candidates
 
 	pool Pool
 }
 
-// compare returns a negative number when a should be evicted before b. The least recently used blob goes first. Among
-// blobs that were last used in the same second, partial blobs go before whole ones, and then large blobs before small
-// ones. To change the order of eviction, change this function.
+// compare defines the eviction order, returning a negative number if a should be evicted before b. The least recently
+// used blob sorts first. Ties are broken by evicting partial blobs first, then larger blobs.
 func compare(a, b Candidate) int {
 	if c := cmp.Compare(a.LastUse, b.LastUse); c != 0 {
 		return c
@@ -54,7 +53,6 @@ func (s *Space) candidates(keep oci.Digest) []Candidate {
 	return all
 }
 
-// sizeOf returns the number of bytes that the deletion of all candidates would free.
 func sizeOf(all []Candidate) (bytes int64) {
 	for _, c := range all {
 		bytes += c.Size
@@ -62,7 +60,7 @@ func sizeOf(all []Candidate) (bytes int64) {
 	return bytes
 }
 
-// olderHalf returns the sorted candidates that lie mostly within the first half of their bytes.
+// olderHalf returns the prefix of the sorted candidates that comes closest to half their total size.
 func olderHalf(all []Candidate) []Candidate {
 	rest := sizeOf(all) / 2
 	for i, c := range all {
@@ -74,7 +72,7 @@ func olderHalf(all []Candidate) []Candidate {
 	return all
 }
 
-// splitAt splits sorted candidates into those that were last used before t, and the others.
+// splitAt partitions sorted candidates by whether they were last used before t.
 func splitAt(all []Candidate, t time.Time) (before, since []Candidate) {
 	i := sort.Search(len(all), func(i int) bool { return all[i].LastUse >= t.Unix() })
 	return all[:i], all[i:]

@@ -1,11 +1,13 @@
-// Package eviction keeps a blob store within its disk budget. It reserves space before bytes are
-// written, and deletes the blobs that are least worth keeping when space runs out.
+// Package eviction keeps a blob store within its disk budget.
+//
+// Start with Space, which reserves space before data is written and evicts blobs when space runs out. Each Pool reports
+// its usage and deletes its own files. The compare function defines the eviction order.
 //
 // Cached and hosted blobs have separate budgets. Hosted blobs are never evicted, and cached blobs are evicted to make
-// room for them. The function compare defines the eviction order. Package blobstore knows which files belong to a blob.
+// room for them.
 //
-// The cache size limits what is retained, but only free disk space limits what is admitted, because a node that cannot
-// store a blob cannot share it either, and the blob might then be fetched once per host.
+// The cache size limits what is retained, but only free disk space limits what is admitted. A node that cannot store a
+// blob cannot share it either, so every host might have to fetch it separately.
 //
 // A Space is safe for concurrent use.
 package eviction
@@ -26,24 +28,24 @@ import (
 )
 
 const (
-	maxBatch    = 64       // blobs in one call of MayEvict
-	reliefBytes = 64 << 20 // bytes that are freed when the disk is full although the budget is not
+	maxBatch    = 64       // maximum number of blobs per MayEvict call
+	reliefBytes = 64 << 20 // bytes to free when the disk fills up unexpectedly
 
-	// recentUse is how long after its last use a blob may still be wanted by the next host of a deployment.
+	// recentUse is how long after its last use a blob is likely to be needed by other hosts in a rollout.
 	recentUse = 10 * time.Minute
 )
 
-// A Config holds the limits in bytes, and the callbacks. A limit of 0 means none.
+// A Config specifies a Space's limits and callbacks. Limits are in bytes, and 0 disables a limit.
 type Config struct {
 	MaxCached, MaxHosted         int64
 	MinFreeCached, MinFreeHosted int64   // free bytes to leave on the file system
-	HighMark, LowMark            float64 // shares of MaxCached at which Evict starts and stops
-	// Floor is the size that the cache may keep although less than MinFreeCached is free, as long
-	// as MinFreeFloor is free. Blobs that Keep protects do not count against it.
+	HighMark, LowMark            float64 // fractions of MaxCached at which Evict starts and stops
+	// Floor is the cache size allowed even when free space is below MinFreeCached, provided that MinFreeFloor bytes
+	// remain free. Blobs protected by Keep do not count against it.
 	Floor, MinFreeFloor int64
 
-	Free     func() (int64, error)                            // bytes that the file system has left
-	MayEvict func(context.Context, []oci.Digest) []oci.Digest // returns those that Evict may delete; nil allows all
+	Free     func() (int64, error)                            // returns the free disk space in bytes
+	MayEvict func(context.Context, []oci.Digest) []oci.Digest // approves blobs for eviction; nil approves all
 	OnEvict  func(oci.Digest)                                 // called after a whole blob was deleted; may be nil
 	// OnSpare is called when a blob is kept although MayEvict approved it; may be nil.
 	OnSpare func(oci.Digest)
@@ -52,16 +54,16 @@ type Config struct {
 
 // A Usage is the disk space of one Pool in bytes.
 type Usage struct {
-	Cached   int64 // of cached blobs; arriving blobs count with their full size
-	Oversize int64 // part of Cached in blobs that are larger than the cache
-	Hosted   int64 // of hosted blobs and uploads, with the space reserved for them
-	Promised int64 // part of Cached and Hosted that is not written yet
+	Cached   int64 // cached blobs, including the full size of active downloads
+	Oversize int64 // portion of Cached used by blobs larger than the cache
+	Hosted   int64 // hosted blobs and uploads, including reserved space
+	Promised int64 // portion of Cached and Hosted not yet written
 }
 
-// A Pool is a part of the store that has blobs on disk. Its methods are called without locks.
+// A Pool is a collection of blobs on disk. Its methods are called with no locks held.
 type Pool interface {
 	DiskUsage() Usage
-	// Candidates returns the blobs that may be deleted, in any order. Hosted blobs are not among them.
+	// Candidates returns the evictable blobs in any order. It must exclude hosted blobs.
 	Candidates() []Candidate
 	// Evict deletes a candidate and reports whether it did. It skips a blob that has since been replaced or become
 	// hosted.
@@ -77,13 +79,13 @@ type Space struct {
 	kept atomic.Pointer[map[oci.Digest]int64] // see Keep
 
 	lastOversize atomic.Pointer[sample] // see LastOversize
-	stuck        atomic.Pointer[sample] // the cache, when Evict has last left it above the high mark; or nil
+	stuck        atomic.Pointer[sample] // cache size if Evict last failed to get below the high mark, or nil
 
-	cached, oversize, hosted atomic.Int64 // bytes that are reserved and that no pool counts yet
-	evicted                  atomic.Int64 // blobs
+	cached, oversize, hosted atomic.Int64 // reserved bytes not yet counted by a pool
+	evicted                  atomic.Int64 // number of evicted blobs
 }
 
-// A sample is a size in bytes at some time.
+// A sample is a timestamped size in bytes.
 type sample struct {
 	size int64
 	at   time.Time
@@ -95,10 +97,9 @@ func New(cfg Config, log *slog.Logger) *Space { return &Space{cfg: cfg, log: log
 // Add adds pools. It must be called before all other methods.
 func (s *Space) Add(pools ...Pool) { s.pools = append(s.pools, pools...) }
 
-// Evicted returns how many blobs were deleted since New.
+// Evicted returns the total number of evicted blobs.
 func (s *Space) Evicted() int64 { return s.evicted.Load() }
 
-// usage returns the sum of the disk space of all pools.
 func (s *Space) usage() (sum Usage) {
 	for _, pool := range s.pools {
 		u := pool.DiskUsage()
@@ -123,8 +124,8 @@ func (s *Space) overBudget(share float64) int64 {
 	return max(0, u.Cached-u.Oversize+s.cached.Load()-int64(share*float64(s.cfg.MaxCached)))
 }
 
-// overDisk returns how many bytes of cached blobs must be evicted to leave Config.MinFreeCached free. A share below 1
-// adds a margin. A cache within share of Config.Floor only has to leave Config.MinFreeFloor free.
+// overDisk returns how many cached bytes must be evicted to leave Config.MinFreeCached free. A share below 1 adds a
+// margin. A cache no larger than share*Config.Floor only has to leave Config.MinFreeFloor free.
 func (s *Space) overDisk(share float64) int64 {
 	u := s.usage()
 	missing := func(minFree int64) int64 { return s.shortage(u, int64((2-share)*float64(minFree))) }
@@ -133,14 +134,14 @@ func (s *Space) overDisk(share float64) int64 {
 		return over
 	}
 	aboveFloor := u.Cached + s.cached.Load() + s.oversize.Load() - int64(share*float64(s.cfg.Floor))
-	if over > 0 && aboveFloor > 0 { // keptBytes visits every blob
+	if over > 0 && aboveFloor > 0 { // avoid the full scan in keptBytes if possible
 		aboveFloor -= s.keptBytes()
 	}
 	return max(min(over, aboveFloor), missing(s.cfg.MinFreeFloor))
 }
 
-// keptBytes returns the size of the cached blobs that only Keep protects from eviction. Keep may also name blobs that
-// are absent, hosted or hard-linked, which are not part of Usage.Cached.
+// keptBytes returns the total size of blobs that would be evictable without Keep. It excludes absent, hosted and
+// hard-linked blobs, which are not part of Usage.Cached.
 func (s *Space) keptBytes() (bytes int64) {
 	for _, pool := range s.pools {
 		for _, c := range pool.Candidates() {
@@ -178,7 +179,7 @@ func (s *Space) IsKept(d oci.Digest) (kept bool) {
 	return kept
 }
 
-// Capacity returns how many bytes of cached blobs can stay on the disk, with the free space that it has now.
+// Capacity returns the maximum cache size in bytes, given the current free disk space.
 func (s *Space) Capacity() int64 {
 	capacity := int64(math.MaxInt64)
 	if free, err := s.cfg.Free(); err == nil {
@@ -195,7 +196,7 @@ func (s *Space) Capacity() int64 {
 	return max(0, capacity)
 }
 
-// Full reports whether the store is over its budget or leaves less free space than it should.
+// Full reports whether the cache is over budget or free disk space is below the minimum.
 func (s *Space) Full() bool { return s.excess(1) > 0 }
 
 // Reserve reserves need bytes for cached blobs, and evicts blobs other than keep if there is no
@@ -221,12 +222,11 @@ func (s *Space) Reserve(need int64, keep oci.Digest) (release func(), err error)
 // hold the lock of any blob.
 func (s *Space) Trim(keep oci.Digest) {
 	if over := s.overBudget(1); over > 0 {
-		s.cfg.Wake() // Evict creates a margin
+		s.cfg.Wake() // have Evict free additional headroom
 		s.free(slices.DeleteFunc(s.candidates(keep), func(c Candidate) bool { return s.isOversize(c.Size) }), over)
 	}
 }
 
-// isOversize reports whether a blob of the given size is larger than the cache.
 func (s *Space) isOversize(size int64) bool { return s.cfg.MaxCached > 0 && size > s.cfg.MaxCached }
 
 // LastOversize returns the size in bytes of the last blob that was larger than the cache. It returns 0 if there was
@@ -239,8 +239,8 @@ func (s *Space) LastOversize() int64 {
 	return last.size
 }
 
-// ReserveHosted is Reserve for hosted blobs and uploads. It evicts cached blobs when the disk is
-// full. Release and the error are those of Reserve.
+// ReserveHosted is like Reserve, but for hosted blobs and uploads. It also fails if the reservation would exceed
+// Config.MaxHosted.
 func (s *Space) ReserveHosted(need int64) (release func(), err error) {
 	if limit := s.cfg.MaxHosted; limit > 0 && s.usage().Hosted+s.hosted.Load()+need > limit {
 		return func() {}, fmt.Errorf("storing %d more bytes would exceed the %d-byte limit for hosted blobs",
@@ -261,7 +261,7 @@ func (s *Space) reserve(
 	if over == 0 {
 		return release, nil
 	}
-	s.cfg.Wake() // Evict creates a margin, so that the next caller need not wait
+	s.cfg.Wake() // have Evict free headroom so that the next caller need not wait
 	if all := s.candidates(keep); sizeOf(all) >= over {
 		s.free(all, over)
 		over = excess()
@@ -273,7 +273,6 @@ func (s *Space) reserve(
 	return release, nil
 }
 
-// size formats a number of bytes for an operator.
 func size(bytes int64) string { return humanize.IBytes(uint64(bytes)) }
 
 // free evicts candidates in the given order until it has freed at least bytes, or none are left. It
@@ -296,9 +295,9 @@ func (s *Space) Relieve(cause error, keep oci.Digest) (retry bool) {
 	return disk.Full(cause) && s.free(s.candidates(keep), reliefBytes) > 0
 }
 
-// Evict deletes cached blobs down to the low mark once they exceed the high mark or the disk has too little free space.
-// Age comes first: only within the older half do blobs that other nodes have go before the farm's last copies. Evict
-// stops early when ctx ends. It logs and skips blobs that cannot be deleted.
+// Evict shrinks the cache to the low mark if it exceeds the high mark or free disk space is low. It first evicts blobs
+// in the older half of the cache that other nodes also store, then proceeds in LRU order, sparing recently used blobs
+// unless a hard limit is exceeded. It stops early if ctx is done. Deletion errors are only logged.
 func (s *Space) Evict(ctx context.Context) {
 	s.evictOversize()
 	if s.excess(s.cfg.HighMark) == 0 || s.isStuck() {
@@ -310,7 +309,7 @@ func (s *Space) Evict(ctx context.Context) {
 		return
 	}
 	if over > 0 {
-		// Any of these may be a last copy, so recent ones go only above the limit.
+		// These blobs may be the farm's last copies, so evict recently used blobs only if a hard limit is exceeded.
 		old, recent := splitAt(s.candidates(oci.Digest{}), time.Now().Add(-recentUse))
 		if s.free(old, over) < over {
 			s.free(recent, s.excess(1))
@@ -322,8 +321,8 @@ func (s *Space) Evict(ctx context.Context) {
 	}
 }
 
-// isStuck reports whether Evict would only repeat its last questions to Config.MayEvict, because the cache has neither
-// changed nor aged (P10).
+// isStuck reports whether Evict recently failed to get below the high mark and the cache size is unchanged, so that
+// retrying would only repeat the same Config.MayEvict calls (P10). It returns false if s is full.
 func (s *Space) isStuck() bool {
 	last := s.stuck.Load()
 	if last == nil || s.Full() {
@@ -397,9 +396,9 @@ func (s *Space) mayEvict(ctx context.Context, batch []Candidate) map[oci.Digest]
 	return allowed
 }
 
-// evict deletes one candidate, counts it, and calls Config.OnEvict for a whole blob. It reports false when the blob has
-// changed meanwhile. A disk error is only logged, and the blob still counts as deleted. Open readers continue: the
-// kernel keeps the bytes until they close.
+// evict deletes c and calls Config.OnEvict if it is a whole blob. It returns false if the blob has changed or is
+// protected by Keep. A disk error is logged, but the blob still counts as evicted. Open readers are unaffected, because
+// the kernel retains the data until they close the file.
 func (s *Space) evict(c Candidate) bool {
 	if s.IsKept(c.Digest) {
 		return false

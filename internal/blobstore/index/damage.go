@@ -17,7 +17,7 @@ func readAll(db *bolt.DB) error {
 
 func readBucket(_ []byte, b *bolt.Bucket) error {
 	return boltcheck.Walk(b, func(_, value []byte) error {
-		_ = crc32.ChecksumIEEE(value) // only reads the bytes: a wrong value is no reason to drop all the others
+		_ = crc32.ChecksumIEEE(value) // only touch the data; one corrupt value must not invalidate the index
 		return nil
 	})
 }

@@ -1,10 +1,9 @@
-// Package index is a write-behind cache in one bbolt file, for small values that can be recomputed or fetched again.
+// Package index is a write-behind cache in a bbolt file, for small values that can be recomputed or fetched again.
 //
-// Put only changes memory. Flush writes all changes in one synced transaction, so no caller waits for an fsync and an
-// idle node writes nothing. The sync is needed because a power loss could otherwise corrupt the bbolt file. A crash
-// loses the changes since the last Flush. A damaged file is replaced with an empty one, which the caller refills.
-//
-// An Index is safe for concurrent use.
+// Start with Index, which is safe for concurrent use. Put only updates memory, and Flush writes all changes in one
+// synced transaction, so Put never waits for an fsync and an idle node writes nothing. The sync prevents a power
+// failure from corrupting the file. A crash loses the changes since the last Flush. A corrupt file is replaced with an
+// empty one, which the caller refills.
 package index
 
 import (
@@ -21,10 +20,10 @@ import (
 	"github.com/pullonce/pullonce/internal/support/boltcheck"
 )
 
-// maxQueuedBytes is how many bytes of changes wait in memory before they are written early.
+// maxQueuedBytes is the size of pending changes that triggers an early flush.
 const maxQueuedBytes = 8 << 20
 
-// MaxKeyBytes is the length of the longest key.
+// MaxKeyBytes is the maximum key length.
 const MaxKeyBytes = bolt.MaxKeySize
 
 // ErrUnavailable reports that the file cannot be used. New changes then stay in memory.
@@ -37,23 +36,23 @@ type Index struct {
 	full func() // called when Flush should run early; must not block
 
 	db      atomic.Pointer[bolt.DB] // nil while the file cannot be used
-	damaged atomic.Bool             // the file showed damage and waits for Recreate
+	damaged atomic.Bool             // corruption was detected; cleared by Recreate
 
-	flushing sync.Mutex // held by the one goroutine that writes or replaces the file
+	flushing sync.Mutex // held while writing or replacing the file
 
 	mu      sync.Mutex
-	queue   map[entryKey][]byte // changes that are not written yet; a nil value deletes
+	queue   map[entryKey][]byte // pending changes; a nil value is a deletion
 	writing map[entryKey][]byte // changes that Flush is writing
-	queued  int                 // bytes of queue
+	queued  int                 // size of queue in bytes
 }
 
 type entryKey struct{ bucket, key string }
 
-// Open opens the index file at path, or creates it. It reads the whole file to find damage, and replaces a damaged file
-// with an empty one. full is called when too many changes wait to be written.
+// Open opens or creates the index at path. It scans the file and replaces it with an empty one if it is corrupt. The
+// Index calls full to request an early Flush.
 //
-// Even when Open returns an error, the Index can be used: it holds changes in memory until Reopen succeeds. The caller
-// must close it in both cases.
+// Even if Open returns an error, the Index is usable and must be closed. It holds changes in memory until Reopen
+// succeeds.
 func Open(path string, log *slog.Logger, full func()) (*Index, error) {
 	x := &Index{path: path, log: log, full: full, queue: make(map[entryKey][]byte)}
 	err := x.open()
@@ -66,7 +65,7 @@ func Open(path string, log *slog.Logger, full func()) (*Index, error) {
 	return x, x.replace()
 }
 
-// open opens or creates the index file, and reads all of it to find damage.
+// open opens or creates the index file and scans it for corruption.
 func (x *Index) open() error {
 	if err := boltcheck.CheckHeader(x.path); err != nil {
 		return err
@@ -93,7 +92,7 @@ func (x *Index) replace() error {
 	return x.open()
 }
 
-// Put sets the value of a key. Get returns it at once; Flush writes it to disk.
+// Put sets the value for key. The value is visible to Get immediately and is persisted by Flush.
 func (x *Index) Put(bucket, key string, value []byte) {
 	x.change(bucket, key, disk.AddChecksum(value))
 }
@@ -124,7 +123,7 @@ func (x *Index) Get(bucket, key string) []byte {
 	}
 	x.mu.Unlock()
 	if !ok {
-		_ = x.view(func(tx *bolt.Tx) error { // an index that cannot be read has no values
+		_ = x.view(func(tx *bolt.Tx) error { // treat a read error as a cache miss
 			if b := tx.Bucket([]byte(bucket)); b != nil {
 				if found := b.Get([]byte(key)); found != nil {
 					checksummed = append([]byte{}, found...)
@@ -157,14 +156,12 @@ func (x *Index) Each(bucket string, f func(key string, value []byte)) error {
 	})
 }
 
-// view calls f with a read transaction and returns its error. It returns ErrUnavailable when there is no usable file.
 func (x *Index) view(f func(*bolt.Tx) error) error {
 	return x.withDB(func(db *bolt.DB) error { return db.View(f) })
 }
 
-// withDB calls f with the open database and returns its error. It returns ErrUnavailable when there
-// is no usable file. When f finds damage in the file, the index stops using it, and Damaged reports
-// true from then on. The database is then not closed, since bbolt may still hold its locks.
+// withDB calls f with the database, or returns ErrUnavailable if none is open. If f encounters corruption, withDB marks
+// the index as damaged and abandons the database without closing it, because bbolt may still hold its locks.
 func (x *Index) withDB(f func(*bolt.DB) error) error {
 	db := x.db.Load()
 	if db == nil {
@@ -202,18 +199,18 @@ func (x *Index) Flush() error {
 	return err
 }
 
-// FlushIfFull calls Flush when many changes wait in memory.
+// FlushIfFull calls Flush if the pending changes exceed the queue limit.
 func (x *Index) FlushIfFull() {
 	x.mu.Lock()
 	full := x.queued > maxQueuedBytes
 	x.mu.Unlock()
 	if full {
-		_ = x.Flush() // the changes that stay in memory are bounded
+		_ = x.Flush() // on failure, requeue bounds memory use
 	}
 }
 
-// requeue puts the changes of a failed Flush back into the queue, except where a newer change
-// exists. The caller holds mu.
+// requeue restores the changes from a failed Flush, skipping superseded changes, until the queue is half full. The
+// caller must hold mu.
 func (x *Index) requeue(batch map[entryKey][]byte) {
 	for key, value := range batch {
 		if _, newer := x.queue[key]; !newer && x.queued < maxQueuedBytes/2 {
@@ -242,7 +239,7 @@ func write(tx *bolt.Tx, batch map[entryKey][]byte) error {
 	return nil
 }
 
-// Damaged reports whether the file has shown damage since it was opened. The owner then calls Recreate.
+// Damaged reports whether corruption has been detected. If so, the caller should call Recreate.
 func (x *Index) Damaged() bool { return x.damaged.Load() }
 
 // Recreate replaces a damaged file with an empty one, which the caller must refill. If it fails, Damaged stays true.
@@ -266,8 +263,8 @@ func (x *Index) Reopen() bool {
 	return x.db.Load() != nil
 }
 
-// Close writes the remaining changes to disk and closes the file. If the changes cannot be written, it logs that, and
-// they are lost. It returns an error only when the file cannot be closed.
+// Close flushes pending changes and closes the file. If the flush fails, the changes are lost and the error is logged
+// rather than returned.
 func (x *Index) Close() error {
 	if err := x.Flush(); err != nil {
 		x.log.Warn("cannot write the blob index; the node will scan the blob files the next time it starts",

@@ -24,8 +24,7 @@ func FullBitmap(n int) *Bitmap {
 	return b
 }
 
-// BitmapFromBytes decodes the output of Bytes into a bitmap of n pieces. It checks the bytes, which
-// may come from another node.
+// BitmapFromBytes decodes the output of Bytes into a bitmap of n pieces. It validates raw, which may come from a peer.
 func BitmapFromBytes(n int, raw []byte) (*Bitmap, error) {
 	if len(raw) != (n+7)/8 {
 		return nil, fmt.Errorf("the piece bitmap has the wrong length for a blob with %d pieces (got %d bytes)",
@@ -44,7 +43,7 @@ func BitmapFromBytes(n int, raw []byte) (*Bitmap, error) {
 	return b, nil
 }
 
-// Bytes encodes the set. The lowest piece is the lowest bit of the first byte.
+// Bytes encodes the set, with piece 0 in the least significant bit of the first byte.
 func (b *Bitmap) Bytes() []byte {
 	raw := make([]byte, (b.n+7)/8)
 	for i := range raw {
@@ -53,7 +52,7 @@ func (b *Bitmap) Bytes() []byte {
 	return raw
 }
 
-// Len returns the number of pieces of the blob, in the set or not.
+// Len returns the total number of pieces in the blob.
 func (b *Bitmap) Len() int { return b.n }
 
 // Count returns the number of pieces in the set.

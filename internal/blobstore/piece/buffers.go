@@ -2,10 +2,10 @@ package piece
 
 import "sync"
 
-// Buffers recycles the buffers of pieces. The zero value is ready for use, and safe for concurrent use.
+// Buffers is a pool of piece buffers. It is safe for concurrent use, and the zero value is ready to use.
 type Buffers struct{ pool sync.Pool }
 
-// Get returns a buffer of n bytes with any content.
+// Get returns a buffer of n bytes with unspecified contents.
 func (p *Buffers) Get(n int64) *[]byte {
 	if b, ok := p.pool.Get().(*[]byte); ok && int64(cap(*b)) >= n {
 		*b = (*b)[:n]
@@ -15,5 +15,5 @@ func (p *Buffers) Get(n int64) *[]byte {
 	return &b
 }
 
-// Put takes back a buffer that Get has returned. The caller must not use it any more.
+// Put returns b to the pool. The caller must not use b afterwards.
 func (p *Buffers) Put(b *[]byte) { p.pool.Put(b) }

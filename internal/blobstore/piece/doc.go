@@ -1,12 +1,12 @@
-// Package piece cuts a blob into pieces of equal size and checks each of them on its own, in any
-// order, while hashing every byte exactly once.
+// Package piece splits a blob into fixed-size pieces that can be verified independently, in any order, while hashing
+// each byte only once.
 //
-// SHA-256 and SHA-512 (FIPS 180-4) are chains: hashing piece i turns the state after i pieces into
-// the state after i+1 pieces. A List holds these midstates. A node checks piece i by starting from
-// midstate i and comparing with midstate i+1; the first midstate is the standard's constant and the
-// last one must finish to the digest that names the blob. Once every piece has matched, the chain
-// is closed and the whole digest is proven without a second pass.
+// SHA-256 and SHA-512 (FIPS 180-4) process their input sequentially. The hash state after i pieces is called midstate
+// i. To verify piece i, a node resumes hashing from midstate i and compares the result with midstate i+1. Midstate 0 is
+// the standard initial value, and the last piece must produce the blob's digest. Once every piece matches, the digest
+// is verified without a second pass. Until then the midstates cannot be trusted, because forged midstates can pass all
+// checks but one.
 //
-// A List is unproven until its chain closes, because a forged list passes every check but the last. Other packages move
-// pieces between nodes and store them on disk. A List is safe for concurrent use; a Hasher and a Bitmap are not.
+// Start with List, which holds the midstates and is safe for concurrent use. Hasher and Tally compute lists, and Bitmap
+// tracks sets of pieces; these types are not safe for concurrent use.
 package piece

@@ -7,7 +7,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Hasher hashes the pieces of a blob in order and adds their midstates to the list. The issuer of the list uses it.
+// A Hasher builds a List by hashing a blob's pieces in order. It is used by the list's issuer.
 type Hasher struct {
 	list *List
 	hash hash.Hash
@@ -32,9 +32,8 @@ func NewHasher(l *List) *Hasher {
 // Count.
 func (h *Hasher) Next() int { return h.next }
 
-// Piece hashes data, the whole next piece of the blob, and adds the midstate after it to the list.
-// Wrong bytes show only at the last piece, when the blob's digest can be compared: Piece then
-// returns an *oci.MismatchError.
+// Piece hashes data, which must be the entire next piece, and appends the resulting midstate to the list. Corruption is
+// detected only at the last piece, where Piece returns an *oci.MismatchError if the digest does not match.
 func (h *Hasher) Piece(data []byte) error {
 	if _, n := h.list.Bounds(h.next); h.next >= h.list.Count() || int64(len(data)) != n {
 		return fmt.Errorf("cannot hash piece %d of blob %s: the piece has an unexpected length (%d bytes)",

@@ -13,16 +13,16 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Limits of a list from another node.
+// Limits enforced on lists received from peers.
 const (
-	MinSize  = 1 << 10 // bytes of the smallest piece
-	MaxSize  = 4 << 20 // bytes of the largest piece
-	MaxCount = 1 << 18 // pieces of one blob: 1 TiB at the largest piece
+	MinSize  = 1 << 10 // minimum piece size in bytes
+	MaxSize  = 4 << 20 // maximum piece size in bytes
+	MaxCount = 1 << 18 // maximum pieces per blob (1 TiB at MaxSize)
 
-	MaxBlobSize = MaxCount * MaxSize // bytes of the largest blob that can have a list
+	MaxBlobSize = MaxCount * MaxSize // maximum blob size in bytes
 
-	maxIssuer      = 255     // bytes
-	maxSmallPieces = 1 << 15 // pieces of one blob, if they are smaller than SizeFor says
+	maxIssuer      = 255     // maximum issuer length in bytes
+	maxSmallPieces = 1 << 15 // maximum pieces per blob if the piece size is below SizeFor
 )
 
 // SizeFor returns the piece size in bytes for a blob of blobSize bytes: enough pieces to spread over a swarm, and few
@@ -38,23 +38,22 @@ func SizeFor(blobSize int64) int64 {
 	}
 }
 
-// An ID identifies a piece list. Nodes send it with pieces and announcements, so that two lists of one digest never
-// mix.
+// An ID identifies a piece list. Nodes send it with pieces and announcements to distinguish lists for the same digest.
 type ID [16]byte
 
-// String returns the id in hex digits.
+// String returns the ID in hexadecimal.
 func (id ID) String() string { return hex.EncodeToString(id[:]) }
 
 // A Header holds the properties of a list that are fixed when it is issued.
 type Header struct {
 	Digest    oci.Digest
-	Size      int64  // bytes of the blob
-	PieceSize int64  // bytes of every piece but the last
-	Issuer    string // node id of the issuer; "" in a Common list
+	Size      int64  // blob size in bytes
+	PieceSize int64  // size in bytes of every piece but the last
+	Issuer    string // issuing node's ID; empty in a Common list
 	Nonce     [8]byte
 }
 
-// ID returns the id of the list with this header. Lists with different headers have different ids.
+// ID returns the list ID, which is a hash of the header.
 func (h Header) ID() ID {
 	sum := sha256.Sum256(fmt.Appendf(nil, "%s\n%d\n%d\n%q\n%x", h.Digest, h.Size, h.PieceSize, h.Issuer, h.Nonce))
 	return ID(sum[:16])
@@ -68,9 +67,8 @@ func (h Header) Count() int {
 	return int((h.Size + h.PieceSize - 1) / h.PieceSize)
 }
 
-// Validate returns an error if a header from another node is outside the limits of a list. A list
-// stays with its blob, so the node must be able to store it and send it again. Only the empty blob
-// may have the size 0, because a response without bytes cannot be aborted.
+// Validate checks a header received from a peer against the list limits, which ensure that this node can store and
+// forward the list. Only the empty blob may have a Size of 0, because an empty response cannot be aborted.
 func (h Header) Validate() error {
 	switch {
 	case h.Digest.IsZero():
@@ -89,35 +87,34 @@ func (h Header) Validate() error {
 	return nil
 }
 
-// A List holds the size, the piece size and the midstates of a blob, as one node has issued them. It grows while the
-// issuer hashes the blob. It is safe for concurrent use.
+// A List holds a blob's size, piece size and midstates. It grows as the issuing node hashes the blob. It is safe for
+// concurrent use.
 type List struct {
 	header Header
 	id     ID
 	alg    algorithm
 
 	mu     sync.RWMutex
-	states []byte // midstates 1, 2, … one after the other; midstate 0 is the standard's constant
+	states []byte // concatenated midstates, starting at 1; midstate 0 is a constant
 	grown  chan struct{}
 }
 
-// Issue returns a new list without midstates. Issuer is the id of this node. Two lists of the same blob get different
-// ids. Size and pieceSize must be valid, see Header.Validate.
+// Issue returns a list with a unique ID and no midstates. issuer is this node's ID. size and pieceSize must satisfy
+// Header.Validate.
 func Issue(d oci.Digest, size, pieceSize int64, issuer string) *List {
 	h := Header{Digest: d, Size: size, PieceSize: pieceSize, Issuer: issuer}
 	_, _ = rand.Read(h.Nonce[:])
 	return newList(h)
 }
 
-// Common returns a list without midstates that has the same id on every node, because it has no issuer and no nonce.
-// Two nodes that read the same blob from the upstream therefore serve one swarm, and a client never has to change lists
-// between honest nodes.
+// Common returns an empty list with no issuer or nonce, so its ID is the same on every node. Nodes that download the
+// same blob from the upstream therefore serve a single swarm, and a client never has to switch lists between honest
+// nodes.
 func Common(d oci.Digest, size int64) *List {
 	return newList(Header{Digest: d, Size: size, PieceSize: SizeFor(size)})
 }
 
-// FromHeader returns the list that another node has issued, without midstates; Extend adds them. The error is that of
-// Header.Validate.
+// FromHeader validates a header received from a peer and returns an empty list for it. Use Extend to add midstates.
 func FromHeader(h Header) (*List, error) {
 	if err := h.Validate(); err != nil {
 		return nil, err
@@ -139,7 +136,7 @@ func (l *List) Clone() *List {
 // Header returns the properties that were fixed when the list was issued.
 func (l *List) Header() Header { return l.header }
 
-// ID returns the id of the list.
+// ID returns the list's ID.
 func (l *List) ID() ID { return l.id }
 
 // Digest returns the blob's digest.
@@ -154,14 +151,14 @@ func (l *List) PieceSize() int64 { return l.header.PieceSize }
 // Count returns the number of pieces, which is at least one.
 func (l *List) Count() int { return l.header.Count() }
 
-// Bounds returns the offset and the length of piece i in bytes. The blob must have a piece i.
+// Bounds returns the byte offset and length of piece i, which must be in range.
 func (l *List) Bounds(i int) (off, n int64) {
 	off = int64(i) * l.header.PieceSize
 	return off, min(l.header.PieceSize, l.header.Size-off)
 }
 
-// Known returns how many pieces, counted from the first, can be verified now. It returns Count when the midstates of
-// all pieces but the last are known: the digest verifies the last one.
+// Known returns the number of leading pieces that can be verified with the known midstates. It equals Count once all
+// midstates are known, because the last piece is verified against the digest.
 func (l *List) Known() int {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
@@ -183,8 +180,8 @@ func (l *List) Grown() <-chan struct{} {
 	return l.grown
 }
 
-// Midstates returns a copy of the known midstates, concatenated, starting with the one after from
-// pieces. It returns nil if there are none, or if from is less than 1.
+// Midstates returns a concatenated copy of the known midstates, starting at index from, where midstate i is the hash
+// state after i pieces. It returns nil if there are none or from is less than 1.
 func (l *List) Midstates(from int) []byte {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
@@ -195,9 +192,8 @@ func (l *List) Midstates(from int) []byte {
 	return bytes.Clone(l.states[at:])
 }
 
-// Extend appends midstates to the list and closes the channel of Grown. states holds concatenated
-// midstates, starting with the one after first pieces. They may repeat known midstates, but a gap
-// or a contradiction is an error and changes nothing.
+// Extend adds concatenated midstates, starting at index first, and wakes callers waiting on Grown. The input may
+// overlap known midstates. If there is a gap or conflict, Extend returns an error and leaves the list unchanged.
 func (l *List) Extend(first int, states []byte) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -223,9 +219,8 @@ func (l *List) Extend(first int, states []byte) error {
 	return nil
 }
 
-// Check returns nil if the concatenated parts are piece i. It returns an *oci.MismatchError when
-// the bytes or their number are wrong. For the last piece it compares the digest of the whole blob.
-// It panics when i is not below Known.
+// Check verifies that the concatenation of parts is piece i, and returns an *oci.MismatchError if its length or hash is
+// wrong. The last piece is checked against the blob's digest. Check panics if i >= l.Known().
 func (l *List) Check(i int, parts ...[]byte) error {
 	off, n := l.Bounds(i)
 	for _, part := range parts {
@@ -278,8 +273,7 @@ func (l *List) MarshalBinary() ([]byte, error) {
 	return append(b, l.states...), nil
 }
 
-// UnmarshalList decodes the output of MarshalBinary. It checks the bytes, which may come from
-// another node.
+// UnmarshalList decodes the output of MarshalBinary. It validates raw, which may come from a peer.
 func UnmarshalList(raw []byte) (*List, error) {
 	digest, raw, ok1 := cutText(raw)
 	issuer, raw, ok2 := cutText(raw)
@@ -300,13 +294,12 @@ func UnmarshalList(raw []byte) (*List, error) {
 	return l, l.Extend(1, raw[24:])
 }
 
-// appendText appends s to b, with its length in front. s must be shorter than 64 KiB.
+// appendText appends s to b with a length prefix. s must be shorter than 64 KiB.
 func appendText(b []byte, s string) []byte {
 	return append(binary.BigEndian.AppendUint16(b, uint16(len(s))), s...)
 }
 
-// cutText returns the string that appendText has written at the start of b, and the bytes after it. ok is false when b
-// is too short.
+// cutText decodes a string written by appendText and returns it with the rest of b. ok is false if b is too short.
 func cutText(b []byte) (s string, rest []byte, ok bool) {
 	if len(b) < 2 {
 		return "", nil, false

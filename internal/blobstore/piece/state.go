@@ -17,7 +17,7 @@ import (
 // piece.
 type algorithm struct {
 	magic     string
-	stateSize int // bytes of the chaining value, which is the midstate
+	stateSize int // size of the chaining value (the midstate) in bytes
 	blockSize int
 	newHash   func() hash.Hash
 }
@@ -32,8 +32,8 @@ func algorithmNamed(name string) algorithm {
 	return algorithm{"sha\x03", sha256.Size, sha256.BlockSize, sha256.New}
 }
 
-// resume returns a hash that continues from a midstate: state is the chaining value after the first length bytes. With
-// a nil state it returns a new hash, as before the first byte. It panics when state has the wrong length.
+// resume returns a hash restored to state, the chaining value after length bytes, or a new hash if state is nil. It
+// panics if state has the wrong length.
 func (a algorithm) resume(state []byte, length int64) hash.Hash {
 	h := a.newHash()
 	if state == nil {
@@ -45,13 +45,13 @@ func (a algorithm) resume(state []byte, length int64) hash.Hash {
 	blob = append(blob, make([]byte, a.blockSize)...)
 	blob = binary.BigEndian.AppendUint64(blob, uint64(length))
 	if err := h.(encoding.BinaryUnmarshaler).UnmarshalBinary(blob); err != nil {
-		panic(fmt.Sprintf("piece: cannot restore hash state: %v", err)) // the layout of a released Go is fixed
+		panic(fmt.Sprintf("piece: cannot restore hash state: %v", err)) // unreachable: Go keeps the encoding stable
 	}
 	return h
 }
 
-// state returns the chaining value of h. It is a midstate when h has hashed whole blocks only. It panics when h is a
-// hash of another algorithm.
+// state returns h's chaining value, which is a valid midstate only at a block boundary. It panics if h uses a different
+// algorithm.
 func (a algorithm) state(h hash.Hash) []byte {
 	blob, err := h.(encoding.BinaryMarshaler).MarshalBinary()
 	if err != nil || !bytes.HasPrefix(blob, []byte(a.magic)) {

@@ -13,8 +13,8 @@ import (
 // the midstates of all larger piece sizes are among them.
 const tallySize = 1 << 20
 
-// A Tally hashes a stream of bytes whose size and digest are not known yet, and makes its piece list at the end. It is
-// not safe for concurrent use.
+// A Tally computes the piece list for a stream whose size and digest are not known in advance. It is not safe for
+// concurrent use.
 type Tally struct {
 	algorithm string
 	alg       algorithm
@@ -23,7 +23,7 @@ type Tally struct {
 	states    []byte
 }
 
-// NewTally returns a Tally that has hashed nothing. Algorithm is oci.SHA256 or oci.SHA512.
+// NewTally returns an empty Tally. algorithm must be oci.SHA256 or oci.SHA512.
 func NewTally(algorithm string) *Tally {
 	alg := algorithmNamed(algorithm)
 	return &Tally{algorithm: algorithm, alg: alg, hash: alg.newHash()}

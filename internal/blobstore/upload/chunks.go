@@ -11,12 +11,12 @@ import (
 const (
 	// unhashedChunks is how many chunks may wait to be hashed while others are written.
 	unhashedChunks = 2
-	// cachedBytes is how many of the latest bytes stay in the kernel's page cache.
+	// cachedBytes is how much recently written data is left in the page cache.
 	cachedBytes = 2 * flushStep
 )
 
-// A Chunk holds consecutive bytes in the buffers in which the network delivered them. Free, which
-// may be nil, is called once the bytes are not needed any more.
+// A Chunk holds contiguous data in its original network buffers. Free, if non-nil, is called when the buffers are no
+// longer needed.
 type Chunk struct {
 	Parts [][]byte
 	Free  func()

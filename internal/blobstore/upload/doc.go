@@ -1,11 +1,12 @@
-// Package upload stores blobs while a client or a peer sends them. Neither size nor digest is known until the upload
-// ends.
+// Package upload stores blobs as they are received from clients and peers, even if their size and digest are not yet
+// known.
 //
-// The bytes are hashed as they are written. A client's upload also persists its hash state, so it can resume after a
-// restart without rereading the bytes. Commit verifies the digest and hands over the file.
+// Start with Store, which creates and resumes uploads. An Upload hashes data as it is written, and Commit verifies the
+// digest and hands over the file. Client uploads persist their hash state, so they can resume after a restart without
+// rereading the data. A Follower reads an upload in progress.
 //
-// Package blobstore decides where the file goes and how many peers may send at once. A Store is safe for concurrent
-// use; Upload and Follower are not.
+// Callers choose the file's final location and limit concurrent peer uploads. A Store is safe for concurrent use;
+// Upload and Follower are not.
 package upload
 
 import "errors"
@@ -14,10 +15,10 @@ import "errors"
 var (
 	// ErrBusy reports that another caller has the upload open.
 	ErrBusy = errors.New("upload is in use")
-	// ErrTooMany reports that the limit of uploads is reached.
+	// ErrTooMany reports that too many uploads are in progress.
 	ErrTooMany = errors.New("too many uploads in progress")
 	// ErrClosed reports that the upload was committed, cancelled or closed.
 	ErrClosed = errors.New("upload is closed")
-	// ErrCancelled reports to a Follower that the upload was cancelled, or has lost bytes that were read already.
+	// ErrCancelled reports that the upload was cancelled or rolled back past a Follower's offset.
 	ErrCancelled = errors.New("upload was cancelled")
 )

@@ -38,10 +38,9 @@ func (us *Store) Follow(id string) (*Follower, error) {
 	return &Follower{store: us, session: se, file: f, algorithm: se.algorithm}, nil
 }
 
-// Read reads the next bytes of the upload into buf. It blocks until there are some. It returns
-// io.EOF after the last byte, when the upload's digest is verified; Digest then returns it. The
-// bytes may not be on disk yet at that time. The error is ErrCancelled when the upload was
-// cancelled, or has lost bytes that were read already.
+// Read reads into buf, blocking until data is available. It returns io.EOF once all data has been read and the digest
+// is verified, although the data may not be synced yet. It returns ErrCancelled if the upload was cancelled or rolled
+// back past the current offset.
 func (f *Follower) Read(ctx context.Context, buf []byte) (int, error) {
 	for {
 		n, changed, err := f.available(int64(len(buf)))
@@ -63,8 +62,8 @@ func (f *Follower) Read(ctx context.Context, buf []byte) (int, error) {
 	}
 }
 
-// available returns how many bytes can be read now, at most limit. If there are none, it returns a
-// channel that is closed at the next change, or the error that ends Read.
+// available returns the number of readable bytes, up to limit. If there are none, it returns either a channel to wait
+// on or the error for Read to return.
 func (f *Follower) available(limit int64) (n int64, changed <-chan struct{}, err error) {
 	se := f.session
 	f.store.mu.Lock()
@@ -94,8 +93,7 @@ func (f *Follower) wrap(err error) error {
 	return fmt.Errorf("follow upload %s: %w", f.session.id, err)
 }
 
-// Algorithm returns the algorithm with which the upload is hashed as it arrives. Commit may still get a digest of the
-// other one.
+// Algorithm returns the algorithm used to hash incoming data. The committed digest may use a different algorithm.
 func (f *Follower) Algorithm() string { return f.algorithm }
 
 // Digest returns the digest of the upload once Read has returned io.EOF.

@@ -12,11 +12,11 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// magic begins the state file of an upload. Another format gets another number.
+// magic is the state file header. Increment its version number when the format changes.
 const magic = "pullonce upload 1\n"
 
-// A state is the content of the state file beside the bytes of an upload. The bytes that the tally has hashed were on
-// disk, synced, before the file was written. Any further bytes are truncated on resume.
+// A state is the content of an upload's state file. The data covered by tally is synced before the state file is
+// written. Any data beyond that is truncated on resume.
 type state struct {
 	repo             oci.Repository
 	created, lastUse time.Time
@@ -29,21 +29,19 @@ type header struct {
 	LastUse    time.Time      `json:"last_use"`
 }
 
-// marshal returns the content of the state file, with a checksum. parseState decodes it.
 func (st state) marshal() []byte {
 	facts, err := json.Marshal(header{st.repo, st.created, st.lastUse})
 	if err != nil {
-		panic(fmt.Sprintf("blobstore: cannot encode upload state: %v", err)) // strings and times only
+		panic(fmt.Sprintf("blobstore: cannot encode upload state: %v", err)) // unreachable for strings and times
 	}
 	tally, err := st.tally.MarshalBinary()
 	if err != nil {
-		panic(fmt.Sprintf("blobstore: cannot encode upload state: %v", err)) // memory only
+		panic(fmt.Sprintf("blobstore: cannot encode upload state: %v", err)) // unreachable: encoding does no I/O
 	}
 	return append([]byte(magic), disk.AddChecksum(append(disk.AppendPart(nil, facts), tally...))...)
 }
 
-// parseState decodes the state file of an upload. A crash or a bad disk may have left any bytes in
-// it.
+// parseState decodes a state file, which may be arbitrarily corrupted by a crash or disk fault.
 func parseState(raw []byte) (state, error) {
 	raw, ok := bytes.CutPrefix(raw, []byte(magic))
 	if !ok {
@@ -67,9 +65,8 @@ func parseState(raw []byte) (state, error) {
 	return state{repo: h.Repository, created: h.Created, lastUse: h.LastUse, tally: tally}, nil
 }
 
-// create creates the data file and the state file of a new upload. They are synced only with the
-// first bytes, so a power cut may lose an empty upload. The upload of a peer has no state file, so
-// that the next start deletes it.
+// create creates the data and state files without syncing them, so a power failure may lose an empty upload. Peer
+// uploads have no state file, which causes them to be deleted at startup.
 func (u *Upload) create() (err error) {
 	u.file, err = u.store.dir.Open(dataPath(u.ID()), os.O_RDWR|os.O_CREATE|os.O_EXCL)
 	if err != nil || u.session.fromPeer {
@@ -88,11 +85,11 @@ func (u *Upload) writeState(sync bool) error {
 	return u.store.dir.Replace(statePath(u.ID()), st.marshal(), sync)
 }
 
-// save syncs the upload's bytes and then writes the state file, so that a power cut never leaves a state whose bytes
-// are missing. It does nothing when there are no new bytes.
+// save syncs any new data and then writes the state file, so that the state never refers to data lost in a power
+// failure.
 //
-// When the disk fails, save returns disk.ErrNotStored. The upload then loses the bytes since the last save, since the
-// kernel may have discarded any of them. The upload of a peer cannot continue.
+// On a disk error it returns disk.ErrNotStored. The kernel may have discarded unsynced data, so a client upload is
+// rolled back to the last save, and a peer upload fails permanently.
 func (u *Upload) save() error {
 	us := u.store
 	u.savedAt = time.Now()

@@ -24,14 +24,14 @@ const (
 	appendWait = 10 * time.Second
 )
 
-// Names in the store's directory. Each upload has two files: its bytes, and which of them are valid.
+// File names within the store's directory. An upload has a data file and a state file that records how much is valid.
 const (
 	folder      = "uploads"
 	dataSuffix  = ".data"
 	stateSuffix = ".state"
 )
 
-// maxStateBytes bounds a state file: the hash states of the largest blob.
+// maxStateBytes limits the size of a state file. It allows for the midstates of the largest blob.
 const maxStateBytes = 64 << 20
 
 func dataPath(id string) string  { return path.Join(folder, id+dataSuffix) }
@@ -39,11 +39,11 @@ func statePath(id string) string { return path.Join(folder, id+stateSuffix) }
 
 // A Config holds the limits of a Store.
 type Config struct {
-	Issuer       string        // of the piece lists that Commit computes
-	MaxBytes     int64         // of one upload; 0: no limit
-	MaxUploads   int           // of clients, including abandoned ones
-	Expiry       time.Duration // Expire deletes an upload that was not used for this time
-	SyncInterval time.Duration // how often an upload is written to disk while bytes arrive
+	Issuer       string        // node ID recorded in the piece lists that Commit computes
+	MaxBytes     int64         // maximum upload size accepted by Append; 0 is unlimited
+	MaxUploads   int           // maximum number of client uploads, including abandoned uploads
+	Expiry       time.Duration // how long an unused upload is kept
+	SyncInterval time.Duration // how often Append syncs to disk
 }
 
 // A reserver provides disk space, as eviction.Space does.
@@ -52,8 +52,7 @@ type reserver interface {
 	Relieve(cause error, keep oci.Digest) (retry bool)
 }
 
-// A Store holds the uploads in one directory: those of clients, which survive a restart, and blobs that peers are
-// sending.
+// A Store manages the client and peer uploads in a directory. Only client uploads survive a restart.
 type Store struct {
 	cfg   Config
 	dir   *disk.Dir
@@ -65,30 +64,29 @@ type Store struct {
 	buffers   sync.Pool     // of *[]byte
 
 	mu       sync.Mutex
-	sessions map[string]*session // by id
-	fromPeer int                 // sessions that peers send
+	sessions map[string]*session // keyed by upload ID
+	fromPeer int                 // number of peer sessions
 	written  int64               // bytes on disk
-	reserved int64               // bytes on disk and bytes that may still be written
+	reserved int64               // bytes reserved, including written
 }
 
-// A session is the in-memory state of an upload, whether or not somebody has it open. The Store's
-// mu guards it.
+// A session is the in-memory state of an open or closed upload. It is guarded by Store.mu.
 type session struct {
 	id       string
-	fromPeer bool // a peer sends it: it has no state file, and nobody can resume it
-	held     bool // somebody has it open
+	fromPeer bool // peer uploads have no state file and cannot be resumed
+	held     bool // currently open
 	written  int64
 	reserved int64
 	lastUse  time.Time
 
-	algorithm string        // with which the bytes are hashed as they arrive
-	digest    oci.Digest    // set once all bytes are here and verified
+	algorithm string        // used to hash incoming data
+	digest    oci.Digest    // set once the upload is complete and verified
 	gone      bool          // committed or removed
 	changed   chan struct{} // closed at the next change; nil while no Follower waits
 }
 
-// New returns a Store of the uploads in dir. Load finds those of an earlier process. The Store
-// calls alarm when the disk cannot store an upload.
+// New returns a Store for dir. Call Load to recover existing uploads. The Store calls alarm when it cannot write to the
+// disk.
 func New(cfg Config, dir *disk.Dir, space reserver, alarm func(string, error), log *slog.Logger) *Store {
 	return &Store{
 		cfg: cfg, dir: dir, space: space, alarm: alarm, log: log,
@@ -104,9 +102,9 @@ func (us *Store) Start(repo oci.Repository, algorithm string) (*Upload, error) {
 	return us.begin(&session{id: newID(), algorithm: algorithm}, repo, 0)
 }
 
-// StartPeer starts the upload of a blob that a peer sends. Unlike uploads of clients it does not count against
-// Config.MaxUploads, nobody can resume it, and a restart deletes it. It reserves disk space for size bytes at once; -1
-// means that the size is not known. The caller must limit the number of such uploads. The errors are those of Start.
+// StartPeer is like Start, but for a blob sent by a peer. The upload cannot be resumed and is deleted on restart. It
+// reserves size bytes up front; pass -1 if the size is unknown. Peer uploads do not count against Config.MaxUploads, so
+// the caller must limit them.
 func (us *Store) StartPeer(algorithm string, size int64) (*Upload, error) {
 	return us.begin(&session{id: newID(), algorithm: algorithm, fromPeer: true}, oci.Repository{}, size)
 }
@@ -133,8 +131,7 @@ func (us *Store) begin(se *session, repo oci.Repository, size int64) (*Upload, e
 	return u, nil
 }
 
-// add registers a new session as open. It fails with ErrTooMany when clients have Config.MaxUploads in progress
-// already. Uploads of peers have no limit here.
+// add registers a new, open session. It returns ErrTooMany if a client upload would exceed Config.MaxUploads.
 func (us *Store) add(se *session) error {
 	us.mu.Lock()
 	defer us.mu.Unlock()
@@ -148,9 +145,8 @@ func (us *Store) add(se *session) error {
 	return nil
 }
 
-// Resume opens an upload that was started before, by this process or an earlier one. It continues at Offset; bytes
-// after the last saved state are truncated. The caller must close it. The error is oci.ErrNotFound for an unknown ID,
-// and ErrBusy when somebody has the upload open.
+// Resume reopens an upload, even after a restart, and truncates it to its last saved offset. The caller must close it.
+// Resume returns oci.ErrNotFound if id is unknown, and ErrBusy if the upload is already open.
 func (us *Store) Resume(id string) (*Upload, error) {
 	se, err := us.acquire(id)
 	if err != nil {
@@ -164,7 +160,7 @@ func (us *Store) Resume(id string) (*Upload, error) {
 		}
 	}
 	switch {
-	case os.IsNotExist(err): // somebody removed the files by hand
+	case os.IsNotExist(err): // the files were removed manually
 		us.remove(se)
 		return nil, fmt.Errorf("resume upload %s: %w", id, oci.ErrNotFound)
 	case err != nil:
@@ -175,8 +171,8 @@ func (us *Store) Resume(id string) (*Upload, error) {
 	return u, nil
 }
 
-// acquire marks the session with this ID as open, and returns it. It fails with oci.ErrNotFound
-// when there is none, and with ErrBusy when it is open already.
+// acquire marks a session as open and returns it. It returns oci.ErrNotFound if id is unknown, and ErrBusy if the
+// session is already open.
 func (us *Store) acquire(id string) (*session, error) {
 	us.mu.Lock()
 	defer us.mu.Unlock()
@@ -198,8 +194,8 @@ func (us *Store) release(se *session) {
 	se.held, se.lastUse = false, time.Now()
 }
 
-// beginAppend acquires one of the maxAppends slots for appending bytes, which the caller releases with endAppend. It
-// returns ErrTooMany if no slot becomes free within appendWait, or the cause of ctx if that ends first.
+// beginAppend acquires an append slot, which the caller must release with endAppend. It returns ErrTooMany after
+// waiting for appendWait, or context.Cause(ctx) if ctx is done first.
 func (us *Store) beginAppend(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, appendWait, ErrTooMany)
 	defer cancel()
@@ -211,7 +207,6 @@ func (us *Store) beginAppend(ctx context.Context) error {
 	}
 }
 
-// endAppend releases the slot that beginAppend acquired.
 func (us *Store) endAppend() { <-us.appending }
 
 // setSize records how many bytes of a session are written and how many are reserved. It wakes the
@@ -236,7 +231,7 @@ func (us *Store) setDigest(se *session, d oci.Digest) {
 	se.notify()
 }
 
-// notify wakes the Followers that wait. The caller holds the mu of the Store.
+// notify wakes all waiting Followers. The caller must hold Store.mu.
 func (se *session) notify() {
 	if se.changed != nil {
 		close(se.changed)
@@ -244,16 +239,15 @@ func (se *session) notify() {
 	}
 }
 
-// Total returns the number of uploads of clients, and the bytes of all uploads that are written and reserved.
+// Total returns the number of client uploads, and the bytes written and reserved across all uploads.
 func (us *Store) Total() (n int, written, reserved int64) {
 	us.mu.Lock()
 	defer us.mu.Unlock()
 	return len(us.sessions) - us.fromPeer, us.written, us.reserved
 }
 
-// remove deletes the files of a session and removes the session from memory. Its followers are woken. A file that
-// cannot be deleted is logged. The state file goes first, since the next start deletes data without a state. The caller
-// must have the session open.
+// remove deletes a session and its files, logs any errors and wakes its followers. It removes the state file first,
+// because a data file without a state file is deleted at startup. The caller must have the session open.
 func (us *Store) remove(se *session) {
 	for _, name := range []string{statePath(se.id), dataPath(se.id)} {
 		if err := us.dir.Remove(name); err != nil {
@@ -275,7 +269,7 @@ func (us *Store) remove(se *session) {
 	se.notify()
 }
 
-// Expire deletes the uploads that nobody has used for Config.Expiry. It skips uploads that are open.
+// Expire deletes closed uploads that have been unused for longer than Config.Expiry.
 func (us *Store) Expire() {
 	us.mu.Lock()
 	var old []*session
@@ -292,8 +286,8 @@ func (us *Store) Expire() {
 	}
 }
 
-// Load finds the uploads of an earlier process, so that they can be resumed. It deletes those whose
-// files are damaged or incomplete. A full or read-only disk only raises an alarm.
+// Load recovers existing uploads so that they can be resumed, and deletes any with corrupt or incomplete files. A full
+// or read-only disk only raises an alarm.
 func (us *Store) Load() error {
 	if err := us.dir.MakeDirs(folder); disk.Failed(err) {
 		us.alarm("cannot create a directory", err)

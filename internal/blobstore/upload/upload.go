@@ -15,12 +15,11 @@ import (
 )
 
 const (
-	// bufferSize is how many bytes are read before they are written. Each upload that is appending
-	// has two such buffers.
+	// bufferSize is the size of each of the two buffers used by Append.
 	bufferSize = 512 << 10
 	// flushStep is the number of bytes after which writeback is started, which keeps the final sync short.
 	flushStep = 8 << 20
-	// The size of an upload is not known before its end, so disk space is reserved in growing steps.
+	// The upload size is not known in advance, so disk space is reserved in increasing steps.
 	minReserve, maxReserve = 1 << 20, 16 << 20
 )
 
@@ -33,30 +32,30 @@ type Upload struct {
 	repo    oci.Repository
 	created time.Time
 
-	tally    *piece.Tally // of the bytes before offset
+	tally    *piece.Tally // hash of the data before offset
 	offset   atomic.Int64
 	saved    int64     // the offset in the state file
-	savedAt  time.Time // of the last attempt
+	savedAt  time.Time // time of the last save attempt
 	flushed  int64     // writeback was started for all bytes before this offset
 	uncached int64     // all bytes before this offset were dropped from the page cache
-	durable  bool      // the names of the files have been synced
+	durable  bool      // save can skip syncing the directory
 	ended    bool      // committed, cancelled or closed
 	broken   error     // the error that left the offset on disk unknown; the upload cannot continue
 }
 
-// ID returns the id of the upload. Whoever knows it can resume the upload.
+// ID returns the upload's ID, which is all that is needed to resume it.
 func (u *Upload) ID() string { return u.session.id }
 
 // Repository returns the repository that the blob is pushed to.
 func (u *Upload) Repository() oci.Repository { return u.repo }
 
-// Offset returns how many bytes have arrived. It may be called at any time.
+// Offset returns the number of bytes received. It may be called concurrently with other methods.
 func (u *Upload) Offset() int64 { return u.offset.Load() }
 
-// Digest returns the digest of the bytes that have arrived, with the algorithm of the upload.
+// Digest returns the digest of the data received so far, using the upload's algorithm.
 func (u *Upload) Digest() oci.Digest { return u.tally.Digest() }
 
-// usable returns ErrClosed after Commit, Cancel and Close, the error that broke the upload, or nil.
+// usable returns an error if the upload is closed or has failed permanently.
 func (u *Upload) usable() error {
 	if u.ended {
 		return ErrClosed
@@ -64,7 +63,7 @@ func (u *Upload) usable() error {
 	return u.broken
 }
 
-// wrap adds the action and the upload's id to err, and returns nil for nil.
+// wrap annotates err with the action and upload ID. It returns nil if err is nil.
 func (u *Upload) wrap(action string, err error) error {
 	if err == nil {
 		return nil
@@ -72,10 +71,9 @@ func (u *Upload) wrap(action string, err error) error {
 	return fmt.Errorf("%s upload %s: %w", action, u.ID(), err)
 }
 
-// Append reads r to its end and appends the bytes to the upload. It returns the number of bytes
-// that it has stored; they are on disk, synced. After an error the upload can continue at Offset.
-// Callers test for oci.ErrTooLarge (above Config.MaxBytes), disk.ErrNotStored and ErrTooMany (no
-// free slot for ten seconds).
+// Append appends data from r until EOF and returns the number of bytes stored and synced. After an error, the upload
+// can continue at Offset. It returns oci.ErrTooLarge if the upload exceeds Config.MaxBytes, disk.ErrNotStored if the
+// write fails, and ErrTooMany if no append slot becomes available within ten seconds.
 func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
 	if err := u.usable(); err != nil {
 		return 0, u.wrap("append to", err)
@@ -91,8 +89,7 @@ func (u *Upload) Append(ctx context.Context, r io.Reader) (int64, error) {
 	return max(0, u.Offset()-begin), u.wrap("append to", err)
 }
 
-// copyFrom appends the bytes of r to the upload until io.EOF, and hashes them in another goroutine.
-// It saves the state from time to time.
+// copyFrom appends data from r until EOF, hashing it concurrently and saving the state periodically.
 func (u *Upload) copyFrom(ctx context.Context, r io.Reader) error {
 	h := u.startHashing()
 	defer h.stop()
@@ -118,13 +115,12 @@ func (u *Upload) copyFrom(ctx context.Context, r io.Reader) error {
 	}
 }
 
-// fill reads from r until buf is full or a sync interval has passed, so that many small reads
-// become one write. It returns the number of bytes read, which are valid even with an error. Bytes
-// beyond Config.MaxBytes give oci.ErrTooLarge and do not count.
+// fill coalesces small reads from r until buf is full or a sync interval has passed. The first n bytes are valid even
+// on error. If the upload exceeds Config.MaxBytes, fill discards the excess and returns oci.ErrTooLarge.
 func (u *Upload) fill(ctx context.Context, r io.Reader, buf []byte) (n int, err error) {
 	allowed, limit := int64(len(buf)), u.store.cfg.MaxBytes
 	if limit > 0 {
-		allowed = min(allowed, limit-u.Offset()+1) // one more byte shows that the upload is too large
+		allowed = min(allowed, limit-u.Offset()+1) // read one extra byte to detect an oversized upload
 	}
 	begin := time.Now()
 	for err == nil && int64(n) < allowed && time.Since(begin) < u.store.cfg.SyncInterval {
@@ -176,8 +172,7 @@ func (u *Upload) write(parts ...[]byte) error {
 	return nil
 }
 
-// reserve reserves disk space for the upload up to the offset end, and some more if there is
-// enough. It may evict cached blobs.
+// reserve reserves disk space up to offset end, plus headroom if available. It may evict cached blobs.
 func (u *Upload) reserve(end int64) error {
 	us, have := u.store, u.session.reserved
 	if end <= have {
@@ -235,7 +230,7 @@ func (h *hasher) wait() {
 	h.free <- b
 }
 
-// stop hashes the buffers in work and ends the goroutine.
+// stop waits for the goroutine to hash the remaining buffers and exit.
 func (h *hasher) stop() {
 	close(h.work)
 	<-h.done
@@ -252,8 +247,8 @@ func (u *Upload) Cancel() error {
 	return u.wrap("cancel", err)
 }
 
-// Close closes the upload, so that another caller can resume it. The upload of a peer is deleted
-// instead. After Commit or Cancel it does nothing, and it may be called twice.
+// Close releases the upload so that it can be resumed. A peer upload is deleted instead. Close has no effect after
+// Commit, Cancel or an earlier Close.
 func (u *Upload) Close() error {
 	if u.ended {
 		return nil
@@ -290,7 +285,7 @@ func (u *Upload) Commit(ctx context.Context, d oci.Digest, move func(l *piece.Li
 		return u.wrap("commit", fmt.Errorf("%w: %w", disk.ErrNotStored, err))
 	}
 	u.ended = true
-	_ = u.file.Close() // all of it was synced
+	_ = u.file.Close() // the data is already synced
 	u.store.remove(u.session)
 	return nil
 }

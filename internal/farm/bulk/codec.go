@@ -1,9 +1,10 @@
-// Package bulk moves large messages over gRPC without copying them.
+// Package bulk transfers large gRPC messages without copying their payload.
 //
-// A Message is a plain proto message on the wire whose last field, number 15, is bytes. A plain bytes field would cost
-// two copies on each side; a Message passes its bytes by reference, from the sender's buffer to the socket, and from
-// gRPC's buffers to the code that checks and writes them. All peers' servers and connections use its codec, which
-// treats every other message as gRPC does. A Codec is safe for concurrent use; a Message is not.
+// On the wire, a [Message] is an ordinary protobuf message that ends in a bytes field numbered 15. The standard codec
+// would copy that field twice on each side; [Codec] passes it by reference. [Pool] and [FramePool] supply the buffers.
+// Start reading at [Codec.Marshal].
+//
+// A Codec is safe for concurrent use; a Message is not.
 package bulk
 
 import (
@@ -18,15 +19,13 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// dataField is the number of the bytes field that ends such messages.
+// dataField is the protobuf field number of a Message's payload.
 const dataField = 15
 
-// MaxMessage is the largest message in bytes that a peer may send, unless the call allows more. A piece with its head
-// fits.
+// MaxMessage is the default size limit for peer messages, in bytes. It is large enough for a piece and its header.
 const MaxMessage = 5 << 20
 
-// The fields before the data field usually take less than usualHead bytes. They may take maxHead unless Message.Max
-// says otherwise.
+// The typical size and default size limit of an encoded Message.Head, in bytes.
 const (
 	usualHead = 512
 	maxHead   = 4 << 10
@@ -36,10 +35,11 @@ const (
 // proto message.
 type Message struct {
 	Head proto.Message   // all other fields
-	Data mem.BufferSlice // the bytes; the receiver of a Message frees it
-	Max  int             // bytes that Head may take when it is received; 0: 4 KiB
+	Data mem.BufferSlice // payload, freed by the receiver
+	Max  int             // size limit in bytes for a received Head; 0 means 4 KiB
 
-	// File replaces Data in a Message that is sent on a lane, which closes it. Marshal leaves its bytes out.
+	// File is an alternative to Data for messages sent on a lane. Marshal encodes only its length; the lane sends the
+	// contents and closes it.
 	File *Section
 }
 
@@ -56,13 +56,13 @@ func (b *Message) Free() {
 	b.Data = nil
 }
 
-// A Codec is gRPC's proto codec, and moves Messages without copying their bytes.
+// A Codec extends gRPC's proto codec with zero-copy encoding of Messages.
 type Codec struct{ plain encoding.CodecV2 }
 
 // NewCodec returns the codec that a server and the connections to it must both use.
 func NewCodec() Codec { return Codec{encoding.GetCodecV2("proto")} }
 
-// Name returns "proto", because the encoded messages are those of gRPC's own codec.
+// Name returns "proto", because the wire format matches gRPC's standard codec.
 func (c Codec) Name() string { return "proto" }
 
 // Marshal encodes a *Message without copying its Data, and any other message as gRPC does.
@@ -109,9 +109,8 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	return nil
 }
 
-// cutHead splits an encoded Message. It returns the encoded fields before the data field, the size
-// of the data in bytes, and the data's offset. limit bounds the length of head; 0 stands for
-// maxHead.
+// cutHead splits an encoded Message, returning its header and the payload's size and offset. The header may be at most
+// limit bytes long, or maxHead if limit is 0.
 func cutHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, err error) {
 	if limit == 0 {
 		limit = maxHead

@@ -2,12 +2,13 @@ package bulk
 
 import "google.golang.org/grpc/mem"
 
-// frameSize is the most bytes that gRPC accepts in one HTTP/2 frame.
+// frameSize is gRPC's maximum HTTP/2 frame size.
 const frameSize = 16 << 10
 
-// A FramePool gives gRPC the buffers for received frames. gRPC's own pool clears each one, which costs 3% of a
-// transfer. Stale bytes cannot leak, because gRPC uses a frame only after it has filled all of it. Other sizes come
-// from gRPC's pool, so that a small frame does not hold a large buffer. The zero FramePool is ready for use.
+// A FramePool supplies gRPC with buffers for received frames. Unlike gRPC's default pool, it does not zero them, which
+// saves 3% of a transfer's cost. Stale data cannot leak, because gRPC fills a frame completely before using it. Sizes
+// other than a full frame come from the default pool, so that small frames do not retain large buffers. The zero value
+// is ready to use.
 type FramePool struct{ full Pool }
 
 // Get implements mem.BufferPool.

@@ -2,8 +2,8 @@ package bulk
 
 import "sync"
 
-// A Pool holds the buffers of Messages. It implements mem.BufferPool, so gRPC returns a buffer when its bytes
-// are on the network. Unlike gRPC's own pool it does not clear them. The zero Pool is ready for use.
+// A Pool is a mem.BufferPool for Message payloads. gRPC returns each buffer after sending it. Unlike gRPC's default
+// pool, it does not zero buffers. The zero value is ready to use.
 type Pool struct{ pool sync.Pool }
 
 // Get returns a buffer of n bytes.
@@ -12,10 +12,10 @@ func (p *Pool) Get(n int) *[]byte {
 		*buf = (*buf)[:n]
 		return buf
 	}
-	const slack = 1<<10 - 1 // the heads of messages differ by a few bytes
+	const slack = 1<<10 - 1 // round up, since header sizes vary slightly
 	buf := make([]byte, n, (n+slack)&^slack)
 	return &buf
 }
 
-// Put takes a buffer back.
+// Put returns buf to the pool.
 func (p *Pool) Put(buf *[]byte) { p.pool.Put(buf) }

@@ -1,12 +1,12 @@
-// Package drain takes a node out of service, so that its host can be switched off.
+// Package drain takes a node out of service so that its host can be shut down.
 //
-// A drain is complete when the farm can lose the host: the other live servers form a quorum, and have enough replicas
-// of its blobs. If they cannot reach that state, the drain fails and the node returns to service. A drain never waits
-// for a missing host, which may not come back. An agent has nothing to hand over, and only finishes its transfers.
+// A server is drained once the other live servers form a quorum and hold enough replicas of its blobs. If that is not
+// possible, the drain fails and the node returns to service; it never waits for a missing host, which may not return.
+// An agent only needs to finish its transfers. A drained node still serves its local container engine, and returns to
+// service after [Drainer.Cancel] or a restart.
 //
-// A drained node still serves the engine of its own host. It returns to service after Cancel or a restart.
-//
-// The catalog moves the vote, and package replicas copies the blobs. A Drainer is safe for concurrent use.
+// A [Drainer] runs the steps that other packages provide in [Parts], and is safe for concurrent use. Start reading at
+// [Drainer.Start].
 package drain
 
 import (
@@ -21,9 +21,8 @@ import (
 )
 
 const (
-	// voteTimeout is how long the catalog's leader gets to move a vote to another server.
-	voteTimeout = 15 * time.Second
-	// pollInterval is the time between two checks of a condition.
+	// voteTimeout is how long to wait for the catalog leader to reassign this server's vote.
+	voteTimeout  = 15 * time.Second
 	pollInterval = 100 * time.Millisecond
 )
 
@@ -36,16 +35,16 @@ type Parts struct {
 	CanLose func() error
 	// HandOver blocks until other servers have enough replicas of this node's blobs. It is nil on an agent.
 	HandOver func(context.Context) error
-	// Idle reports whether no transfer is running. A drain waits for that for at most Grace, because peers have other
+	// Idle reports whether all transfers have finished. A drain waits at most Grace for them, because peers have other
 	// sources.
 	Idle  func() bool
 	Grace time.Duration
 }
 
-// Progress is the state of a node's drain. At most one field is set; none for a node in service.
+// Progress is the state of a drain. At most one field is set. The zero value means that the node is in service.
 type Progress struct {
 	Drained bool   // the host can be switched off
-	Waiting string // what has to happen before that, such as "transfers end"
+	Waiting string // the condition being awaited, such as "transfers end"
 	Failed  string // why the last drain failed; the node is in service again
 }
 
@@ -58,13 +57,13 @@ type Drainer struct {
 	log   *slog.Logger
 
 	changing iolock.Mutex // held by Start, Cancel and Close
-	stop     func()       // ends the running drain and waits for it
+	stop     func()       // cancels the running drain and waits for it
 
 	mu       sync.Mutex
 	progress Progress
 }
 
-// New returns the Drainer of a node in service. The caller calls Close.
+// New returns a Drainer for a node that is in service. The caller must call Close.
 func New(parts Parts, log *slog.Logger) *Drainer {
 	return &Drainer{parts: parts, log: log, stop: func() {}}
 }
@@ -82,8 +81,8 @@ func (d *Drainer) setProgress(p Progress) {
 	d.progress = p
 }
 
-// Start begins a drain that outlives ctx, and returns immediately. A node that has already drained checks again that
-// the farm can lose it, because other hosts may have failed since.
+// Start begins a drain in the background. Cancelling ctx does not stop it. If the node is already drained, Start
+// repeats the checks, because other hosts may have failed since.
 func (d *Drainer) Start(ctx context.Context) {
 	d.changing.Lock()
 	defer d.changing.Unlock()
@@ -185,7 +184,7 @@ func (d *Drainer) awaitQuorum(ctx context.Context) error {
 	return nil
 }
 
-// poll calls done until it returns true, limit has passed or ctx ends.
+// poll calls done until it returns true, limit elapses or ctx is done.
 func poll(ctx context.Context, limit time.Duration, done func() bool) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()

@@ -18,7 +18,7 @@ const (
 	Cancel = drainpb.ChangeRequest_ACTION_CANCEL
 )
 
-// Do carries out an action on this node, and returns the progress after it.
+// Do performs action on this node and returns the resulting progress.
 func (d *Drainer) Do(ctx context.Context, action Action) (Progress, error) {
 	var err error
 	switch action {

@@ -14,10 +14,10 @@ import (
 // maxKnownAddresses bounds the stored addresses: one live member is enough to find the others.
 const maxKnownAddresses = 16
 
-// An addressBook holds the gossip addresses of some current and former members.
+// An addressBook persists the gossip addresses of some current and former members.
 type addressBook struct {
 	guard dirguard.Guard
-	path  string // "" stores nothing
+	path  string // empty disables persistence
 
 	mu        sync.Mutex
 	addresses []string
@@ -31,7 +31,7 @@ func openAddressBook(path string, guard dirguard.Guard) *addressBook {
 func ReadAddresses(path string) []string {
 	raw, err := os.ReadFile(path)
 	if err != nil {
-		return nil // as at the first start
+		return nil // treat as a first start
 	}
 	return slices.DeleteFunc(strings.Fields(string(raw)), func(address string) bool {
 		_, err := netip.ParseAddrPort(address)
@@ -46,8 +46,8 @@ func (b *addressBook) list() []string {
 	return b.addresses
 }
 
-// update stores the addresses of the first live members. Older addresses fill the remaining space, so that a node that
-// is being cut off does not forget its farm. Only one goroutine may call update.
+// update stores the addresses of the first live members. Older addresses fill the remaining space, so that a
+// partitioned node does not forget its farm. Only one goroutine may call update.
 func (b *addressBook) update(live []member.Member) error {
 	old := b.list()
 	var addresses []string

@@ -11,17 +11,17 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// A node's packets carry about 15 announcements a second, and memberlist sends each one 8 to 20 times. That is too slow
-// for a burst, when many nodes start at once or a new node learns of all members. Full state exchanges (memberlist's
-// push/pull) carry bursts instead (ADR 29).
+// Gossip packets carry about 15 announcements per second per node, and memberlist transmits each announcement 8 to 20
+// times. That is too slow for bursts, such as a mass start or a new node discovering all members, so these use full
+// state exchanges (memberlist's push/pull) instead (ADR 29).
 const (
-	// burstSize is the number of changes in one round of catchUp that makes a burst.
+	// burstSize is the number of changes per catchUp round above which a burst begins.
 	burstSize = 16
 	// maxBacklog is the longest queue of broadcasts that a node keeps during a burst.
 	maxBacklog = 32
 	// quietRounds is the number of rounds without a change that ends a burst.
 	quietRounds = 3
-	// membersPerInterval spaces the rounds in a large farm, so that their cost per second does not grow with its size.
+	// membersPerInterval scales the round length with the farm size, to keep the cost per second constant.
 	membersPerInterval = 200
 )
 
@@ -38,7 +38,7 @@ func (n *news) add() bool {
 
 func (n *news) isBurst() bool { return n.count.Load() > burstSize }
 
-// catchUp does a full exchange with a random member in each round of a burst, until ctx ends.
+// catchUp exchanges full state with a random member once per round during bursts, until ctx is done.
 func (g *Gossip) catchUp(ctx context.Context, list *memberlist.Memberlist) {
 	quiet := quietRounds
 	for {

@@ -15,17 +15,17 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// DefaultPort is the port for seeds without one.
+// DefaultPort is used for seeds that do not specify a port.
 const DefaultPort = 5946
 
 // Config sets this node's identity and how it gossips. Start from Default.
 type Config struct {
-	// ID identifies the node for its whole life, in at most 64 bytes. It must be unique; Conflict reports a duplicate.
+	// ID is the node's permanent identifier, at most 64 bytes long. It must be unique; Conflict reports duplicates.
 	ID string
-	// Name is the node's display name, of at most 64 bytes. Server is its role.
+	// Name is the node's display name, at most 64 bytes long. Server is false for agents.
 	Name   string
 	Server bool
-	// BootID is different for every start of the node. At most 64 bytes.
+	// BootID changes each time the node starts. It is at most 64 bytes long.
 	BootID string
 	// Zone, Version, PeerAddr, PeerAddr6, Egress, ProtoMin and ProtoMax are the initial metadata; see member.Member.
 	Zone, Version       string
@@ -35,14 +35,14 @@ type Config struct {
 
 	// Listen is the UDP and TCP address for gossip, "ip:port". Default [::]:5946, which includes IPv4.
 	Listen string
-	// Advertise is the "ip:port" that other nodes connect to. Port 0 means the port of Listen. Default "": the address
-	// in Listen, which must then be a specific one.
+	// Advertise is the "ip:port" that other nodes connect to. Port 0 means the listening port. If empty, it defaults to
+	// Listen, which must then not be a wildcard address.
 	Advertise string
 	// Seeds are the nodes to join, as "host:port" or "host". They may include this node. Without seeds the node is a
 	// farm of one until another node joins it.
 	Seeds []string
-	// AddressFile is where the node stores the addresses of some members, so that it finds its farm after a restart
-	// even if all seeds are gone. Default "": it stores none.
+	// AddressFile, if set, stores some member addresses so that the node can rejoin after a restart even if all seeds
+	// are gone.
 	AddressFile string
 	// DirGuard prevents writes to AddressFile after the data directory has been replaced.
 	DirGuard dirguard.Guard
@@ -51,17 +51,17 @@ type Config struct {
 	// Key is the AES-256 key for gossip, of 32 bytes. Nil means that the node does not have the farm's key yet: it
 	// neither sends nor accepts gossip until SetKey.
 	Key []byte
-	// TLSHandler receives the TCP connections that start with a TLS handshake, with no byte consumed. It must not
-	// block, and must close the connection. Default nil: such connections are closed.
+	// TLSHandler receives TCP connections that start with a TLS handshake, with no data consumed. It must not block,
+	// and must close the connection. If nil, such connections are closed.
 	TLSHandler func(net.Conn)
-	// Blocked reports whether a node must not be a member. It is called often; it must not block or call the Gossip.
-	// Call ApplyBlocklist after its results have changed. Default nil: no node is blocked.
+	// Blocked, if non-nil, reports whether to exclude a node from the farm. It is called often, and must not block or
+	// call Gossip methods. Call ApplyBlocklist when its results change.
 	Blocked func(member.Member) bool
 	// Timings are intervals and timeouts. Default: LAN.
 	Timings Timings
 	// Network is the network of this host. Default: hostnet.OS.
 	Network hostnet.Network
-	// Transport replaces UDP and TCP on Listen. Default nil.
+	// Transport, if non-nil, is used instead of opening sockets on Listen.
 	Transport memberlist.Transport
 }
 
@@ -75,24 +75,24 @@ type Timings struct {
 	GossipInterval time.Duration
 	// ExchangeInterval is the time between two full exchanges with another member.
 	ExchangeInterval time.Duration
-	// StreamTimeout limits an exchange with a node that has accepted the connection. It is long, because a node that is
-	// short of CPU would only have to repeat a cancelled exchange.
+	// StreamTimeout limits an exchange once the connection is established. It is generous because cancelling would only
+	// force a CPU-starved node to repeat the work.
 	StreamTimeout time.Duration
 	// RetryMin and RetryMax bound the backoff between two attempts to join while no seed responds.
 	RetryMin, RetryMax time.Duration
 	// RejoinInterval is the time between two attempts to reach absent seeds and members after the node has joined.
 	RejoinInterval time.Duration
-	// Settle is the time without further changes after which Changed receives a value, and SettleMax the longest delay.
+	// Settle is the debounce interval for Changed. SettleMax caps the total delay.
 	Settle, SettleMax time.Duration
-	// DisagreeAfter is the time after which a different ring hash is reported. A duplicate ID takes longer.
+	// DisagreeAfter is how long a ring hash mismatch must persist to be reported. Duplicate IDs take longer.
 	DisagreeAfter time.Duration
-	// GoodbyeTimeout limits the time for announcing that this node stops.
+	// GoodbyeTimeout limits the time spent announcing this node's shutdown.
 	GoodbyeTimeout time.Duration
 }
 
-// LAN returns the timings for a datacenter. They are patient, because hosts that are short of CPU respond late, and
-// each false verdict causes more gossip. A dead member counts as gone after about 40 s in a farm of up to ten, and
-// each further factor of ten adds 30 s. Pulls do not wait for that: they probe their peers themselves.
+// LAN returns the timings for a datacenter. They are conservative because CPU-starved hosts respond late and each false
+// positive causes more gossip. Detecting a dead member takes about 40 s with up to ten nodes, plus 30 s for each
+// tenfold increase. Pulls are not delayed by this, since they probe peers directly.
 func LAN() Timings {
 	return Timings{
 		ProbeInterval:    5 * time.Second,
@@ -124,7 +124,7 @@ func Default() Config {
 	}
 }
 
-// Validate returns all problems of the configuration, joined.
+// Validate checks the configuration and returns all errors, joined.
 func (c Config) Validate() error {
 	_, err := encodeMeta(c.self(), maxPadding)
 	errs := []error{err, c.Timings.validate()}

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// A conflict records that gossip has one ID at two addresses. That is normal when a node has crashed and come back at a
-// new address, until the old one counts as dead. If it lasts, two hosts run copies of one data directory.
+// A conflict records a node ID seen at two addresses. This is expected after a crashed node restarts at a new address,
+// until the old address is declared dead. If it persists, two hosts are using copies of one data directory.
 type conflict struct {
 	mu                  sync.Mutex
 	id                  string

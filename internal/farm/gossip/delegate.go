@@ -35,7 +35,7 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 		d.rejections.count(blockedMember, n.Address())
 		return fmt.Errorf("%s is blocked", m.Label())
 	}
-	// After a quick restart, the others have not noticed that this node was gone, so it is still in their rings.
+	// After a quick restart, this node is still in the other members' rings because they never noticed its absence.
 	isLastRun := m.ID == d.cfg.ID && m.BootID != d.cfg.BootID
 	if isLastRun && m.State == member.Active && d.table.mergeAbsent(absentMember{member: m}, time.Now()) {
 		d.noteChange()
@@ -57,13 +57,13 @@ func (d delegate) NotifyUpdate(n *memberlist.Node) {
 	}
 	before := d.table.update(m, time.Now())
 	d.removeIfBlocked(m)
-	if before.BootID != m.BootID { // else the brief differences after two restarts would look like a lasting one
+	if before.BootID != m.BootID { // avoid mistaking brief mismatches across restarts for a persistent one
 		d.ringHashes.forget(func(id string) bool { return id != m.ID })
 	}
 	if before.State != m.State || before.BootID != m.BootID {
 		level := slog.LevelInfo
 		if d.news.add() {
-			level = slog.LevelDebug // a node that joins would log every member of the farm
+			level = slog.LevelDebug // avoid logging every member when this node joins
 		}
 		d.log.LogAttrs(context.Background(), level, "member changed", memberAttrs(m)...)
 	}

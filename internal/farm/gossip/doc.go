@@ -1,19 +1,20 @@
-// Package gossip keeps the list of the farm's members up to date. It wraps hashicorp/memberlist.
+// Package gossip maintains the farm's member list using hashicorp/memberlist. Its main type, [Gossip], is created from
+// a [Config] and is safe for concurrent use. Start reading at [Gossip.Run].
 //
-// Gossip is encrypted with [Config.Key], and nodes trust what it says. A member that lies can disrupt the farm, but
-// gains no permissions, because only certificates prove an ID or a role.
+// Messages are encrypted with [Config.Key], and their contents are trusted. A malicious member can disrupt the farm but
+// cannot gain permissions, because IDs and roles are verified by certificate.
 //
-// A node finds the others through its seeds and the members that it knew before. It retries until one of them responds,
-// and runs as a farm of one meanwhile. The same retries heal a network partition.
+// A node contacts its seeds and previously known members, running standalone until one responds. The same retries heal
+// network partitions.
 //
-// The ring changes less often than gossip does ([Gossip.RingMembers]), so that a restart or a lost packet moves no
-// blobs. A member stays in the ring from the moment it is active until it drains, is removed, or has been gone for
-// [Config.HoldDown]. Nodes tell each other which members are absent, so that a new node builds the same ring as all
-// others. They compare ring hashes to detect differences ([Gossip.Disagreements]).
+// Ring membership ([Gossip.RingMembers]) changes slowly, so that restarts and lost packets do not move blobs. Once
+// active, a member stays in the ring until it drains, is removed, or has been gone for [Config.HoldDown]. Nodes tell
+// each other which members are absent, so that new nodes build the same ring, and compare ring hashes to detect
+// differences ([Gossip.Disagreements]).
 //
-// The TCP port also accepts TLS connections for [Config.TLSHandler], because a node that wants to join has no key yet.
-// Incoming connections are limited in number, size and time.
+// The TCP port also accepts TLS connections for [Config.TLSHandler], because enrolling nodes have no key yet. Incoming
+// connections are limited in number, size and duration.
 //
-// Callers notice an unresponsive member sooner than gossip does, and must handle that themselves. Package hosts
-// remembers a missing host after its hold-down. A Gossip is safe for concurrent use.
+// Callers must handle unresponsive members themselves, because they notice such members sooner than gossip does.
+// Package hosts tracks missing hosts after the hold-down expires.
 package gossip

@@ -29,7 +29,7 @@ type Gossip struct {
 	log         *slog.Logger
 	padding     int
 	keyring     *memberlist.Keyring
-	placeholder []byte // the random key of a node that has started without Config.Key
+	placeholder []byte // random key used while the farm's key is missing
 	table       *table
 	known       *addressBook
 	departures  memberlist.TransmitLimitedQueue // broadcasts about members that have left
@@ -51,15 +51,15 @@ type Gossip struct {
 	onlyTCPSince atomic.Pointer[time.Time]
 
 	version     atomic.Uint64
-	changes     chan struct{} // the table has changed; runTimers passes that on to changed
+	changes     chan struct{} // signals table changes; runTimers debounces them into changed
 	changed     chan struct{}
 	selfChanged chan struct{}
 	keyChanged  chan struct{}
-	shadowed    chan struct{} // other members have this node's ID at another address
-	discovered  chan string   // addresses of members that only a peer knows
+	shadowed    chan struct{} // signals that members know this node's ID at another address
+	discovered  chan string   // member addresses learned through Merge
 }
 
-// New returns the Gossip of this node, whose state is Joining. It opens no port and contacts nobody; Run does.
+// New returns a Gossip in the Joining state. It does not use the network until Run is called.
 func New(cfg Config, log *slog.Logger) (*Gossip, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("gossip: %w", err)
@@ -99,11 +99,11 @@ func New(cfg Config, log *slog.Logger) (*Gossip, error) {
 	return g, err
 }
 
-// Run opens the gossip port, joins the farm and gossips until ctx ends. It then tells the other members that this node
-// is stopping, closes the port and returns nil. Call it once.
+// Run opens the gossip port, joins the farm and gossips until ctx is done. It then announces the shutdown, closes the
+// port and returns nil. Call it only once.
 //
-// The node stays in the ring for HoldDown, so that a restart moves no blobs. If the node will not come back, call Leave
-// before ctx ends.
+// The node stays in the ring for HoldDown, so that a restart does not move blobs. To leave permanently, call Leave
+// before cancelling ctx.
 func (g *Gossip) Run(ctx context.Context) error {
 	conf, err := g.memberlistConfig(ctx)
 	if err != nil {
@@ -136,24 +136,24 @@ func (g *Gossip) Run(ctx context.Context) error {
 	return nil
 }
 
-// memberlistConfig returns the configuration for memberlist. It also opens the gossip port, unless Config has a
-// transport of its own. The end of ctx aborts outgoing connections.
+// memberlistConfig builds the memberlist configuration and opens the gossip port, unless Config.Transport is set.
+// Cancelling ctx aborts outgoing connections.
 func (g *Gossip) memberlistConfig(ctx context.Context) (*memberlist.Config, error) {
 	t := g.cfg.Timings
 	d := delegate{g}
 	conf := memberlist.DefaultLANConfig()
 	conf.Name = g.cfg.ID
 	conf.ProbeInterval, conf.ProbeTimeout, conf.SuspicionMult = t.ProbeInterval, t.ProbeTimeout, t.SuspicionMult
-	conf.SuspicionMaxTimeoutMult = 2 // the wait when no other member confirms a suspicion, as after the loss of many
-	// A node whose probes fail stretches its interval. By the default factor of 8, the loss of most hosts would take
-	// five minutes to show.
+	conf.SuspicionMaxTimeoutMult = 2 // applies to unconfirmed suspicions, as after a mass failure
+	// memberlist backs off when probes fail. With the default multiplier of 8, detecting the loss of most hosts would
+	// take five minutes.
 	conf.AwarenessMaxMultiplier = 2
 	conf.GossipInterval, conf.PushPullInterval = t.GossipInterval, t.ExchangeInterval
 	// Below ten members, memberlist sends a broadcast only RetransmitMult times. Sending all copies in one round makes
 	// them go to different members, so that a farm of five always gets the broadcast.
 	conf.GossipNodes = conf.RetransmitMult
 	conf.GossipToTheDeadTime, conf.TCPTimeout = t.ExchangeInterval, t.StreamTimeout
-	// A node that comes back may have another address.
+	// A restarted node may have a different address.
 	conf.DeadNodeReclaimTime = time.Millisecond
 	conf.Keyring = g.keyring
 	conf.Delegate, conf.Events, conf.Conflict, conf.Alive = d, d, d, d
@@ -183,8 +183,8 @@ func (g *Gossip) Started() <-chan struct{} { return g.started }
 // Joined returns a channel that is closed when this node has found another member, or has no seed but itself.
 func (g *Gossip) Joined() <-chan struct{} { return g.joined }
 
-// HasSearched reports whether each seed has been tried once, and members that have lost their servers have had time to
-// find this node. Until then, a node that is alone may still have a farm.
+// HasSearched reports whether every seed has been tried and members that lost their servers have had time to find this
+// node. Until then, a node without peers cannot assume that no farm exists.
 func (g *Gossip) HasSearched() bool {
 	end := g.searchEnd.Load()
 	return end != nil && !time.Now().Before(*end)
@@ -204,7 +204,7 @@ func (g *Gossip) IsExchanging() bool { return g.exchanges.Load() > 0 }
 // succession are coalesced. Only one goroutine may receive from it.
 func (g *Gossip) Changed() <-chan struct{} { return g.changed }
 
-// Version returns a number that grows with each change of the members, without the delay of Changed.
+// Version returns a counter that increases with every membership change. Unlike Changed, it is not debounced.
 func (g *Gossip) Version() uint64 { return g.version.Load() }
 
 // Members returns all members, sorted by ID. It includes this node, and members that left or went away less than
@@ -215,11 +215,11 @@ func (g *Gossip) Members() []member.Member { return g.table.members() }
 // have been absent for less than HoldDown. Zone and Egress have the values from when the member was last active.
 func (g *Gossip) RingMembers() []member.Member { return g.table.ring() }
 
-// Member returns the member with this ID. The result is false when there is none.
+// Member returns the member with the given ID and reports whether it exists.
 func (g *Gossip) Member(id string) (member.Member, bool) { return g.table.member(id) }
 
-// Find returns the members for which keep returns true, sorted by ID. It copies only these, so frequent callers prefer
-// it to Members. keep runs under a lock: it must not block, call the Gossip, or change or retain the member.
+// Find returns the members for which keep returns true, sorted by ID. It is cheaper than Members because it copies only
+// the matches. keep runs under a lock and must not block, call Gossip methods, or modify or retain the member.
 func (g *Gossip) Find(keep func(*member.Member) bool) []member.Member {
 	return g.table.find(math.MaxInt, keep)
 }
@@ -274,7 +274,7 @@ func (g *Gossip) UpdateSelf(change func(*member.Member)) error {
 		return err
 	}
 	if list := g.list.Load(); list != nil {
-		_ = list.UpdateNode(time.Nanosecond) // fails only because the timeout is too short for waiting
+		_ = list.UpdateNode(time.Nanosecond) // the timeout is intentional: do not wait for the broadcast
 		chans.Notify(g.selfChanged)
 	}
 	return nil
@@ -317,11 +317,11 @@ func (g *Gossip) Remove(id string) {
 
 const (
 	udpPings  = 5
-	pingPause = 500 * time.Millisecond // far below the timeout of a ping
+	pingPause = 500 * time.Millisecond // much shorter than the ping timeout
 )
 
-// RespondsOverUDP reports whether any of the members responds to a ping over UDP. It sends five, to one member after
-// the other. Gossip itself falls back to TCP, which hides a closed UDP port. It returns false unless Run is active.
+// RespondsOverUDP reports whether any of the members responds to a UDP ping. It sends up to five pings, round-robin.
+// This detects a blocked UDP port, which gossip's TCP fallback would hide. It returns false unless Run is active.
 func (g *Gossip) RespondsOverUDP(ctx context.Context, members ...member.Member) bool {
 	list := g.list.Load()
 	if list == nil || len(members) == 0 {
@@ -329,7 +329,7 @@ func (g *Gossip) RespondsOverUDP(ctx context.Context, members ...member.Member) 
 	}
 	responded := make(chan struct{}, 1)
 	for try := 0; try < udpPings && ctx.Err() == nil; try++ {
-		go func() { // it ends after Timings.ProbeTimeout
+		go func() { // exits within Timings.ProbeTimeout
 			if ping(list, members[try%len(members)]) == nil {
 				chans.Notify(responded)
 			}
@@ -352,7 +352,7 @@ func ping(list *memberlist.Memberlist, m member.Member) error {
 	return err
 }
 
-// setSelf stores this node's own entry. news is true when the encoded entry differs from the one before.
+// setSelf stores this node's entry and reports whether its encoding changed.
 func (g *Gossip) setSelf(m member.Member) (news bool, err error) {
 	meta, err := encodeMeta(m, g.padding)
 	if err != nil {
@@ -364,7 +364,7 @@ func (g *Gossip) setSelf(m member.Member) (news bool, err error) {
 	return before == nil || !bytes.Equal(*before, meta), nil
 }
 
-// noteChange makes Changed receive a value soon. It does not block.
+// noteChange schedules a notification on Changed. It does not block.
 func (g *Gossip) noteChange() {
 	g.version.Add(1)
 	chans.Notify(g.changes)
@@ -385,7 +385,7 @@ func (g *Gossip) runTimers(ctx context.Context) {
 	defer repeat.Stop()
 	settle.Stop()
 	repeatedOnce := true
-	var latest time.Time // latest time for the next value on Changed; zero: no change
+	var latest time.Time // deadline for notifying Changed; zero if nothing is pending
 	for {
 		select {
 		case <-ctx.Done():
@@ -395,7 +395,7 @@ func (g *Gossip) runTimers(ctx context.Context) {
 				latest = time.Now().Add(t.SettleMax)
 			}
 			settle.Reset(min(t.Settle, time.Until(latest)))
-			continue // a join brings thousands of changes, and expireMembers looks at all members
+			continue // skip expireMembers' full scan: a join causes thousands of changes
 		case <-settle.C:
 			latest = time.Time{}
 			chans.Notify(g.changed)

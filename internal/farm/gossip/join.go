@@ -22,14 +22,14 @@ import (
 	gossippb "github.com/pullonce/pullonce/proto/gossip"
 )
 
-// Limits for the addresses that one round of join contacts. They keep the cost of a round the same in a farm of any
-// size.
+// Limits on the addresses contacted per join round, which keep its cost independent of the farm size.
 const (
-	maxSeeds   = 8 // a DNS name can stand for all hosts
-	maxRejoins = 3 // of members that are gone, and of those with another ring
+	maxSeeds   = 8 // a DNS name may resolve to every host
+	maxRejoins = 3 // applies separately to gone members and members with a different ring
 )
 
-// serverSeekers is about how many members of a farm without servers contact the seeds in each gossip interval.
+// serverSeekers is the approximate number of members that contact the seeds per gossip interval when no server is
+// alive.
 const serverSeekers = 5
 
 // parseSeed parses "host:port", "host", "ip", "[ip6]" or "[ip6]:port". Without a port it returns DefaultPort.
@@ -83,12 +83,12 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 		case <-reintroduce:
 			reintroduce = nil
 			g.contactAny(ctx, list)
-			chans.Notify(g.selfChanged) // some members declare the old address dead later than this one
+			chans.Notify(g.selfChanged) // other members may declare the old address dead later
 		case <-seek.C:
 			if g.isSeeker() && len(g.liveServers()) == 0 {
 				g.contact(ctx, list, sample(g.otherSeeds(ctx), maxSeeds))
 			}
-		case <-probe.C: // gossip itself needs about a minute to give up all servers
+		case <-probe.C: // gossip takes about a minute to declare all servers dead
 			if g.isSeeker() && !g.Self().Server && !g.RespondsOverUDP(ctx, g.liveServers()...) {
 				g.contact(ctx, list, sample(g.otherSeeds(ctx), maxSeeds))
 			}
@@ -114,13 +114,13 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 	}
 }
 
-// isSeeker reports whether it is this node's turn to contact the seeds if the farm has lost all servers. Servers that
-// start without their data know no agent, and must learn of the farm's catalog before they found an empty one.
+// isSeeker randomly decides whether this node should contact the seeds if all servers are lost. Servers that restart
+// without their data know of no agents, and must learn of the existing catalog before they bootstrap an empty one.
 func (g *Gossip) isSeeker() bool {
 	return g.Self().WrittenCatalog != "" && !g.lacksKey() && rand.N(max(g.table.size(), 1)) < serverSeekers
 }
 
-// liveServers returns some of the servers that count as alive.
+// liveServers returns up to udpPings live servers.
 func (g *Gossip) liveServers() []member.Member {
 	return g.table.find(udpPings, func(m *member.Member) bool { return m.Server && m.Alive() })
 }
@@ -144,7 +144,7 @@ func (g *Gossip) contact(ctx context.Context, list *memberlist.Memberlist, addre
 	var exchanges sync.WaitGroup
 	for _, address := range addresses {
 		if _, err := netip.ParseAddrPort(address); err != nil {
-			continue // a host name without an address yet
+			continue // unresolved host name
 		}
 		exchanges.Go(func() {
 			if _, err := list.Join([]string{address}); err != nil {
@@ -165,8 +165,8 @@ func (g *Gossip) otherSeeds(ctx context.Context) []string {
 	return slices.DeleteFunc(addresses, g.isOwnAddress)
 }
 
-// joinTargets returns the addresses for one round of join: those where another part of the farm may be, and those of
-// members whose ring differed when this node last heard from them.
+// joinTargets returns the addresses to contact in one join round: nodes that may be in another partition, and members
+// whose ring differed at last contact.
 func (g *Gossip) joinTargets(seeds []string) []string {
 	gone := gossipAddresses(g.Find(func(m *member.Member) bool { return m.State == member.Gone }))
 	unused := make(map[string]bool)
@@ -179,7 +179,7 @@ func (g *Gossip) joinTargets(seeds []string) []string {
 	missing := func(addresses []string, limit int) []string {
 		return sample(slices.DeleteFunc(slices.Clone(addresses), func(a string) bool { return !unused[a] }), limit)
 	}
-	known := 1 // most of them belong to hosts that were replaced
+	known := 1 // most stored addresses belong to replaced hosts
 	if g.isAlone() {
 		known = maxKnownAddresses
 	}
@@ -202,7 +202,7 @@ func gossipAddresses(members []member.Member) []string {
 	return addresses
 }
 
-// sample returns up to n random elements of all. It changes the order of all.
+// sample shuffles all in place and returns up to n elements.
 func sample[T any](all []T, n int) []T {
 	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
 	return all[:min(n, len(all))]
@@ -255,8 +255,8 @@ func (g *Gossip) isOwnAddress(address string) bool {
 // others.
 const snapshotSize = 256
 
-// Snapshot returns the IDs and gossip addresses of the live members, encoded. In a large farm it has a random sample. A
-// peer passes the result to Merge.
+// Snapshot encodes the IDs and gossip addresses of live members for a peer to pass to Merge. In a large farm, it
+// includes only a random sample.
 func (g *Gossip) Snapshot() []byte {
 	s := &gossippb.Snapshot{GossipAddresses: make(map[string]string)}
 	size := g.table.size()
@@ -267,8 +267,7 @@ func (g *Gossip) Snapshot() []byte {
 	return marshal(s)
 }
 
-// Merge makes this node contact some members of a peer's Snapshot that it does not know or believes absent. It does not
-// wait for that.
+// Merge asynchronously contacts some members of a peer's Snapshot that this node does not know or considers absent.
 func (g *Gossip) Merge(snapshot []byte) error {
 	var s gossippb.Snapshot
 	if err := proto.Unmarshal(snapshot, &s); err != nil {

@@ -14,10 +14,10 @@ import (
 const (
 	maxConns           = 256
 	maxConnsPerNetwork = 32
-	// maxReceivedBytes is for all open connections together. memberlist keeps a message in memory until it can decrypt
-	// all of it.
+	// maxReceivedBytes limits the total across open connections, because memberlist buffers entire messages before
+	// decrypting them.
 	maxReceivedBytes = 32 << 20
-	// minConnTime is the time that a new connection gets to send something. A member sends its message at once.
+	// minConnTime is the grace period for a new connection to send data. Members send immediately.
 	minConnTime = 100 * time.Millisecond
 )
 
@@ -28,7 +28,7 @@ type incomingConns struct {
 	limiter    connlimit.Limiter
 
 	mu       sync.Mutex
-	received map[*limitedConn]int64 // bytes by open connection; nil after close
+	received map[*limitedConn]int64 // bytes per open connection; nil after close
 	total    int64
 }
 
@@ -134,7 +134,7 @@ func (c *limitedConn) release() bool {
 	return wasOpen
 }
 
-// abort closes a connection at once, so that the kernel keeps no state for it.
+// abort resets conn, so that the kernel keeps no state for it.
 func abort(conn net.Conn) {
 	if tcp, ok := conn.(*net.TCPConn); ok {
 		_ = tcp.SetLinger(0)

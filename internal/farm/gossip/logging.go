@@ -20,13 +20,11 @@ type libraryLog struct {
 	rejections *rejections
 }
 
-// newLibraryLogger returns the logger for memberlist, which writes to l.
 func newLibraryLogger(l *slog.Logger, r *rejections) *log.Logger {
 	return log.New(&libraryLog{log: l, rejections: r, limit: rate.NewLimiter(rate.Every(time.Minute), 3)}, "", 0)
 }
 
-// Write logs a line of the memberlist library: at level Warn for an error, unless there were too many lately, and at
-// level Debug otherwise.
+// Write logs a memberlist line. Errors are logged at Warn level, subject to the rate limit, and the rest at Debug.
 func (l *libraryLog) Write(line []byte) (int, error) {
 	text := strings.TrimSpace(string(line))
 	if strings.Contains(text, "no installed keys could decrypt") { // memberlist reports this in no other way
@@ -45,7 +43,6 @@ func (l *libraryLog) Write(line []byte) (int, error) {
 	return len(line), nil
 }
 
-// memberAttrs returns the attributes that describe a member in the log.
 func memberAttrs(m member.Member) []slog.Attr {
 	return []slog.Attr{
 		slog.String("name", m.Name), slog.String("role", m.Role()), slog.String("id", m.ID),

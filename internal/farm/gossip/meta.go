@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	maxTextBytes = 64 // for each announced text
+	maxTextBytes = 64 // per metadata string
 	maxPadding   = 32
 )
 
@@ -71,7 +71,7 @@ func fromWire(id, gossipAddr string, meta *gossippb.Meta) (member.Member, error)
 		Token: meta.GetToken(), Revocations: meta.GetRevocations(), Impaired: meta.GetImpaired(),
 		CatalogVersion: meta.GetCatalogVersion(), PlanVersion: meta.GetPlanVersion(), FastStart: meta.GetFastStart(),
 		WrittenCatalog: meta.GetWrittenCatalog(),
-		State:          member.Joining, // also for states that only later releases know
+		State:          member.Joining, // fallback for states added in later releases
 	}
 	for state, wire := range stateToWire {
 		if wire == meta.GetState() {
@@ -81,7 +81,7 @@ func fromWire(id, gossipAddr string, meta *gossippb.Meta) (member.Member, error)
 	return m, validateMember(m)
 }
 
-// validateMember checks that m has an ID, that its texts are short and valid UTF-8, and that its addresses are ip:port.
+// validateMember checks that m has an ID, that its strings are short, valid UTF-8, and that its addresses are ip:port.
 func validateMember(m member.Member) error {
 	if m.ID == "" {
 		return errors.New("node id is empty")
@@ -103,7 +103,7 @@ func validateMember(m member.Member) error {
 	return nil
 }
 
-// marshal encodes a message whose texts have passed validateMember, which cannot fail.
+// marshal encodes m. It cannot fail, provided that the strings in m have passed validateMember.
 func marshal(m proto.Message) []byte {
 	raw, _ := proto.Marshal(m)
 	return raw

@@ -15,12 +15,12 @@ import (
 
 const tlsHandshake = 0x16 // the first byte of a TLS connection
 
-// connectTimeout limits a dial or a DNS lookup. It can be short: the kernel accepts connections even for a process that
-// gets no CPU.
+// connectTimeout limits a dial or DNS lookup. It can be short because the kernel accepts connections even for a
+// CPU-starved process.
 const connectTimeout = 5 * time.Second
 
-// A port is the memberlist.Transport that protects memberlist from outsiders. It limits incoming connections, and
-// passes those with TLS to Config.TLSHandler.
+// A port is a memberlist.Transport that shields memberlist from unauthenticated clients. It limits incoming connections
+// and routes TLS connections to Config.TLSHandler.
 type port struct {
 	memberlist.Transport
 	gossip   *Gossip
@@ -28,13 +28,13 @@ type port struct {
 	packets  chan *memberlist.Packet
 	streams  chan net.Conn
 
-	closing chan struct{} // closed when memberlist gets no more input
+	closing chan struct{} // closed to stop delivery to memberlist
 	closed  chan struct{} // closed when the inner transport has stopped
 	once    sync.Once
 	workers sync.WaitGroup
 }
 
-// newPort wraps inner. It starts goroutines, which Shutdown ends.
+// newPort wraps inner and starts goroutines that run until Shutdown.
 func newPort(g *Gossip, inner memberlist.Transport) *port {
 	p := &port{
 		Transport: inner, gossip: g, incoming: newIncomingConns(g.rejections),
@@ -42,8 +42,8 @@ func newPort(g *Gossip, inner memberlist.Transport) *port {
 		closing: make(chan struct{}), closed: make(chan struct{}),
 	}
 	p.workers.Go(func() {
-		// memberlist listens before it has an entry for this node, and gossip about the node's previous run would fill
-		// the gap.
+		// Wait for startup. memberlist listens before creating this node's entry, and would otherwise create it from
+		// gossip about the previous run.
 		select {
 		case <-g.started:
 		case <-p.closing:
@@ -162,11 +162,10 @@ func (c *peekedConn) Read(b []byte) (int, error) {
 	return n, nil
 }
 
-// An encrypted packet of memberlist starts with the version of its format. On a connection, a type and a length come
-// before it.
+// An encrypted memberlist packet starts with a format version. On streams, the version follows a type and a length.
 //
-// The key does not authenticate the version. An outsider who replays a recorded message with version 0 makes memberlist
-// v0.7.0 panic.
+// The version is not authenticated, so an attacker could make memberlist v0.7.0 panic by replaying a message with
+// version 0.
 const (
 	encryptionVersion = 1
 	encryptedMessage  = 10

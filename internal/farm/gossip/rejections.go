@@ -9,7 +9,7 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// The reasons for a rejection, which are the values of the metric's label.
+// Rejection reasons, used as metric label values.
 const (
 	foreignPacket = "packet"  // a packet that is not encrypted gossip
 	foreignStream = "stream"  // a connection that is neither encrypted gossip nor for Config.TLSHandler

@@ -98,8 +98,8 @@ func (g *Gossip) OtherRings() []string {
 	return slices.Collect(maps.Values(byHash))
 }
 
-// Disagreements returns the members whose ring has differed from this node's for longer than Timings.DisagreeAfter.
-// An operator should look at them.
+// Disagreements returns the IDs of members whose ring has differed from this node's for at least Timings.DisagreeAfter.
+// They need an operator's attention.
 func (g *Gossip) Disagreements() []string {
 	return g.ringHashes.matching(func(d hashDifference) bool {
 		return d.lastSeen.Sub(d.firstSeen) >= g.cfg.Timings.DisagreeAfter

@@ -11,8 +11,8 @@ import (
 )
 
 const (
-	routeCheck    = 2 * time.Second // time between two checks of a route
-	lookupTimeout = time.Second     // for the names of all seeds; it delays the start of a node while DNS is down
+	routeCheck    = 2 * time.Second // interval between route checks
+	lookupTimeout = time.Second     // total for all seeds; delays startup while DNS is down
 )
 
 // A Route identifies the local address from which this host reaches the farm, which is the address that the node
@@ -32,8 +32,8 @@ func FindRoute(ctx context.Context, cfg Config) Route {
 	return Route{From: anyHostAddress(cfg)}
 }
 
-// AwaitChange blocks until this host reaches the farm from an address other than r.From, and returns that address. A
-// host that loses its routes keeps its address. It returns false when ctx ends.
+// AwaitChange blocks until the source address for reaching the farm differs from r.From, and returns the new address.
+// Losing all routes does not count as a change. It returns false if ctx is done first.
 func (r Route) AwaitChange(ctx context.Context, cfg Config) (netip.Addr, bool) {
 	for sleep.For(ctx, routeCheck) == nil {
 		if from, ok := sourceAddress(cfg.Network, r.to); ok && from == r.From {
@@ -59,8 +59,8 @@ func findRoute(ctx context.Context, cfg Config) (Route, bool) {
 			return Route{}, false
 		}
 		from, ok := sourceAddress(cfg.Network, to)
-		// All hosts may share an address that is not external: kube-proxy puts those of services on an interface that
-		// is down, and load balancers put theirs on loopback.
+		// A non-external address may exist on every host: kube-proxy assigns service addresses to an interface that is
+		// down, and load balancers assign theirs to loopback.
 		if from == to && !cfg.Network.IsExternal(to) {
 			return Route{}, false
 		}
@@ -77,7 +77,7 @@ func findRoute(ctx context.Context, cfg Config) (Route, bool) {
 			return r, true
 		}
 	}
-	// Reserved for documentation, so only a default route leads there.
+	// These addresses are reserved for documentation, so they match only a default route.
 	for _, outside := range []string{"192.0.2.1", "2001:db8::1"} {
 		if r, ok := route(netip.MustParseAddr(outside)); ok {
 			return Route{From: r.From}, true

@@ -10,14 +10,14 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// table contains all members, including this node, and whether they are in the ring. It uses neither network nor
-// clock: callers pass the time.
+// table tracks all members, including this node, and their ring membership. It does no I/O, and callers supply the
+// current time.
 type table struct {
 	holdDown time.Duration
 
 	mu      sync.Mutex
 	entries map[string]*tableEntry
-	sorted  []*tableEntry // the same entries, by ID
+	sorted  []*tableEntry // the same entries, sorted by ID
 }
 
 type tableEntry struct {
@@ -45,7 +45,7 @@ func newTable(holdDown time.Duration) *table {
 	return &table{holdDown: holdDown, entries: make(map[string]*tableEntry)}
 }
 
-// insert adds an entry. The caller holds mu, and gives the entry its member before it releases mu.
+// insert adds an entry. The caller must hold mu, and must set e.member before releasing it.
 func (t *table) insert(id string, e *tableEntry) {
 	t.entries[id] = e
 	t.sorted = slices.Insert(t.sorted, t.position(id), e)
@@ -129,7 +129,7 @@ func (t *table) markLeft(id string) bool {
 	return true
 }
 
-// absentMember is a member that is in the ring but not active, or that has left, as nodes exchange it.
+// An absentMember is a report about a member that has left, or is in the ring but inactive.
 type absentMember struct {
 	member    member.Member
 	absentFor time.Duration
@@ -178,7 +178,7 @@ func (t *table) mergeAbsent(report absentMember, now time.Time) (changed bool) {
 	case sameAbsence && since.Before(e.inactiveSince):
 		e.inactiveSince = since // the hold-down ends on all nodes at the same time
 		return false
-	case e.member.State == member.Joining && !e.inRing: // it has restarted, and may be this node
+	case e.member.State == member.Joining && !e.inRing: // a restarted member, possibly this node
 		e.enterRing(m)
 		e.inactiveSince = since
 		return true
@@ -219,11 +219,11 @@ func (t *table) members() []member.Member {
 	return t.find(math.MaxInt, func(*member.Member) bool { return true })
 }
 
-// find returns the first members for which keep returns true, at most limit, sorted by ID.
+// find returns up to limit members for which keep returns true, sorted by ID.
 func (t *table) find(limit int, keep func(*member.Member) bool) []member.Member {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	var found []*tableEntry // a member is large, so the result is allocated only once
+	var found []*tableEntry // members are large, so collect pointers and allocate the result once
 	for _, e := range t.sorted {
 		if len(found) == limit {
 			break

@@ -36,8 +36,8 @@ type netTransport struct {
 	readers sync.WaitGroup
 }
 
-// newNetTransport opens the gossip port for TCP and UDP. The end of ctx aborts all connections that the transport
-// dials. The caller must receive from PacketCh and StreamCh until Shutdown has returned.
+// newNetTransport opens the gossip port for TCP and UDP. Cancelling ctx aborts all outgoing connections. The caller
+// must receive from PacketCh and StreamCh until Shutdown returns.
 func newNetTransport(
 	ctx context.Context, host hostnet.Network, listen netip.AddrPort, log *slog.Logger,
 ) (*netTransport, error) {

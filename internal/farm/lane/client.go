@@ -17,11 +17,11 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/bulk"
 )
 
-// cancelGrace is how long a cancelled call may still take. Only the end of the lane can interrupt a call, and a new
-// lane costs more than the rest of a message.
+// cancelGrace is how long a cancelled call has to finish. Interrupting a call requires closing the lane, and
+// reconnecting costs more than finishing a message.
 const cancelGrace = 100 * time.Millisecond
 
-// A Client is the calling end of a lane.
+// A Client makes calls on a lane.
 type Client struct {
 	conn    *conn
 	buffers *bulk.Pool
@@ -29,8 +29,8 @@ type Client struct {
 	broken  error
 }
 
-// NewClient starts HTTP/2 on socket, and waits for the server's settings. The caller closes socket. Large replies get
-// their memory from buffers.
+// NewClient starts HTTP/2 on socket and waits for the server's settings. Large replies are allocated from buffers. The
+// caller must close socket.
 func NewClient(socket net.Conn, buffers *bulk.Pool) (*Client, error) {
 	c := newConn(socket)
 	c.out.WriteString(http2.ClientPreface)
@@ -44,7 +44,7 @@ func NewClient(socket net.Conn, buffers *bulk.Pool) (*Client, error) {
 	return &Client{conn: c, buffers: buffers}, nil
 }
 
-// Err returns why the lane can carry no further call, or nil. An error status of the server does not break a lane.
+// Err returns the error that made the lane unusable, or nil. An error status from the server leaves the lane usable.
 func (c *Client) Err() error { return c.broken }
 
 // Invoke is like grpc.ClientConn.Invoke with the codec of package bulk. It ignores the options.
@@ -58,7 +58,7 @@ func (c *Client) Invoke(ctx context.Context, method string, request, reply any, 
 	})
 	result, err := c.call(method, request, reply)
 	if !stop() {
-		<-cancelled // the next call sets its own deadline
+		<-cancelled // keep the callback from overwriting the next call's deadline
 	}
 	if err != nil {
 		c.broken = err

@@ -1,10 +1,10 @@
-// Package lane speaks gRPC on a connection that carries one unary call at a time (ADR 44).
+// Package lane implements gRPC over lanes: dedicated connections that carry one unary call at a time (ADR 44).
 //
-// grpc-go cuts a message into frames of 16 KiB, and passes them between goroutines. On a lane, the caller's goroutine
-// writes a message as one HTTP/2 frame, and reads one straight into its buffer. Each end works with grpc-go at the
-// other end. It supports no metadata, compression or padding.
+// grpc-go splits messages into 16 KiB frames and passes them between goroutines. On a lane, the calling goroutine
+// writes each message as a single HTTP/2 frame and reads directly into its buffer. [Client] and [Server] both
+// interoperate with grpc-go, but do not support metadata, compression or padding. Start reading at [Client.Invoke].
 //
-// The package knows nothing about TLS or peers. Its types are not safe for concurrent use.
+// TLS and peer management are left to the caller. A Client is not safe for concurrent use.
 package lane
 
 import (
@@ -21,8 +21,8 @@ import (
 	"golang.org/x/net/http2/hpack"
 )
 
-// CallTimeout bounds a call at both ends. Lanes have no keepalives, and are for network links that move a message in
-// much less.
+// CallTimeout limits a call on both client and server. Lanes have no keepalives and are intended for links that
+// transfer a message in far less time.
 const CallTimeout = 15 * time.Second
 
 const (
@@ -39,13 +39,13 @@ const (
 type conn struct {
 	socket  net.Conn
 	in      *bufio.Reader // small, so that large reads bypass it
-	out     bytes.Buffer  // frames that wait for flush
+	out     bytes.Buffer  // frames queued for flush
 	framer  *http2.Framer // reads from in, and writes to out
 	fields  bytes.Buffer
 	encoder *hpack.Encoder // writes to fields
 
 	peerFrame, peerWindow int64 // from the peer's settings
-	room                  int64 // bytes that the peer's window for the connection allows
+	room                  int64 // remaining connection send window, in bytes
 	unacked               int64 // bytes of DATA since the last WINDOW_UPDATE
 
 	call stream
@@ -54,9 +54,9 @@ type conn struct {
 // A stream is the state of the current call.
 type stream struct {
 	id      uint32 // 0 while a server waits for a call
-	room    int64  // bytes that the peer's window for the stream allows
-	unread  int    // bytes of the current DATA frame
-	isEnded bool   // the peer sends no further frame
+	room    int64  // remaining stream send window, in bytes
+	unread  int    // bytes left in the current DATA frame
+	isEnded bool   // END_STREAM was received
 
 	path, code, message string // from the headers and trailers
 }
@@ -74,7 +74,7 @@ func newConn(socket net.Conn) *conn {
 	return c
 }
 
-// sendSettings sends the first frames of either end.
+// sendSettings sends the initial SETTINGS and WINDOW_UPDATE frames.
 func (c *conn) sendSettings() error {
 	return errors.Join(
 		c.framer.WriteSettings(
@@ -121,7 +121,7 @@ func (c *conn) Read(p []byte) (int, error) {
 	return n, unexpected(err)
 }
 
-// unexpected keeps the end of the connection apart from the end of a stream.
+// unexpected converts io.EOF to io.ErrUnexpectedEOF, to distinguish a closed connection from the end of a stream.
 func unexpected(err error) error {
 	if errors.Is(err, io.EOF) {
 		return io.ErrUnexpectedEOF
@@ -129,7 +129,7 @@ func unexpected(err error) error {
 	return err
 }
 
-// readFrame sends all queued frames, and then reads and applies one. Of a DATA frame it reads only the header.
+// readFrame flushes queued frames, then reads and processes one frame. It leaves a DATA frame's payload unread.
 func (c *conn) readFrame() error {
 	if err := c.flush(); err != nil {
 		return err
@@ -228,8 +228,8 @@ func (c *conn) applySettings(f *http2.SettingsFrame) error {
 	return errors.Join(err, c.framer.WriteSettingsAck())
 }
 
-// beginFrame queues the header of a DATA frame for up to left bytes, and returns the frame's length. It blocks until
-// flow control allows any. With endsStream, the frame of the last byte ends the stream.
+// beginFrame queues the header of a DATA frame of up to left bytes and returns the frame's length. It blocks while the
+// send window is exhausted. If endsStream is set, the final frame carries END_STREAM.
 func (c *conn) beginFrame(left int64, endsStream bool) (int64, error) {
 	for min(c.room, c.call.room) <= 0 {
 		if err := c.readFrame(); err != nil {

@@ -12,13 +12,13 @@ import (
 )
 
 const (
-	// prefixBytes precede each gRPC message: a flag for compression, and the length.
+	// prefixBytes is the size of the gRPC message prefix: a compression flag and a length.
 	prefixBytes = 5
 	// smallBytes is the size up to which a copy is cheaper than a system call or a large buffer.
 	smallBytes = 4 << 10
 )
 
-// writeMessage sends a proto message or a *bulk.Message, and frees the latter. Its last bytes may wait for flush.
+// writeMessage sends a proto message or a *bulk.Message, freeing the latter. Data may remain buffered until flush.
 func (c *conn) writeMessage(message any, endsStream bool) error {
 	w := &frameWriter{conn: c, endsStream: endsStream}
 	var file *bulk.Section
@@ -57,11 +57,11 @@ func (c *conn) writeMessage(message any, endsStream bool) error {
 type frameWriter struct {
 	*conn
 	endsStream bool
-	left       int64 // bytes of the message
-	inFrame    int64 // bytes that the current frame still needs
+	left       int64 // bytes left in the message
+	inFrame    int64 // bytes left in the current frame
 }
 
-// write calls send for the next size bytes of the message, once for each frame that they touch.
+// write writes the next size bytes of the message, calling send once per frame.
 func (w *frameWriter) write(size int64, send func(n int64) error) (err error) {
 	for size > 0 {
 		if w.inFrame == 0 {
@@ -94,8 +94,8 @@ func (w *frameWriter) writeBytes(data []byte) error {
 	})
 }
 
-// readMessage reads the current stream to its end, and returns its only message. The caller frees that. It is nil if
-// the stream has none.
+// readMessage consumes the current stream and returns its single message, or nil if there is none. The caller must free
+// the result.
 func (c *conn) readMessage(buffers *bulk.Pool) (mem.BufferSlice, error) {
 	var prefix [prefixBytes]byte
 	if _, err := io.ReadFull(c, prefix[:]); errors.Is(err, io.EOF) {

@@ -23,11 +23,11 @@ const contentType = "application/grpc"
 type Server struct {
 	Methods     map[string]grpc.MethodHandler // by full name, such as "/package.Service/Method"
 	Buffers     *bulk.Pool                    // for large requests
-	IdleTimeout time.Duration                 // ends a lane without calls
+	IdleTimeout time.Duration                 // how long to wait for the next call
 }
 
-// Serve serves the calls on socket until it fails or is idle, and returns the cause. The caller closes socket. The
-// handlers get ctx, and do not learn that a caller has cancelled.
+// Serve handles calls on socket until an error or idle timeout occurs, and returns the cause. Handlers receive ctx;
+// client cancellation is not propagated. The caller must close socket.
 func (s *Server) Serve(ctx context.Context, socket net.Conn) error {
 	c, preface := newConn(socket), make([]byte, len(http2.ClientPreface))
 	_ = socket.SetDeadline(time.Now().Add(CallTimeout)) // a closed socket fails below

@@ -1,8 +1,7 @@
-// Package latency adapts timeouts to a busy farm. A timeout grows with the delays that this node has recently seen, and
-// time during which this process was paused does not count. This keeps a node from declaring others lost when they, or
-// the node itself, are only running slowly.
+// Package latency adapts timeouts to load, so that slow nodes are not mistaken for failed ones.
 //
-// A Meter is safe for concurrent use.
+// A [Meter] extends timeouts according to recently observed delays, and discounts time during which this process was
+// paused. It is safe for concurrent use. Start reading at [Meter.WithTimeout].
 package latency
 
 import (
@@ -14,37 +13,37 @@ import (
 )
 
 const (
-	halfLife = 10 * time.Second // after this time, a delay counts half
-	maxDelay = time.Second      // longer delays count as this one, so that a lost node is still noticed within seconds
-	margin   = 4                // a timeout grows by this many times the longest recent delay
+	halfLife = 10 * time.Second // decay half-life of an observed delay
+	maxDelay = time.Second      // default cap, so that failures are still detected within seconds
+	margin   = 4                // multiple of the peak delay added to timeouts
 
-	step   = 50 * time.Millisecond // time between two checks of CancelWhen
-	paused = 2 * step              // a check that is this late follows a pause of the process
+	step   = 50 * time.Millisecond // polling interval of CancelWhen
+	paused = 2 * step              // lateness beyond this counts as a process pause
 )
 
-// A Meter remembers the longest recent delay. The zero Meter has seen none.
+// A Meter tracks the longest recent delay. The zero value is ready to use.
 type Meter struct {
-	// Max is the longest delay that counts; longer ones count as this one. Zero means 1 s.
+	// Max caps observed delays. Zero means 1 s.
 	Max time.Duration
 
 	mu   sync.Mutex
 	peak time.Duration
-	at   time.Time // of the peak
+	at   time.Time // when peak was last updated
 }
 
-// Observe records a delay, such as the duration of a call that needs no work.
+// Observe records a delay, such as the round-trip time of a trivial call.
 func (m *Meter) Observe(delay time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.peak, m.at = max(m.recent(), min(delay, cmp.Or(m.Max, maxDelay))), time.Now()
 }
 
-// recent returns the longest delay, reduced by its age. The caller holds mu.
+// recent is like Recent, but the caller must hold mu.
 func (m *Meter) recent() time.Duration {
 	return time.Duration(float64(m.peak) * math.Exp2(-float64(time.Since(m.at))/float64(halfLife)))
 }
 
-// Recent returns the longest recent delay, reduced by its age.
+// Recent returns the longest recent delay, which decays exponentially over time.
 func (m *Meter) Recent() time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -54,15 +53,15 @@ func (m *Meter) Recent() time.Duration {
 // Extend returns timeout plus four times the longest recent delay.
 func (m *Meter) Extend(timeout time.Duration) time.Duration { return timeout + margin*m.Recent() }
 
-// WithTimeout returns a context that ends when this process has run for Extend(timeout). Its cause is then
-// context.DeadlineExceeded. The caller calls cancel.
+// WithTimeout returns a context that is cancelled with cause context.DeadlineExceeded once this process has run for
+// Extend(timeout). The caller must call cancel.
 func (m *Meter) WithTimeout(ctx context.Context, timeout time.Duration) (_ context.Context, cancel context.CancelFunc) {
 	return m.CancelWhen(ctx, func(ran time.Duration) bool { return ran >= m.Extend(timeout) })
 }
 
-// CancelWhen returns a context that ends with the cause context.DeadlineExceeded when expired returns true. It calls
-// expired every 50 ms, one call at a time, with the time that this process has run since the start. Pauses of the
-// process are left out of that time, and recorded as delays. The caller calls cancel.
+// CancelWhen returns a context that is cancelled with cause context.DeadlineExceeded once expired returns true. It
+// calls expired serially every 50 ms with the elapsed time. Process pauses are excluded from that time and recorded as
+// delays. The caller must call cancel.
 func (m *Meter) CancelWhen(
 	ctx context.Context, expired func(ran time.Duration) bool,
 ) (_ context.Context, cancel context.CancelFunc) {

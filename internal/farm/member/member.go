@@ -1,7 +1,7 @@
-// Package member defines the type that describes a node of the farm.
+// Package member defines [Member], which describes a node in the farm, and its life cycle [State].
 //
-// Package gossip fills it in, and all other packages that deal with nodes get it from there. A Member is a value, so
-// goroutines may share copies of it.
+// Package gossip maintains the member list that other packages use. A Member is a plain value, so copies may be shared
+// between goroutines.
 package member
 
 import (
@@ -15,9 +15,9 @@ type State string
 
 // A live member announces one of the first three states itself. Other nodes infer the last two.
 const (
-	// Joining means that the member has no place in the ring yet.
+	// Joining means that the member is starting and is not yet active.
 	Joining State = "joining"
-	// Active means that the member has its place in the ring.
+	// Active means that the member is in service and in the ring.
 	Active State = "active"
 	// Draining means that the member is handing over its work and leaving the ring.
 	Draining State = "draining"
@@ -28,18 +28,18 @@ const (
 	Left State = "left"
 )
 
-// Member is one node of the farm, as this node knows it. The admin API shows it as JSON.
+// Member is the local view of a node in the farm. The admin API exposes it as JSON.
 type Member struct {
 	// ID stays the same for as long as the node's data directory exists.
 	ID string `json:"id"`
 	// Name is the node's display name: its host name, unless another one is configured. It need not be unique.
 	Name string `json:"name"`
-	// Server reports whether the node claims to be a server. It helps to choose whom to call, but grants nothing: only
-	// a certificate proves the role.
+	// Server reports whether the node claims to be a server. It is only a routing hint; authorization uses the role in
+	// the node's certificate.
 	Server bool `json:"server"`
 	// BootID changes with every start of the node.
 	BootID string `json:"boot_id"`
-	// Zone is the node's zone as its own configuration states it; "" when none is configured.
+	// Zone is the node's configured zone, if any.
 	Zone string `json:"zone"`
 	// Version is the release that the node runs.
 	Version string `json:"version"`
@@ -49,8 +49,8 @@ type Member struct {
 	// GossipAddr is the "ip:port" for gossip.
 	GossipAddr string `json:"gossip_address"`
 	State      State  `json:"state"`
-	// Since is when this node first saw the member with its current BootID. GoneSince is when this node saw it go; it
-	// is zero while the member is alive.
+	// Since is when this node first saw the member's current BootID. GoneSince is when the member became absent, or
+	// zero while it is alive.
 	Since     time.Time `json:"since,omitzero"`
 	GoneSince time.Time `json:"gone_since,omitzero"`
 	// Egress reports whether the node may contact the upstreams.
@@ -93,7 +93,7 @@ func (m Member) Role() string {
 // Label returns the member's name, or its ID if it has none.
 func (m Member) Label() string { return cmp.Or(m.Name, m.ID) }
 
-// NameReplacer returns a replacer that turns the IDs of the members in a text into their names.
+// NameReplacer returns a replacer that substitutes member names for their IDs.
 func NameReplacer(members []Member) *strings.Replacer {
 	var pairs []string
 	for _, m := range members {

@@ -9,9 +9,9 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Bind wraps conn so that its calls go only to the node with this id. When the certificate at the other end has another
-// id, a call fails with code Unavailable and sends nothing. An address proves nothing, because it comes from gossip,
-// which a member can forge.
+// Bind wraps conn so that calls reach only the node with the given ID. If the peer's certificate has a different ID,
+// calls fail with code Unavailable before sending anything. Addresses alone cannot be trusted, because members can
+// forge them in gossip.
 func Bind(conn grpc.ClientConnInterface, id string) grpc.ClientConnInterface {
 	return boundConn{conn, grpc.PerRPCCredentials(expected(id))}
 }
@@ -37,8 +37,7 @@ func (c boundConn) NewStream(
 // the chosen connection before it sends anything.
 type expected string
 
-// GetRequestMetadata adds nothing to the call. It refuses the call when the connection leads to
-// another node.
+// GetRequestMetadata rejects the call if the peer is not the expected node. It adds no metadata.
 func (e expected) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
 	info, _ := credentials.RequestInfoFromContext(ctx)
 	if h, ok := info.AuthInfo.(Holder); ok && h.PeerID() != string(e) {

@@ -1,7 +1,7 @@
-// Package peerid returns the id of the node at the other end of a gRPC call, from the certificate of the connection, so
-// that no node can impersonate another.
+// Package peerid identifies gRPC peers by their certificates, so that nodes cannot impersonate each other.
 //
-// Its functions are safe for concurrent use.
+// A [Peer] is a verified identity. Start with [From] and [Check] for handlers, and [Bind] for clients. All functions
+// are safe for concurrent use.
 package peerid
 
 import (
@@ -12,20 +12,18 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A Peer is what the certificate at the other end of a connection proves.
+// A Peer is the identity in a remote node's verified certificate.
 type Peer struct {
 	ID     string
 	Server bool // false for an agent
 }
 
-// A Holder knows the id in the certificate of the other node. Connections implement it, and so does the
-// credentials.AuthInfo of a call.
+// A Holder provides the node ID from a peer's certificate. Connections and their credentials.AuthInfo implement it.
 type Holder interface {
 	PeerID() string
 }
 
-// From returns the id of the node that makes the call with this context. It reports false if the call does not come
-// from another node.
+// From returns the calling node's ID from a handler's context. It returns false if the caller is not another node.
 func From(ctx context.Context) (id string, ok bool) {
 	p, ok := peer.FromContext(ctx)
 	if !ok {

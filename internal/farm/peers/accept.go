@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/timing"
 )
 
-// serverCredentials do the handshake of incoming connections. They refuse every connection that is
-// not from a member, and pass connections for Options.Streams on, so that gRPC never uses them.
+// serverCredentials authenticates incoming connections, rejecting non-members and diverting lanes and Raft streams away
+// from the gRPC server.
 type serverCredentials struct {
 	credentials.TransportCredentials
 	n *Network
@@ -27,16 +27,16 @@ func (s serverCredentials) Clone() credentials.TransportCredentials {
 	return serverCredentials{s.TransportCredentials.Clone(), s.n}
 }
 
-// ServerHandshake does the TLS handshake of an incoming connection, and returns the connection if the peer has chosen
-// gRPC (by ALPN). For a lane or a Raft stream, it returns ErrConnDispatched. It logs and counts all
-// other connections as refused, except port checks.
+// ServerHandshake performs the TLS handshake and returns the connection if ALPN selected gRPC. For lanes and Raft
+// streams, it returns ErrConnDispatched. Other connections are rejected and, except for port checks, counted and
+// logged.
 func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	ctx, cancel := context.WithTimeout(noContext{}, timing.Silence)
 	defer cancel()
 	c, protocol, sentBytes, err := s.n.dialer.server(ctx, unwrap(raw), &arrivals{total: &s.n.received})
 	switch {
 	case err != nil && !sentBytes && errors.Is(err, io.EOF):
-		return nil, nil, io.EOF // a port check: it is not logged
+		return nil, nil, io.EOF // do not log port checks
 	case err == nil && protocol == ProtocolCalls:
 		return c, connInfo{AuthInfo: tlsInfo{}, open: c.open, peer: c.peer, use: s.n.idle.watch(c.open, raw)}, nil
 	case err == nil && (protocol == ProtocolLane || protocol == ProtocolClearLane):
@@ -56,7 +56,7 @@ func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.
 	return nil, nil, err
 }
 
-// noContext is a context that never ends. It stands in for the one that gRPC does not pass to server handshakes.
+// noContext is a context that is never cancelled, for use where none is available, as in gRPC server handshakes.
 type noContext struct{}
 
 // Deadline implements context.Context.
@@ -76,16 +76,15 @@ type connInfo struct {
 	credentials.AuthInfo
 	open    context.Context //nolint:containedctx // it lives as long as the connection
 	peer    peerid.Peer
-	use     *connUse // only of an incoming connection
+	use     *connUse // nil for outgoing connections
 	isClear bool     // a lane without TLS
 }
 
 // PeerID implements peerid.Holder.
 func (i connInfo) PeerID() string { return i.peer.ID }
 
-// AfterDisconnect arranges to call f when the peer's connection closes. ctx is the context of a call that the peer has
-// made over that connection. f runs in its own goroutine. stop cancels this; it returns false when f was started or
-// stopped already. Without a connection in ctx, f is never called.
+// AfterDisconnect arranges to call f in its own goroutine when the connection that carries the incoming call in ctx
+// closes. If ctx has no connection, f is never called. The stop function behaves as in [context.AfterFunc].
 func AfterDisconnect(ctx context.Context, f func()) (stop func() bool) {
 	if p, ok := grpcpeer.FromContext(ctx); ok {
 		if info, ok := p.AuthInfo.(connInfo); ok {

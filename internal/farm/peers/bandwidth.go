@@ -24,10 +24,10 @@ func NewLimiter(bytesPerSecond int64) Limiter {
 	return Limiter{bytesPerSecond, rate.NewLimiter(rate.Limit(bytesPerSecond), MaxMessage)}
 }
 
-// Rate returns the limit in bytes a second, or 0 when there is none.
+// Rate returns the limit in bytes per second, or 0 if unlimited.
 func (l Limiter) Rate() int64 { return l.bytesPerSecond }
 
-// Allows returns how many messages of n bytes may start now. The caller counts each with Spend.
+// Allows returns how many n-byte messages may start now. The caller must call Spend for each.
 func (l Limiter) Allows(n int64) int {
 	if l.bucket == nil {
 		return math.MaxInt
@@ -47,7 +47,7 @@ func (l Limiter) Delay() time.Duration {
 	return time.Duration(debt/float64(l.bytesPerSecond)*float64(time.Second)) + time.Microsecond // rounded up
 }
 
-// Spend counts n bytes, at most MaxMessage, and returns Delay.
+// Spend charges n bytes, capped at MaxMessage, and returns the resulting Delay.
 func (l Limiter) Spend(n int64) time.Duration {
 	if l.bucket != nil {
 		l.bucket.ReserveN(time.Now(), int(min(n, MaxMessage)))
@@ -55,11 +55,11 @@ func (l Limiter) Spend(n int64) time.Duration {
 	return l.Delay()
 }
 
-// Refund gives back n bytes that Spend has counted and that were never transferred.
+// Refund credits n bytes that were charged by Spend but never transferred.
 func (l Limiter) Refund(n int64) { l.Spend(-n) }
 
-// Wait counts n bytes, at most MaxMessage, and blocks until the debt is paid. It fails when ctx ends, also when ctx
-// would end before that.
+// Wait charges n bytes, which must not exceed MaxMessage, and blocks until the debt is paid. It returns an error if ctx
+// is cancelled or the wait would exceed its deadline.
 func (l Limiter) Wait(ctx context.Context, n int64) error {
 	if l.bucket == nil {
 		return nil

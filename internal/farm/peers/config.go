@@ -11,18 +11,18 @@ import (
 
 // Config holds the settings of a Network.
 type Config struct {
-	Self member.Member // this node: at least its ID and PeerAddr
+	Self member.Member // this node; ID and PeerAddr are required
 
-	// MaxDirect is the largest number of agents that Gather leaves to its caller. Default: 64.
+	// MaxDirect is the number of agents above which Gather uses forwarders. Default: 64.
 	MaxDirect int
 
-	Upload   int64 // bytes a second to all peers; 0 means no limit
-	Download int64 // bytes a second from all peers; 0 means no limit
+	Upload   int64 // total bytes per second to peers; 0 means no limit
+	Download int64 // total bytes per second from peers; 0 means no limit
 
-	// EncryptLayers keeps lanes on TLS. A lane is clear only if it is false at both ends. Default: true.
+	// EncryptLayers requires TLS on lanes. A lane is unencrypted only if this is false at both ends. Default: true.
 	EncryptLayers bool
-	// LaneCost is how many bytes of pieces must have found no free lane to a peer before another one is opened. With
-	// the default of 4 MiB, its handshake adds a few percent to their CPU time, and small blobs get none.
+	// LaneCost is the number of bytes transferred without a free lane before another lane to that peer is opened. At
+	// the default of 4 MiB, handshakes add a few percent of CPU time and small blobs open no lanes.
 	LaneCost int64
 
 	// Dial opens a network connection to the peer listener at address. Nil means Dialer(hostnet.OS{}).
@@ -44,15 +44,13 @@ func (c Config) Validate() error {
 
 // Options are the optional parts of a Network.
 type Options struct {
-	// Streams takes over each incoming connection that DialStream has opened. It must not block. The connection
-	// implements peerid.Holder. Nil means that such connections are refused.
+	// Streams takes ownership of incoming connections opened by DialStream, which implement peerid.Holder. It must not
+	// block. If nil, such connections are rejected.
 	Streams func(net.Conn)
-	// Member returns the member with an ID, for the calls PingBack and Forward of other nodes. Nil means that none is
-	// known.
+	// Member looks up a member by ID for the PingBack and Forward handlers. If nil, all members are unknown.
 	Member func(id string) (member.Member, bool)
-	// Status returns this node's status as JSON of the admin API, for Network.Status calls of other nodes. Nil means
-	// none.
+	// Status returns this node's status for peers, in the admin API's JSON format. It may be nil.
 	Status func(context.Context) ([]byte, error)
-	// Pulls returns the last pulls of this host as JSON, for other nodes. It may be nil.
+	// Pulls returns this host's recent pulls for peers, as JSON. It may be nil.
 	Pulls func(context.Context, pulls.Query) ([]byte, error)
 }

@@ -1,12 +1,11 @@
-// Package peers holds the connections between this node and the other nodes of its farm.
+// Package peers manages connections to the other nodes in the farm.
 //
-// A Network opens one gRPC connection to each node that it calls and reuses it for all calls. It also configures the
-// gRPC server that accepts the connections of other nodes on the peer listener. All connections begin with mutual TLS.
-// Raft and the lanes for pieces (lanes.go) share the listener: their connections are recognised in the handshake.
+// A [Network] keeps one reusable gRPC [Conn] per peer and configures the gRPC server on the peer listener. It also
+// tracks each peer's [Status], so that all callers share failure detection. Start reading at [Network.Conn].
 //
-// One table (roles.go) says for each call which of its ends must be a server. The certificate of the connection proves
-// the role.
+// All connections begin with mutual TLS. Raft streams and lanes (dedicated data connections; see lanes.go) share the
+// listener and are distinguished by ALPN. Each RPC has a [Rule] that specifies which ends must present a server
+// certificate.
 //
-// A Network also tracks the Status of each peer in one place, so that a dead node is detected only once. The package
-// knows nothing about blobs. Its types are safe for concurrent use unless their comment says otherwise.
+// Types are safe for concurrent use unless documented otherwise.
 package peers

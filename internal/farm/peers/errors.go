@@ -9,7 +9,7 @@ import (
 	peerspb "github.com/pullonce/pullonce/proto/peers"
 )
 
-// An errorCode is the code on the wire of an error of package oci.
+// An errorCode maps an oci error to its wire code.
 type errorCode struct {
 	err  error
 	code peerspb.Error_Code
@@ -75,7 +75,7 @@ func DecodeError(e *peerspb.Error, peer string, d oci.Digest) error {
 func decodeError(e *peerspb.Error, peer string, d oci.Digest) error {
 	switch e.GetCode() {
 	case peerspb.Error_CODE_STATUS:
-		if status := int(e.GetStatus()); status >= 400 && status < 500 { // a peer must not make this node say 200
+		if status := int(e.GetStatus()); status >= 400 && status < 500 { // a peer must not inject a 200
 			return &oci.StatusError{Status: status, Message: fmt.Sprintf("%.500s", e.GetText())}
 		}
 	case peerspb.Error_CODE_TOO_MANY_REQUESTS:

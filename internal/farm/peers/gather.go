@@ -22,13 +22,12 @@ import (
 // maxForwarded limits the members in one call of Forward. It is enough for a farm of 65,000.
 const maxForwarded = 256
 
-// Gather sends the same request to many members through a tree of two levels, and returns their replies by ID (ADR 30).
-// Of N agents, the square root of N forward the call to the others. Gather returns when they are done, or when ctx
-// ends.
+// Gather sends a request to many members through a two-level tree and returns their replies by ID (ADR 30). With N
+// agents, about sqrt(N) forward the request to the rest. Gather returns when they finish or ctx is done.
 //
-// The caller must query the members that are missing from the result directly, and reserve time for that. These are the
-// servers, the forwarders, and any member that a forwarder did not reach. A failed forwarder therefore hides nobody,
-// and every error comes from a direct call. The result is empty in a small farm, and for a call whose Rule is not
+// The caller must directly query any members that are missing from the result, and reserve time to do so. These are the
+// servers, forwarders, and members that a forwarder did not reach. A failed forwarder therefore cannot hide members,
+// and all errors come from direct calls. The result is empty if the farm is small or the call's Rule is not
 // Forwardable.
 func Gather[R any, P interface {
 	*R
@@ -122,7 +121,7 @@ func (s service) Forward(r *peerspb.ForwardRequest, stream grpc.ServerStreamingS
 	if !rules[r.GetCall()].Forwardable {
 		return status.Errorf(codes.PermissionDenied, "%.80q may not be forwarded", r.GetCall())
 	}
-	request := &emptypb.Empty{} // it keeps all fields as unknown ones
+	request := &emptypb.Empty{} // preserves the request as unknown fields
 	err := proto.Unmarshal(r.GetRequest(), request)
 	if err != nil || len(r.GetNodes()) > maxForwarded || s.n.opts.Member == nil {
 		return status.Error(codes.InvalidArgument, "this node cannot forward the request to other nodes")

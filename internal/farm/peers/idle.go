@@ -9,8 +9,8 @@ import (
 	"google.golang.org/grpc/peer"
 )
 
-// maxIdleConns limits the incoming connections without a call. Each takes about 40 KiB, and every host that pulls a
-// blob leaves one at the blob's owner.
+// maxIdleConns limits idle incoming connections. Each uses about 40 KiB, and every host that pulls a blob leaves one
+// open to the blob's owner.
 const maxIdleConns = 2048
 
 // idleConns closes the incoming connection that has been idle longest when there are too many. gRPC cannot end one
@@ -19,7 +19,7 @@ type idleConns struct {
 	limit int
 
 	mu    sync.Mutex
-	conns list.List // of *connUse, idle longest first
+	conns list.List // of *connUse, least recently used first
 }
 
 // A connUse counts the calls on one connection. idleConns.mu guards it.
@@ -29,7 +29,7 @@ type connUse struct {
 	element *list.Element // nil while there are calls
 }
 
-// watch adds a new connection, until open ends.
+// watch tracks conn until open is done.
 func (l *idleConns) watch(open context.Context, conn io.Closer) *connUse {
 	u := &connUse{conn: conn}
 	l.add(u, 0)

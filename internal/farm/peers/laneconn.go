@@ -14,18 +14,19 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/lane"
 )
 
-// maxIncomingLanes bounds the lanes of all peers. Further ones are closed, and their pieces use ordinary connections.
+// maxIncomingLanes limits lanes across all peers. Excess lanes are closed, and transfers use ordinary connections.
 const maxIncomingLanes = 512
 
-// A laneConn is the connection of a lane after its TLS handshake. A revocation closes it also when it is clear.
+// A laneConn is a lane's connection after the TLS handshake. Revoking the peer closes it, even if it has switched to
+// unencrypted mode.
 type laneConn struct {
-	net.Conn // secured, or the socket below it
+	net.Conn // secured, or its underlying socket if unencrypted
 	secured  *tlsConn
 	isClear  bool
 }
 
-// agreeOnClear leaves TLS if the server allows it. The server says so in one byte, which is the last inside TLS. The
-// client speaks first afterwards, so that neither end has read ahead.
+// agreeOnClear switches to unencrypted mode if the server allows it. The server sends its decision as one final byte
+// over TLS. The client writes next, so neither end can have read past the switch.
 func (c *laneConn) agreeOnClear(transfer func([]byte) (int, error), allows bool) error {
 	verdict := []byte{0}
 	if allows {
@@ -50,7 +51,7 @@ func (c *laneConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// ReadFrom implements io.ReaderFrom, so that a clear lane can use sendfile.
+// ReadFrom implements io.ReaderFrom, so that unencrypted lanes can use sendfile.
 func (c *laneConn) ReadFrom(r io.Reader) (int64, error) { return io.Copy(c.Conn, r) }
 
 // Close implements net.Conn. It closes the socket first, so that TLS sends no alert and cannot block.
@@ -103,13 +104,13 @@ type laneServer struct {
 	isClosed bool
 }
 
-// HandleOnLanes makes lanes carry a unary call that any member may make. Call it before the node accepts connections.
+// HandleOnLanes registers a unary method that any member may call on a lane. Call it before accepting connections.
 func (n *Network) HandleOnLanes(method string, handler grpc.MethodHandler) {
 	n.lanes.Methods[method] = handler
 }
 
-// OnClearLane reports whether the incoming call of ctx has no TLS. Its request may then be forged, and its reply can be
-// a bulk.Message with a File.
+// OnClearLane reports whether the call in ctx arrived on an unencrypted lane. If so, the request may be forged, and the
+// reply may use bulk.Message.File.
 func OnClearLane(ctx context.Context) bool {
 	p, ok := grpcpeer.FromContext(ctx)
 	if !ok {
@@ -135,7 +136,7 @@ func (n *Network) serveLane(secured *tlsConn, protocol string) {
 			return
 		}
 		info := connInfo{open: secured.open, peer: secured.peer, isClear: c.isClear}
-		_ = s.Serve(grpcpeer.NewContext(secured.open, &grpcpeer.Peer{AuthInfo: info}), c) // every lane ends by an error
+		_ = s.Serve(grpcpeer.NewContext(secured.open, &grpcpeer.Peer{AuthInfo: info}), c) // always returns an error
 	})
 }
 

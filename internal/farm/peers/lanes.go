@@ -15,10 +15,11 @@ import (
 )
 
 const (
-	maxLanes = 8 // to one peer
+	maxLanes = 8 // per peer
 	// laneIdleTimeout is how long an unused lane stays open.
 	laneIdleTimeout = 10 * time.Second
-	// lanePause is how long a peer gets no lane after one could not be opened, and no clear lane after one has failed.
+	// lanePause is how long to wait before opening another lane to a peer after a failed dial. It is also how long new
+	// lanes to a peer stay encrypted after an unencrypted lane fails.
 	lanePause = time.Minute
 )
 
@@ -27,14 +28,15 @@ type Invoker interface {
 	Invoke(ctx context.Context, method string, request, reply any, opts ...grpc.CallOption) error
 }
 
-// ErrDeclined marks the regular reply of a peer that does not send or take a piece now.
+// ErrDeclined indicates that a peer responded normally but will not currently send or accept a piece.
 var ErrDeclined = errors.New("piece request declined")
 
-// MovePiece calls move to transfer a piece of size bytes to or from the node id. move makes one call, and returns nil
-// only if the piece has arrived and is right. With isClear, the call has no TLS and can send a bulk.Message.File.
+// MovePiece calls move to transfer a piece of size bytes to or from node id. move must make a single call and return
+// nil only if the piece arrived intact. If isClear is true, the call is unencrypted and may use bulk.Message.File.
 //
-// move gets a lane if one is free. If that fails, move runs again on the ordinary connection. So it does after any
-// error on a clear lane, where somebody on the path may be the cause. The result is therefore always the peer's own.
+// MovePiece uses a lane if one is free, and retries on the ordinary connection if the lane fails. It also retries after
+// any error on an unencrypted lane, so that an on-path attacker's interference is never attributed to the peer. It does
+// not retry once ctx is done.
 func (c *Conn) MovePiece(ctx context.Context, id string, size int64, move func(_ Invoker, isClear bool) error) error {
 	l := c.lanes.take(id)
 	if l != nil {
@@ -70,14 +72,14 @@ type outgoingLane struct {
 	idle    *time.Timer
 }
 
-// A laneCall is the use of a lane for one call. It frees the lane before its caller hashes and writes the piece.
+// A laneCall borrows a lane for one call, releasing it before the caller hashes and writes the piece.
 type laneCall struct {
 	pool     *lanePool
 	lane     *outgoingLane // nil after release
 	isBroken bool
 }
 
-// Invoke implements Invoker. A clear lane gets little time, so that a stall there does not make the peer look slow.
+// Invoke implements Invoker. Unencrypted lanes have a short timeout, so that a stall does not make the peer look slow.
 func (c *laneCall) Invoke(ctx context.Context, method string, request, reply any, _ ...grpc.CallOption) error {
 	defer c.release()
 	if n := c.lane.network; c.lane.socket.isClear {
@@ -105,7 +107,7 @@ type lanePool struct {
 	mu           sync.Mutex
 	open, free   []*outgoingLane    // free is a stack, so that surplus lanes become idle
 	stopDialing  context.CancelFunc // nil unless a dial is in flight
-	shortage     int64              // bytes
+	shortage     int64              // bytes transferred without a free lane
 	lastShortage time.Time
 	noneUntil    time.Time // see lanePause
 	noClearUntil time.Time
@@ -152,7 +154,8 @@ func (p *lanePool) noteFailure(isClear bool) {
 	}
 }
 
-// noteShortage counts a piece that found no free lane, and opens one in the background when that pays.
+// noteShortage records a piece transferred without a lane, and dials a lane in the background once the total reaches
+// p.cost.
 func (p *lanePool) noteShortage(size int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -205,7 +208,7 @@ func (p *lanePool) remove(l *outgoingLane) {
 	isIt := func(other *outgoingLane) bool { return other == l }
 	p.open, p.free = slices.DeleteFunc(p.open, isIt), slices.DeleteFunc(p.free, isIt)
 	l.idle.Stop()
-	go func() { _ = l.socket.Close() }() // it waits for a sendfile, which can hang on the disk
+	go func() { _ = l.socket.Close() }() // Close waits for sendfile, which can block on the disk
 }
 
 func (p *lanePool) close() {

@@ -20,9 +20,8 @@ func (l listener) Accept() (net.Conn, error) {
 	return &acceptedConn{Conn: c}, nil
 }
 
-// An acceptedConn is a new connection as gRPC sees it. gRPC sets a deadline for the handshake and removes it
-// afterwards, even if the connection has been handed over meanwhile. The deadlines of the new owner must then stay. All
-// this happens in one goroutine.
+// An acceptedConn wraps a new connection for gRPC. gRPC clears its handshake deadline even after the connection has
+// been handed over, so the wrapper protects the new owner's deadlines. Both steps run in the same goroutine.
 type acceptedConn struct {
 	net.Conn
 	handedOver bool
@@ -36,7 +35,7 @@ func (a *acceptedConn) SetDeadline(t time.Time) error {
 	return a.Conn.SetDeadline(t)
 }
 
-// unwrap returns the network connection below an acceptedConn.
+// unwrap returns the connection underlying an acceptedConn.
 func unwrap(c net.Conn) net.Conn {
 	if a, ok := c.(*acceptedConn); ok {
 		return a.Conn
@@ -46,9 +45,8 @@ func unwrap(c net.Conn) net.Conn {
 
 var errNotAccepted = errors.New("the gRPC connection was not accepted by a peers.Listener")
 
-// handOver removes the handshake deadline and passes c to a new owner, which closes it. raw is the
-// acceptedConn below c. It fails, without a call of to, when the server does not serve a Listener
-// or the connection is closed.
+// handOver clears the handshake deadline and transfers ownership of c by calling to. raw is the underlying
+// acceptedConn. It returns an error instead if raw is closed or did not come from a Listener.
 func handOver(raw, c net.Conn, to func(net.Conn)) error {
 	a, ok := raw.(*acceptedConn)
 	if !ok {

@@ -46,13 +46,13 @@ type Network struct {
 
 	forwarderSeed maphash.Seed // see branches
 
-	records     *lru.Cache[string, Status] // by node id; a responsive peer has none
-	responses   latency.Meter              // of pings
-	pauses      latency.Meter              // of this process
+	records     *lru.Cache[string, Status] // by node ID; omits responsive peers
+	responses   latency.Meter              // ping round-trip times
+	pauses      latency.Meter              // local scheduling delays
 	idle        idleConns
 	lostCount   atomic.Int64
 	received    atomic.Int64 // bytes
-	refusals    refusalLog   // incoming connections that were refused
+	refusals    refusalLog   // rejected incoming connections
 	tlsFailures refusalLog   // outgoing connections whose handshake failed
 
 	mu     sync.Mutex
@@ -61,7 +61,7 @@ type Network struct {
 	closed bool
 }
 
-// New returns a Network without connections. secure does the handshakes of all that it opens or accepts.
+// New returns a Network that uses secure for all incoming and outgoing handshakes.
 func New(cfg Config, secure Secure, opts Options, log *slog.Logger) (*Network, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -97,7 +97,7 @@ func Dialer(host hostnet.Network) func(ctx context.Context, address string) (net
 type Conn struct {
 	lanes        lanePool
 	arrivals     arrivals
-	swarmStreams chan struct{} // one element for each open bidirectional stream
+	swarmStreams chan struct{} // semaphore for bidirectional streams
 	open         func() (*grpc.ClientConn, error)
 
 	mu       sync.Mutex
@@ -105,8 +105,8 @@ type Conn struct {
 	isClosed bool
 }
 
-// client returns the connection for the next call. It replaces one that has failed: gRPC would refuse the call until
-// its next redial, although the peer may have restarted.
+// client returns the connection for the next call. It replaces a failed connection, because gRPC would fail calls until
+// its next redial even if the peer has restarted.
 func (c *Conn) client() *grpc.ClientConn {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -135,9 +135,9 @@ func (c *Conn) Invoke(ctx context.Context, method string, args, reply any, opts 
 	return c.client().Invoke(ctx, method, args, reply, opts...)
 }
 
-// NewStream opens a stream. A bidirectional stream first waits while maxSwarmStreams others are open. Each swarm keeps
-// such streams open for as long as it lives. If they took all that a connection allows, no request for a piece could
-// pass, and no swarm would end.
+// NewStream opens a stream. For bidirectional streams, it blocks while maxSwarmStreams are already open. Swarms hold
+// these streams for their lifetime, and would deadlock if they used up the connection's stream limit and blocked piece
+// requests.
 func (c *Conn) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
@@ -158,21 +158,20 @@ func (c *Conn) NewStream(
 	return stream, err
 }
 
-// Silent returns the time since the last byte arrived on the connection. It is very long before the
-// first byte.
+// Silent returns the time since data was last received, or a very large duration if none has been.
 func (c *Conn) Silent() time.Duration { return time.Since(time.Unix(0, c.arrivals.lastByte.Load())) }
 
-// LastData returns when more than a small message, such as a heartbeat, last arrived on the connection. It shows that a
-// piece is arriving, before gRPC has all of it.
+// LastData returns when the connection last received bulk data, as opposed to small messages such as heartbeats. It
+// reveals progress before gRPC has received a complete piece.
 func (c *Conn) LastData() time.Time { return time.Unix(0, c.arrivals.lastData.Load()) }
 
-// minData is the least number of bytes in one read that count for Conn.LastData. It is less than one full TCP segment.
+// minData is the smallest read that updates Conn.LastData. It is less than a full TCP segment.
 const minData = 1 << 10
 
-// arrivals records when a connection last received bytes, in nanoseconds of Unix time. A nil arrivals records nothing.
+// arrivals records when a connection last received data, in Unix nanoseconds. A nil *arrivals records nothing.
 type arrivals struct {
 	lastByte, lastData atomic.Int64
-	total              *atomic.Int64 // bytes of all connections
+	total              *atomic.Int64 // bytes received across all connections
 }
 
 // note records a read of n bytes.
@@ -213,7 +212,6 @@ func (n *Network) Conn(address string) (*Conn, error) {
 	return c, nil
 }
 
-// newClient returns the gRPC connection of c.
 func (n *Network) newClient(address string, c *Conn) (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///"+address,
 		grpc.WithTransportCredentials(clientCredentials{n.dialer, address, &c.arrivals}),
@@ -237,8 +235,8 @@ func (n *Network) Connected(address string) bool {
 	return n.conns[address] != nil
 }
 
-// CloseUnused closes every connection for whose address keep returns false. keep is called with a lock held: it must
-// not call the Network.
+// CloseUnused closes each connection for which keep returns false. keep runs under a lock and must not call Network
+// methods.
 func (n *Network) CloseUnused(keep func(address string) bool) {
 	var unused []*Conn
 	n.mu.Lock()
@@ -251,13 +249,13 @@ func (n *Network) CloseUnused(keep func(address string) bool) {
 	n.mu.Unlock()
 	var closing sync.WaitGroup
 	for _, c := range unused {
-		closing.Go(func() { _ = c.Close() }) // it takes seconds when the peer reads nothing
+		closing.Go(func() { _ = c.Close() }) // can take seconds if the peer is not reading
 	}
 	closing.Wait()
 }
 
-// Close closes all outgoing connections and all lanes; calls over them fail. Conn fails from then on. It may be called
-// twice.
+// Close closes all outgoing connections and lanes, failing their calls. Conn then returns ErrClosed. Close is
+// idempotent.
 func (n *Network) Close() {
 	n.mu.Lock()
 	n.closed = true
@@ -266,16 +264,16 @@ func (n *Network) Close() {
 	n.lanes.close()
 }
 
-// Received returns the bytes that have arrived on all connections since the start, also those of unfinished messages.
+// Received returns the total bytes received on all connections, including partial messages.
 func (n *Network) Received() int64 { return n.received.Load() }
 
-// Stats are totals since the start of the node.
+// Stats holds counters accumulated since the node started.
 type Stats struct {
 	Lost    int64 // times that a node was found unreachable
-	Refused int64 // incoming connections that were refused
+	Refused int64 // rejected incoming connections
 }
 
-// Stats returns the totals.
+// Stats returns the current counters.
 func (n *Network) Stats() Stats {
 	return Stats{Lost: n.lostCount.Load(), Refused: n.refusals.count.Load()}
 }

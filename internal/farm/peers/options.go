@@ -22,28 +22,29 @@ const (
 	// window is the HTTP/2 flow control window of a stream and of a connection. Setting only one of them would turn off
 	// gRPC's estimator and leave the other at 64 KiB.
 	window = 16 << 20
-	// writeBuffer is the most that gRPC writes to a socket at once.
+	// writeBuffer is the maximum size of a gRPC socket write.
 	writeBuffer = 512 << 10
 	// readBuffer turns off gRPC's read buffer, which would only add a copy: a tlsConn reads many records at once.
 	readBuffer = 0
 	// idleTimeout is how long an unused connection stays open.
 	idleTimeout = 2 * time.Minute
-	// maxStreams limits the calls that one peer may have open at once: a few for each swarm, and its piece requests.
+	// maxStreams limits concurrent calls per peer: a few per swarm, plus piece requests.
 	maxStreams = 1024
-	// maxSwarmStreams is how many of these calls this node uses for the streams of swarms, see Conn.NewStream.
+	// maxSwarmStreams is the share of maxStreams available to swarm streams. See Conn.NewStream.
 	maxSwarmStreams = maxStreams * 3 / 4
-	// maxHeader is the largest header of a call in bytes. Headers of this protocol have some hundred bytes.
+	// maxHeader limits the size of call headers, which are typically a few hundred bytes.
 	maxHeader = 16 << 10
 	// serverIdleTimeout is longer than idleTimeout, so that the side that opened a connection closes it.
 	serverIdleTimeout = idleTimeout + time.Minute
-	// pingAfter is how long a connection with open calls is silent before gRPC sends a keepalive. It allows no less.
+	// pingAfter is how long a connection with open calls may receive nothing before gRPC sends a keepalive. It is the
+	// minimum that gRPC allows.
 	pingAfter = 10 * time.Second
 	// maxUnsent is how many bytes may wait in the kernel unsent, so that a small message does not queue behind
 	// megabytes of pieces on a slow network link.
 	maxUnsent = 256 << 10
 )
 
-// reconnect paces the redials of a failed connection that nobody calls.
+// reconnect is the redial backoff for failed connections with no new calls.
 var reconnect = backoff.Config{BaseDelay: timing.Tick, Multiplier: 2, Jitter: 0.2, MaxDelay: timing.Silence}
 
 // ServerOptions returns the options for the gRPC server on the peer listener: the handshake, the check of roles, the
@@ -64,8 +65,8 @@ func (n *Network) ServerOptions() []grpc.ServerOption {
 	)
 }
 
-// SocketOptions sets the TCP options for connections between peers. Use it as net.Dialer.Control and as
-// net.ListenConfig.Control of the peer listener. Options that the kernel refuses are skipped: they only cost speed.
+// SocketOptions sets TCP options for peer connections. Use it as net.Dialer.Control and as the peer listener's
+// net.ListenConfig.Control. Unsupported options are ignored, since they affect only performance.
 func SocketOptions(_, _ string, raw syscall.RawConn) error {
 	return raw.Control(func(fd uintptr) {
 		_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_NOTSENT_LOWAT, maxUnsent)

@@ -14,12 +14,11 @@ import (
 const (
 	// recordHeader is the length of a TLS record header in bytes. Its last two bytes are the length of the rest.
 	recordHeader = 5
-	// recordText is the most plain text in a record. recordOverhead is what TLS 1.3 appends to it: content type and
-	// tag.
+	// recordText is the maximum plaintext size of a record. recordOverhead covers the TLS 1.3 content type and tag.
 	recordText, recordOverhead = 16 << 10, 17
-	// readBytes is the most that is read from a socket at once.
+	// readBytes is the maximum size of a socket read.
 	readBytes = 256 << 10
-	// batchBytes is the most that is written to a socket at once: 16 full records.
+	// batchBytes is the maximum size of a socket write: 16 full records.
 	batchBytes = 16 * (recordHeader + recordText + recordOverhead)
 )
 
@@ -46,10 +45,9 @@ func (p *bufferPool) get() *[]byte {
 
 func (p *bufferPool) put(b *[]byte) { p.pool.Put(b) }
 
-// A recordConn lies between crypto/tls and the socket and saves system calls and memory. It reads many TLS records from
-// the socket at once, and writes the records of one large Write together. It gives crypto/tls one record at a time:
-// with more, crypto/tls would keep a buffer three times as large for each connection. Only one goroutine may read at a
-// time.
+// A recordConn buffers I/O between crypto/tls and the socket to save system calls and memory. It reads records in bulk
+// and batches the records of large writes. Read returns at most one record, because crypto/tls would otherwise triple
+// its per-connection buffer. Only one goroutine may read at a time.
 type recordConn struct {
 	net.Conn
 	raw      syscall.RawConn // nil when the connection is not a socket
@@ -57,17 +55,17 @@ type recordConn struct {
 	arrivals *arrivals // may be nil
 	gotBytes bool      // the peer has sent something
 
-	read      *[]byte // bytes r to w were read from the socket and not returned yet; nil when there are none
+	read      *[]byte // unread data is (*read)[r:w]; nil if empty
 	r, w      int
 	header    [recordHeader]byte // of the current record
-	headerLen int                // bytes of header that were returned
-	bodyLeft  int                // bytes of the current record that are still to be returned
+	headerLen int                // header bytes already returned
+	bodyLeft  int                // unread bytes in the current record
 
 	writing  iolock.Mutex // held during writes to the socket, so that records stay in order
-	expected int          // plain text bytes of the current large Write that are still to come as records
-	batch    *[]byte      // records that wait for the last one of their Write; nil when there are none
-	filled   int          // bytes of batch
-	broken   error        // the error of an earlier write; nothing may follow half a record
+	expected int          // plaintext bytes remaining in the current large Write
+	batch    *[]byte      // buffered records; nil if empty
+	filled   int          // bytes used in batch
+	broken   error        // sticky write error, since nothing may follow a partial record
 }
 
 // newRecordConn wraps c. a may be nil.
@@ -75,8 +73,7 @@ func newRecordConn(c net.Conn, buffers *ioBuffers, a *arrivals) *recordConn {
 	return &recordConn{Conn: c, raw: rawConnOf(c), buffers: buffers, arrivals: a}
 }
 
-// Read returns bytes of one TLS record, as many as have arrived and fit into b. It blocks while
-// there are none.
+// Read reads from at most one TLS record, blocking until data is available.
 func (c *recordConn) Read(b []byte) (int, error) {
 	if c.r == c.w {
 		if err := c.fill(); err != nil {
@@ -111,9 +108,8 @@ func (c *recordConn) withinRecord(have []byte, limit int) int {
 	return header + n
 }
 
-// fill waits until the socket has bytes, and only then takes a buffer and reads them. All earlier
-// bytes must have been returned. An error that comes with bytes is dropped: the next read returns
-// it again.
+// fill waits until the socket is readable before acquiring a buffer and reading into it. The previous buffer must be
+// fully consumed. An error that accompanies data is dropped, since the next read will return it again.
 func (c *recordConn) fill() error {
 	var buf *[]byte
 	var n int
@@ -146,15 +142,15 @@ func (c *recordConn) expect(n int) {
 	c.expected += n
 }
 
-// Write takes one TLS record. It sends the record at once, or keeps it until the last record of an expected Write has
-// come or the batch is full. After an error it sends nothing more and returns that error.
+// Write sends one TLS record. After expect, it buffers records until the last one arrives or the batch is full. After
+// an error, all later writes return that error.
 func (c *recordConn) Write(record []byte) (int, error) {
 	c.writing.Lock()
 	defer c.writing.Unlock()
 	if c.broken != nil {
 		return 0, c.broken
 	}
-	// An alert in between is counted as well. The rest of the batch is then sent a little early.
+	// Interleaved alerts are also counted, which only flushes the batch slightly early.
 	c.expected = max(0, c.expected-max(0, len(record)-recordHeader-recordOverhead))
 	last := c.expected == 0
 	if last && c.filled == 0 {
@@ -181,7 +177,7 @@ func (c *recordConn) Write(record []byte) (int, error) {
 	return n, nil
 }
 
-// flush sends the records that are held back. Call it when an expected Write is over.
+// flush sends any buffered records. Call it after the write announced by expect.
 func (c *recordConn) flush() error {
 	c.writing.Lock()
 	defer c.writing.Unlock()

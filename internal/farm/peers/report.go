@@ -6,13 +6,14 @@ import (
 	"errors"
 )
 
-// maxReportValues limits the values in a report. A value of two bytes can take hundreds in memory.
+// maxReportValues limits the number of JSON values in a report. A two-byte value can occupy hundreds of bytes once
+// decoded.
 const maxReportValues = 1 << 18
 
 var errLargeReport = errors.New("the report from another node is too large")
 
-// DecodeReport decodes the JSON of another member into v. It refuses a report that is too large or cannot be encoded
-// again, because that would break the response that covers all members.
+// DecodeReport decodes a member's JSON report into v. It rejects reports that are too large or cannot be re-encoded,
+// because they would break the aggregated response for all members.
 func DecodeReport(raw []byte, v any) error {
 	if bytes.Count(raw, []byte{','}) > maxReportValues {
 		return errLargeReport

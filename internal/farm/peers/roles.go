@@ -13,13 +13,13 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A Rule says which ends of a call between nodes must have a server's certificate.
+// A Rule specifies which ends of an RPC must present a server certificate.
 type Rule struct {
 	// FromServer is for calls that change the farm or reveal its secrets.
 	FromServer bool
-	// ToServer is for calls whose response the caller cannot verify, or that carry a login.
+	// ToServer is for calls that carry credentials or whose response the caller cannot verify.
 	ToServer bool
-	// Forwardable is for calls that any member may make, and whose responses are only reports. See Network.Gather.
+	// Forwardable is for calls that any member may make and whose responses are only informational. See [Gather].
 	Forwardable bool
 }
 
@@ -31,8 +31,7 @@ var (
 	serverToServer = Rule{FromServer: true, ToServer: true}
 )
 
-// rules has every call between nodes. A call that is missing here is refused. Handlers and callers check no roles
-// themselves.
+// rules lists every RPC between nodes; unlisted calls are denied. Handlers and callers do not check roles themselves.
 var rules = map[string]Rule{
 	"/pullonce.peers.Peers/Ping":         anyToAny,
 	"/pullonce.peers.Peers/PingBack":     anyToAny,
@@ -95,25 +94,25 @@ var rules = map[string]Rule{
 	"/pullonce.rollout.Rollout/Retain":       serverToServer,
 }
 
-// errStreamWithAgent refuses a stream. Streams carry Raft, so both ends must be servers.
+// errStreamWithAgent is returned if either end of a Raft stream is not a server.
 var errStreamWithAgent = errors.New("a Raft connection is allowed only between two servers")
 
 // Calls returns the gRPC names of all calls between nodes, such as "/pullonce.peers.Peers/Ping", sorted.
 func Calls() []string { return slices.Sorted(maps.Keys(rules)) }
 
-// RuleOf returns the rule of a call, and whether there is such a call.
+// RuleOf returns the rule for call and reports whether one exists.
 func RuleOf(call string) (Rule, bool) {
 	rule, ok := rules[call]
 	return rule, ok
 }
 
-// isServer reports whether the certificate at the other end of a connection is a server's.
+// isServer reports whether the peer presented a server certificate.
 func isServer(info credentials.AuthInfo) bool {
 	conn, ok := info.(connInfo)
 	return ok && conn.peer.Server
 }
 
-// authorize refuses an incoming call that the caller's role does not allow.
+// authorize returns PermissionDenied unless the caller's role permits call.
 func authorize(ctx context.Context, call string) error {
 	rule, known := rules[call]
 	if !known {
@@ -151,8 +150,8 @@ func (n *Network) checkCallers() []grpc.ServerOption {
 // chosen the connection and before it sends a byte.
 type checkCallee struct{}
 
-// GetRequestMetadata adds nothing to the call. Its error has code Unavailable, so that the caller tries the next
-// server.
+// GetRequestMetadata checks the peer's role and adds no metadata. It fails with code Unavailable, so that the caller
+// tries the next server.
 func (checkCallee) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
 	request, _ := credentials.RequestInfoFromContext(ctx)
 	if rules[request.Method].ToServer && !isServer(request.AuthInfo) {

@@ -22,7 +22,7 @@ type service struct {
 	n *Network
 }
 
-// Ping returns this node's ID and the time of its clock.
+// Ping returns this node's ID and current time.
 func (s service) Ping(context.Context, *peerspb.PingRequest) (*peerspb.PingReply, error) {
 	return &peerspb.PingReply{Node: s.n.cfg.Self.ID, TimeNs: time.Now().UnixNano()}, nil
 }
@@ -47,7 +47,7 @@ func (n *Network) PingBack(ctx context.Context, m member.Member) (reached bool, 
 	return reply.GetReached(), err
 }
 
-// Status returns this node's status as JSON of the admin API.
+// Status returns this node's status in the admin API's JSON format.
 func (s service) Status(ctx context.Context, _ *peerspb.StatusRequest) (*peerspb.StatusReply, error) {
 	if s.n.opts.Status == nil {
 		return nil, errors.New("status reporting is not available on this node")
@@ -56,7 +56,7 @@ func (s service) Status(ctx context.Context, _ *peerspb.StatusRequest) (*peerspb
 	return &peerspb.StatusReply{Json: raw, TimeNs: time.Now().UnixNano()}, err
 }
 
-// Status returns the status of another node as JSON of the admin API. It has no timeout of its own.
+// Status returns another node's status in the admin API's JSON format. It sets no timeout.
 func (n *Network) Status(ctx context.Context, m member.Member) ([]byte, error) {
 	c, err := n.Conn(m.PeerAddr)
 	if err != nil {
@@ -73,7 +73,7 @@ type StatusReport struct {
 	ClockOffset time.Duration
 }
 
-// GatherStatus is Gather for the status of members.
+// GatherStatus collects member status reports using [Gather].
 func (n *Network) GatherStatus(ctx context.Context, members []member.Member) map[string]StatusReport {
 	began := time.Now()
 	replies := Gather[peerspb.StatusReply](ctx, n, members, peerspb.Peers_Status_FullMethodName,

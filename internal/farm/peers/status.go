@@ -29,14 +29,13 @@ const (
 	Down
 )
 
-// maxRecords bounds the peers that count as silent or down.
+// maxRecords limits the number of peers tracked as Silent or Down.
 const maxRecords = 8192
 
-// MaxParallel is how many nodes are called at the same time when all members are queried.
+// MaxParallel limits concurrency when querying all members.
 const MaxParallel = 64
 
-// A probe is one ping in flight. All callers that want to know about the peer share it, and no timeout of theirs
-// cancels it.
+// A probe is an in-flight ping shared by all callers checking a peer. Their timeouts do not cancel it.
 type probe struct {
 	started   time.Time
 	done      chan struct{}
@@ -49,10 +48,10 @@ func (n *Network) StatusOf(id string) Status {
 	return status
 }
 
-// Lost returns the ids of the peers that are silent or down.
+// Lost returns the IDs of peers that are Silent or Down.
 func (n *Network) Lost() []string { return n.records.Keys() }
 
-// MarkAlive records that a message of the peer has arrived.
+// MarkAlive marks a peer as Responsive after a message is received from it.
 func (n *Network) MarkAlive(id string) { n.records.Remove(id) }
 
 func (n *Network) markLost(id string, status Status) {
@@ -63,8 +62,8 @@ func (n *Network) markLost(id string, status Status) {
 	n.records.Set(id, status)
 }
 
-// Patience returns how long to wait for a silent peer before another source is added. It grows with the response times
-// of peers and with the pauses of this process, because on busy hosts everything is slow at once.
+// Patience returns how long to wait for an unresponsive peer before adding another source. It grows with peer response
+// times and local scheduling delays, because load slows down all operations.
 func (n *Network) Patience() time.Duration {
 	return min(max(n.responses.Extend(timing.MinPatience), n.pauses.Extend(timing.MinPatience)), timing.MaxPatience)
 }
@@ -72,25 +71,24 @@ func (n *Network) Patience() time.Duration {
 // NotePause records how late a timer of this process has fired.
 func (n *Network) NotePause(late time.Duration) { n.pauses.Observe(late) }
 
-// pausesPerTransfer estimates how often the transfer of a piece waits for a CPU, at both ends together.
+// pausesPerTransfer estimates how many times a piece transfer waits for a CPU, counting both ends.
 const pausesPerTransfer = 100
 
-// CPUDelay returns how much longer a transfer may take because this host is short of CPU. It is close to 0 on a quiet
-// host.
+// CPUDelay returns the extra time to allow a transfer for local CPU contention. It is near zero on an idle host.
 func (n *Network) CPUDelay() time.Duration {
 	return min(pausesPerTransfer*n.pauses.Recent(), timing.MaxPatience-timing.MinPatience)
 }
 
-// busyPause is the delay of a timer that shows a shortage of CPU. On a quiet host timers are late by about 1 ms. On one
-// whose run queue is never empty, most still are, but one in ten is later than this.
+// busyPause is the timer delay that indicates CPU starvation. Timers normally fire about 1 ms late. On a saturated host
+// most still do, but one in ten exceeds this threshold.
 const busyPause = 15 * time.Millisecond
 
-// IsShortOfCPU reports whether this process has lately been kept waiting for a CPU. What it measures of other nodes
-// then says little about them.
+// IsShortOfCPU reports whether this process was recently starved of CPU, which makes its measurements of peers
+// unreliable.
 func (n *Network) IsShortOfCPU() bool { return n.pauses.Recent() >= busyPause }
 
-// Reachable reports whether a peer responds to a ping, and updates its Status. It waits until the peer's connection has
-// been idle for Patience, and returns false at once when the peer refuses the connection.
+// Reachable reports whether a peer responds to a ping, and updates its Status. It gives up once the connection has been
+// idle for Patience, or immediately if the connection is refused.
 func (n *Network) Reachable(ctx context.Context, m member.Member) bool {
 	conn, err := n.Conn(m.PeerAddr)
 	if err != nil {
@@ -104,8 +102,8 @@ func (n *Network) Reachable(ctx context.Context, m member.Member) bool {
 	return chans.IsClosed(p.done) && p.responded
 }
 
-// awaitQuiet blocks until conn has been idle for 1/share of Patience, counted from since at the earliest. It returns
-// false when done is closed or ctx ends first.
+// awaitQuiet blocks until conn has been idle for Patience/share, ignoring idle time before since. It returns false if
+// done is closed or ctx is cancelled first.
 func (n *Network) awaitQuiet(
 	ctx context.Context, conn *Conn, since time.Time, share time.Duration, done <-chan struct{},
 ) bool {
@@ -137,7 +135,7 @@ func (n *Network) startProbe(m member.Member) *probe {
 	}
 	p := &probe{started: time.Now(), done: make(chan struct{})}
 	n.probes[m.ID] = p
-	go func() { // it ends when its connection is closed, at the latest
+	go func() { // exits no later than when the connection closes
 		p.responded = n.runProbe(m)
 		n.mu.Lock()
 		defer n.mu.Unlock()
@@ -153,13 +151,13 @@ func (n *Network) runProbe(m member.Member) bool {
 	defer cancel()
 	start, patience := time.Now(), n.Patience()
 	id, _, err := n.ping(ctx, m.PeerAddr)
-	if err != nil && time.Since(start) < patience { // the connection may have led to the peer's previous process
+	if err != nil && time.Since(start) < patience { // the connection may predate a peer restart
 		id, _, err = n.ping(ctx, m.PeerAddr)
 	}
 	took := time.Since(start)
 	switch {
 	case err == nil && id == m.ID:
-		// One peer that was frozen must not make the patience jump to its maximum.
+		// Cap the sample so that one stalled peer cannot push Patience to its maximum.
 		n.responses.Observe(min(took, patience))
 		n.MarkAlive(m.ID)
 		return true
@@ -186,8 +184,8 @@ func (n *Network) ping(ctx context.Context, address string) (id string, reply *p
 	return responder.AuthInfo.(connInfo).peer.ID, reply, nil
 }
 
-// ClockOffset returns how much a node's clock is ahead of this host's clock; it is negative when the node's clock is
-// behind. It is wrong by at most half the time that the call took.
+// ClockOffset returns how far a node's clock is ahead of the local clock, or a negative value if it is behind. The
+// result is accurate to half the round-trip time.
 func (n *Network) ClockOffset(ctx context.Context, m member.Member) (time.Duration, error) {
 	ctx, cancel := context.WithTimeout(ctx, n.Patience())
 	defer cancel()
@@ -199,8 +197,8 @@ func (n *Network) ClockOffset(ctx context.Context, m member.Member) (time.Durati
 	return time.Unix(0, reply.GetTimeNs()).Sub(sent.Add(time.Since(sent) / 2)), nil
 }
 
-// AwaitSilence blocks until a peer is silent or down, and returns false when ctx ends first. It pings the peer only
-// while nothing else arrives from it.
+// AwaitSilence blocks until a peer is Silent or Down. It returns false if ctx is done first. It pings the peer only
+// while no other data is arriving from it.
 func (n *Network) AwaitSilence(ctx context.Context, m member.Member) bool {
 	conn, err := n.Conn(m.PeerAddr)
 	if err != nil {
@@ -220,8 +218,8 @@ func (n *Network) AwaitSilence(ctx context.Context, m member.Member) bool {
 // ErrSilent is returned by Watch when the peer stops responding to pings.
 var ErrSilent = errors.New("node stopped responding")
 
-// Watch runs call and returns its error. When the peer falls silent, Watch cancels the call and returns ErrSilent. It
-// is for calls that are cheap to retry or to skip; a search for content adds a source instead.
+// Watch runs call and returns its error. If the peer becomes unresponsive, Watch cancels the call and returns an error
+// wrapping ErrSilent. Use it for calls that are cheap to retry or skip; content searches add a source instead.
 func (n *Network) Watch(ctx context.Context, m member.Member, call func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	var watcher sync.WaitGroup

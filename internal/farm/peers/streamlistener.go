@@ -23,8 +23,7 @@ func NewStreamListener(address net.Addr) *StreamListener {
 	return &StreamListener{address: address, waiting: make(chan net.Conn, streamBacklog), closed: make(chan struct{})}
 }
 
-// Add passes a connection to Accept. It does not block: it closes the connection when too many wait, or when the
-// listener is closed.
+// Add queues c for Accept without blocking. It closes c if the backlog is full or the listener is closed.
 func (l *StreamListener) Add(c net.Conn) {
 	select {
 	case <-l.closed:
@@ -49,8 +48,7 @@ func (l *StreamListener) Accept() (net.Conn, error) {
 	}
 }
 
-// Close makes Accept fail and closes the connections that still wait for it. It may be called twice and always returns
-// nil.
+// Close closes the listener and all queued connections. It is idempotent and always returns nil.
 func (l *StreamListener) Close() error {
 	l.once.Do(func() { close(l.closed) })
 	for {

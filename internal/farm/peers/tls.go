@@ -19,18 +19,17 @@ const (
 	ProtocolCalls  = "h2"              // gRPC
 	ProtocolStream = "pullonce-raft/1" // for Options.Streams
 	ProtocolLane   = "pullonce-lane/1" // gRPC with only the calls that move a piece
-	// ProtocolClearLane is a lane whose client would go on without TLS. See agreeOnClear.
+	// ProtocolClearLane requests a lane that switches to unencrypted mode. See agreeOnClear.
 	ProtocolClearLane = "pullonce-clear-lane/1"
 )
 
-// Secure does the TLS handshakes between members. Both methods return when the handshake is over, ctx ends or raw is
-// closed. On an error the caller closes raw. The returned connection must pass every Read, Write and Close on to raw
-// and return its errors, wrapped or not. Both methods must be safe for concurrent use.
+// Secure performs TLS handshakes between members. Both methods must be safe for concurrent use, and block until the
+// handshake completes, ctx is done or raw is closed. On error, the caller closes raw. The returned connection must
+// forward every Read, Write and Close to raw and return its errors, optionally wrapped.
 type Secure interface {
-	// Client does the handshake of an outgoing connection to the peer listener at address. It returns what the peer's
-	// certificate proves.
+	// Client performs the handshake with the peer listener at address and returns the peer's verified identity.
 	Client(ctx context.Context, raw net.Conn, address, protocol string) (c net.Conn, peer peerid.Peer, err error)
-	// Server does the handshake of an incoming connection. It also returns the protocol that the peer requested.
+	// Server performs the handshake for an incoming connection. It also returns the negotiated protocol.
 	Server(ctx context.Context, raw net.Conn) (c net.Conn, peer peerid.Peer, protocol string, err error)
 }
 
@@ -42,8 +41,8 @@ type tlsDialer struct {
 	onRefused func(address string, why error)
 }
 
-// client does the TLS handshake of an outgoing connection. a records when bytes arrive; it may be nil. When the
-// handshake fails, client closes raw, and calls reportRefusal.
+// client performs the TLS handshake for an outgoing connection. If a is non-nil, it records when data arrives. On
+// failure, client closes raw and calls reportRefusal.
 func (d *tlsDialer) client(ctx context.Context, raw net.Conn, address, protocol string, a *arrivals) (*tlsConn, error) {
 	records := newRecordConn(raw, d.buffers, a)
 	c, peer, err := d.secure.Client(ctx, records, address, protocol)
@@ -53,13 +52,12 @@ func (d *tlsDialer) client(ctx context.Context, raw net.Conn, address, protocol 
 		return nil, fmt.Errorf("TLS handshake with %s: %w", address, err)
 	}
 	secured := newTLSConn(c, records, peer)
-	// With TLS 1.3 a server that refuses this node's certificate says so only after the client's handshake is over.
+	// In TLS 1.3, a client learns that its certificate was rejected only after its handshake completes.
 	secured.firstReadFailed = func(err error) { d.reportRefusal(ctx, address, err) }
 	return secured, nil
 }
 
-// server does the handshake of an incoming connection. It returns the protocol that the peer requested. sentBytes
-// reports whether the peer has sent anything at all.
+// server performs the handshake for an incoming connection. sentBytes reports whether the peer sent any data.
 func (d *tlsDialer) server(
 	ctx context.Context, raw net.Conn, a *arrivals,
 ) (c *tlsConn, protocol string, sentBytes bool, err error) {
@@ -71,8 +69,7 @@ func (d *tlsDialer) server(
 	return newTLSConn(secured, records, peer), protocol, true, nil
 }
 
-// reportRefusal passes a failed handshake to onRefused. It does nothing when err only says that the connection was
-// lost, or when ctx has ended.
+// reportRefusal passes a handshake error to onRefused, unless the connection was merely lost or ctx is done.
 func (d *tlsDialer) reportRefusal(ctx context.Context, address string, err error) {
 	for _, lost := range []error{
 		io.EOF, io.ErrUnexpectedEOF, net.ErrClosed, os.ErrDeadlineExceeded, context.Canceled, context.DeadlineExceeded,

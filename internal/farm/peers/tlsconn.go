@@ -20,7 +20,7 @@ type tlsConn struct {
 	peer            peerid.Peer
 	open            context.Context //nolint:containedctx // ends when the connection closes
 	closed          context.CancelFunc
-	firstReadFailed func(error) // called when the first Read fails without a byte; may be nil
+	firstReadFailed func(error) // called if the first Read fails with no data; may be nil
 	firstRead       sync.Once
 	hasReceived     atomic.Bool
 }
@@ -34,14 +34,14 @@ func newTLSConn(c net.Conn, records *recordConn, peer peerid.Peer) *tlsConn {
 // PeerID implements peerid.Holder.
 func (c *tlsConn) PeerID() string { return c.peer.ID }
 
-// Close implements net.Conn. It also runs the functions of AfterDisconnect.
+// Close implements net.Conn. It also triggers AfterDisconnect callbacks.
 func (c *tlsConn) Close() error {
 	c.closed()
 	return c.Conn.Close()
 }
 
-// Read returns decrypted bytes, and blocks while there are none. If the first Read fails without a byte, it calls
-// firstReadFailed: the peer may have refused this node's certificate.
+// Read implements net.Conn. If the first Read fails with no data, it calls firstReadFailed, because the peer may have
+// rejected this node's certificate.
 func (c *tlsConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
 	c.firstRead.Do(func() {
@@ -53,13 +53,13 @@ func (c *tlsConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// Write encrypts and sends b. The TLS records of a large b are sent to the socket in few writes.
+// Write encrypts and sends b, batching the TLS records of large writes.
 func (c *tlsConn) Write(b []byte) (int, error) {
 	n, err := c.write(b)
 	peerClosed := errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET) ||
 		errors.Is(err, io.ErrClosedPipe)
 	if peerClosed && !c.hasReceived.Load() {
-		// The peer may have sent its reason, and the caller will close the connection without reading it.
+		// Read any TLS alert now, because the caller will close the connection without doing so.
 		_, _ = c.Read(make([]byte, 1))
 	}
 	return n, err

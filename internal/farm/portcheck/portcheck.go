@@ -1,7 +1,5 @@
-// Package portcheck recognises connections that only test whether a port is open, so that servers log no warning for
-// them.
-//
-// It is safe for concurrent use.
+// Package portcheck recognises connections that only test whether a port is open, so that servers can avoid logging
+// warnings for them. Its only function, [IsLocal], is safe for concurrent use.
 package portcheck
 
 import (

@@ -57,7 +57,7 @@ func (t *Trust) report(kind alarm, err error) {
 	}
 }
 
-// Joined returns nil if the node has a certificate of its farm. Otherwise the error says what the node is waiting for.
+// Joined returns nil if the node has a certificate for its farm, or an error describing why it has not joined.
 func (t *Trust) Joined() error {
 	if err := t.alarms.get(revokedAlarm); err != nil {
 		return fmt.Errorf("%s: %w", revokedAlarm, err)
@@ -81,7 +81,7 @@ func (t *Trust) Joined() error {
 
 // tokenAdvice returns an error that tells the operator how to give this node its missing token.
 func (t *Trust) tokenAdvice() error {
-	if t.lacksServerToken() { // new tokens would make another farm
+	if t.lacksServerToken() { // generating new tokens would create a different farm
 		place := cmp.Or(t.cfg.TokenFile, "trust.token_file")
 		return fmt.Errorf("it was previously a server, but its server token is missing from %s: "+
 			"copy the token from another server", place)
@@ -133,14 +133,14 @@ func (t *Trust) watchForOtherFarm(ctx context.Context) {
 			problem = t.findOtherFarm(ctx)
 		}
 		t.report(foreignSeedAlarm, problem)
-		if pause == farmCheckEvery { // at the start, the request would make pulls wait for it
+		if pause == farmCheckEvery { // skip at startup, when the request would delay pulls
 			t.report(revokedAlarm, t.findRevocation(ctx))
 		}
 	}
 }
 
-// findRevocation returns an error if the servers have revoked this agent or its token. They then send it no
-// revocations either, so it asks only while no live server has the same ones.
+// findRevocation returns an error if this agent or its token has been revoked. A revoked agent no longer receives
+// revocations, so it checks by requesting a certificate, but only if no live server has the same revocations hash.
 func (t *Trust) findRevocation(ctx context.Context) error {
 	own := t.RevocationsHash()
 	isInStep := len(t.parts.Others(func(m *member.Member) bool { return m.Server && m.Revocations == own })) > 0

@@ -36,7 +36,7 @@ type holder struct {
 // credentials are what a member needs to talk to others. They are immutable, and are replaced as a whole.
 type credentials struct {
 	own       tls.Certificate
-	token     string // id of the agent token that own came from
+	token     string // ID of the agent token used to obtain own
 	gossipKey []byte
 	caPEM     []byte
 	ca        *x509.Certificate
@@ -112,7 +112,7 @@ func newIssuer(secret token.Secret) (*issuer, error) {
 	template := timeless(pkix.Name{CommonName: "Pullonce farm " + token.Fingerprint(&key.PublicKey)})
 	template.SerialNumber = big.NewInt(1)
 	template.IsCA, template.MaxPathLenZero, template.KeyUsage = true, true, x509.KeyUsageCertSign
-	// Without randomness ECDSA follows RFC 6979.
+	// A nil random source makes the signature deterministic (RFC 6979).
 	der, err := x509.CreateCertificate(nil, template, template, &key.PublicKey, key)
 	if err != nil {
 		return nil, fmt.Errorf("create the farm's CA: %w", err)

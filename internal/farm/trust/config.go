@@ -10,18 +10,18 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// Config says how this node proves that it is a member.
+// Config specifies how this node authenticates as a farm member.
 type Config struct {
 	Dir     string // the node's data directory
-	Name    string // the node's name; under another name the same directory gets a new identity
+	Name    string // the node's name; changing it generates a new identity
 	HasJoin bool   // the node joins others instead of creating its own farm
 
 	// DirGuard prevents writes to Dir after it has been replaced. The default performs no check.
 	DirGuard dirguard.Guard
 
-	// Token is the text of a token, and TokenFile the path of a file that has or will have one.
+	// Token is a literal token. TokenFile is the path of a token file, which need not exist yet.
 	Token, TokenFile string
-	// NewKey generates the key of a new identity, which determines the node's id. Default nil: a random P-256 key.
+	// NewKey generates the key for a new identity, which determines the node ID. If nil, a random P-256 key is used.
 	NewKey func() (*ecdsa.PrivateKey, error)
 }
 

@@ -1,12 +1,11 @@
-// Package trust decides which nodes are members of a farm, and which of them are servers.
+// Package trust authenticates farm members and their roles. Its main type, [Trust], is safe for concurrent use. Start
+// reading at [Open] and [Trust.Run].
 //
-// A node's token determines its farm and its role. A server derives the farm's CA from its token and signs its own
-// certificate. An agent presents its token to any server, and receives a certificate and the gossip key. A certificate
-// names the role and the agent token, and never expires. A node's id is the hash of its public key. Because revocations
-// are signed by the CA and only ever added, nodes merge them without a quorum.
+// A node's token determines its farm and role. A server derives the farm's CA from its token and signs its own
+// certificate. An agent presents its token to any server, and receives a certificate and the gossip key. Node
+// certificates identify the role and agent token, and never expire. A node's ID is the hash of its public key.
+// Revocations are signed by the CA and append-only, so nodes merge them without a quorum.
 //
-// A node's id, role and farm are fixed from Open to the end of Run. When the token file changes, WatchToken returns,
-// and the caller reopens the node. Package peers checks which role may make which call.
-//
-// A Trust is safe for concurrent use.
+// The ID, role and farm are fixed from Open until Run returns. When the token file changes, [Trust.WatchToken] returns
+// and the caller reopens the node. Package peers authorizes calls by role.
 package trust

@@ -25,7 +25,7 @@ import (
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
-// ProtocolJoin is the ALPN name of a newcomer's connection to the gossip port.
+// ProtocolJoin is the ALPN protocol for enrollment on the gossip port.
 const ProtocolJoin = "pullonce-join/1"
 
 const (
@@ -33,7 +33,7 @@ const (
 	// when a connection is not accepted within connectWait, or gets no reply within replyWait. Earlier requests stay in
 	// flight.
 	connectWait, replyWait = 250 * time.Millisecond, 5 * time.Second
-	// connectTimeout can be short: the kernel accepts connections even for a process that gets no CPU.
+	// connectTimeout can be short because the kernel accepts connections even for a CPU-starved process.
 	connectTimeout = 5 * time.Second
 	// maxReferrals is how many servers an agent refers a newcomer to.
 	maxReferrals = 8
@@ -44,7 +44,7 @@ const (
 var (
 	// errRefused marks a rejection by a server, which tells an operator more than any network error.
 	errRefused = errors.New("the server rejected this node")
-	// errRevoked is an errRefused with the same text, for a node or token that the servers have revoked.
+	// errRevoked wraps errRefused, with the same message, when the node or its token is revoked.
 	errRevoked  = fmt.Errorf("%w", errRefused)
 	errNoServer = errors.New("the host is an agent and does not know of any running server")
 )
@@ -83,7 +83,7 @@ func (t *Trust) enrollUntilDone(ctx context.Context) {
 type joinResult struct {
 	address    string
 	reply      *trustpb.JoinReply
-	fromServer bool // an agent only names servers
+	fromServer bool // agents return only referrals
 	err        error
 }
 
@@ -130,7 +130,7 @@ func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) 
 			if r.err == nil && r.fromServer {
 				return r.reply, nil
 			}
-			if r.err == nil && slices.Contains(hosts, r.address) { // referrals of referrals could go on forever
+			if r.err == nil && slices.Contains(hosts, r.address) { // nested referrals could go on forever
 				queue = slices.Concat(r.reply.Servers[:min(len(r.reply.Servers), maxReferrals)], queue)
 			}
 			if err := cmp.Or(r.err, errNoServer); weight(err) > weight(failure) {

@@ -38,7 +38,7 @@ type identity struct {
 	// SelfMade is true if the node generated ServerToken itself, and has never been given a token.
 	SelfMade bool `json:"self_made,omitempty"`
 
-	// An agent stores what a server has sent, so that it needs neither its token nor a server to start.
+	// Agents store their issued credentials, so that they can start without a token or a server.
 	CA          []byte `json:"ca,omitempty"`
 	Certificate []byte `json:"certificate,omitempty"`
 	GossipKey   []byte `json:"gossip_key,omitempty"`

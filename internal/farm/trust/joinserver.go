@@ -21,7 +21,7 @@ import (
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
-// maxJoinRequest is the most that an unauthenticated host may send, in bytes.
+// maxJoinRequest limits the size of an unauthenticated join request, in bytes.
 const maxJoinRequest = 1024
 
 // ServeJoin takes over a TLS connection to the gossip port. It does not block: Run serves and closes the connection.

@@ -16,7 +16,7 @@ import (
 // Clients check the dates of a registry's certificate, and some reject one that is valid for years.
 const (
 	registryLifetime = 365 * 24 * time.Hour
-	registryRenewal  = 30 * 24 * time.Hour // before it expires
+	registryRenewal  = 30 * 24 * time.Hour // renew this long before expiry
 	registryBackdate = 24 * time.Hour      // for clients whose clock is behind
 )
 

@@ -18,7 +18,7 @@ import (
 	trustpb "github.com/pullonce/pullonce/proto/trust"
 )
 
-// An entry names one agent, or one agent token with all its certificates.
+// An entry identifies a revoked agent, or a revoked token and all certificates issued for it.
 type entry struct{ node, token string }
 
 // digest returns the hash that the CA signs. No certificate begins with the hashed text, so a signature is never valid
@@ -38,7 +38,7 @@ func (i *issuer) sign(e entry) (*trustpb.Revocations, error) {
 // errForeignRevocations means that an entry is not signed by this farm's CA.
 var errForeignRevocations = errors.New("the revocation list belongs to another farm")
 
-// revocations is a set that only grows. The zero value is empty.
+// revocations is a grow-only set. The zero value is empty.
 type revocations struct {
 	writing sync.Mutex // keeps an older list from replacing a newer one on disk
 
@@ -49,7 +49,7 @@ type revocations struct {
 
 // add adds the entries of list, and reports whether any was new. It adds none if the CA has not signed all of them.
 func (r *revocations) add(ca *x509.Certificate, list *trustpb.Revocations) (grown bool, err error) {
-	key, _ := ca.PublicKey.(*ecdsa.PublicKey) // its fingerprint was checked
+	key, _ := ca.PublicKey.(*ecdsa.PublicKey) // the fingerprint check guarantees the type
 	added := map[entry][]byte{}
 	for _, signed := range list.GetEntries() {
 		e := entry{signed.Node, signed.Token}

@@ -24,8 +24,8 @@ import (
 )
 
 const (
-	syncTimeout = 5 * time.Second // of one exchange of revocations
-	syncPause   = time.Second     // between two exchanges, while members differ
+	syncTimeout = 5 * time.Second // per revocation exchange
+	syncPause   = time.Second     // delay between exchanges while hashes differ
 	// parallelSyncs is how many members a server notifies concurrently of a new revocation.
 	parallelSyncs = 32
 )
@@ -94,12 +94,12 @@ func (t *Trust) RevocationsHash() uint64 { return t.revocations.sum() }
 
 // Revocations returns all revocations, for a backup.
 func (t *Trust) Revocations() []byte {
-	raw, _ := proto.Marshal(t.revocations.list()) // its texts were valid when they were added
+	raw, _ := proto.Marshal(t.revocations.list()) // cannot fail: the strings were valid when added
 	return raw
 }
 
-// MergeRevocations adds the result of Revocations. It ignores the revocations of another farm, because a farm with new
-// tokens restores the backup of the old one.
+// MergeRevocations merges a list returned by Revocations. It ignores another farm's list, so that a farm with new
+// tokens can restore its predecessor's backup.
 func (t *Trust) MergeRevocations(raw []byte) error {
 	var list trustpb.Revocations
 	if err := proto.Unmarshal(raw, &list); err != nil {
@@ -142,7 +142,7 @@ func (t *Trust) loadRevocations() error {
 	if err := proto.Unmarshal(raw, &list); err != nil {
 		return damaged(t.cfg.Dir, revocationsFile, err)
 	}
-	// They are another farm's if the operator has deleted the identity and changed the token.
+	// The list may belong to another farm if the operator deleted the identity and changed the token.
 	if _, err := t.revocations.add(ca, &list); !errors.Is(err, errForeignRevocations) {
 		return err
 	}

@@ -20,15 +20,15 @@ import (
 
 // A SeedCheck is the result of CheckSeeds.
 type SeedCheck struct {
-	Accepted bool   // a seed belongs to the token's farm, and no server of that farm has refused the token
+	Accepted bool   // a seed belongs to the token's farm, and no server rejected the token
 	HasSelf  bool   // a seed is this host
 	Other    string // a seed that is not this host, or ""
-	Refusal  error  // why a seed does not take the token, or is no gossip port; nil if there is no such seed
-	Closed   error  // names a seed that accepts the token, but whose peer port cannot be reached; or nil
+	Refusal  error  // set if a seed rejects the token or is not a gossip port
+	Closed   error  // set if a seed accepts the token but its peer port is unreachable
 }
 
-// CheckSeeds tries a token at the gossip addresses in seeds, before a node uses it. It skips the addresses of this
-// host, ignores seeds that do not respond, and stores nothing.
+// CheckSeeds tests a token against the gossip addresses in seeds before a node uses it. It skips local addresses,
+// ignores unresponsive seeds, and stores nothing.
 func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, seeds []string) (SeedCheck, error) {
 	key, err := newKey()
 	if err != nil {
@@ -48,7 +48,7 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 		},
 	}
 	var check SeedCheck
-	var closedAtAgent error // an agent can lie, so it counts only if no seed is open
+	var closedAtAgent error // agents are untrusted, so report this only if no peer port is reachable
 	isAnyOpen := false
 	var mu sync.Mutex
 	var probes sync.WaitGroup
@@ -107,8 +107,8 @@ func (t *Trust) checkSeed(ctx context.Context, address string) (_ SeedCheck, isS
 	return SeedCheck{Accepted: true}, isServer
 }
 
-// speaksAnotherProtocol reports whether a handshake has failed on the other side's reply. A node that is starting only
-// closes the connection.
+// speaksAnotherProtocol reports whether a handshake failed with a non-TLS reply or a TLS alert. A node that is still
+// starting just closes the connection.
 func speaksAnotherProtocol(err error) bool {
 	_, isNotTLS := errors.AsType[tls.RecordHeaderError](err)
 	failure, ok := errors.AsType[*net.OpError](err)

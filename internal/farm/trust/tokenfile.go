@@ -14,11 +14,10 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// tokenPoll is the time between two reads of the token file.
 const tokenPoll = time.Second
 
 // WatchToken blocks until the token file holds a valid token that differs from the one in use, and then returns true.
-// It returns false when ctx ends.
+// It returns false if ctx is done first.
 func (t *Trust) WatchToken(ctx context.Context) bool {
 	if t.cfg.TokenFile == "" || t.cfg.Token != "" {
 		<-ctx.Done()
@@ -42,7 +41,7 @@ func (t *Trust) runsWith(found token.Token) bool {
 		return found == t.token
 	}
 	if t.identity.Server || found.IsServer() {
-		return false // even for a server's own token, which it is waiting for or must delete its stored copy of
+		return false // a server must reopen even for its own token, to load it or to delete its stored copy
 	}
 	return found.Farm() == t.identity.Farm && found.ID() == t.TokenID()
 }

@@ -18,12 +18,12 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust/handshake"
 )
 
-// Limits against outsiders, for each of the two ports.
+// Limits on unauthenticated connections, applied separately to the peer and gossip ports.
 const (
 	maxHandshakes      = 256
 	maxWaiting         = 1024 // a whole farm may call one owner at the same moment
 	maxHandshakesPerIP = 64
-	// handshakeTimeout is long, because a host that is short of CPU would only have to repeat a cancelled handshake.
+	// handshakeTimeout is generous because cancelling would only force a CPU-starved host to repeat the handshake.
 	handshakeTimeout = 30 * time.Second
 )
 
@@ -121,7 +121,7 @@ func (t *Trust) closeRefused() {
 	for _, c := range t.connections.all() {
 		if _, err := t.verify(c.chain); err != nil {
 			t.connections.remove(c)
-			// Closing TLS would wait for the other side, and closing the socket waits for a sendfile on a hung disk.
+			// Avoid blocking: a TLS close waits for the peer, and a socket close waits for any sendfile on a hung disk.
 			_ = c.raw.SetDeadline(time.Unix(1, 0))
 			go func() { _ = c.raw.Close() }()
 		}

@@ -34,7 +34,7 @@ type Trust struct {
 	parts Parts
 	log   *slog.Logger
 
-	before, identity identity // as Open found it on disk, and as Open left it
+	before, identity identity // as read from disk, and as updated by Open
 	key              *ecdsa.PrivateKey
 	token            token.Token // from the configuration; zero if there was none at Open
 	issuer           *issuer     // nil except on a server
@@ -150,8 +150,8 @@ func (t *Trust) lacksServerToken() bool {
 	return t.identity.Server && t.token.IsZero() && t.identity.ServerToken == ""
 }
 
-// needsTokenToJoin reports whether the node has seeds, but nothing that they would accept. That includes a node that
-// once ran alone, unless it has issued tokens for the farm that it created then.
+// needsTokenToJoin reports whether the node has seeds but no credentials that they would accept. This includes a node
+// that previously ran standalone, unless it has issued tokens for its own farm.
 func (t *Trust) needsTokenToJoin() bool {
 	if !t.cfg.HasJoin || !t.token.IsZero() {
 		return false
@@ -169,11 +169,10 @@ func (t *Trust) LostCatalog() bool {
 	return t.ChangedFarm() || t.before.ID != t.identity.ID || demoted
 }
 
-// Save writes the result of Open to the data directory. After a crash before that, the next start reports the same
-// changes again.
+// Save persists the identity determined by Open. If the node crashes first, the next start reports the same changes.
 func (t *Trust) Save() error {
 	if reflect.DeepEqual(t.before, t.identity) {
-		return nil // a node must also start on a full disk
+		return nil // skip the write so that the node can start on a full disk
 	}
 	if t.ChangedFarm() {
 		t.log.Warn("node left its previous farm because its token belongs to a different farm")
@@ -221,7 +220,7 @@ func (t *Trust) Farm() string { return t.identity.Farm }
 // TokenID returns the id of the agent token that this node's certificate came from, or "".
 func (t *Trust) TokenID() string { return t.current().token }
 
-// GossipKey returns the key that encrypts gossip. There is none before an agent has joined.
+// GossipKey returns the gossip encryption key, or nil if the node has not joined.
 func (t *Trust) GossipKey() []byte { return t.current().gossipKey }
 
 // CAPEM returns the certificate of the farm's CA, or nil.
@@ -235,7 +234,8 @@ func (t *Trust) current() *credentials {
 	return &credentials{}
 }
 
-// Secret returns the farm's secret, from which tokens are made. The error is ErrNotServer.
+// Secret returns the farm's secret for creating tokens, after which HasTokens reports true. On an agent, it returns
+// ErrNotServer.
 func (t *Trust) Secret() (token.Secret, error) {
 	if t.issuer == nil {
 		return token.Secret{}, ErrNotServer
@@ -248,7 +248,7 @@ func (t *Trust) Secret() (token.Secret, error) {
 	return t.issuer.secret, nil
 }
 
-// HasTokens reports whether this node was given a token, or has handed out its secret for one.
+// HasTokens reports whether this node was given a token or has used its secret to issue one.
 func (t *Trust) HasTokens() bool {
 	if !t.identity.SelfMade {
 		return true

@@ -1,2 +1,2 @@
-// Package farmtest tests tags, access and outages of upstreams, with whole farms in virtual time.
+// Package farmtest tests tag resolution, access control and upstream outages on complete farms in virtual time.
 package farmtest

@@ -15,7 +15,7 @@ import (
 const (
 	maxLayers        = 256
 	maxManifests     = 64
-	maxManifestBytes = 128 << 10 // of all its manifests
+	maxManifestBytes = 128 << 10 // total for all manifests
 )
 
 // A record is the state of one pull. Recorder.mu guards all fields but id and first, which never change.
@@ -23,16 +23,16 @@ type record struct {
 	id    string
 	first Request
 
-	span          // the outcome is that of the last request for a manifest
+	span          // result and err come from the last manifest request
 	digest        oci.Digest
 	manifests     []Response
 	manifestBytes int
-	large         bool // some manifests were not kept, so all content of the repository counts as part of the pull
+	large         bool // some manifests were not kept, so any content in the repository matches this pull
 	manifestTime  time.Duration
 	layers        []*layer
 	timer         *time.Timer
 	ended         bool
-	needsLogin    bool // the pull consists of requests that lacked a valid login
+	needsLogin    bool // the pull's requests lacked valid credentials
 }
 
 // isSentAway implements pulls.Pull.SentAway.
@@ -44,8 +44,8 @@ func (p *record) isSentAway() bool {
 // A span describes a group of requests.
 type span struct {
 	active int       // requests in progress
-	last   time.Time // when the last one ended
-	result string    // of the last one, so a successful retry counts
+	last   time.Time // when the last request completed
+	result string    // result of the last request, so a successful retry overrides a failure
 	err    error
 }
 
@@ -85,7 +85,6 @@ func (p *record) continuedBy(q Request) bool {
 	return q.Name.Tag == "" && p.mentions(q)
 }
 
-// addManifest adds a finished manifest request to the pull.
 func (p *record) addManifest(q Request, response Response) {
 	p.last, p.result, p.err, p.digest = time.Now(), response.Result, response.Err, cmp.Or(p.digest, response.Digest)
 	p.manifestTime += p.last.Sub(q.Start)
@@ -111,8 +110,8 @@ func (p *record) beginLayer(q Request) *layer {
 	return l
 }
 
-// endLayer ends a request for a blob. A blob that arrived during the pull does not count as served from disk, even if
-// it was prefetched.
+// endLayer records the completion of a blob request. A blob that arrived during the pull does not count as served from
+// disk, even if it was prefetched.
 func (p *record) endLayer(l *layer, response Response, origin pulls.Origin) {
 	p.active--
 	l.active--
@@ -126,7 +125,7 @@ func (p *record) endLayer(l *layer, response Response, origin pulls.Origin) {
 	}
 }
 
-// describe returns the pull as it is now. Its result is the worst result of its requests.
+// describe returns a snapshot of the pull. Its result is the worst result of its requests.
 func (p *record) describe() pulls.Pull {
 	pull := pulls.Pull{
 		ID: p.id, Image: p.first.Name.String(), Digest: p.digest, Engine: p.first.Engine.Name,
@@ -154,7 +153,7 @@ func (p *record) describe() pulls.Pull {
 	return pull
 }
 
-// describe returns the layer as it is now, and its bytes by source. Bytes count when their request has ended.
+// describe returns a snapshot of the layer and its bytes by source. Only completed requests contribute bytes.
 func (l *layer) describe(pullStart time.Time) (pulls.Layer, pulls.Bytes) {
 	from := pulls.Bytes{Upstream: min(l.bytes, l.origin.UpstreamBytes)}
 	from.Peer = min(l.bytes-from.Upstream, l.origin.PeerBytes)

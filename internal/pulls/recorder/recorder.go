@@ -1,10 +1,12 @@
-// Package recorder groups the requests of engines into pulls, keeps the recent ones in memory, and logs and counts
-// each.
+// Package recorder groups container engine requests into pulls, logs and counts each pull, and keeps recent pulls in
+// memory.
 //
-// Engines do not say where a pull begins or ends. A pull is a GET of a manifest, and the requests of the same engine
-// for its content until 10 s after the last one. Engines first try a private image without a login, so those requests
-// form a refused pull of their own, which is dropped when a login follows. Package registryapi reports the requests. A
-// Recorder is safe for concurrent use.
+// Package registryapi reports each Request and Response to a Recorder, which is safe for concurrent use. Start reading
+// at Recorder.Manifest and Recorder.Blob.
+//
+// Engines do not signal pull boundaries, so they are inferred: a pull starts with a manifest GET, includes the same
+// engine's requests for that manifest's content, and ends after 10 s of inactivity. Engines first try private images
+// anonymously. Those requests form a separate, refused pull, which is discarded if an authenticated request follows.
 package recorder
 
 import (
@@ -24,10 +26,10 @@ import (
 	"github.com/pullonce/pullonce/internal/pulls"
 )
 
-// idleTime is how long after its last request a pull ends.
+// idleTime is the period of inactivity after which a pull is considered complete.
 const idleTime = 10 * time.Second
 
-// sentAwayFor is how long a pull counts as sent away.
+// sentAwayFor is how long pulls.Pull.SentAway remains set.
 const sentAwayFor = 24 * time.Hour
 
 // An Engine identifies a client.
@@ -36,26 +38,26 @@ type Engine struct {
 	Name    string // the first word of the User-Agent
 }
 
-// isDoctor reports whether e is the test pull of p2pctl, which says nothing about the engines of this host.
+// isDoctor reports whether e is p2pctl, whose test pulls do not count as engine activity.
 func (e Engine) isDoctor() bool { return strings.HasPrefix(e.Name, "p2pctl") }
 
 // A Request is a request for a manifest or blob.
 type Request struct {
 	Engine Engine
-	Name   oci.Image // with the tag or the digest of the URL
+	Name   oci.Image // includes the tag or digest from the URL
 	Head   bool
 	Start  time.Time
 }
 
-// A Response says how a request has ended.
+// A Response describes the outcome of a Request.
 type Response struct {
 	Result     string // such as pulls.OK
 	Err        error
-	NeedsLogin bool          // the upstream wants a login, and the request had no valid one
-	Digest     oci.Digest    // of a manifest
-	Manifest   []byte        // its content, which must not change afterwards
-	Bytes      int64         // of a blob
-	FirstByte  time.Duration // of a blob
+	NeedsLogin bool          // the request lacked valid credentials for the upstream
+	Digest     oci.Digest    // manifest digest
+	Manifest   []byte        // manifest content; must not be modified afterwards
+	Bytes      int64         // blob bytes sent
+	FirstByte  time.Duration // time to the blob's first byte
 
 	unseen bool // the engine had the manifest already
 }
@@ -90,7 +92,7 @@ func New(origin func(oci.Digest) pulls.Origin, log *slog.Logger) *Recorder {
 }
 
 // Manifest records a request for a manifest. Call it before sending the response. A HEAD request begins a pull only if
-// it failed or needs a login, because no GET will follow.
+// it failed or needs credentials, because no GET will follow.
 func (r *Recorder) Manifest(q Request, response Response) {
 	if dropped := r.addManifest(q, response); dropped != nil {
 		r.end(dropped, true)
@@ -117,7 +119,7 @@ func (r *Recorder) addManifest(q Request, response Response) (dropped *record) {
 		return nil
 	}
 	if response.unseen && r.find(q, func(p *record, _ Request) bool { return p.large }) != nil {
-		return nil // the request for another layer has begun the pull
+		return nil // another layer request already started the pull
 	}
 	p := r.find(q, (*record).continuedBy)
 	if p == nil {
@@ -128,8 +130,8 @@ func (r *Recorder) addManifest(q Request, response Response) (dropped *record) {
 	return dropped
 }
 
-// addRefusal is addManifest for a request that needs a login. All such requests of an engine for one repository form
-// one pull. The caller holds r.mu.
+// addRefusal is like addManifest, but for a request that lacked valid credentials. Such requests form one pull per
+// engine and repository. The caller holds r.mu.
 func (r *Recorder) addRefusal(q Request, response Response) (dropped *record) {
 	p := r.find(q, func(p *record, _ Request) bool { return p.needsLogin })
 	if p == nil {
@@ -140,8 +142,8 @@ func (r *Recorder) addRefusal(q Request, response Response) (dropped *record) {
 	return dropped
 }
 
-// forgetRefusals is called when q has passed the login of its repository. It drops the open refused pulls there, which
-// were only first attempts. Older ones of the same engine no longer count as sent away. The caller holds r.mu.
+// forgetRefusals is called once q is authorized. It discards the repository's open refused pulls, which were only first
+// attempts, and clears SentAway on the same engine's completed pulls there. The caller holds r.mu.
 func (r *Recorder) forgetRefusals(q Request) {
 	for i, p := range slices.Backward(r.records) {
 		if !p.needsLogin || p.first.Name.Repository != q.Name.Repository {
@@ -157,7 +159,6 @@ func (r *Recorder) forgetRefusals(q Request) {
 	}
 }
 
-// noteRequest records the time of a request.
 func (r *Recorder) noteRequest(q Request) {
 	if !q.Engine.isDoctor() {
 		r.lastRequest = q.Start
@@ -178,7 +179,7 @@ func (r *Recorder) withTag(q Request) Request {
 	return first
 }
 
-// begin adds a pull. dropped is the old pull that has made room for it, or nil. The caller holds r.mu.
+// begin starts a pull. dropped is the pull evicted to make room, or nil. The caller holds r.mu.
 func (r *Recorder) begin(first Request) (p, dropped *record) {
 	if len(r.records) == pulls.Kept {
 		i := max(0, slices.IndexFunc(r.records, func(p *record) bool { return p.active == 0 }))
@@ -202,8 +203,8 @@ func (r *Recorder) find(q Request, matches func(*record, Request) bool) *record 
 	return nil
 }
 
-// Blob records the start of a request for a blob. The caller calls done at its end. done is nil when the request is
-// part of no pull.
+// Blob records the start of a blob request. The caller must call done when the request completes. done is nil for HEAD
+// requests and requests that do not belong to a pull.
 func (r *Recorder) Blob(q Request) (done func(Response)) {
 	if head, ok := r.headWithoutPull(q); ok {
 		r.Manifest(head, Response{Result: pulls.OK, Digest: head.Name.Digest, unseen: true})
@@ -230,8 +231,8 @@ func (r *Recorder) beginLayer(p *record, q Request, sent oci.Digest) (done func(
 	}
 }
 
-// Unpacked records that the snapshotter starts downloading the unpacked form of a layer. The caller calls done at the
-// end.
+// Unpacked records that the snapshotter starts downloading the unpacked form of a layer. The caller must call done when
+// the download completes.
 func (r *Recorder) Unpacked(repo oci.Repository, layer, unpacked oci.Digest) (done func(Response)) {
 	q := Request{Name: oci.Image{Repository: repo, Digest: layer}, Start: time.Now()}
 	r.mu.Lock()
@@ -273,8 +274,8 @@ func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
 	return manifest, ok && !q.Head && r.find(q, (*record).mentions) == nil
 }
 
-// end ends a pull, and logs and counts it exactly once. Unless force is set, it only restarts the timer of a pull that
-// has not been idle for idleTime.
+// end finalizes a pull, and logs and counts it exactly once. Unless force is set, it only restarts the timer of a pull
+// that has not been idle for idleTime.
 func (r *Recorder) end(p *record, force bool) {
 	r.mu.Lock()
 	wait := idleTime - time.Since(p.until())

@@ -1,8 +1,8 @@
-// Package handshake performs the TLS 1.3 handshakes between the nodes of a farm.
+// Package handshake performs TLS 1.3 handshakes between the nodes of a farm.
 //
-// Because anybody can connect to a node, a Limiter bounds the number of concurrent handshakes, a timeout bounds each
-// one, and Refusals counts and logs who was refused and why. The caller decides which certificates to accept; package
-// trust uses the farm's CA and its revocations.
+// Because any host can connect, a [Handshaker] enforces a timeout, a [Limiter] bounds concurrency, and [Refusals]
+// counts and logs rejections. The caller decides which certificates to accept through [Side.Verify]. Start reading at
+// [Handshaker.Server].
 //
 // All types are safe for concurrent use.
 package handshake

@@ -19,9 +19,9 @@ import (
 // ErrTimeout is the cause of a handshake that took longer than Handshaker.Timeout.
 var ErrTimeout = errors.New("the handshake timed out")
 
-// A Handshaker performs handshakes and counts those that it refuses.
+// A Handshaker performs handshakes and counts rejections.
 type Handshaker struct {
-	Timeout  time.Duration // of one handshake
+	Timeout  time.Duration // per handshake
 	Refusals *Refusals
 
 	// Incoming and Outgoing count the handshakes that have begun.
@@ -30,8 +30,8 @@ type Handshaker struct {
 
 // A Side is what this node presents and requires in a handshake.
 type Side struct {
-	Certificate *tls.Certificate // nil: none, for clients only
-	Protocols   []string         // ALPN; a client names exactly one
+	Certificate *tls.Certificate // may be nil for clients
+	Protocols   []string         // ALPN protocols; clients specify exactly one
 	// Verify checks the certificates of the other side, which may have sent none. It is the only check, and no data is
 	// sent before it has returned nil.
 	Verify func(tls.ConnectionState) error
@@ -47,7 +47,7 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 	h.Incoming.Add(1)
 	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
 	defer stop()
-	var refusal error // HandshakeContext may return another error: it depends on what the client does next
+	var refusal error // saved because HandshakeContext's error depends on the client's next step
 	config := s.config(func(state tls.ConnectionState) error {
 		refusal = s.Verify(state)
 		return refusal
@@ -127,18 +127,17 @@ func (s Side) config(verify func(tls.ConnectionState) error) *tls.Config {
 		NextProtos:             s.Protocols,
 		GetCertificate:         func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return own, nil },
 		GetClientCertificate:   func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return own, nil },
-		ClientAuth:             tls.RequestClientCert, // verify refuses clients without a certificate, and says why
+		ClientAuth:             tls.RequestClientCert, // verify rejects missing certificates with a specific reason
 		InsecureSkipVerify:     true,                  //nolint:gosec // nodes have no host names; verify checks the id
 		VerifyConnection:       verify,
 		SessionTicketsDisabled: true,
-		// Full records from the start: most connections carry megabytes.
+		// Use full-size records from the start, since most connections carry megabytes.
 		DynamicRecordSizingDisabled: true,
 	}
 }
 
-// explain returns the reason for a failed handshake on the server's side. err is the error of the TLS library, and
-// refusal is the error with which this node itself has refused the client, or nil. The result is a RefusedError, unless
-// the context ended for a reason that has nothing to do with the client.
+// explain classifies a failed server handshake. err comes from crypto/tls, and refusal is this node's reason for
+// rejecting the client, if any. The result is a RefusedError unless ctx was cancelled for an unrelated reason.
 func explain(ctx context.Context, err, refusal error) error {
 	if refusal != nil {
 		return refusal
@@ -159,7 +158,7 @@ func explain(ctx context.Context, err, refusal error) error {
 	return Refuse(Failed, fmt.Errorf("handshake: %w", err))
 }
 
-// explainCancel returns the error of a handshake whose context has ended with that cause.
+// explainCancel converts a context's cancellation cause to a handshake error.
 func explainCancel(cause error) error {
 	switch {
 	case errors.Is(cause, errNoRoom):

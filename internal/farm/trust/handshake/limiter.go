@@ -16,8 +16,8 @@ import (
 // only a few milliseconds of CPU, but a starved host takes seconds to get them.
 const minTime = 10 * time.Second
 
-// maxTurn is how long a handshake delays those that wait. It then goes on beside them, so that a client that sends its
-// hello and nothing more holds nobody up for long.
+// maxTurn is how long a handshake counts against Limits.Running. It then continues in parallel, so that a client that
+// stalls after its ClientHello cannot block others for long.
 const maxTurn = time.Second
 
 // errNoRoom is the cause with which a Limiter cancels a handshake.
@@ -25,18 +25,18 @@ var errNoRoom = errors.New("too many concurrent handshakes")
 
 // Limits are the bounds of a Limiter.
 type Limits struct {
-	Running int // handshakes that are worked on at once
-	Waiting int // further connections
-	PerIP   int // connections of both kinds from one IP address
+	Running int // concurrent handshakes
+	Waiting int // additional queued connections
+	PerIP   int // running and queued connections per IP address
 }
 
-// A Limiter bounds the number of unauthenticated connections, in total and per IP address, so that idle connections
-// cost a bounded number of goroutines. Connections that have sent their hello take turns in the order of arrival,
-// because a member would take a refusal for this node's death.
+// A Limiter limits unauthenticated connections, in total and per IP address, to bound the goroutines they use.
+// Connections that have sent a ClientHello are queued in arrival order, because a rejected member would assume that
+// this node is down.
 //
-// At a limit, a new connection evicts the oldest idle one. Because a member sends its hello immediately, idle outsiders
-// cannot lock members out. A connection that has sent something keeps its slot for minTime, so that a burst of members
-// does not cancel its own handshakes. Members that get no slot retry.
+// At a limit, a new connection evicts the oldest idle one. Members send their ClientHello immediately, so idle clients
+// cannot lock them out. A connection that has sent its ClientHello keeps its slot for minTime, so that members in a
+// burst do not evict each other. Members that get no slot retry.
 type Limiter struct {
 	limits Limits
 	conns  connlimit.Limiter
@@ -76,8 +76,8 @@ func (l *Limiter) Acquire(ctx context.Context, c net.Conn) (context.Context, *Sl
 // Len returns the number of slots in use.
 func (l *Limiter) Len() int { return l.conns.Len() }
 
-// awaitTurn records that the other side has sent its hello, and blocks until its handshake may go on. The turn ends
-// with ctx, or after maxTurn.
+// awaitTurn records that the ClientHello has arrived and blocks until the handshake may proceed. The turn is released
+// when ctx is done or after maxTurn.
 func (s *Slot) awaitTurn(ctx context.Context) error {
 	l := s.limiter
 	s.conn.SetBusy()

@@ -10,10 +10,10 @@ import (
 	"time"
 )
 
-// A Reason says in one word why a connection or a request was refused. There are few, because it is a metric label.
+// A Reason classifies a rejected connection or request. It is a metric label, so the set of values is small.
 type Reason string
 
-// The reasons.
+// Rejection reasons.
 const (
 	WrongCA        Reason = "authority"       // the farm's CA did not sign the certificate
 	WrongNode      Reason = "other_node"      // a different member is at the address
@@ -27,7 +27,7 @@ const (
 	NoRoom         Reason = "no_room"         // too many concurrent handshakes
 	Disconnected   Reason = "left"            // the other side closed the connection during the handshake
 	Failed         Reason = "broken"          // the handshake failed for any other reason
-	BadToken       Reason = "token"           // an agent token is wrong, expired or removed
+	BadToken       Reason = "token"           // an agent token is invalid, expired or removed
 	BadRequest     Reason = "request"         // a request for a certificate is invalid
 )
 
@@ -39,7 +39,7 @@ func Reasons() []Reason {
 	}
 }
 
-// A RefusedError says why a connection or a request was refused.
+// A RefusedError reports why a connection or request was rejected.
 type RefusedError struct {
 	Reason Reason
 	Err    error
@@ -54,20 +54,20 @@ func (e *RefusedError) Unwrap() error { return e.Err }
 // Refuse returns a RefusedError.
 func Refuse(why Reason, err error) error { return &RefusedError{Reason: why, Err: err} }
 
-// logInterval is the shortest time between two log lines about refusals, so that outsiders cannot fill the disk.
+// logInterval is the minimum interval between logged rejections, so that attackers cannot fill the disk.
 const logInterval = time.Minute
 
-// Refusals counts refused connections and requests by reason.
+// Refusals counts rejected connections and requests by reason.
 type Refusals struct {
 	log    *slog.Logger
-	counts map[Reason]*atomic.Int64 // has all reasons; the map itself never changes
+	counts map[Reason]*atomic.Int64 // has every Reason; read-only after construction
 
 	mu         sync.Mutex
 	logged     time.Time // when the last line was logged
-	suppressed int64     // refusals since then
+	suppressed int64     // rejections since then
 }
 
-// NewRefusals returns counters that are all zero.
+// NewRefusals returns a Refusals that writes to log.
 func NewRefusals(log *slog.Logger) *Refusals {
 	r := &Refusals{log: log, counts: make(map[Reason]*atomic.Int64)}
 	for _, why := range Reasons() {
@@ -76,11 +76,11 @@ func NewRefusals(log *slog.Logger) *Refusals {
 	return r
 }
 
-// Count returns how often something was refused for that reason.
+// Count returns the number of rejections for the given reason.
 func (r *Refusals) Count(why Reason) int64 { return r.counts[why].Load() }
 
-// Add counts err in the metrics if it is a RefusedError, and ignores it otherwise. from is the address of the other
-// side, or nil. It logs at most one refusal a minute, with the number of refusals that were not logged.
+// Add counts err if it is a RefusedError. from is the remote address, or nil. Add logs at most one rejection per
+// minute, along with the number suppressed.
 func (r *Refusals) Add(from net.Addr, err error) {
 	refused, ok := errors.AsType[*RefusedError](err)
 	if !ok {

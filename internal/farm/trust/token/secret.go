@@ -15,10 +15,10 @@ import (
 
 const (
 	secretBytes = 32
-	fieldBytes  = 20 // of a fingerprint and of a proof
+	fieldBytes  = 20 // size of a fingerprint or proof
 )
 
-// A Secret is the random value that a farm's keys are derived from. Whoever has it owns the farm.
+// A Secret is the random value from which a farm's keys are derived. It grants full control of the farm.
 type Secret struct{ bytes [secretBytes]byte }
 
 // NewSecret returns the secret of a new farm.
@@ -98,7 +98,7 @@ func Fingerprint(key any) string {
 	return encoding.EncodeToString(sum[:fieldBytes])
 }
 
-// nodeIDLength is the number of characters of a fingerprint that make a node's id: 130 bits.
+// nodeIDLength is the length of the fingerprint prefix used as a node ID (130 bits).
 const nodeIDLength = 26
 
 // NodeID returns the id of the node with a public key, or "" for a key that is not P-256.
@@ -107,7 +107,7 @@ func NodeID(key any) string {
 	return fingerprint[:min(len(fingerprint), nodeIDLength)]
 }
 
-// IsNodeID reports whether text has the form of a result of NodeID.
+// IsNodeID reports whether text is a well-formed node ID.
 func IsNodeID(text string) bool {
 	return len(text) == nodeIDLength && strings.Trim(text, alphabet) == ""
 }

@@ -1,8 +1,8 @@
-// Package token creates and parses the two kinds of token, and derives the farm's keys.
+// Package token creates and parses server and agent tokens, and derives the farm's keys.
 //
-// A server token is the farm's Secret. Because all keys are derived from it, servers agree on them without
-// communicating. An agent token has an id, the fingerprint of the farm's CA, and a proof that any server can recompute
-// from the id, so no server needs a list of tokens. All types are values that are safe for concurrent use.
+// A server [Token] contains the farm's [Secret]. All keys are derived from it, so servers agree on them without
+// communicating. An agent token contains an ID, the CA fingerprint, and a proof that any server can recompute from the
+// ID, so servers need no token list. Start reading at [NewSecret] and [Parse]. All types are safe for concurrent use.
 package token
 
 import (
@@ -15,7 +15,7 @@ import (
 	"time"
 )
 
-// The text of a token is a prefix, its fields and a checksum, with dots between them.
+// An encoded token consists of a prefix, fields and a checksum, separated by dots.
 const (
 	serverPrefix = "pullonce-server"
 	agentPrefix  = "pullonce-agent"
@@ -43,8 +43,8 @@ var (
 // secret.
 type Token struct {
 	farm      string
-	secret    Secret // of a server token
-	id, proof string // of an agent token
+	secret    Secret // server tokens only
+	id, proof string // agent tokens only
 }
 
 // Parse parses the text of a token. It ignores white space around the text.
@@ -66,7 +66,7 @@ func Parse(text string) (Token, error) {
 	return t, nil
 }
 
-// Resembles reports whether text contains a token, or most of one. Such a text must not appear in a message.
+// Resembles reports whether text contains all or most of a token, and so must be kept out of logs and errors.
 func Resembles(text string) bool { return tokenStart.MatchString(text) }
 
 var tokenStart = regexp.MustCompile(`(` + serverPrefix + `|` + agentPrefix + `)\.\S*[` + alphabet + `]{20}`)
