@@ -23,18 +23,18 @@ const (
 	exitUnreachable = 4 // no node is reachable
 )
 
-// docsDir is where the package installs the documents that messages cite.
+// docsDir is the installed documentation directory, which messages refer to.
 const docsDir = "/usr/share/doc/pullonce"
 
 // app holds the global flags and the state that all commands share.
 type app struct {
 	socket, address string
 	output          string        // table or json
-	wide            bool          // tables show whole digests
-	timeout         time.Duration // for the whole command; 0: none
+	wide            bool          // show full digests in tables
+	timeout         time.Duration // limit for the whole command; 0 means no limit
 
 	client         *adminclient.Client // for the node selected by the flags or the environment
-	named          func(string) string // replaces the IDs of hosts with their names; see nameHosts
+	named          func(string) string // replaces host IDs with names; see nameHosts
 	stdout, stderr io.Writer
 }
 
@@ -80,7 +80,7 @@ func (e *exitError) Unwrap() error { return e.err }
 // errDegraded is returned by a command that has printed its result but found a problem with the farm.
 var errDegraded = &exitError{code: exitDegraded}
 
-// usageError returns an error with the exit code for wrong usage.
+// usageError returns a formatted error with the exit code exitUsage.
 func usageError(format string, args ...any) error {
 	return &exitError{exitUsage, fmt.Errorf(format, args...)}
 }
@@ -145,7 +145,6 @@ func (a *app) command(f func(ctx context.Context, args []string) error) func(*co
 	}
 }
 
-// degradedIf returns errDegraded if degraded is true, and nil otherwise.
 func degradedIf(degraded bool) error {
 	if degraded {
 		return errDegraded

@@ -149,7 +149,7 @@ func openArchive(file string) (_ io.Reader, closeArchive func(), _ error) {
 	}, nil
 }
 
-// importText formats the result of an import: a line for each image, and for each tag that moved.
+// importText formats an import result, with one line per image and per replaced tag.
 func importText(r adminapi.ImageResult) string {
 	var out strings.Builder
 	hasImports := false

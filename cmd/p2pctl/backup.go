@@ -77,7 +77,7 @@ func (a *app) saveToFile(file string, write func(io.Writer) error) (int64, error
 		return 0, err
 	}
 	if err = buffer.Flush(); err == nil {
-		err = pending.CloseAtomicallyReplace() // it syncs the file first
+		err = pending.CloseAtomicallyReplace() // syncs the file before renaming it
 	}
 	if err == nil {
 		err = atomicfile.SyncDir(filepath.Dir(file))

@@ -50,8 +50,8 @@ p2pctl image inspect.`,
 
 var errSameDigest = errors.New("--to specifies the image that would be blocked; choose a different digest")
 
-// block blocks an image. If that would end pins, it first moves them to the digest to. It never chooses one itself,
-// because earlier versions may be bad too.
+// block blocks an image. If tags are pinned to the image and to is set, it first rolls them back to that digest. It
+// never chooses the digest automatically, because earlier versions may also be affected.
 func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 	r, err := a.imageCommand(ctx, imageapi.SetBlock, q)
 	if err != nil {
@@ -74,7 +74,7 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 				late, r.Pins[0].Name.ByDigest())
 		}
 		if image := r.Images[0].Name; image.Tag != "" {
-			q.Images = []string{image.String()} // the tag has another digest now
+			q.Images = []string{image.String()} // the tag now resolves to a different digest
 		}
 		if r, err = a.imageCommand(ctx, imageapi.SetBlock, q); err != nil {
 			return err
@@ -86,7 +86,7 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 	return cmp.Or(a.print(r, blockedText(r.Result)+a.hostWarnings(r.Failed)), late, degradedIf(len(r.Failed) > 0))
 }
 
-// refuseBlock shows the history of each pinned tag, and returns the error that asks the operator to choose.
+// refuseBlock prints each pinned tag's history and returns a usage error that asks for --to or --no-rollback.
 func (a *app) refuseBlock(ctx context.Context, pins []imageapi.Pin) error {
 	for _, pin := range pins {
 		r, err := a.imageCommand(ctx, imageapi.History, imageapi.Request{Images: []string{pin.Name.String()}})
@@ -98,9 +98,9 @@ func (a *app) refuseBlock(ctx context.Context, pins []imageapi.Pin) error {
 		"add --to DIGEST to switch to a good version, or --no-rollback to remove the pin", pins[0].Name.ByTag())
 }
 
-// rollBackAll moves the pins to a digest. It returns errDegraded if they have moved, but not on all hosts.
+// rollBackAll moves pins to the given digest. It returns errDegraded if the change has not reached every host.
 func (a *app) rollBackAll(ctx context.Context, pins []imageapi.Pin, to string) (late error) {
-	for _, pin := range pins { // so that no pin moves unless all can
+	for _, pin := range pins { // validate all targets before moving any pin
 		target := imageapi.Request{Images: []string{withDigest(pin.Name.ByTag().String(), to)}}
 		r, err := a.imageCommand(ctx, imageapi.Previous, target)
 		if err != nil {
@@ -170,7 +170,7 @@ func isBlocked(r imageapi.Result, image oci.Image) bool {
 	return slices.ContainsFunc(r.Blocks, func(b imageapi.Block) bool { return b.Covers(image) })
 }
 
-// blocksText returns an empty line and a table of blocks, or "" when there is none.
+// blocksText formats blocks as a table preceded by a blank line. It returns "" if there are none.
 func (a *app) blocksText(blocks []imageapi.Block) string {
 	if len(blocks) == 0 {
 		return ""
@@ -186,8 +186,8 @@ func (a *app) blocksText(blocks []imageapi.Block) string {
 	return "\n" + t.String()
 }
 
-// inspectedBlockText returns the lines of p2pctl image inspect about a blocked image, or "" for another one. It lists
-// all hosts that run the image, because the operator has to visit each of them.
+// inspectedBlockText formats the block details for p2pctl image inspect, or returns "" if the image is not blocked. The
+// host list is never truncated, because the operator must act on every host that runs the image.
 func (a *app) inspectedBlockText(r imageapi.Result) string {
 	if len(r.Blocks) == 0 {
 		return ""

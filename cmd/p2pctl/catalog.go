@@ -61,8 +61,7 @@ func catalogText(s adminapi.CatalogStatus, named func(id string) string, colour 
 	return out.String()
 }
 
-// catalogLine returns one line of text with the catalog's ID, its number of voters, its leader, its progress, and how
-// many voters may fail. Without a catalog the line says so.
+// catalogLine summarizes the catalog's ID, voters, leader, log position and failure tolerance in one line.
 func catalogLine(s adminapi.CatalogStatus) string {
 	if s.ID == "" {
 		return "catalog: none yet"
@@ -78,7 +77,6 @@ func catalogLine(s adminapi.CatalogStatus) string {
 	return fmt.Sprintf("%s, tolerates %s", line, plural(s.Tolerance, "voter failure"))
 }
 
-// voterTable returns a table with one row for each voter.
 func voterTable(s adminapi.CatalogStatus) *table {
 	t := newTable("HOST", "ZONE", "ROLE", "STATE", ">BEHIND")
 	for _, v := range s.Voters {
@@ -99,8 +97,8 @@ func voterTable(s adminapi.CatalogStatus) *table {
 	return t
 }
 
-// catalogWarnings returns a text for each problem: this node cannot use the catalog, a voter is not responding or
-// cannot write to its disk, or the node reports trouble. It returns nil when there is no problem.
+// catalogWarnings returns warnings for an unusable catalog, unresponsive voters, voter disk errors, and any other
+// problem that the node reports.
 func catalogWarnings(s adminapi.CatalogStatus) []string {
 	var out []string
 	if !s.Usable() {

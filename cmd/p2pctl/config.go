@@ -30,9 +30,9 @@ type configCheck struct {
 
 type configProblem struct {
 	Source string `json:"source"` // file and line, variable or flag
-	Key    string `json:"key"`    // "" if the source names it
+	Key    string `json:"key"`    // empty if Source already identifies the key
 	Text   string `json:"text"`
-	// IsWarning says that the node starts anyway.
+	// IsWarning indicates that the problem does not prevent the node from starting.
 	IsWarning bool `json:"warning,omitempty"`
 }
 
@@ -59,7 +59,7 @@ warning, not an error.`,
 		}),
 	}
 	cmd.Flags().BoolVar(&asService, "service", false, "check for problems that prevent p2pd.service from starting")
-	_ = cmd.Flags().MarkHidden("service") // for the package's scripts
+	_ = cmd.Flags().MarkHidden("service") // used by the packaging scripts
 	return cmd
 }
 
@@ -73,8 +73,8 @@ func (a *app) checkConfig(ctx context.Context, args []string) error {
 	return a.printProblems(a.configProblems(ctx, nil, nil, flags...))
 }
 
-// serviceProblems returns the problems of the configuration with the environment of p2pd.service. A node starts in
-// spite of a wrong token.
+// serviceProblems checks the configuration using p2pd.service's environment. It omits token errors, because they do not
+// prevent the node from starting.
 func (a *app) serviceProblems(ctx context.Context, args ...string) ([]configProblem, error) {
 	env, err := engineconfig.ServiceEnvironment(ctx)
 	if err != nil {
@@ -99,13 +99,14 @@ func (a *app) printProblems(problems []configProblem, err error) error {
 	return nil
 }
 
-// The sources of problems that are not in the configuration itself.
+// Values of configProblem.Source for problems outside the configuration.
 const (
 	tokenSource = "token file" // the token in trust.token_file
-	portsSource = "ports"      // another program uses a port; the text ends with its key
+	portsSource = "ports"      // a port conflict; Text ends with the configuration key
 )
 
-// configProblems runs "p2pd check" with args, and returns the problems that it finds. A nil env is this process's.
+// configProblems runs "p2pd check" with args and returns the reported problems. If env is nil, p2pd inherits the
+// current environment.
 func (a *app) configProblems(
 	ctx context.Context, stdin io.Reader, env []string, args ...string,
 ) (found []configProblem, _ error) {
@@ -144,8 +145,7 @@ func configText(problems []configProblem) string {
 	return out.String()
 }
 
-// findP2pd returns the path of the program p2pd. It looks in the directory of this program, and
-// then in PATH.
+// findP2pd looks for the p2pd binary next to the current executable, and then in PATH.
 func findP2pd() (string, error) {
 	if self, err := os.Executable(); err == nil {
 		path := filepath.Join(filepath.Dir(self), "p2pd")

@@ -20,11 +20,11 @@ import (
 const (
 	defaultHTTP = "http://127.0.0.1:5080"
 	addressEnv  = "P2PCTL_ADDRESS"
-	// dialTimeout is how long a connection to a unix socket may take. The kernel accepts it even if the node is busy.
+	// dialTimeout limits connecting to a Unix socket. The kernel accepts connections even if the node is busy.
 	dialTimeout = time.Second
 )
 
-// defaultSockets holds the sockets of an installed node, and of a node that was started in this directory.
+// defaultSockets lists the socket paths for an installed node and for a node started in the current directory.
 var defaultSockets = []string{
 	adminclient.RunDir + "/p2pd.sock", adminclient.StateDir + "/p2pd.sock", "./.p2pd/p2pd.sock",
 }

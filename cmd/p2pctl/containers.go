@@ -7,8 +7,8 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
-// containersSetup returns the plan that sets up the engine's mirror, and opens the node to the containers of this host.
-// With undo, the plan closes that port and keeps the mirror.
+// containersSetup returns a plan that configures the engine's mirror and opens the node's port for local containers. If
+// undo is set, the plan closes the port but keeps the mirror.
 func (a *app) containersSetup(ctx context.Context, e engineconfig.Engine, undo, yes bool) (setupPlan, error) {
 	path := nodeConfigFile()
 	if undo {
@@ -40,8 +40,8 @@ func (a *app) containersSetup(ctx context.Context, e engineconfig.Engine, undo, 
 	return withNodeChange(plan, change, checkPort), err
 }
 
-// withNodeChange extends the plan first: after its own changes, the plan applies change to p2pd's configuration,
-// restarts p2pd, and verifies the result with check.
+// withNodeChange returns a plan that extends the plan named first. After that plan's own changes, it applies change to
+// p2pd's configuration, restarts p2pd, and verifies the result with check.
 func withNodeChange(first setupPlan, change engineconfig.Change, check func(context.Context) error) setupPlan {
 	plan := first
 	plan.changes = append(plan.changes, change)

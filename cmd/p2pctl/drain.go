@@ -92,8 +92,7 @@ func (a *app) drainNode(ctx context.Context, id string, wait bool) error {
 		printable(fmt.Sprintf("node %s is out of service: its host can be shut down", a.named(d.Node)))+"\n")
 }
 
-// awaitDrain polls the progress of a drain, starting from d, until the drain has ended. It returns
-// the last progress.
+// awaitDrain polls until the drain d completes, fails or is cancelled, and returns its final state.
 func (a *app) awaitDrain(ctx context.Context, id string, d adminapi.NodeDrain) (adminapi.NodeDrain, error) {
 	stop := a.progress("draining", nil)
 	defer stop()

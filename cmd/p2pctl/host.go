@@ -64,7 +64,6 @@ In a pod, set --hosts-dir to the directory in containerd's config_path. setup th
 only the files in that directory and does not restart anything. If you list several
 directories separated by colons, setup reads all of them but modifies only the first.`
 
-// setupOptions are the flags of setup.
 type setupOptions struct {
 	undo, dryRun, yes            bool
 	proxy, fastStart, containers bool
@@ -160,15 +159,14 @@ func (a *app) planSetup(ctx context.Context, name string, o setupOptions) (setup
 	return a.mirrorSetup(ctx, e, o.given, o.undo, o.yes)
 }
 
-// setupResult is the result of setup.
 type setupResult struct {
 	adminapi.Document
 	Engine  string `json:"engine"`
 	Changed bool   `json:"changed"` // whether files were written
 	Diff    string `json:"diff"`
-	// Effects says what the change means for the host, one sentence each.
+	// Effects describes the impact on the host, one sentence per entry.
 	Effects []string `json:"effects,omitempty"`
-	// Registries says how the engine now pulls from each mirrored registry.
+	// Registries describes how the engine now pulls from each mirrored registry.
 	Registries []engineconfig.Route `json:"registries,omitempty"`
 }
 
@@ -177,9 +175,10 @@ type setupPlan struct {
 	changes []engineconfig.Change
 	apply   func(context.Context, []engineconfig.Change) error
 	effects []string
-	done    string                      // the message after apply
-	routes  func() []engineconfig.Route // returns what apply has found; may be nil
-	// unreached are the upstreams that the farm does not reach, and failure is the error if one of them matters.
+	done    string                      // success message
+	routes  func() []engineconfig.Route // returns the routes that apply detected; may be nil
+	// unreached lists the upstreams that the farm cannot reach. failure is set if one of them is explicitly configured
+	// and the engine can reach it with its own settings.
 	unreached []engineconfig.Unreached
 	failure   error
 	skipped   []engineconfig.Route // registries that keep their existing mirror
@@ -187,7 +186,7 @@ type setupPlan struct {
 	restartsDocker bool
 }
 
-// mirrorSetup returns the plan that adds the mirror to an engine, or removes it with undo.
+// mirrorSetup returns a plan that adds the mirror to e, or removes it if undo is set.
 func (a *app) mirrorSetup(
 	ctx context.Context, e engineconfig.Engine, given engineconfig.Mirror, undo, yes bool,
 ) (setupPlan, error) {
@@ -219,7 +218,7 @@ func (a *app) mirrorSetup(
 			return err
 		}
 		routes, err = e.Apply(ctx, m, changes)
-		if m.NotRunning { // no pull has proved the other routes
+		if m.NotRunning { // without a test pull, routes through the farm are unverified
 			routes = slices.DeleteFunc(routes, func(r engineconfig.Route) bool {
 				return r.Reach != engineconfig.NotAtAll
 			})
@@ -230,8 +229,8 @@ func (a *app) mirrorSetup(
 	return a.withRestart(plan, restart, yes), err
 }
 
-// reservePorts turns on the package's reservation before an engine trusts the mirror. If the node is not running,
-// whoever has its port now is another program.
+// reservePorts enables the port reservation service before an engine starts trusting the mirror. If the node is not
+// running, it first checks that no other program is using the ports.
 func (a *app) reservePorts(ctx context.Context, m engineconfig.Mirror) error {
 	if !engineconfig.HasNeverReserved() {
 		return nil
@@ -269,7 +268,7 @@ func (a *app) checkUpstreams(
 	return m, plan, cmp.Or(err, ctx.Err())
 }
 
-// allRoutes returns the routes that apply has found, together with what is known about the farm's way to each registry.
+// allRoutes combines the routes that apply detected with the skipped and unreachable registries.
 func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 	if p.routes != nil {
 		routes = slices.Concat(p.routes(), p.skipped)
@@ -288,7 +287,7 @@ func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 	return routes
 }
 
-// routesText returns a line for each route. Registries that bypass the farm for the same reason share one.
+// routesText formats one line per route, grouping registries that bypass the farm for the same reason.
 func routesText(routes []engineconfig.Route) string {
 	var text strings.Builder
 	for _, r := range engineconfig.GroupBypassed(routes) {
@@ -297,7 +296,8 @@ func routesText(routes []engineconfig.Route) string {
 	return text.String()
 }
 
-// setUp prints the files that a plan changes and its effects, and applies it. With dryRun, it only prints the diff.
+// setUp prints the plan's affected files and effects, then applies it. If dryRun is set, it prints the diff and effects
+// without changing anything.
 func (a *app) setUp(ctx context.Context, name string, plan setupPlan, dryRun bool) error {
 	result := setupResult{Document: header, Engine: name, Changed: len(plan.changes) > 0 && !dryRun}
 	for _, c := range plan.changes {
@@ -333,7 +333,7 @@ func (a *app) setUp(ctx context.Context, name string, plan setupPlan, dryRun boo
 	return cmp.Or(a.print(result, routesText(result.Registries)+summary+"\n"), plan.failure)
 }
 
-// mirror returns the mirror to configure: given, if the flags have set it, or else the one that the node reports.
+// mirror returns given if --mirror was set. Otherwise, it queries the node for its mirror settings.
 func (a *app) mirror(ctx context.Context, given engineconfig.Mirror) (engineconfig.Mirror, error) {
 	if given.Address != "" {
 		given.NotRunning = true
@@ -348,7 +348,7 @@ func (a *app) mirror(ctx context.Context, given engineconfig.Mirror) (engineconf
 	}
 	m, err := doctor.MirrorOf(n)
 	problems := sync.OnceValue(func() map[string]string {
-		probes, _ := a.client.Probe(ctx) // without them, the test through the farm remains
+		probes, _ := a.client.Probe(ctx) // best effort; the test through the farm still runs
 		return probes.Upstreams
 	})
 	m.OwnProblem = func(registry string) string { return problems()[registry] }
@@ -412,7 +412,7 @@ func selectEngines(names []string) ([]engineconfig.Engine, error) {
 	}), nil
 }
 
-// examine runs all checks of p2pctl doctor, and prints each result when it is known.
+// examine runs the p2pctl doctor checks and prints results as they become available.
 func (a *app) examine(ctx context.Context, engines []engineconfig.Engine, image string) error {
 	n, err := a.client.Node(ctx, a.queryTimeout())
 	if _, isDown := errors.AsType[*adminclient.UnreachableError](err); isDown {
@@ -451,7 +451,7 @@ func (a *app) examine(ctx context.Context, engines []engineconfig.Engine, image 
 	return cmp.Or(a.print(doctorResults{header, all}, ""), doctorVerdict(all))
 }
 
-// examineService prints what may keep the installed node from running. It prints nothing without the package.
+// examineService prints possible reasons why p2pd.service is down. It does nothing if the service is not installed.
 func (a *app) examineService(ctx context.Context) error {
 	state := engineconfig.ServiceState(ctx)
 	if state == "" {
@@ -461,7 +461,7 @@ func (a *app) examineService(ctx context.Context) error {
 		Check: "service", Level: doctor.Failed, Text: "p2pd.service is " + state,
 		Hint: "see journalctl -u p2pd, and run sudo systemctl restart p2pd",
 	}}
-	problems, _ := a.serviceProblems(ctx, "ports") // the state of the service is useful alone
+	problems, _ := a.serviceProblems(ctx, "ports") // report the service state even if this fails
 	for _, p := range slices.DeleteFunc(problems, func(p configProblem) bool { return p.IsWarning }) {
 		r := doctor.Result{Check: "config", Level: doctor.Failed}
 		r.Text = strings.TrimSpace(configText([]configProblem{p}))
@@ -478,7 +478,6 @@ func (a *app) examineService(ctx context.Context) error {
 	return a.print(doctorResults{header, results}, text.String())
 }
 
-// doctorResults is the result of doctor.
 type doctorResults struct {
 	adminapi.Document
 	Results []doctor.Result `json:"results"`
@@ -495,7 +494,7 @@ func resultText(r doctor.Result, colour bool) string {
 	return text
 }
 
-// doctorVerdict returns the error for exit code 1 if a check has failed, or else for 3 if one warns.
+// doctorVerdict maps results to an exit code: exitFailed if any check failed, or exitDegraded for warnings only.
 func doctorVerdict(results []doctor.Result) error {
 	has := func(level doctor.Level) bool {
 		return slices.ContainsFunc(results, func(r doctor.Result) bool { return r.Level == level })

@@ -92,7 +92,7 @@ func (a *app) resolveNode(ctx context.Context, text string) (string, error) {
 	var matches []string
 	for _, m := range list.Hosts {
 		if m.ID == text {
-			return text, nil // another host may have named itself after this ID
+			return text, nil // an exact ID wins, because another host could use it as its name
 		}
 		isPrefix := len(text) >= minIDPrefix && strings.HasPrefix(m.ID, text)
 		if isPrefix || m.Name == text {

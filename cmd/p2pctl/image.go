@@ -61,7 +61,7 @@ at least one platform. The exit code is 3 if a member does not respond.`,
 	return cmd
 }
 
-// digestText returns a digest for a table: short, unless --wide is given.
+// digestText formats d for a table, abbreviating it unless --wide is set.
 func (a *app) digestText(d oci.Digest) string {
 	if a.wide {
 		return d.String()
@@ -69,7 +69,6 @@ func (a *app) digestText(d oci.Digest) string {
 	return shortDigest(d)
 }
 
-// imagesText returns a table of images.
 func (a *app) imagesText(r imageapi.Result) string {
 	pins := map[oci.Image]string{}
 	for _, pin := range r.Pins {
@@ -106,7 +105,7 @@ func newImageInspect(a *app) *cobra.Command {
 		Args:    cobra.ExactArgs(1),
 		Example: "  p2pctl image inspect team/web:stable",
 		RunE: a.runForImage(imageapi.Inspect, func(r imageapi.Result) string {
-			if len(r.Images) == 0 { // it is blocked, and in no cache
+			if len(r.Images) == 0 { // the image is blocked and not cached on any host
 				return a.inspectedBlockText(r)
 			}
 			i := r.Images[0]
@@ -140,8 +139,8 @@ func newImageInspect(a *app) *cobra.Command {
 	}
 }
 
-// enginesText returns a table of what the engines have and run in the repository of the first image, or "" when no host
-// reports that. Hosts in the same state share a row, so that a host which was left behind stands out among thousands.
+// enginesText returns a table of the engines' tags and running images for the inspected repository, or "" if no host
+// reports any. Hosts in the same state share a row, so that outdated hosts stand out in a large farm.
 func (a *app) enginesText(r imageapi.Result) string {
 	type state struct{ tag, runs string }
 	hosts := map[state][]string{}

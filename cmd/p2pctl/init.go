@@ -122,8 +122,9 @@ func keepToken(path string, fresh token.Token) (token.Token, error) {
 	return kept, nil
 }
 
-// readOwnFile reads a file that belongs to this user, to root, or to the user who ran sudo. Anybody else who can write
-// to its directory could have planted it. That includes a symbolic link to a file whose content they know.
+// readOwnFile reads a file only if it is owned by the current user, root, or the user who ran sudo. A file with any
+// other owner could have been planted by an attacker with write access to the directory. Symbolic links are rejected
+// too, because they could point to a file whose contents the attacker knows.
 func readOwnFile(path string) ([]byte, error) {
 	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NOFOLLOW|syscall.O_NONBLOCK, 0)
 	if errors.Is(err, syscall.ELOOP) {
@@ -145,8 +146,8 @@ func readOwnFile(path string) ([]byte, error) {
 	return io.ReadAll(f)
 }
 
-// printTokens prints the two tokens of a farm. If they are in files in dir, the text shows their
-// paths instead, to keep the tokens out of logs.
+// printTokens prints the server and agent tokens. If dir is set, the text output shows their file paths instead, to
+// keep the tokens out of logs.
 func (a *app) printTokens(server, agent token.Token, dir string) error {
 	shownServer, shownAgent := server.Text(), agent.Text()
 	if dir != "" {

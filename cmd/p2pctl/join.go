@@ -26,16 +26,15 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// joinWait is how long join waits for the node to meet a seed that has accepted its token.
+// joinWait limits each wait after the node starts: for membership, for connectivity, and for catalog voters.
 const joinWait = 15 * time.Second
 
-// joinOptions are the flags of join.
 type joinOptions struct {
 	setupOptions
 	tokenFile                string
 	engines                  []string
 	server, force, p2pengine bool
-	expect                   int // 0 keeps catalog.expect as it is
+	expect                   int // 0 leaves catalog.expect unchanged
 }
 
 func newJoin(a *app) *cobra.Command {
@@ -63,7 +62,7 @@ as a seed.`,
 		Example: "  p2pctl join 10.0.0.11 10.0.0.12 10.0.0.13 --token-file agent.token",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: a.command(func(ctx context.Context, seeds []string) error {
-			seeds = strings.Fields(strings.ReplaceAll(strings.Join(seeds, " "), ",", " ")) // p2pd takes commas
+			seeds = strings.Fields(strings.ReplaceAll(strings.Join(seeds, " "), ",", " ")) // allow commas, like p2pd
 			err := a.join(ctx, seeds, o)
 			if errors.Is(err, fs.ErrPermission) {
 				return fmt.Errorf("%w; run the command as root", err)
@@ -86,7 +85,8 @@ as a seed.`,
 	return cmd
 }
 
-// join makes all its checks before it changes anything. It prints the summary of the farm's status as its result.
+// join adds this host to a farm and prints a status summary. It validates the token, configuration and seeds before
+// making any changes.
 func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 	tok, err := o.readToken()
 	if err != nil {
@@ -127,7 +127,7 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 		return err
 	}
 	if check.Accepted {
-		_ = retryFor(ctx, joinWait, a.checkJoined) // reportJoin says what is missing
+		_ = retryFor(ctx, joinWait, a.checkJoined) // reportJoin reports any failure
 	}
 	if err := a.setUpEngines(ctx, engines, o); err != nil {
 		return fmt.Errorf("the node is running, but %w", err)
@@ -136,8 +136,8 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 	return a.reportJoin(ctx, isFirstServer, o.expect)
 }
 
-// runsWith reports whether a node is running with this token, these seeds and its current configuration file. After an
-// interrupted join or a manual edit, only the files have them.
+// runsWith reports whether the running node uses tok, seeds and the current configuration file. The node's settings can
+// differ from the files on disk after an interrupted join or a manual edit.
 func (a *app) runsWith(ctx context.Context, tok token.Token, seeds []string) bool {
 	n, err := a.client.Node(ctx, a.queryTimeout())
 	if file, err := os.Stat(nodeConfigFile()); err == nil && file.ModTime().After(n.Started) {
@@ -147,8 +147,8 @@ func (a *app) runsWith(ctx context.Context, tok token.Token, seeds []string) boo
 	return err == nil && isCurrent
 }
 
-// reportJoin prints the summary of the farm's status. It returns an error with exit code 3 if this host cannot take
-// part in the farm. Other problems of the farm do not count.
+// reportJoin prints the farm's status summary. It returns an exitDegraded error if this host cannot participate in the
+// farm. Problems elsewhere in the farm do not affect the exit code.
 func (a *app) reportJoin(ctx context.Context, isFirstServer bool, expect int) error {
 	problem := a.checkJoined(ctx)
 	if problem == nil {
@@ -226,7 +226,7 @@ func (a *app) checkPorts(ctx context.Context) error {
 // nodeConfigFile returns the path of the installed node's configuration.
 func nodeConfigFile() string { return cmp.Or(os.Getenv("P2PD_CONFIG"), "/etc/p2pd/p2pd.yaml") }
 
-// readToken returns the token in the file, if it has the role that the flags expect.
+// readToken reads the token file and checks that the token's role matches --server.
 func (o joinOptions) readToken() (token.Token, error) {
 	if token.Resembles(o.tokenFile) {
 		return token.Token{}, usageError("--token-file takes the name of a file, or - for stdin, not the token itself")
@@ -263,7 +263,7 @@ func (a *app) checkConfigText(ctx context.Context, text string) error {
 	return cmp.Or(err, a.checkConflicts(problems))
 }
 
-// checkConflicts returns an error if problems name ports that the node needs. It prints a warning for optional ones.
+// checkConflicts returns an error for conflicts on required ports, and prints warnings for optional ports.
 func (a *app) checkConflicts(problems []configProblem) error {
 	var conflicts []string
 	for _, p := range problems {
@@ -281,8 +281,8 @@ func (a *app) checkConflicts(problems []configProblem) error {
 	return nil
 }
 
-// checkMayLeave returns an error if tok would take this host out of its farm or its role, and that could lose
-// something.
+// checkMayLeave returns an error if joining with tok would demote a server to an agent, or leave a farm that may have
+// other members or user data.
 func (a *app) checkMayLeave(ctx context.Context, tok token.Token, dataDir string) error {
 	farm, isServer, err := trust.StoredRole(dataDir)
 	if err != nil || farm == "" {
@@ -309,7 +309,7 @@ func (a *app) checkMayLeave(ctx context.Context, tok token.Token, dataDir string
 	return nil
 }
 
-// withGossipPort returns the seeds as host:port.
+// withGossipPort adds the default gossip port to seeds that have no port.
 func withGossipPort(seeds []string) []string {
 	addresses := slices.Clone(seeds)
 	for i, seed := range seeds {
@@ -320,8 +320,8 @@ func withGossipPort(seeds []string) []string {
 	return addresses
 }
 
-// checkSeeds tries the token at the seeds. For an agent it returns an error if joining cannot work. A server only gets
-// a warning, because the other servers may not have joined yet.
+// checkSeeds verifies tok with the seeds. A rejected token or closed port is an error for an agent, but only a warning
+// for a server, because the other servers may not have joined yet.
 func (a *app) checkSeeds(
 	ctx context.Context, tok token.Token, addresses []string, expect int,
 ) (trust.SeedCheck, error) {
@@ -329,7 +329,7 @@ func (a *app) checkSeeds(
 	if err != nil {
 		return check, err
 	}
-	if expect == 1 && check.Other != "" { // two servers could each found a catalog
+	if expect == 1 && check.Other != "" { // two servers could each bootstrap a catalog
 		return check, usageError("--expect 1 is for a single-server farm, but the seed %s is another host: "+
 			"list only this host's interface addresses as seeds, or set --expect to the number of servers", check.Other)
 	}
@@ -377,7 +377,7 @@ var errAlone = errors.New(
 	"its node has not reached another member yet: check that the seed addresses are correct and that port " +
 		strconv.Itoa(gossip.DefaultPort) + " is open on the seeds. The node will keep trying")
 
-// checkJoined returns nil when the node has met another member.
+// checkJoined returns errAlone until the node has finished joining and knows at least one other member.
 func (a *app) checkJoined(ctx context.Context) error {
 	list, err := a.client.Hosts(ctx, a.queryTimeout())
 	isJoining := func(m member.Member) bool { return m.ID == list.Self && m.State == member.Joining }
@@ -387,14 +387,14 @@ func (a *app) checkJoined(ctx context.Context) error {
 	return err
 }
 
-// setUpEngines runs setup for each engine, and once more for each option that applies to it. The steps print to stderr.
+// setUpEngines runs the setup steps for each engine, writing their output to stderr.
 func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o joinOptions) error {
 	steps := *a
 	steps.stdout, steps.output = a.stderr, "table"
 	if len(engines) == 0 {
 		a.inform("no container engine is installed: run p2pctl setup after you install one")
 	}
-	var failures []error // one engine's failure must not leave the others without the mirror
+	var failures []error // keep going, so that the remaining engines still get the mirror
 	for _, e := range engines {
 		for _, step := range o.stepsFor(e) {
 			if err := steps.setUpAfterAsking(ctx, e.Name, step); err != nil {
@@ -415,7 +415,7 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 	return nil
 }
 
-// stepsFor returns the options of each run of setup that the engine needs.
+// stepsFor returns the options for each setup step that e needs.
 func (o joinOptions) stepsFor(e engineconfig.Engine) []setupOptions {
 	mirror := setupOptions{yes: o.yes, reload: o.reload, wait: o.wait}
 	fastStart := mirror
@@ -430,7 +430,8 @@ func (o joinOptions) stepsFor(e engineconfig.Engine) []setupOptions {
 	return steps
 }
 
-// setUpAfterAsking is setup, but it asks before every restart of an engine.
+// setUpAfterAsking runs one setup step. Unless --yes is set, it asks for confirmation before restarting the engine for
+// fast start or a config.toml change.
 func (a *app) setUpAfterAsking(ctx context.Context, engine string, o setupOptions) error {
 	plan, err := a.planSetup(ctx, engine, o)
 	if err != nil {

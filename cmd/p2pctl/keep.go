@@ -28,12 +28,12 @@ instead of using this command.`,
 	}
 }
 
-// keep tells the farm to keep images warm with the options in q, and marks them as kept in r, the result of warming
-// them. names are the images as the operator wrote them.
+// keep asks the farm to keep the named images warm with the options in q, and marks them as kept in r. names holds the
+// original command-line arguments.
 func (a *app) keep(ctx context.Context, names []string, q imageapi.Request, r *adminapi.ImageResult) error {
 	q.Images = nil
 	for _, name := range names {
-		if q.Hold { // the digest was for the pin, which the tag follows
+		if q.Hold { // drop the digest, so that the kept tag follows its pin
 			name, _, _ = strings.Cut(name, "@")
 		}
 		q.Images = append(q.Images, name)
@@ -47,7 +47,7 @@ func (a *app) keep(ctx context.Context, names []string, q imageapi.Request, r *a
 	return nil
 }
 
-// keepsText returns an empty line and a table of the images that stay warm, or "" when there are none.
+// keepsText formats keeps as a table preceded by a blank line. It returns "" if there are none.
 func keepsText(keeps []imageapi.Keep) string {
 	if len(keeps) == 0 {
 		return ""

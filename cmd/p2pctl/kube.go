@@ -17,7 +17,7 @@ import (
 )
 
 const (
-	// imageUser is the user and group of p2pd in the image.
+	// imageUser is p2pd's UID and GID in the container image.
 	imageUser = 65532
 	// apiWait is how long a pod waits for the API server before it starts without its zone or its label.
 	apiWait = 30 * time.Second
@@ -107,7 +107,7 @@ func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) err
 	return nil
 }
 
-// keepTokenSecret stores fresh in a Secret unless that exists, and returns the token in the Secret.
+// keepTokenSecret returns the token in a Secret. If the Secret does not exist, it is created with fresh.
 func keepTokenSecret(ctx context.Context, client *kube.Client, secret string, fresh token.Token) (token.Token, error) {
 	text, err := client.Token(ctx, secret)
 	if errors.Is(err, kube.ErrNotFound) {
@@ -138,7 +138,7 @@ func newKubeUntaint(a *app) *cobra.Command {
 			if err := retryFor(ctx, wait, a.checkReady); err != nil {
 				a.inform("the agent is not ready, so pods might pull directly from the upstream registries: %v", err)
 			}
-			// After a minute of errors the container exits, which makes them visible, and the kubelet restarts it.
+			// Exit after a minute of errors to make the failure visible. The kubelet then restarts the container.
 			if err := retryFor(ctx, time.Minute, func(ctx context.Context) error {
 				return client.RemoveTaint(ctx, node, key)
 			}); err != nil {
@@ -154,7 +154,6 @@ func newKubeUntaint(a *app) *cobra.Command {
 	return cmd
 }
 
-// checkReady returns nil when the agent is ready.
 func (a *app) checkReady(ctx context.Context) error {
 	url := a.address + "/readyz"
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url, http.NoBody)

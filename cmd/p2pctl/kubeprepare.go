@@ -14,8 +14,7 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// serversWait is how long a pod waits for the first address of a server. During an installation, all pods start at
-// once.
+// serversWait is how long a pod waits for a server address, because all pods start concurrently on installation.
 const serversWait = 10 * time.Second
 
 func newKubePrepare(a *app) *cobra.Command {
@@ -24,7 +23,7 @@ func newKubePrepare(a *app) *cobra.Command {
 		Use: "prepare FROM TO", Short: "Copy the configuration and add settings discovered from the cluster",
 		Args: cobra.ExactArgs(2),
 		RunE: a.command(func(ctx context.Context, args []string) error {
-			// This container writes to runDir through its group, because it may not override permissions.
+			// runDir must be group-writable, because this container cannot bypass file permissions.
 			if err := errors.Join(giveToImageUser(dataDir, 0o700), giveToImageUser(runDir, 0o770)); err != nil {
 				return err
 			}
@@ -63,8 +62,8 @@ func newKubePrepare(a *app) *cobra.Command {
 // clusterFacts are the parts of the configuration that Helm cannot know.
 type clusterFacts struct {
 	zone       string
-	servers    []string // with these addresses, a node joins before the cluster's DNS works
-	resolvConf []byte   // the pod's, which names the cluster's DNS server
+	servers    []string // server addresses, so that the node can join before cluster DNS is available
+	resolvConf []byte   // the pod's resolv.conf, which lists the cluster DNS server
 }
 
 // addTo returns file, the content of p2pd.yaml, with the facts merged in.
@@ -117,7 +116,8 @@ func endpointsOf(ctx context.Context, service string) (addresses []string, err e
 	return addresses, err
 }
 
-// giveToImageUser makes a hostPath private to p2pd. The kubelet creates it for root, and ignores fsGroup there.
+// giveToImageUser makes p2pd the owner of a hostPath directory. The kubelet creates such directories as root and does
+// not apply fsGroup to them.
 func giveToImageUser(dir string, mode fs.FileMode) error {
 	if dir == "" {
 		return nil

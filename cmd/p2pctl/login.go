@@ -17,7 +17,7 @@ const (
 	passwordFileEnv = "P2PCTL_PASSWORD_FILE"
 )
 
-// clientFor returns a client for the node at address. For https, it reads the farm's CA and the login from the
+// clientFor returns a client for the node at address. For HTTPS, it takes the farm's CA and the credentials from the
 // environment.
 func clientFor(address string) (*adminclient.Client, error) {
 	if !strings.HasPrefix(address, "https://") {

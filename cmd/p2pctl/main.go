@@ -1,9 +1,9 @@
 // Command p2pctl inspects and manages a farm. It calls the admin API of one node, which is usually the node on this
 // host.
 //
-// Each command has a file of its own, with a function that returns the command. root.go lists all commands, app.go
-// holds their shared state, and output.go formats their results. To add a command, write such a file and add a line to
-// root.go.
+// Start reading at newRoot in root.go, which registers the commands. The app type in app.go holds their shared state,
+// and output.go contains the formatting helpers. To add a command, write its constructor in a new file and register it
+// in newRoot.
 package main
 
 import (

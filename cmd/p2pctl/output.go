@@ -16,7 +16,6 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// writeJSON writes v as indented JSON.
 func writeJSON(w io.Writer, v any) error {
 	enc := json.NewEncoder(w)
 	enc.SetEscapeHTML(false)
@@ -68,7 +67,7 @@ func (t *table) String() string {
 	return out.String()
 }
 
-// printable returns text with control characters replaced by "?", so that they cannot change the terminal.
+// printable replaces non-printable characters with "?" to prevent terminal escape sequence injection.
 func printable(text string) string {
 	return strings.Map(func(r rune) rune {
 		if unicode.IsPrint(r) {
@@ -102,10 +101,9 @@ func plural(n int, noun string) string {
 	return fmt.Sprintf("%d %ss", n, noun)
 }
 
-// shortID returns the first digits of a long id.
 func shortID(id string) string { return id[:min(len(id), 8)] }
 
-// markSelf returns the name of a node, marked if isSelf says that it is the node that p2pctl is connected to.
+// markSelf appends "(this node)" to name if isSelf is set.
 func markSelf(name string, isSelf bool) string {
 	if isSelf {
 		return name + " (this node)"

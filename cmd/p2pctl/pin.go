@@ -53,18 +53,17 @@ func withDigest(image, digest string) string {
 	return image + "@" + digest
 }
 
-// pinnedText formats the result of p2pctl pin.
 func (a *app) pinnedText(r imageapi.Result) string {
 	return pinLines(r.Pins) + missedPinLine(r) +
 		"\n" + pinLimits + "To always get this exact image, pull it by digest:\n" +
 		pullLines(r, "") + a.privateWarnings(r)
 }
 
-// pinLimits says where a pin has no effect.
+// pinLimits explains which pulls a pin does not affect.
 const pinLimits = "A pin applies only to pulls of the tag through Pullonce. " +
 	"It does not affect engines that pull by digest or fall back to the upstream.\n"
 
-// missedPinLine returns a line about the members that have not stored a pin, or "" when all have.
+// missedPinLine reports how many members have not stored the pin. It returns "" if all of them have.
 func missedPinLine(r imageapi.Result) string {
 	if len(r.Failed) == 0 {
 		return ""
@@ -73,7 +72,6 @@ func missedPinLine(r imageapi.Result) string {
 		"Unreachable members receive it when they reconnect.\n", plural(len(r.Failed), "member"))
 }
 
-// pinLines returns a line for each pin.
 func pinLines(pins []imageapi.Pin) string {
 	var out strings.Builder
 	for _, pin := range pins {
@@ -93,7 +91,7 @@ func untilText(pin imageapi.Pin) string {
 	return "until " + formatTime(pin.Until)
 }
 
-// pullLines returns an indented line for each image, with command and the name by digest.
+// pullLines returns one indented line per image: command followed by the image's digest reference.
 func pullLines(r imageapi.Result, command string) string {
 	var out strings.Builder
 	for _, i := range r.Images {
@@ -146,8 +144,7 @@ func pinVerdict(r imageapi.Result) error {
 	return degradedIf(len(r.Failed) > 0 || slices.ContainsFunc(r.Engines, bypassesNode))
 }
 
-// engineWarnings returns a host with an error for each engine that does not use its node, or has another digest for a
-// pinned tag.
+// engineWarnings returns a warning for each engine that bypasses its node or has a different digest for a pinned tag.
 func engineWarnings(r imageapi.Result) (hosts []imageapi.Host) {
 	for _, e := range r.Engines {
 		if e.NoMirror {
@@ -178,8 +175,8 @@ func shortDigest(d oci.Digest) string {
 // maxNamedHosts limits how many hosts the text output lists. The JSON output has all of them.
 const maxNamedHosts = 20
 
-// hostWarnings returns an empty line and warnings about the hosts that are not ready, or "" when all are. Hosts in the
-// same state share a warning. If the list has to be truncated, errors come first.
+// hostWarnings returns a blank line followed by warnings for hosts that are not ready, or "" if all are ready. Hosts in
+// the same state share a warning. If the list is truncated, errors come first.
 func (a *app) hostWarnings(hosts []imageapi.Host) string {
 	groups := groupHosts(slices.DeleteFunc(slices.Clone(hosts), func(h imageapi.Host) bool { return h.Ready }))
 	if len(groups) == 0 {
@@ -213,7 +210,7 @@ func groupHosts(hosts []imageapi.Host) (groups [][]imageapi.Host) {
 	return groups
 }
 
-// nameGroup returns the sorted names of hosts, with commas.
+// nameGroup formats the hosts' names with joinNames.
 func (a *app) nameGroup(hosts []imageapi.Host) string {
 	var names []string
 	for _, h := range hosts {
@@ -222,7 +219,7 @@ func (a *app) nameGroup(hosts []imageapi.Host) string {
 	return joinNames(names)
 }
 
-// joinNames sorts names, and returns the first maxNamedHosts of them with commas.
+// joinNames sorts names in place and returns a comma-separated list, truncated after maxNamedHosts entries.
 func joinNames(names []string) string {
 	slices.Sort(names)
 	if len(names) > maxNamedHosts {

@@ -9,8 +9,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// privateWarnings returns a warning for each image in the result of a pin that engines would pull from the upstream, or
-// "" when there is none.
+// privateWarnings returns a warning for each pinned private image that engines would pull directly from the upstream.
 func (a *app) privateWarnings(pinned imageapi.Result) string {
 	var out strings.Builder
 	for _, i := range pinned.Images {
@@ -21,8 +20,8 @@ func (a *app) privateWarnings(pinned imageapi.Result) string {
 	return out.String()
 }
 
-// dockerSendsLogin reports whether the operator has arranged that the node gets Docker's login for the image. For the
-// proxy, this host stands for all.
+// dockerSendsLogin reports whether Docker is configured to send its credentials for i to the node. It assumes that all
+// hosts have the same proxy setting as this host.
 func dockerSendsLogin(i imageapi.Image) bool { return i.Bearer || engineconfig.UsesProxy() }
 
 func privateWarning(image oci.Image) string {

@@ -8,9 +8,8 @@ import (
 	"time"
 )
 
-// progress shows on the terminal that an action is running, for how long, and how many bytes were transferred. It
-// returns at once; bytes may be nil. The caller must call stop at the end, which erases the text and may be called
-// twice. If stderr is not a terminal, progress shows nothing.
+// progress runs printProgress in the background if stderr is a terminal. bytes may be nil. The caller must call stop,
+// which erases the progress line and is safe to call more than once.
 func (a *app) progress(action string, bytes func() int64) (stop func()) {
 	if !isTerminal(a.stderr) {
 		return func() {}
@@ -24,8 +23,8 @@ func (a *app) progress(action string, bytes func() int64) (stop func()) {
 	})
 }
 
-// printProgress shows on w what is running, for how long, and how many bytes were transferred. It updates this line
-// every second. It blocks until done is closed, and then erases the line. bytes may be nil.
+// printProgress updates a line on w every second with the action, the elapsed time and, if bytes is not nil, the bytes
+// transferred. When done is closed, it erases the line and returns.
 func printProgress(w io.Writer, action string, bytes func() int64, done <-chan struct{}) {
 	start := time.Now()
 	tick := time.NewTicker(time.Second)

@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
-// proxySetup returns the plan that sets up Docker's mirror and its registry proxy. With undo, the plan removes the
-// proxy and keeps the mirror. yes permits a restart of Docker without a question.
+// proxySetup returns a plan that configures Docker's mirror and registry proxy. If undo is set, the plan removes the
+// proxy but keeps the mirror. If yes is set, Docker restarts without confirmation.
 func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes bool) (setupPlan, error) {
 	if e.Name != "docker" {
 		return setupPlan{}, usageError("--proxy is supported only for docker")
@@ -45,7 +45,7 @@ func (a *app) proxySetup(ctx context.Context, e engineconfig.Engine, undo, yes b
 	if err != nil {
 		return plan, err
 	}
-	if plan.failure != nil && !engineconfig.UsesProxy() { // the restart of Docker is better done once
+	if plan.failure != nil && !engineconfig.UsesProxy() { // fail early to avoid a second Docker restart later
 		return plan, fmt.Errorf("nothing has changed: %w", plan.failure)
 	}
 	proxy, err := e.PlanProxy(ctx, m)
@@ -90,7 +90,7 @@ func (a *app) confirm(ctx context.Context, question string) error {
 	}
 	_, _ = fmt.Fprintf(a.stderr, "%s [y/N] ", question)
 	answers := make(chan string, 1)
-	go func() { // a read of the terminal cannot be interrupted, so it ends with the process
+	go func() { // terminal reads cannot be interrupted, so this may run until the process exits
 		answer, _ := bufio.NewReader(os.Stdin).ReadString('\n')
 		answers <- strings.ToLower(strings.TrimSpace(answer))
 	}()

@@ -62,7 +62,6 @@ The names of private images are shown only over the unix socket.`,
 	return cmd
 }
 
-// pullsText returns a table with one row for each pull.
 func pullsText(list []pulls.Pull) string {
 	if len(list) == 0 {
 		return "no pulls recorded; if you expect some, run `p2pctl doctor` on the host\n"
@@ -80,7 +79,7 @@ func pullsText(list []pulls.Pull) string {
 	return t.String()
 }
 
-// pullText returns a line about a pull, its error, and a table of its layers.
+// pullText formats a pull's summary, its error if any, and a table of its layers.
 func pullText(p pulls.Pull) string {
 	text := printable(fmt.Sprintf("%s by %s at %s: %s, %s in %.2f s (manifests %.2f s)", cmp.Or(p.Image, privateName),
 		cmp.Or(p.Engine, "a client"), formatTime(p.Started), p.Result, formatSize(p.Bytes.Total()), p.Seconds,

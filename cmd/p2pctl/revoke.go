@@ -71,7 +71,7 @@ func (a *app) explainMissed(members int) {
 func (a *app) explainUsers(ctx context.Context, id string) {
 	list, err := a.client.UsersThrough(ctx, id, a.queryTimeout())
 	switch {
-	case err != nil: // the catalog has no quorum, which the revocation does not need
+	case err != nil: // unlike revocation, this query needs a catalog quorum
 		a.inform("cannot list the users who have logged in through the revoked node: %v; "+
 			"to retry, run p2pctl user ls --node %s", err, id)
 	case len(list.Users) > 0:

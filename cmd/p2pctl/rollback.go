@@ -38,8 +38,8 @@ The exit codes are the same as for p2pctl warm.`,
 	return cmd
 }
 
-// rollBack pins a tag at the digest in its name, or else at the previous one. Engines and hosts default to those of the
-// last switch; isSet reports whether the operator has set a flag.
+// rollBack pins a tag to the digest in image, or to the tag's previous digest if image has none. --engine and --hosts
+// default to the last deployment's values. isSet reports whether a flag was set explicitly.
 func (a *app) rollBack(ctx context.Context, image string, o warmOptions, isSet func(flag string) bool) error {
 	if o.timeout <= 0 {
 		return usageError("--timeout must be greater than 0")

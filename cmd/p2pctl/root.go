@@ -54,8 +54,7 @@ problem that needs attention, 4 no node is reachable.`,
 	return root
 }
 
-// newGroup returns a command that only groups subcommands. Without a subcommand it gives a usage
-// error.
+// newGroup returns a command that groups subcommands. Running it without a subcommand is a usage error.
 func newGroup(name, short, long string, commands ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: name, Short: short, Long: long, Args: rejectUnknownCommand, SuggestionsMinimumDistance: 2,
@@ -65,13 +64,13 @@ func newGroup(name, short, long string, commands ...*cobra.Command) *cobra.Comma
 	return cmd
 }
 
-// rejectUnknownCommand is cobra.NoArgs with suggestions, which cobra itself makes only for the root command.
+// rejectUnknownCommand is like cobra.NoArgs but adds suggestions, which cobra offers only for the root command.
 func rejectUnknownCommand(group *cobra.Command, args []string) error {
 	err := cobra.NoArgs(group, args)
 	if err == nil {
 		return nil
 	}
-	if len(args[0]) <= group.SuggestionsMinimumDistance { // such a word is close to every short command
+	if len(args[0]) <= group.SuggestionsMinimumDistance { // very short input would match every short command
 		return err
 	}
 	if similar := group.SuggestionsFor(args[0]); len(similar) > 0 {

@@ -17,7 +17,7 @@ import (
 )
 
 const (
-	// watchEvery is the pause between two queries of status --watch. watchPerMember replaces it in a large farm.
+	// status --watch polls at an interval of watchEvery, or watchPerMember per member if that is longer.
 	watchEvery, watchPerMember = 2 * time.Second, 2 * time.Millisecond
 	// In a farm with more than adminapi.BriefMembers members, status shows worstHosts rows, and warningsPerKind
 	// warnings of each kind.
@@ -76,8 +76,8 @@ func (a *app) farmStatus(ctx context.Context, view statusView) (adminapi.FarmSta
 	return a.client.BriefStatus(ctx, a.queryTimeout())
 }
 
-// watchStatus prints s, and then a new status with rates after each watchEvery, until ctx ends. It keeps retrying while
-// the node is unreachable.
+// watchStatus prints s, then periodically prints an updated status with transfer rates until ctx is done. It keeps
+// retrying while the node is unreachable.
 func (a *app) watchStatus(ctx context.Context, s adminapi.FarmStatus, view statusView) error {
 	clearScreen := "\n"
 	if isTerminal(a.stdout) {
@@ -106,11 +106,11 @@ func (a *app) watchStatus(ctx context.Context, s adminapi.FarmStatus, view statu
 // A statusView formats the status of a farm as text.
 type statusView struct {
 	wide, all, colour bool
-	before            map[string]adminapi.MemberStatus // the previous responses, by ID; nil shows no rates
+	before            map[string]adminapi.MemberStatus // previous responses by member ID; nil hides the rates
 }
 
-// text returns the summary, a table of the members, the pins, the savings, and the warnings with their advice. The
-// lines for trust, hosted content and catalog appear only in the wide view, or with a warning about them.
+// text formats the summary, members, pins, savings and warnings. The trust, hosted content and catalog lines appear
+// only in the wide view or if there is a related warning.
 func (v statusView) text(s adminapi.FarmStatus) string {
 	var out strings.Builder
 	line := func(text string, alarm bool) { out.WriteString(red(printable(text), v.colour && alarm) + "\n") }
@@ -167,8 +167,8 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 
 func compareMembers(a, b adminapi.MemberStatus) int { return compareHosts(a.Member, b.Member) }
 
-// foldWarnings keeps warningsPerKind warnings about hosts of each kind, and adds one that counts the others. warnings
-// must be grouped by kind.
+// foldWarnings keeps up to warningsPerKind host warnings of each kind and replaces the rest with a count. warnings must
+// be grouped by kind.
 func foldWarnings(warnings []adminapi.Warning) (folded []adminapi.Warning) {
 	for len(warnings) > 0 {
 		first, kept, omitted := warnings[0], 0, 0
@@ -224,7 +224,7 @@ func trustLine(t adminapi.FarmTrust) string {
 	return line
 }
 
-// hostedLine returns one line about the hosted content of all members.
+// hostedLine summarizes the farm's hosted content.
 func hostedLine(h adminapi.Hosted) string {
 	line := fmt.Sprintf("hosted under %s: %s (%s), %d per blob",
 		h.Prefix, plural(h.Blobs, "replica"), formatSize(h.Bytes), h.Copies)
@@ -238,8 +238,7 @@ func hostedLine(h adminapi.Hosted) string {
 	return line
 }
 
-// farmCatalogLine returns one line of text with the catalog's ID, its number of voters, its leader and its commit
-// index. It adds how many members are in each state, except for voters.
+// farmCatalogLine summarizes the catalog's ID, voters, leader and commit index, and counts non-voters by state.
 func farmCatalogLine(c adminapi.FarmCatalog, members []adminapi.MemberStatus) string {
 	for _, m := range members {
 		if m.ID == c.Leader {
@@ -259,7 +258,6 @@ func farmCatalogLine(c adminapi.FarmCatalog, members []adminapi.MemberStatus) st
 	return line
 }
 
-// leaderText returns "leader" and the ID, or "no leader" for an empty ID.
 func leaderText(id string) string {
 	if id == "" {
 		return "no leader"
@@ -267,8 +265,7 @@ func leaderText(id string) string {
 	return "leader " + id
 }
 
-// memberTable returns a table with one row for each of members. The row of a member that did not respond has only what
-// gossip knows.
+// memberTable returns a table with one row per member. Rows for unresponsive members show only gossip data.
 func (v statusView) memberTable(s adminapi.FarmStatus, members []adminapi.MemberStatus, ring bool) *table {
 	t := newTable(slices.Concat(
 		[]string{"HOST", "ROLE", "ADDRESS", "STATE", "LAST SEEN"}, cellsIf(v.wide, "ZONE", "VERSION"),
@@ -309,7 +306,6 @@ func (v statusView) memberTable(s adminapi.FarmStatus, members []adminapi.Member
 	return t
 }
 
-// cellsIf returns cells if show is true, and otherwise none.
 func cellsIf(show bool, cells ...string) []string {
 	if show {
 		return cells
@@ -326,7 +322,7 @@ func lastSeen(detected, now time.Time) string {
 	return "over " + timeAgo(detected, now)
 }
 
-// timeAgo returns a text such as "3m20s ago", or "" when t is zero.
+// timeAgo returns a string such as "3m20s ago", or "" if t is zero.
 func timeAgo(t, now time.Time) string {
 	if t.IsZero() {
 		return ""

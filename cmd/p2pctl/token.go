@@ -95,7 +95,7 @@ func (a *app) removeToken(ctx context.Context, id string, yes bool) error {
 		}
 		id = whole.ID()
 	}
-	if !token.IsID(id) { // it may be part of a secret, so it appears in no message
+	if !token.IsID(id) { // do not echo the argument, which may be part of a secret
 		return usageError("the argument is neither an agent token nor a token ID")
 	}
 	if !yes {
@@ -120,7 +120,7 @@ func (a *app) removeToken(ctx context.Context, id string, yes bool) error {
 	return nil
 }
 
-// confirmLockout asks the operator before a token is removed that hosts still use. For an unused one it asks nothing.
+// confirmLockout asks for confirmation if any host still uses the token with the given ID.
 func (a *app) confirmLockout(ctx context.Context, id string) error {
 	list, err := a.client.Hosts(ctx, a.queryTimeout())
 	var names []string

@@ -51,8 +51,8 @@ func newUserPasswd(a *app) *cobra.Command {
 	}
 }
 
-// setPassword prompts for a password, stores its hash for a user, and prints all users. With isNew the
-// user must not exist yet; without, it must exist.
+// setPassword prompts for a user's password, stores its hash, and prints all users. The user must not exist if isNew is
+// set, and must exist otherwise.
 func (a *app) setPassword(ctx context.Context, name string, isNew bool) error {
 	list, err := a.client.Users(ctx, a.queryTimeout())
 	if err != nil {
@@ -138,8 +138,8 @@ passwords. Users who log in through an external token service are not listed.`,
 	return cmd
 }
 
-// listUsers returns the users who have logged in through a node, or all users when node is "". An unknown node is an
-// error, because an empty list for a mistyped name would look like good news.
+// listUsers returns the users who have logged in through node, or all users if node is empty. An unknown node is an
+// error, so that a typo cannot falsely suggest that no passwords were exposed.
 func (a *app) listUsers(ctx context.Context, node string) (adminapi.UserList, error) {
 	if node == "" {
 		return a.client.Users(ctx, a.queryTimeout())
@@ -149,7 +149,7 @@ func (a *app) listUsers(ctx context.Context, node string) (adminapi.UserList, er
 		return adminapi.UserList{}, err
 	}
 	list, err := a.client.UsersThrough(ctx, id, a.queryTimeout())
-	if err != nil || len(list.Users) > 0 || token.IsNodeID(id) { // the farm forgets a revoked id
+	if err != nil || len(list.Users) > 0 || token.IsNodeID(id) { // revoked IDs are dropped from the host list
 		return list, err
 	}
 	hosts, err := a.client.Hosts(ctx, a.queryTimeout())
@@ -206,8 +206,8 @@ grant only the "deploy" permission do not restrict access.`,
 	return cmd
 }
 
-// userRights prints the document of user rights. If args names a file, it first replaces the
-// document by that file. With remove, it first deletes the document, which turns off access control.
+// userRights prints the permissions document. If args specifies a file, it first replaces the document with the file's
+// contents. If remove is set, it first deletes the document, which disables access control.
 func (a *app) userRights(ctx context.Context, args []string, remove bool) error {
 	var rights adminapi.Rights
 	var err error

@@ -29,8 +29,8 @@ func newVersion(a *app) *cobra.Command {
 	return cmd
 }
 
-// version prints the version of this program and, unless clientOnly is set, that of the node. If the node does not
-// respond, it prints only the first and then returns the error.
+// version prints the p2pctl version and, unless clientOnly is set, the node version. If the node does not respond, it
+// still prints the p2pctl version before returning the error.
 func (a *app) version(ctx context.Context, clientOnly bool) error {
 	v := versions{Document: header, Client: adminapi.VersionOf(version.String())}
 	text := "p2pctl " + versionLine(*v.Client)

@@ -19,10 +19,11 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// warmFor is how long warm images are safe from eviction, by default.
+// warmFor is the default time for which warmed images are protected from eviction.
 const warmFor = 2 * time.Hour
 
-// switchGrace is how long a switch may continue after --timeout. If it were cut off, the result would be unknown.
+// switchGrace is the extra time that a tag switch gets after --timeout, because interrupting it would leave the outcome
+// unknown.
 const switchGrace = time.Minute
 
 // warmOptions are the flags of p2pctl warm and p2pctl rollback.
@@ -87,7 +88,7 @@ towards --wait unless you list them in --hosts.`,
 	return cmd
 }
 
-// request checks the flags and returns the request that starts to warm images.
+// request validates the flags and builds the warm request for images.
 func (o warmOptions) request(images []string) (imageapi.Request, error) {
 	q := imageapi.Request{
 		Images: images, Hosts: o.hosts, Platforms: o.platforms, Engine: o.engine, Parallel: o.parallel, Hold: o.pin,
@@ -108,8 +109,8 @@ func (o warmOptions) request(images []string) (imageapi.Request, error) {
 	return q, nil
 }
 
-// warm makes hosts fetch images, waits for them, pins the tags if o says so, and prints the result. Too few ready hosts
-// are an error; a pin that has not reached all members gives errDegraded.
+// warm preloads images on the selected hosts, waits for them, pins the tags if o.pin is set, and prints the result. It
+// fails if too few hosts become ready, and returns errDegraded if a pin has not reached all members.
 func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	q, err := o.request(images)
 	if err != nil {
@@ -125,7 +126,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	} else if err != nil {
 		return err
 	}
-	a.named("") // gets the names of the hosts now, because Ctrl-C cancels all requests
+	a.named("") // cache the host names now, because Ctrl-C cancels all requests
 	if !started.Started {
 		return a.refusedWarm(started, q.Percent)
 	}
@@ -165,18 +166,18 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	}
 	if o.keep && o.pin {
 		if err := a.keep(ctx, images, q, &r); err != nil {
-			verdict = &exitError{exitDegraded, err} // exit code 1 would say that no tag has switched
+			verdict = &exitError{exitDegraded, err} // exit code 1 would imply that no tag was switched
 		}
 	}
 	return cmp.Or(a.print(r, warmedText(r.Result, o.engine)+text), verdict)
 }
 
-// refusedWarm prints why too few hosts can take the images, and returns the error. If all failed hosts report the same
-// permanent error, it returns only that error.
+// refusedWarm prints why too few hosts can preload the images, and returns an error. If all failed hosts report the
+// same permanent error, it returns only that error.
 func (a *app) refusedWarm(r adminapi.ImageResult, percent float64) error {
 	if final := finalHosts(r.Result); hasTooFewHosts(r.Result, percent) && len(groupHosts(final)) == 1 {
 		cause := final[0].Error
-		if len(final) < len(r.Hosts) && !r.Started { // after the start, the others may only not have noticed yet
+		if len(final) < len(r.Hosts) && !r.Started { // once started, other hosts may be about to fail too
 			cause = a.nameGroup(final) + ": " + cause
 		}
 		return cmp.Or(a.print(r, ""), errors.New(cause))
@@ -194,8 +195,7 @@ func (a *app) refusedWarm(r adminapi.ImageResult, percent float64) error {
 // releaseTimeout limits how long releasing the holds may take, even after Ctrl-C.
 const releaseTimeout = 10 * time.Second
 
-// release ends the temporary pins (holds) and the warm-up jobs of a failed deployment, and returns the pins that
-// remain.
+// release removes a failed deployment's temporary pins (holds) and warm-up jobs, and returns the remaining pins.
 func (a *app) release(ctx context.Context, q imageapi.Request, pins []imageapi.Pin) []imageapi.Pin {
 	isHeld := func(pin imageapi.Pin) bool { return pin.Held }
 	if !q.Hold {
@@ -210,8 +210,7 @@ func (a *app) release(ctx context.Context, q imageapi.Request, pins []imageapi.P
 	return slices.DeleteFunc(slices.Clone(pins), isHeld)
 }
 
-// switchTags pins the images of q, and merges the result into r, the result of warming them. It returns the warnings to
-// print.
+// switchTags pins the images in q and merges the outcome into the warm result r. It returns the warnings to print.
 func (a *app) switchTags(ctx context.Context, q imageapi.Request, r *adminapi.ImageResult) (string, error) {
 	pinned, err := a.imageCommand(ctx, imageapi.SetPin, q)
 	if err != nil {
@@ -231,7 +230,7 @@ func (a *app) switchTags(ctx context.Context, q imageapi.Request, r *adminapi.Im
 // switchVerdict returns errDegraded if a pin is not in effect on some host or, with inEngines, if an engine still has
 // the old digest.
 func switchVerdict(r imageapi.Result, inEngines bool) error {
-	if inEngines && len(engineWarnings(r)) > 0 { // the operator expects that no host has to pull
+	if inEngines && len(engineWarnings(r)) > 0 { // with --engine, no host should still need to pull
 		return errDegraded
 	}
 	return pinVerdict(r)
@@ -239,7 +238,7 @@ func switchVerdict(r imageapi.Result, inEngines bool) error {
 
 var errTooFewHosts = errors.New("too few hosts can preload the images")
 
-// hasTooFewHosts reports whether so many hosts have permanent errors that percent of them cannot become ready.
+// hasTooFewHosts reports whether permanent errors make the required percentage of ready hosts unattainable.
 func hasTooFewHosts(r imageapi.Result, percent float64) bool {
 	final := len(finalHosts(r))
 	return final > 0 && !imageapi.Enough(len(r.Hosts)-final, len(r.Hosts), percent)
@@ -309,7 +308,7 @@ func warmedText(r imageapi.Result, inEngines bool) string {
 	return out.String()
 }
 
-// readyLine says how many hosts are ready, and how many bytes all hosts have.
+// readyLine formats the number of ready hosts and the download progress across all hosts.
 func readyLine(r imageapi.Result) string {
 	var bytes, total int64
 	for _, h := range r.Hosts {
@@ -319,7 +318,7 @@ func readyLine(r imageapi.Result) string {
 		r.Ready(), plural(len(r.Hosts), "host"), formatSize(bytes), formatSize(total))
 }
 
-// hostState returns "ready", the error of a host, or how much it has.
+// hostState describes h as "ready", or by its error, current step or download progress.
 func hostState(h imageapi.Host) string {
 	if h.Ready {
 		return "ready"
@@ -332,7 +331,7 @@ func hostState(h imageapi.Host) string {
 
 const (
 	maxBars, barWidth = 16, 24
-	// progressEvery is the time between two lines of progress when stderr is not a terminal.
+	// progressEvery is the interval between progress lines when stderr is not a terminal.
 	progressEvery = 5 * time.Second
 )
 
@@ -341,17 +340,17 @@ type warmDisplay struct {
 	w        io.Writer
 	named    func(id string) string
 	terminal bool
-	lines    int             // on the terminal
-	shown    map[string]bool // the errors that were printed
+	lines    int             // number of lines currently drawn on the terminal
+	shown    map[string]bool // errors already printed
 	printed  time.Time
 }
 
-// show prints each error of the hosts once, and then the progress. If there are many hosts, only the slowest get a bar.
+// show prints any new host errors, followed by the progress. Only the slowest maxBars hosts get a progress bar.
 func (d *warmDisplay) show(r imageapi.Result) {
 	d.erase()
 	for _, h := range r.Hosts {
 		isNew := h.Error != "" && !d.shown[h.Error]
-		if isNew && !h.Final && len(d.shown) < maxNamedHosts { // the result has the final ones
+		if isNew && !h.Final && len(d.shown) < maxNamedHosts { // permanent errors are printed with the result
 			d.shown[h.Error] = true
 			_, _ = fmt.Fprintf(d.w, "p2pctl: %s\n", printable(d.named(h.ID)+": "+h.Error))
 		}

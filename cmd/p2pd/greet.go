@@ -14,8 +14,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 )
 
-// greet prints how to use the registry with Docker. It prints nothing under systemd or in a pod, where nobody would
-// read it.
+// greet prints instructions for using the registry with Docker, unless p2pd runs unattended under systemd or in a pod.
 func greet(w io.Writer, n *node.Node, cfg node.Config) {
 	if os.Getenv(serviceVariable) == "" && !cfg.InPod {
 		_, _ = io.WriteString(w, greeting(n.Name(), clientAddress(n.RegistryAddresses()[0]), cfg))
@@ -56,7 +55,7 @@ On Docker 29.0 to 29.2, restart it instead: a reload breaks new containers.
 	return text + "\nPress Ctrl-C to stop.\n\n"
 }
 
-// clientAddress returns the address at which clients on this host reach a listener. It replaces 0.0.0.0 and [::] by
+// clientAddress converts a listen address to one that local clients can dial, replacing 0.0.0.0 and [::] with
 // 127.0.0.1.
 func clientAddress(address string) string {
 	a, err := netip.ParseAddrPort(address)

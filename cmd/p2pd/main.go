@@ -1,4 +1,7 @@
 // Command p2pd runs one node of a Pullonce farm.
+//
+// The node itself is implemented in package node. This command loads its configuration, integrates it with systemd
+// (serviceManager), and reloads its credentials (reloader). Start reading at runNode.
 package main
 
 import (
@@ -26,24 +29,24 @@ import (
 	"github.com/pullonce/pullonce/node"
 )
 
-// The exit codes.
+// Exit codes.
 const (
 	exitDone   = 0
 	exitFailed = 1
-	exitUsage  = 2 // the command line or the configuration is wrong, so a restart will not help
+	exitUsage  = 2 // invalid arguments or configuration; restarting will not help
 )
 
-// gcPercent is the value for debug.SetGCPercent. Most of the heap is buffers that are reused. With Go's default of 100,
-// garbage could use as much memory again, which the host's workload needs.
+// gcPercent is the value for debug.SetGCPercent. The heap consists mostly of reused buffers, so the default of 100
+// could double memory use at the expense of the host's workload.
 const gcPercent = 30
 
-// gcBallast is the size in bytes of an allocation that is never touched, so it needs no memory. It lets about 10 MiB of
-// garbage pile up before a collection. Without it, a new node collects a dozen times during its first pull, which costs
-// a third of that pull's CPU.
+// gcBallast is the size in bytes of a heap ballast, which is never touched and so uses no physical memory. It allows
+// about 10 MiB of garbage between collections. Without it, a new node runs a dozen collections during its first pull,
+// which account for a third of the pull's CPU time.
 const gcBallast = 32 << 20
 
-// ballastBytes is the size of a second such allocation, which is made before the node opens. It allows about 5 MiB more
-// garbage. Without it, a node with a small heap collects after each MiB, which delays its responses.
+// ballastBytes is the size of a second ballast, allocated before the node opens, that allows about 5 MiB more garbage.
+// Without it, a node with a small heap collects after every MiB, which adds latency.
 const ballastBytes = 16 << 20
 
 func main() {
@@ -53,8 +56,9 @@ func main() {
 	os.Exit(code)
 }
 
-// run runs p2pd until it is done or ctx ends, and prints any error to stderr. It returns the exit code: 0 for success,
-// 2 for a wrong command line, configuration or trust setup, and 1 for other failures.
+// run executes p2pd until it finishes or ctx is cancelled, and prints any error to stderr. It returns exitDone on
+// success; exitUsage for invalid arguments, configuration or trust setup, or a port conflict on first start; and
+// exitFailed otherwise.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	cmd := newCommand(stdout, stderr)
 	cmd.SetArgs(args)
@@ -75,7 +79,8 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 // errUsage marks command-line errors.
 var errUsage = errors.New("see p2pd --help")
 
-// errFirstStart keeps systemd from restarting a new node, which would take the port when its owner restarts.
+// errFirstStart stops systemd from restarting a new node after a port conflict. Otherwise, the node could take over the
+// port while the other program is restarting.
 var errFirstStart = errors.New("p2pd will not retry automatically: resolve the port conflict, then start it again")
 
 const examples = `  p2pd --data-dir ./.p2pd
@@ -84,7 +89,6 @@ const examples = `  p2pd --data-dir ./.p2pd
   # Mirror a local registry as own.example, then pull images as 127.0.0.1:5000/own.example/team/app
   P2PD_UPSTREAMS_OWN_EXAMPLE_URL=http://127.0.0.1:5001 p2pd`
 
-// newCommand returns the command p2pd with its flags and subcommands.
 func newCommand(stdout, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "p2pd",
@@ -116,9 +120,8 @@ func newCommand(stdout, stderr io.Writer) *cobra.Command {
 	return cmd
 }
 
-// runNode runs the node until ctx ends. When the node's token or address changes, runNode reopens it. The
-// registry's sockets stay open meanwhile, so no client is refused. reread returns the configuration as it currently is
-// on disk.
+// runNode runs the node until ctx is done, reopening it whenever its token or address changes. The registry sockets
+// stay open in between, so no connections are refused. reread loads the current configuration from disk.
 func runNode(
 	ctx context.Context, cfg config.Config, reread func() (config.Config, error), stdout, stderr io.Writer,
 ) error {
@@ -129,7 +132,7 @@ func runNode(
 	}
 	manager := newServiceManager(log)
 	defer context.AfterFunc(ctx, manager.stopping)()
-	if manager.socket != "" { // the host's engine is meant to use a node that is installed as a service
+	if manager.socket != "" { // when p2pd runs as a service, the host's engine is expected to use it
 		cfg.Node.HostFiles = os.DirFS("/")
 	}
 	if dir := os.Getenv(engineconfig.HostsDirEnv); dir != "" {
@@ -138,7 +141,7 @@ func runNode(
 	if listen, err := netip.ParseAddrPort(cfg.Node.PeerListen); err == nil {
 		cfg.Node.Network = hostnet.OS{Source: listen.Addr(), Cluster: cfg.ClusterDNS}
 	}
-	probing := cfg // it does not keep the addresses open
+	probing := cfg // a copy for port checks, whose sockets the manager does not retain
 	probing.Node.ListenRegistry = func(network, address string) (net.Listener, error) {
 		return manager.listenAnew(ctx, network, address)
 	}
@@ -150,7 +153,7 @@ func runNode(
 	cfg.Node.ListenRegistry = func(network, address string) (net.Listener, error) {
 		return manager.listen(ctx, network, address)
 	}
-	hangups := make(chan os.Signal, 1) // keeps a signal that arrives while no node is open
+	hangups := make(chan os.Signal, 1) // buffers a signal that arrives while no node is open
 	signal.Notify(hangups, syscall.SIGHUP)
 	defer signal.Stop(hangups)
 	r := reloader{files: cfg.SecretFiles, hangups: hangups, afterSignal: func() {
@@ -161,7 +164,7 @@ func runNode(
 		if ctx.Err() != nil {
 			return nil
 		}
-		err = serve(ctx, cfg, manager, r, io.Discard, stderr) // without a second greeting
+		err = serve(ctx, cfg, manager, r, io.Discard, stderr) // do not repeat the greeting
 	}
 	if err != nil {
 		manager.release()
@@ -176,9 +179,9 @@ func load(cmd *cobra.Command) (config.Config, error) {
 	return cfg, err
 }
 
-// serve opens a node, prints the greeting, and runs the node until ctx ends; it then returns nil. Meanwhile it notifies
-// systemd, and reloads credentials after SIGHUP or a file change. It also sets the GC percent and the time slices of
-// the process. After node.ErrRestart, call it again.
+// serve opens a node, prints the greeting, and runs the node until ctx is done, in which case it returns nil. It also
+// tunes the garbage collector and scheduler, notifies systemd, and reloads credentials on SIGHUP or a file change. If
+// it returns node.ErrRestart, the caller should call it again.
 func serve(
 	ctx context.Context, cfg config.Config, manager *serviceManager, r reloader, stdout, stderr io.Writer,
 ) error {
@@ -205,9 +208,8 @@ func serve(
 	return n.Run(ctx)
 }
 
-// explain adds what the operator needs to know to a node's error: the process that uses the data
-// directory, or all addresses that are in use. It returns other errors unchanged. The node must be
-// closed.
+// explain adds detail to a startup error: the process that has locked the data directory, or the full list of addresses
+// in use. Other errors are returned unchanged. The node must be closed.
 func explain(ctx context.Context, cfg config.Config, err error) error {
 	if locked, ok := errors.AsType[*blobstore.LockedError](err); ok {
 		return fmt.Errorf("another p2pd (pid %d) is already using the data directory %s", locked.PID, locked.Dir)

@@ -35,17 +35,16 @@ const (
 // start fails for any reason, and clients fall back to the upstream immediately. systemd itself empties the store after
 // systemctl stop.
 type serviceManager struct {
-	socket string // path of systemd's socket for messages; "" without systemd
+	socket string // systemd notification socket; empty without systemd
 	log    *slog.Logger
 
 	mu      sync.Mutex
 	sockets map[string]*net.TCPListener // by address; node.Open gets duplicates
-	timer   *time.Timer                 // closes the sockets of the previous process when this one starts too slowly
+	timer   *time.Timer                 // closes inherited sockets if startup takes too long
 }
 
-// newServiceManager takes the listening sockets of the previous process out of systemd's store. They are closed unless
-// listen is called within maxRestart. Without systemd, it only keeps the sockets while this process opens its node
-// again.
+// newServiceManager takes over the previous process's listening sockets from systemd's store. They are closed unless
+// listen is called within maxRestart. Without systemd, sockets are preserved only while this process reopens its node.
 func newServiceManager(log *slog.Logger) *serviceManager {
 	m := &serviceManager{socket: os.Getenv("NOTIFY_SOCKET"), log: log, sockets: make(map[string]*net.TCPListener)}
 	for _, file := range activation.Files(true) {
@@ -72,8 +71,8 @@ func (m *serviceManager) listen(ctx context.Context, network, address string) (n
 		if err != nil {
 			return nil, err
 		}
-		// Without IPv6, [::] becomes 0.0.0.0. A second socket next to the inherited one would get only half of the
-		// clients.
+		// Without IPv6, [::] becomes 0.0.0.0, which may match an inherited socket. Reuse that socket, because the
+		// kernel would otherwise split connections between the two.
 		if actual := l.Addr().String(); m.sockets[actual] != nil {
 			_ = l.Close()
 			l = m.sockets[actual]
@@ -103,8 +102,8 @@ func (m *serviceManager) sharePort(_, _ string, socket syscall.RawConn) (err err
 	closed := socket.Control(func(fd uintptr) {
 		err = errors.Join(
 			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
-			// With SO_REUSEADDR, the node would start although another user has bound the port and waits for the node
-			// to stop.
+			// With SO_REUSEADDR, the node would start even if another user had bound the port in order to take it over
+			// when the node stops.
 			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 0),
 		)
 	})
@@ -135,8 +134,9 @@ func (m *serviceManager) closeSockets() {
 	clear(m.sockets)
 }
 
-// follow waits until n is ready, tells systemd so, and hands it the registry's sockets. If systemd has a watchdog,
-// follow then sends heartbeats while the registry responds, until ctx ends. systemd restarts a process that sends none.
+// follow waits until n is ready, then notifies systemd and passes it the registry sockets. If the watchdog is enabled,
+// follow sends heartbeats until ctx is done. It skips them while the registry is unresponsive, so that systemd restarts
+// the process.
 func (m *serviceManager) follow(ctx context.Context, n *node.Node) {
 	if m.socket == "" {
 		return
@@ -168,8 +168,8 @@ func (m *serviceManager) follow(ctx context.Context, n *node.Node) {
 	}
 }
 
-// ready tells systemd that the node is ready, and puts the sockets of addresses into systemd's file descriptor store.
-// It closes all other sockets of m.
+// ready notifies systemd that the node is ready, and saves the sockets for addresses in the file descriptor store. It
+// closes all other sockets.
 func (m *serviceManager) ready(addresses []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -187,13 +187,13 @@ func (m *serviceManager) ready(addresses []string) {
 	m.send(daemon.SdNotifyReady+"\nFDSTORE=1\nFDNAME="+storedName, kept...)
 }
 
-// reload calls f, which reads credentials again, and tells systemd when it begins and ends.
+// reload calls f to reload credentials, notifying systemd before and after.
 func (m *serviceManager) reload(n *node.Node, f func()) {
 	select {
 	case <-n.Ready():
 		m.send(daemon.SdNotifyReloading)
 		defer m.send(daemon.SdNotifyReady)
-	default: // systemd still waits for the first READY
+	default: // systemd is still waiting for the first READY
 	}
 	f()
 }
@@ -215,7 +215,7 @@ func notify(socket, state string, files ...int) error {
 		return err
 	}
 	defer func() { _ = c.Close() }()
-	raw, err := c.SyscallConn() // net.UnixConn refuses to send descriptors over a connected socket
+	raw, err := c.SyscallConn() // net.UnixConn cannot send descriptors on a connected datagram socket
 	if err != nil {
 		return err
 	}

@@ -20,16 +20,16 @@ import (
 // tcpListen is the state of a listening socket in /proc/net/tcp.
 const tcpListen = 10
 
-// foreignSockets are the local addresses of other programs.
+// foreignSockets holds the local addresses that other programs are using.
 type foreignSockets struct {
 	listening, udp []netip.AddrPort
-	// Addresses of the registry that cannot be bound. Because it sets no SO_REUSEADDR, closed connections in TIME_WAIT
-	// block it too, unless they were the node's own.
+	// blocked lists registry addresses that cannot be bound. The registry does not set SO_REUSEADDR, so other programs'
+	// connections in TIME_WAIT also block an address.
 	blocked []netip.AddrPort
 }
 
-// readForeignSockets returns the sockets that do not belong to the package's user, or none without the package. It
-// reads the kernel's tables, because an attempt to listen would also fail on our own node and reservation.
+// readForeignSockets returns the sockets not owned by the p2pd user, or none if that user does not exist. It reads
+// /proc because a test listen would also conflict with the running node and its port reservation.
 func readForeignSockets(cfg node.Config) (found foreignSockets) {
 	service, err := user.Lookup("p2pd")
 	if err != nil {
@@ -39,7 +39,7 @@ func readForeignSockets(cfg node.Config) (found foreignSockets) {
 	if err != nil {
 		return found
 	}
-	// A table that cannot be read, such as that of IPv6 on a host without it, shows no conflict.
+	// Treat unreadable tables as empty. For example, a host without IPv6 has no IPv6 tables.
 	tcp4, _ := proc.NetTCP()  //nolint:staticcheck // netlink would be faster, but this runs once
 	tcp6, _ := proc.NetTCP6() //nolint:staticcheck // as above
 	udp4, _ := proc.NetUDP()
@@ -110,7 +110,7 @@ func (s foreignSockets) conflicts(cfg node.Config) (problems []config.Problem) {
 // takenPort returns the port of the first address that overlaps a taken one, or 0.
 func takenPort(addresses []string, taken []netip.AddrPort) uint16 {
 	for _, address := range addresses {
-		wanted, _ := netip.ParseAddrPort(address) // a key that is not set has port 0
+		wanted, _ := netip.ParseAddrPort(address) // an unset key yields port 0
 		for _, other := range taken {
 			overlaps := covers(wanted.Addr(), other.Addr()) || covers(other.Addr(), wanted.Addr())
 			if overlaps && wanted.Port() == other.Port() {

@@ -28,7 +28,7 @@ func newProxy(stderr io.Writer) *cobra.Command {
 	}
 }
 
-// runProxy serves dockerd until ctx ends. After SIGHUP it returns once it is idle, and systemd starts it again.
+// runProxy serves dockerd until ctx is done. After SIGHUP, it returns once it is idle, and systemd restarts it.
 func runProxy(ctx context.Context, stderr io.Writer) error {
 	hangups := make(chan os.Signal, 1)
 	signal.Notify(hangups, syscall.SIGHUP)

@@ -24,28 +24,28 @@ const (
 
 // A reloader calls reload after SIGHUP, and when one of the files changes.
 type reloader struct {
-	files       []string         // may be missing
+	files       []string         // paths to watch; they need not exist
 	hangups     <-chan os.Signal // SIGHUP
 	reload      func()
 	afterSignal func() // runs after the reload for a SIGHUP
 	log         *slog.Logger
 }
 
-// run watches the files until ctx ends. Without inotify it handles only SIGHUP, and logs a warning.
+// run watches the files until ctx is done. If inotify is unavailable, it logs a warning and handles only SIGHUP.
 func (r *reloader) run(ctx context.Context) {
 	changes, stop := r.watch(ctx)
 	defer stop()
 	r.follow(ctx, changes)
 }
 
-// follow blocks until ctx ends. It calls r.reload after each SIGHUP, and when one of r.files has changed. It checks the
-// files when the directory events on changes have paused for settleTime, or maxSettleTime after the first one.
+// follow calls r.reload on SIGHUP and whenever one of r.files changes, until ctx is done. Events are debounced: the
+// files are checked settleTime after the last event, but no later than maxSettleTime after the first.
 func (r *reloader) follow(ctx context.Context, changes <-chan fsnotify.Event) {
 	quiet := time.NewTimer(settleTime)
 	quiet.Stop()
 	defer quiet.Stop()
 	before := filesum.Of(r.files...)
-	var deadline time.Time // for the next check; zero if there was no event since the last one
+	var deadline time.Time // latest time for the next check; zero if no event is pending
 	for {
 		select {
 		case <-ctx.Done():
@@ -75,14 +75,13 @@ func (r *reloader) follow(ctx context.Context, changes <-chan fsnotify.Event) {
 	}
 }
 
-// reloadFor calls reload and logs why.
 func (r *reloader) reloadFor(ctx context.Context, why string) {
 	r.reload()
 	r.log.LogAttrs(ctx, slog.LevelInfo, "credentials reloaded", slog.String("reason", why))
 }
 
-// reportChanges logs which changes of the configuration a reload has not applied, so that the operator does not rely on
-// them.
+// reportChanges warns about configuration changes that need a restart, so that the operator does not assume that the
+// reload applied them.
 func reportChanges(log *slog.Logger, running config.Config, reread func() (config.Config, error)) {
 	now, err := reread()
 	if err != nil {
@@ -94,9 +93,9 @@ func reportChanges(log *slog.Logger, running config.Config, reread func() (confi
 	}
 }
 
-// watch returns the events in the directories of the files, and a function that ends the watch. It watches directories
-// because files are often replaced by renaming, and Kubernetes replaces symlinks to them. It logs a warning for each
-// directory that cannot be watched. changes is nil when there are no files or no watcher can be created.
+// watch returns a channel of events for the files' directories, and a function that stops watching. It watches
+// directories because files are often replaced by a rename or, in Kubernetes, a symlink swap. It logs a warning for
+// each directory that cannot be watched. changes is nil if there are no files or no watcher can be created.
 func (r *reloader) watch(ctx context.Context) (changes <-chan fsnotify.Event, stop func()) {
 	dirs := r.directories()
 	if len(dirs) == 0 {
@@ -113,7 +112,7 @@ func (r *reloader) watch(ctx context.Context) (changes <-chan fsnotify.Event, st
 		}
 	}
 	drained := make(chan struct{})
-	go func() { // an error means lost events; the next event finds the change
+	go func() { // an error means that events were lost; the next event triggers a full check
 		defer close(drained)
 		for err := range w.Errors {
 			r.warn(ctx, "", err)
@@ -125,13 +124,13 @@ func (r *reloader) watch(ctx context.Context) (changes <-chan fsnotify.Event, st
 	}
 }
 
-// warn logs that changes in dir will not be noticed; "" stands for all directories.
+// warn logs that dir cannot be watched. An empty dir means all directories.
 func (r *reloader) warn(ctx context.Context, dir string, err error) {
 	r.log.LogAttrs(ctx, slog.LevelWarn, "cannot watch credential files; send SIGHUP to reload them after a change",
 		slog.String("directory", dir), slog.Any("error", err))
 }
 
-// directories returns the directories of the files, and of the targets of those that are symlinks.
+// directories returns the directories that contain the files and their symlink targets.
 func (r *reloader) directories() []string {
 	var all []string
 	for _, file := range r.files {

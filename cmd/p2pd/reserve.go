@@ -23,26 +23,26 @@ func newReserve() *cobra.Command {
 	}
 }
 
-// reserve binds a socket to each address of the registry, and leaves the sockets in systemd's file descriptor store.
-// Engines trust any process that listens there, even while p2pd is stopped. The sockets do not listen, so the kernel
-// still refuses connections.
+// reserve binds a socket to each registry address and saves the sockets in systemd's file descriptor store. This keeps
+// other users off the ports while p2pd is stopped, because engines trust any process that listens there. The sockets do
+// not listen, so the kernel still refuses connections.
 //
-// The new sockets replace those of an earlier call. After any error the earlier ones stay too, because engines may use
-// them.
+// The new sockets replace any previous reservation. On error, the previous sockets are also kept, because engines may
+// still use their addresses.
 func reserve(systemd string) error {
 	addresses, failure := config.RegistryAddresses(config.FromProcess())
-	var sockets []int // the end of the process closes them
+	var sockets []int // closed when the process exits
 	for _, address := range addresses {
 		socket, err := bindReserved(netip.MustParseAddrPort(address))
 		if err == nil {
 			sockets = append(sockets, socket)
-		} else if !errors.Is(err, syscall.EAFNOSUPPORT) { // without IPv6, nobody can listen on ::1
+		} else if !errors.Is(err, syscall.EAFNOSUPPORT) { // without IPv6, no process can listen on ::1
 			failure = errors.Join(failure, fmt.Errorf("reserve %s: %w", address, err))
 		}
 	}
 	if failure == nil {
 		failure = notify(systemd, "FDSTOREREMOVE=1\nFDNAME=reserved")
 	}
-	// Without FDPOLL=0, systemd would drop a socket that does not listen as one that has hung up.
+	// Without FDPOLL=0, systemd would treat a non-listening socket as hung up and drop it.
 	return errors.Join(failure, notify(systemd, "FDSTORE=1\nFDNAME=reserved\nFDPOLL=0", sockets...))
 }

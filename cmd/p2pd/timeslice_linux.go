@@ -13,16 +13,14 @@ import (
 // timeSlice is the shortest time slice that Linux grants.
 const timeSlice = 100 * time.Microsecond
 
-// requestShortTimeSlices tells the kernel to run this process in many short time slices instead of
-// few long ones. On a busy host, its threads then start sooner when a message arrives: after 2 ms
-// instead of 30 ms with 20 busy processes for each core. The process does not get more processor
-// time, so the host's workload loses nothing. Threads and programs that it starts later inherit the
-// setting.
+// requestShortTimeSlices asks the kernel to schedule this process in shorter, more frequent time slices. This reduces
+// wake-up latency on a busy host, from 30 ms to 2 ms with 20 busy processes per core. The process gets no additional
+// CPU time, so it takes none away from the host's workload. New threads and child processes inherit the setting.
 //
 // Linux supports this since 6.12; older kernels ignore the request.
 func requestShortTimeSlices() error {
 	done := map[string]bool{}
-	for before := -1; before != len(done); { // a thread may start another one before its own request
+	for before := -1; before != len(done); { // repeat, because a thread may spawn another before it is updated
 		before = len(done)
 		threads, err := os.ReadDir("/proc/self/task")
 		if err != nil {
@@ -41,8 +39,8 @@ func requestShortTimeSlices() error {
 	return nil
 }
 
-// requestShortTimeSlice sets the time slice of one thread. It does nothing when the thread has ended, or does not use
-// the normal scheduling policy.
+// requestShortTimeSlice sets one thread's time slice. It does nothing if the thread has exited or does not use the
+// normal scheduling policy.
 func requestShortTimeSlice(thread string) error {
 	id, err := strconv.Atoi(thread)
 	if err != nil {

@@ -90,7 +90,7 @@ func (c containerd) containers(ctx context.Context) ([]container, error) {
 	return running, err
 }
 
-// pull pulls the image under its grant name, and then renames it to its usual name.
+// pull pulls the image under a temporary name (see grantName), then gives it its canonical name.
 func (c containerd) pull(ctx context.Context, s setup, wanted oci.Image, grant string) error {
 	name := s.grantName(wanted)
 	pulled, err := c.images.PullImage(ctx, &cri.PullImageRequest{
@@ -145,7 +145,7 @@ func (c containerd) addName(ctx context.Context, i image, name string) error {
 // This avoids a dependency on containerd's client.
 func (c containerd) callImages(ctx context.Context, method string, value []byte) ([]byte, error) {
 	ctx = metadata.AppendToOutgoingContext(ctx, "containerd-namespace", "k8s.io")
-	var response wrapperspb.BytesValue // a message with only a first field
+	var response wrapperspb.BytesValue // decodes only field 1
 	err := c.conn.Invoke(ctx, "/containerd.services.images.v1.Images/"+method, wrapperspb.Bytes(value), &response)
 	return response.GetValue(), err
 }

@@ -45,13 +45,13 @@ func (d *docker) describe(ctx context.Context, m engineconfig.Mirror) (setup, er
 	return s, nil
 }
 
-// names returns the names that Docker's users have for repo, starting with one that pulls through the node. Most
-// releases of Docker use a mirror only for Docker Hub.
+// names returns Docker's names for repo, starting with one that pulls through the node. Most Docker releases use
+// mirrors only for Docker Hub.
 func (*docker) names(s setup, repo oci.Repository) []string {
 	switch {
 	case repo.Upstream == oci.DockerHub && !s.noMirror:
 		return []string{repo.String()}
-	case strings.Contains(repo.Upstream, ":"): // the path of an image cannot have a port
+	case strings.Contains(repo.Upstream, ":"): // an image path cannot contain a port
 		return []string{p2pengineapi.GrantName(s.registry, repo), repo.String()}
 	}
 	return []string{s.localhost() + "/" + repo.String(), repo.String()}
@@ -73,7 +73,7 @@ func (d *docker) inspect(ctx context.Context, name string) (image, error) {
 	return i, err
 }
 
-// pull pulls the image under the name that users know, because Docker cannot add a name with a digest afterwards.
+// pull pulls the image under its user-facing name, because Docker cannot add a digest reference afterwards.
 func (d *docker) pull(ctx context.Context, s setup, wanted oci.Image, grant string) error {
 	query := url.Values{"fromImage": {d.names(s, wanted.Repository)[0]}, "tag": {wanted.Digest.String()}}
 	return d.post(ctx, "/images/create", query, http.Header{"User-Agent": {p2pengineapi.UserAgent(grant)}})

@@ -12,11 +12,11 @@ import (
 	"net/url"
 )
 
-// dockerAPI is a client of Docker's API, which Podman also implements. It sends no API version, because no version
-// suits all releases of Docker.
+// dockerAPI is a client for the Docker API, which Podman also implements. Requests are unversioned, because no single
+// API version works with all Docker releases.
 type dockerAPI struct {
 	transport *http.Transport
-	known     map[string]container // by ID; the image of a container never changes
+	known     map[string]container // cache by container ID; a container's image never changes
 }
 
 // connectDockerAPI returns the driver for Docker or Podman, whichever listens on socket.
@@ -68,7 +68,7 @@ func (a *dockerAPI) send(
 	}
 	if r.StatusCode >= http.StatusMultipleChoices {
 		apiErr := &apiError{Status: r.StatusCode}
-		_ = json.NewDecoder(r.Body).Decode(apiErr) // without a message, the status is enough
+		_ = json.NewDecoder(r.Body).Decode(apiErr) // on failure, Error falls back to the status text
 		_ = r.Body.Close()
 		return nil, apiErr
 	}
@@ -117,7 +117,7 @@ func (a *dockerAPI) containers(ctx context.Context) ([]container, error) {
 	for _, entry := range list {
 		c, ok := a.known[entry.ID]
 		if !ok {
-			// The list has an ID in place of the image's name after the tag has moved.
+			// Inspect the container, because the list shows an image ID instead of a name once the tag has moved.
 			var details struct {
 				Image  string
 				Config struct{ Image string }

@@ -17,16 +17,15 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// A driver speaks the API of one engine. The worker calls pull in a separate goroutine, concurrently with the other
-// methods.
+// A driver wraps one container engine's API. The worker calls pull concurrently with the other methods.
 type driver interface {
 	// name returns the value for p2pengineapi.Report.Engine.
 	name() string
 	// describe queries the engine's configuration, which can take a second.
 	describe(ctx context.Context, m engineconfig.Mirror) (setup, error)
-	// names returns the names that users of the engine have for a repository.
+	// names returns the engine's user-facing names for repo.
 	names(s setup, repo oci.Repository) []string
-	// inspect returns the image with a name or ID. The result has no ID when the engine lacks the image.
+	// inspect looks up an image by name or ID. If the image is not found, the result has an empty ID.
 	inspect(ctx context.Context, name string) (image, error)
 	// containers returns the running containers.
 	containers(ctx context.Context) ([]container, error)
@@ -38,28 +37,28 @@ type driver interface {
 
 // A setup is the configuration of the node and its engine.
 type setup struct {
-	registry   netip.AddrPort // the node's
+	registry   netip.AddrPort // the node's registry address
 	storageDir string
 	noMirror   bool
 	// otherSnapshotter is true if the engine is known not to use the snapshotter of p2pengine.
 	otherSnapshotter bool
 }
 
-// An image is an image in the engine.
+// An image is an entry in the engine's image store.
 type image struct {
 	id          string
 	name        string     // the name or ID that was looked up
 	repoDigests []string   // as name@digest
-	digest      oci.Digest // some engines know it even if the image has lost its names
+	digest      oci.Digest // some engines report this even for an image with no names
 }
 
 // A container is a running container.
 type container struct {
 	imageID   string
-	imageName string // as its creator gave it
+	imageName string // as specified when the container was created
 }
 
-// usualSockets lists the sockets of engines. Docker is first, because it runs a containerd of its own.
+// usualSockets lists the default engine sockets. Docker comes first because Docker hosts also run containerd.
 var usualSockets = []string{"/run/docker.sock", "/run/containerd/containerd.sock", "/run/podman/podman.sock"}
 
 // connectEngine returns the driver for the engine that listens on socket. If socket is "", it uses the first of
@@ -96,8 +95,7 @@ func knownEngine(name string) engineconfig.Engine {
 	return all[slices.IndexFunc(all, func(e engineconfig.Engine) bool { return e.Name == name })]
 }
 
-// isInactive reports whether the result of a check says that the engine does not use the node. Other errors say nothing
-// about that.
+// isInactive reports whether err indicates that the engine does not use the node. Other errors are inconclusive.
 func isInactive(err error) bool { return errors.Is(err, engineconfig.ErrInactive) }
 
 // grantName returns the name under which an engine can pull an image with the grant as its password.
@@ -105,16 +103,16 @@ func (s setup) grantName(i oci.Image) string {
 	return p2pengineapi.GrantName(s.registry, i.Repository) + "@" + i.Digest.String()
 }
 
-// localhost returns the node's address as users write it in the names of images.
+// localhost returns the node's address as it appears in image names.
 func (s setup) localhost() string {
 	if !hostnet.IsLocalhost(s.registry.Addr()) {
-		return s.registry.String() // another user could listen on localhost, and would get the grant
+		return s.registry.String() // another user could listen on localhost and steal the grant
 	}
 	return fmt.Sprintf("localhost:%d", s.registry.Port())
 }
 
-// farmName returns the farm's name, without a tag, for a name in the engine. The result is zero if name is not an image
-// name, for example if it is an ID.
+// farmName converts an engine's image name to the farm's form, without the tag. It returns the zero Image if name is
+// not an image name, for example if it is an ID.
 func (s setup) farmName(name string) oci.Image {
 	address, rest, _ := strings.Cut(name, "/")
 	switch {
@@ -135,8 +133,8 @@ func (s setup) farmName(name string) oci.Image {
 	return i.ByDigest()
 }
 
-// digestsOf returns the farm's names of an image, each with a digest. An image has several when it was pulled from
-// several repositories, or when Podman lists both its index and its manifest.
+// digestsOf returns the digest references for i in the farm's form. There are several if the image was pulled from
+// multiple repositories, or if Podman lists both its index and its manifest.
 func (s setup) digestsOf(i image) []oci.Image {
 	var all []oci.Image
 	for _, name := range i.repoDigests {

@@ -1,9 +1,11 @@
-// Command p2pengine pulls images into its host's container engine, on orders from the local node.
+// Command p2pengine pulls images into the host's container engine as directed by the local node.
 //
-// It is a separate program because it needs the engine's socket, which p2pd must not have. It pulls by digest, moves
-// tags, and reports which images are running. It never starts or stops containers, deletes images or listens on a port.
-// The logic is in worker, and each engine's API is behind a driver. With --fast-start, it is also a containerd
-// snapshotter: see package snapshotter. Only --purge deletes anything, and the node cannot order that.
+// It is a separate program because it needs the engine's socket, which p2pd must not be able to access. It pulls by
+// digest, moves tags, and reports which images are running. It never starts or stops containers or listens on a port.
+// Only --purge deletes images or containers, and the node cannot request a purge.
+//
+// Start reading at worker, the reconciliation loop, which accesses each engine through a driver. With --fast-start,
+// p2pengine is also a containerd snapshotter; see package snapshotter.
 package main
 
 import (
@@ -37,20 +39,18 @@ func main() {
 	os.Exit(code)
 }
 
-// options are the flags.
 type options struct {
 	socket       string
 	nodeUsers    []int
-	engineSocket string // "": the first of the usual ones that exists
-	hostsDir     string // "": as containerd's configuration says
+	engineSocket string // defaults to the first of usualSockets that exists
+	hostsDir     string // defaults to containerd's config_path
 	space        spaceCheck
 	fastStart    bool
 	purge        bool
 	snapshotter  snapshotter.Config
 }
 
-// run runs p2pengine until ctx ends, and returns the exit code. It waits for its node and its engine, so it is not an
-// error if they are down.
+// run runs p2pengine until ctx is done, and returns the exit code. If the node or engine is down, it keeps retrying.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	var o options
 	log, code := slog.New(slog.NewTextHandler(stderr, nil)), 0
@@ -108,7 +108,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return code
 }
 
-// serve runs the worker and, with --fast-start, the snapshotter, until ctx ends. With --purge, it only purges.
+// serve runs the worker and, with --fast-start, the snapshotter, until ctx is done. With --purge, it only purges.
 func serve(ctx context.Context, o options, log *slog.Logger) error {
 	if o.purge {
 		return purge(ctx, o)
@@ -140,7 +140,7 @@ func serve(ctx context.Context, o options, log *slog.Logger) error {
 	return tasks.Wait()
 }
 
-// localNode is the node of this host.
+// localNode implements node using the local p2pd's admin API.
 type localNode struct {
 	*adminclient.Client
 	snapshotter *snapshotter.Snapshotter // nil without fast start

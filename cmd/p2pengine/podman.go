@@ -47,9 +47,9 @@ func (p podman) inspect(ctx context.Context, name string) (image, error) {
 	return image{id: response.ID, name: name, repoDigests: response.RepoDigests, digest: d}, err
 }
 
-// pull pulls the image under a temporary name for which the node demands the grant as a password, and replaces that
-// name with a tag such as pullonce-9c1e0f3a77b2. The tag is needed because Podman finds repository@digest only in an
-// image with a name in that repository, and its API cannot add a name with a digest.
+// pull pulls the image under a temporary name that requires the grant as a password, then replaces that name with a tag
+// such as pullonce-9c1e0f3a77b2. The tag is needed because Podman resolves repository@digest only for images that have
+// a name in that repository, and its API cannot add a digest reference.
 func (p podman) pull(ctx context.Context, s setup, wanted oci.Image, grant string) error {
 	login, err := json.Marshal(map[string]string{"username": "p2pengine", "password": grant})
 	if err != nil {

@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/engineconfig"
 )
 
-// purgeTimeout keeps a hung engine from blocking the undo of fast start.
+// purgeTimeout prevents a hung engine from blocking p2pctl setup --undo --fast-start.
 const purgeTimeout = 10 * time.Minute
 
 // purge deletes all containers, layers and build cache that use the snapshotter of a running p2pengine.

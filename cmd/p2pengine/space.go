@@ -11,12 +11,12 @@ import (
 	"github.com/pullonce/pullonce/cmd/p2pengine/snapshotter"
 )
 
-// A spaceCheck keeps a pull from filling the disk of the host's workload. It has to estimate, because manifests do not
-// record the unpacked size of layers.
+// A spaceCheck prevents pulls from filling the host's disk. It uses an estimate, because manifests do not record
+// unpacked layer sizes.
 type spaceCheck struct {
-	dir            string  // "": as reported by the engine
-	snapshotterDir string  // "": no fast start
-	factor         float64 // needed bytes for each compressed byte; 0: no check
+	dir            string  // defaults to the directory that the engine reports
+	snapshotterDir string  // empty if fast start is disabled
+	factor         float64 // free bytes required per compressed byte; 0 disables the check
 }
 
 // dirs returns the directories that a pull writes to. They can be on different disks.

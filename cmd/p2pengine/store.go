@@ -16,7 +16,7 @@ type store struct {
 	setup  setup
 }
 
-// find returns the image with the digest of wanted. The result has no ID when the engine lacks it.
+// find looks up wanted by digest. If the engine does not have it, the result has an empty ID.
 func (s store) find(ctx context.Context, wanted oci.Image) (image, error) {
 	for _, name := range s.engine.names(s.setup, wanted.Repository) {
 		if found, err := s.engine.inspect(ctx, name+"@"+wanted.Digest.String()); err != nil || found.id != "" {
@@ -112,8 +112,8 @@ func (s store) running(ctx context.Context, orders p2pengineapi.Orders) (map[oci
 	return counts, nil
 }
 
-// identify chooses one of the farm's names for an image. It prefers the names in repo, and among them one of planned.
-// The result has no digest when the image has none. repo may be zero.
+// identify returns the best digest reference for i, in the farm's form. It prefers references in repo and, among them,
+// a reference that is listed in planned. repo may be zero. If the image has no digest, neither does the result.
 func (s store) identify(i image, repo oci.Repository, planned []oci.Image) oci.Image {
 	all := s.setup.digestsOf(i)
 	if len(all) == 0 && repo != (oci.Repository{}) {

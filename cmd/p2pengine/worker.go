@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	// callTimeout limits all calls to the engine in one round together, and each call to the node.
+	// callTimeout limits the total time for a round's engine calls. It also limits each call to the node.
 	callTimeout = 30 * time.Second
 	// pullTimeout cancels a hung pull, so that it does not block other images.
 	pullTimeout = time.Hour
@@ -27,7 +27,7 @@ const (
 	nodeRetry = 2 * time.Second
 	// The delay after a failed pull doubles from minBackoff to maxBackoff.
 	minBackoff, maxBackoff = 5 * time.Second, time.Minute
-	// setupLifetime is how long a setup is cached, because engines run several programs to describe themselves.
+	// setupLifetime is how long a setup is cached. Querying it is slow, because the engine runs several subprocesses.
 	setupLifetime = time.Minute
 )
 
@@ -52,7 +52,7 @@ type worker struct {
 	orders    p2pengineapi.Orders
 	pull      *pull // nil if no pull is in flight
 	failures  map[oci.Image]failure
-	problem   string // the last one that was logged
+	problem   string // most recently logged problem
 }
 
 // A pull is an in-flight image pull, which runs in its own goroutine.
@@ -63,7 +63,7 @@ type pull struct {
 	err    error // set before done is closed
 }
 
-// A failure is the result of the last pull of an image.
+// A failure holds an image's last pull error and retry state.
 type failure struct {
 	text    string // "" while the next attempt runs
 	delays  backoff.ExponentialBackOff
@@ -74,7 +74,7 @@ func newWorker(n node, connect func(context.Context) (driver, error), space spac
 	return &worker{node: n, connect: connect, space: space, log: log, failures: map[oci.Image]failure{}}
 }
 
-// run blocks until ctx ends and the pull has stopped.
+// run reconciles until ctx is done, then waits for any in-flight pull to stop.
 func (w *worker) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		report := w.round(ctx)
@@ -84,7 +84,7 @@ func (w *worker) run(ctx context.Context) {
 			w.orders = orders
 			w.logProblem(report.Error)
 		case !errors.Is(err, context.Canceled):
-			// Old orders would undo a tag that an operator sets by hand while the node is down.
+			// Drop stale orders, which would revert tags that an operator sets manually while the node is down.
 			w.orders = p2pengineapi.Orders{}
 			w.logProblem(err.Error())
 			_ = sleep.For(ctx, nodeRetry)
@@ -145,8 +145,8 @@ func (w *worker) round(ctx context.Context) p2pengineapi.Report {
 	return report
 }
 
-// reconcile moves the ordered tags of the images that the engine already has, and returns a report of the engine's
-// images, tags and running containers.
+// reconcile applies the requested tags to images that the engine already has, and reports the engine's images, tags and
+// running containers.
 func (w *worker) reconcile(ctx context.Context) (p2pengineapi.Report, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -161,7 +161,7 @@ func (w *worker) reconcile(ctx context.Context) (p2pengineapi.Report, error) {
 		if err != nil {
 			return p2pengineapi.Report{}, err
 		}
-		beingPulled := w.pull != nil && w.pull.image == order.Image // then it may lack its names
+		beingPulled := w.pull != nil && w.pull.image == order.Image // it may not have its final names yet
 		if found.id == "" || beingPulled {
 			report.Images[order.Image] = p2pengineapi.ImageState{Error: w.failures[order.Image].text}
 			continue
@@ -215,7 +215,7 @@ func (w *worker) isOrdered(i oci.Image) bool {
 	return slices.ContainsFunc(w.orders.Images, func(o p2pengineapi.Order) bool { return o.Image == i })
 }
 
-// collectPull records the result of a pull that has ended. It cancels a pull that is no longer ordered.
+// collectPull records the result of a finished pull, or cancels the pull if its image is no longer requested.
 func (w *worker) collectPull() {
 	maps.DeleteFunc(w.failures, func(i oci.Image, _ failure) bool { return !w.isOrdered(i) })
 	p := w.pull
@@ -274,13 +274,13 @@ func (w *worker) startPull(ctx context.Context, states map[oci.Image]p2pengineap
 			p.err = s.pull(ctx, order.Image, grant)
 		}
 		if p.err == nil {
-			// The first container would wait for these writes, because an unmount of overlayfs syncs its file system.
-			// The image works without the flush too.
+			// Flush now, or the first container would wait for these writes, because unmounting overlayfs syncs the
+			// underlying file system. Errors are ignored because this is only an optimization.
 			for _, dir := range w.space.dirs(s.setup) {
 				_ = flush(dir)
 			}
 		}
-		if p.err != nil && grant != "" { // the text goes to logs and to other hosts
+		if p.err != nil && grant != "" { // redact the grant, because the error is logged and sent to other hosts
 			p.err = errors.New(strings.ReplaceAll(p.err.Error(), grant, "GRANT"))
 		}
 	}()

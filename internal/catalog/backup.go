@@ -107,7 +107,7 @@ func SetAside(dir string) error {
 	}
 	if view.Written() {
 		err = writeSetAside(dir, catalog, view)
-	} else if id.Written { // the stolen server may have been the only one
+	} else if id.Written { // the compromised server may have held the only replica
 		err = atomicfile.Write(filepath.Join(dir, setAsideNote), nil, 0o600)
 	}
 	if err != nil {
@@ -119,9 +119,9 @@ func SetAside(dir string) error {
 	return removeState(dir)
 }
 
-// writeSetAside writes a backup of content to setAsideFile, and a second copy under the catalog's ID. The copy is
-// needed because the next SetAside overwrites setAsideFile, which after a wrong token may be the only backup of the
-// right catalog.
+// writeSetAside writes a backup of content to setAsideFile, and a second copy named after the catalog ID. The next
+// SetAside overwrites setAsideFile, so without the copy, joining with the wrong token could destroy the only backup of
+// the original catalog.
 func writeSetAside(dir, catalog string, content state.View) error {
 	backup := content.BackupOf(catalog, nil)
 	if err := writeBackup(replacedPath(dir, catalog), backup); err != nil {
@@ -130,7 +130,7 @@ func writeSetAside(dir, catalog string, content state.View) error {
 	return writeBackup(filepath.Join(dir, setAsideFile), backup)
 }
 
-// replacedPath returns the path of the backup of a catalog that this server has given up.
+// replacedPath returns the backup path for a catalog that this server has abandoned.
 func replacedPath(dir, catalog string) string {
 	return filepath.Join(dir, "replaced-"+catalog+".backup")
 }
@@ -149,8 +149,8 @@ func readClosedReplica(dir string, id identity) (catalog string, content state.V
 }
 
 // lastState returns a backup of this server's replica or, if setAside is true, of the catalog that it has set aside.
-// The backup includes the tail of the log, which may have been committed without this replica's knowledge. Of a
-// damaged replica, it has what is readable. It returns ErrNothingToRestore if the server has no such catalog.
+// The backup includes the log tail, which may have been committed without this replica's knowledge. Unreadable parts of
+// a damaged replica are omitted. It returns ErrNothingToRestore if the server has no such catalog.
 func (c *Catalog) lastState(setAside bool) (state.View, error) {
 	if setAside {
 		raw, err := os.ReadFile(filepath.Join(c.cfg.Dir, setAsideFile))

@@ -29,20 +29,20 @@ type Catalog struct {
 	members *members      // the other servers and their latest replies
 	local   *localReplica // this node's own replica
 	voters  *voterManager // active while this node is the leader
-	outage  *outage       // whether a search for the leader is worthwhile
+	outage  *outage       // makes requests fail fast while there is no quorum
 	pollNow chan struct{} // signaled when a request needs to know which voters are reachable
 
-	observer    Observer // Run sets it before a replica starts, so before this node can lead
-	hasSetAside bool     // see the function of that name
+	observer    Observer // set by Run before this node can become the leader
+	hasSetAside bool     // cached result of hasSetAside
 
-	lastRoute atomic.Pointer[route] // the fallback of an agent that reaches no server
+	lastRoute atomic.Pointer[route] // fallback for when no server is reachable
 	readiness atomic.Pointer[error] // the result of Ready
 	lost      atomic.Bool           // see checkLost
 	starting  atomic.Bool           // see awaitStart
 	stopping  atomic.Bool           // StepDown was called
 }
 
-// Errors of requests to the catalog. Match them with errors.Is.
+// Errors returned by catalog requests. Match them with errors.Is.
 var (
 	// ErrNoQuorum means that no leader responded in time. The caller may retry later.
 	ErrNoQuorum = oci.ErrNoQuorum
@@ -61,7 +61,7 @@ var (
 	errNotLeader = errors.New("not the leader")
 )
 
-// Open reads the node's identity from cfg.Dir, which it creates if necessary. It starts nothing; the caller must
+// Open reads the node's identity from cfg.Dir, which it creates if necessary. It starts no goroutines; the caller must
 // call Run or Close.
 func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	if err := cfg.Validate(); err != nil {
@@ -94,7 +94,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	c.Reader = c.query
 	c.starting.Store(true)
 	c.hasSetAside = hasSetAside(cfg)
-	c.announceWritten(id) // before gossip starts, so that no server meets this node without it
+	c.announceWritten(id) // before gossip starts, so that the first announcement includes it
 	return c, nil
 }
 
@@ -103,10 +103,12 @@ func (c *Catalog) Register(s grpc.ServiceRegistrar) {
 	catalogpb.RegisterCatalogServer(s, &server{catalog: c})
 }
 
-// Run starts the replica in Config.Dir, or joins or founds a catalog, and serves until ctx ends. It closes the Catalog
-// before it returns. Call it once. observer, which may be nil, is notified of pushes and pulls while this node is the
-// leader. A replica that cannot start does not end Run, because the node can still serve pulls. A replaced data
-// directory does, with dirguard.ErrReplaced.
+// Run starts the replica in Config.Dir, or joins or bootstraps a catalog, and serves until ctx is done. It must be
+// called only once, and closes the Catalog before returning. If observer is not nil, it is notified of pushes and pulls
+// while this node is the leader.
+//
+// Run continues if the replica fails to start, because the node can still serve pulls. It returns dirguard.ErrReplaced
+// if the data directory is replaced.
 func (c *Catalog) Run(ctx context.Context, observer Observer) error {
 	c.observer = observer
 	defer time.AfterFunc(startPatience, func() { c.starting.Store(false) }).Stop()
@@ -130,8 +132,8 @@ func (c *Catalog) Run(ctx context.Context, observer Observer) error {
 	return err
 }
 
-// Close makes later changes of this node's identity or replica fail, such as Restore. It does not stop Run. It always
-// returns nil, and may be called twice.
+// Close prevents further changes to this node's identity or replica, such as Restore. It does not stop Run. Close is
+// idempotent and always returns nil.
 func (c *Catalog) Close() error {
 	c.local.stop.Do(func() { close(c.local.stopped) })
 	return nil
@@ -141,7 +143,7 @@ func (c *Catalog) Close() error {
 func (c *Catalog) ID() string { return c.local.identity().Catalog }
 
 // StepDown prepares this node to stop. Other servers no longer count on its vote and, if it is the leader, it transfers
-// the leadership so that writes need not wait for an election. It blocks until the transfer has completed or failed.
+// leadership so that writes need not wait for an election. It blocks until the transfer has completed or failed.
 func (c *Catalog) StepDown() {
 	c.stopping.Store(true)
 	if r := c.local.current(); r != nil {

@@ -8,15 +8,15 @@ import (
 	"time"
 )
 
-// maxClockOffset is how far the clocks of two servers may differ and still agree.
+// maxClockOffset is the maximum clock skew tolerated between servers.
 const maxClockOffset = 5 * time.Minute
 
-// ErrWrongClock means that most servers contradict the clock of this one.
+// ErrWrongClock means that this server's clock disagrees with a majority of the servers.
 var ErrWrongClock = errors.New(
 	"this server's clock differs from the clocks of most servers: check its time synchronisation")
 
-// clocks compares this server's clock with those of the others. The leader's clock ends pins and retention periods, so
-// a server with a wrong one writes nothing, and hands over the leadership.
+// clocks detects clock skew between servers. Pins and retention periods expire by the leader's clock, so a leader whose
+// clock is wrong rejects writes and transfers leadership.
 type clocks struct {
 	own func() time.Time
 
@@ -24,8 +24,8 @@ type clocks struct {
 	readings map[string]clockReading // by node ID
 }
 
-// A clockReading is the date on another server. It advances with this host's monotonic clock, so a jump of this host's
-// date shows at once.
+// A clockReading is another server's wall-clock time. It is extrapolated with the local monotonic clock, so a jump in
+// the local wall clock is detected immediately.
 type clockReading struct{ date, arrived time.Time }
 
 func (c *clocks) record(node string, date time.Time) {
@@ -34,7 +34,8 @@ func (c *clocks) record(node string, date time.Time) {
 	c.readings[node] = clockReading{date, time.Now()}
 }
 
-// isWrong reports whether a majority of servers agrees on another date than this one's. It forgets all other nodes.
+// isWrong reports whether a majority of servers agree on a time that differs from the local time. It discards readings
+// from nodes that are not in servers.
 func (c *clocks) isWrong(servers []string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -60,7 +61,7 @@ func (c *clocks) isWrong(servers []string) bool {
 
 func (r *replica) hasWrongClock() bool { return r.clocks.isWrong(nodesOf(r.wireServers())) }
 
-// Now returns the date on this host, or ErrWrongClock. It queries the other servers first, because a follower polls
+// Now returns the local time, or ErrWrongClock. It queries the other servers first, because a follower normally polls
 // only the leader.
 func (c *Catalog) Now(ctx context.Context) (time.Time, error) {
 	c.members.helloAll(ctx, c.serversToPoll(true))

@@ -25,11 +25,11 @@ type Config struct {
 	Node string
 	// Server makes this node keep a replica. An agent has none, and queries the servers.
 	Server bool
-	// Expect is how many servers must see each other before one of them founds the catalog. With 0 or 1, a server
-	// founds it as soon as it knows that no live server has one. Default 0.
+	// Expect is the number of servers that must discover each other before one of them bootstraps the catalog. If it is
+	// 0 or 1, a server bootstraps as soon as it knows that no live server has a catalog. Default 0.
 	Expect int
-	// Clock returns the date by which content expires. Nil means time.Now. Only tests set it, because virtual time is
-	// the same on all hosts.
+	// Clock returns the time used to expire content. If nil, time.Now is used. Tests set it to simulate clock skew,
+	// because all hosts share the same virtual time.
 	Clock func() time.Time
 
 	// Heartbeat is how long a voter waits for its leader before it starts an election. Default 2 s. The leader sends
@@ -50,17 +50,18 @@ type Config struct {
 	Election time.Duration
 	// Poll is the interval at which nodes poll each other's state. Default 1 s.
 	Poll time.Duration
-	// VoterGone is how long a voter may be silent before the leader replaces it. Default 5.5 s, so that the replacement
-	// votes within 10 s.
+	// VoterGone is how long a voter may be unresponsive before the leader replaces it. Default 5.5 s, so that the
+	// replacement can vote within 10 s.
 	VoterGone time.Duration
-	// ServerGone is how long a silent server stays in Raft's configuration when no other has taken its place. Default 1
-	// h.
+	// ServerGone is how long an unresponsive server remains in the Raft configuration if no other server replaces it.
+	// Default 1 h.
 	ServerGone time.Duration
 	// Settled is how long a server must be up before it replaces a voter to spread the voters over zones. Default 1
 	// min.
 	Settled time.Duration
-	// SnapshotEvery is how often the log's length is checked. Default 30 s. SnapshotAfter is how many entries make a
-	// snapshot worthwhile. Default 8,192. Trailing is how many entries stay in the log for slow voters. Default 10,240.
+	// SnapshotEvery is the interval between checks for whether a snapshot is due. Default 30 s. SnapshotAfter is the
+	// number of new entries that triggers a snapshot. Default 8,192. Trailing is the number of log entries retained for
+	// slow voters. Default 10,240.
 	SnapshotEvery           time.Duration
 	SnapshotAfter, Trailing uint64
 	// NoSync disables fsync. It is for tests only, because a power failure may lose acknowledged writes.
@@ -87,7 +88,7 @@ func (c Config) now() time.Time {
 	return c.Clock()
 }
 
-// Validate returns an error that names every field with a wrong value, or nil.
+// Validate returns an error listing every invalid field, or nil.
 func (c Config) Validate() error {
 	var errs []error
 	for name, text := range map[string]string{"directory": c.Dir, "node": c.Node} {
@@ -112,10 +113,10 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Parts are the services of the node that a Catalog uses. Farm, Authorizer, Streams, Dial and Conn are required.
+// Parts holds a Catalog's dependencies. Farm, Authorizer, Streams, Dial and Conn are required.
 type Parts struct {
 	Farm Farm
-	// Authorizer checks the logins of clients. It may use the Catalog, because it is not called before Run.
+	// Authorizer verifies client credentials. It may use the Catalog, because it is not called before Run.
 	Authorizer Authorizer
 	// Announce gossips this server's Member.CatalogVersion and Member.PlanVersion. If it is nil, agents poll this
 	// server.
@@ -126,10 +127,10 @@ type Parts struct {
 	// Latency extends timeouts on busy hosts. The Catalog reports the servers' response times to it. Nil means a new
 	// Meter.
 	Latency *latency.Meter
-	// Disk watches the disk of Config.Dir. Nil means that it never hangs.
+	// Disk monitors the disk that holds Config.Dir. If nil, hangs are not detected.
 	Disk Disk
-	// HasSearched reports whether the node has completed its first search for the farm. No catalog is founded before
-	// that. Nil means yes.
+	// HasSearched reports whether the node has completed its initial farm discovery, which must precede bootstrapping a
+	// catalog. If nil, discovery is assumed to be complete.
 	HasSearched func() bool
 	// Attachment returns other farm state that belongs in a backup: the revocations. Restore passes it to
 	// RestoreAttachment before it replaces the catalog. Both may be nil.
@@ -137,17 +138,17 @@ type Parts struct {
 	RestoreAttachment func([]byte) error
 	// Streams accepts the raft streams that other nodes open to this one. Run closes it.
 	Streams net.Listener
-	// Dial opens a raft stream to the node with that peer address.
+	// Dial opens a raft stream to the given peer address.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
-	// Conn returns a connection for calls to the node with that peer address. The caller does not close it.
+	// Conn returns a gRPC connection to the given peer address. The caller must not close it.
 	Conn func(address string) (grpc.ClientConnInterface, error)
 
 	clocks *clocks // set by Open
 }
 
-// A Disk notices when the disk hangs; see package blobstore.
+// A Disk detects hung disk operations; see package blobstore.
 type Disk interface {
-	// WatchDisk watches one operation. The caller calls done at its end.
+	// WatchDisk monitors one operation. The caller must call done when the operation completes.
 	WatchDisk() (done func())
 	Hangs() bool
 }
@@ -161,6 +162,6 @@ func (unwatchedDisk) Hangs() bool       { return false }
 type Farm interface {
 	// Members returns all known members: this node, live members, and members that are gone.
 	Members() []member.Member
-	// Member returns the member with that ID, and whether it is known.
+	// Member returns the member with the given ID, and whether it is known.
 	Member(id string) (member.Member, bool)
 }

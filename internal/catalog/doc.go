@@ -1,21 +1,21 @@
-// Package catalog keeps the farm's small shared state: hosted tags and manifests, repository links, pins, users and
-// settings. Raft orders the commands that change it, so that a tag resolves to the same digest across the farm. Package
-// state defines the content and the commands.
+// Package catalog stores the farm's shared metadata: hosted tags and manifests, repository links, pins, users and
+// settings. Changes are replicated with Raft, so a tag resolves to the same digest across the farm. Package state
+// defines the content and the commands.
 //
-// Every server keeps a replica, and at most five of them vote. Agents keep none, and query the servers. Nodes learn the
-// state of the catalog through one call, Hello, which only servers serve. Because gossip only tells a node whom to
-// call, nothing that an agent says can make a server give up its replica.
+// Every server keeps a replica, and up to five servers vote. Agents have no replica and query the servers. Nodes
+// discover the catalog's status through the Hello RPC, which only servers serve. Gossip only determines which nodes to
+// call, so an agent cannot cause a server to discard its replica.
 //
-//   - poll.go sends Hello, and route.go finds the leader from the replies. version.go saves idle agents these calls.
-//   - found.go founds a catalog, and decides which of two catalogs a node keeps. lost.go disables an empty catalog
-//     while nodes remember one with content.
-//   - leader.go and query.go forward writes and reads to the leader. grant.go checks logins.
-//   - voters.go changes Raft's configuration as plan.go decides. quorum.go decides when a server may be stopped.
-//   - inspect.go verifies a replica's files before raft sees them. heal.go restarts or replaces a broken replica.
-//   - backup.go and restore.go back up and replace a catalog.
+// The main type is Catalog, which is safe for concurrent use. An Action describes a write, and a View is an immutable
+// snapshot of the content. Start with Open and Catalog.Run in catalog.go, then see:
 //
-// The catalog stores digests and names, not the bytes of blobs and manifests. Package hosted ensures that a blob has
-// enough replicas before it is linked to a repository. Package peers checks the roles of both ends of each call.
+//   - poll.go and route.go, which find the leader, and version.go, which lets idle agents skip polling.
+//   - found.go, which bootstraps or selects a catalog, and lost.go, which detects the loss of a catalog with user data.
+//   - leader.go and query.go, which forward writes and reads to the leader, and grant.go, which verifies credentials.
+//   - plan.go and voters.go, which manage Raft membership, and quorum.go, which decides when a server may be stopped.
+//   - inspect.go, which verifies a replica's files, and heal.go, which restarts or replaces a failed replica.
+//   - backup.go and restore.go, which back up and replace a catalog.
 //
-// A Catalog is safe for concurrent use.
+// The catalog stores digests and names, not blob or manifest content. Package hosted ensures that a blob has enough
+// replicas before it is linked to a repository. Package peers checks the roles of both ends of each call.
 package catalog

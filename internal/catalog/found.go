@@ -14,13 +14,13 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// chooseCatalog moves this node to the catalog that bestCatalog selects. If no catalog is known, a server may found
+// chooseCatalog moves this node to the catalog that bestCatalog selects. If no catalog is known, a server may bootstrap
 // one.
 func (c *Catalog) chooseCatalog(ctx context.Context) error {
 	return c.local.change(ctx, func() error {
 		c.updateLost(ctx) // first, so that a new catalog is disabled from the start
 		if c.local.failure() != nil {
-			return nil // only replaceFailed and Restore may give up its files
+			return nil // only replaceFailed and Restore may discard a failed replica
 		}
 		return errors.Join(c.moveOrFound(ctx), c.rememberWritten())
 	})
@@ -45,11 +45,11 @@ type sighting struct {
 	id       string
 	own      bool // this node belongs to it
 	written  bool // a user has written to it
-	replaced bool // an operator has replaced it by another one
+	replaced bool // an operator has replaced it
 }
 
-// replicaReplies returns the Hello replies of this server and of all reachable servers that have a replica. A replica
-// that has received nothing yet is skipped, because the founder of its catalog may be gone for good.
+// replicaReplies returns the Hello replies of all reachable servers that have a replica, including this server. Empty
+// replicas are skipped, because the server that bootstrapped their catalog may never return.
 func (c *Catalog) replicaReplies() []*catalogpb.HelloReply {
 	replies := append(slices.Collect(maps.Values(c.members.recentReplies())), c.hello())
 	return slices.DeleteFunc(replies, func(reply *catalogpb.HelloReply) bool { return reply.GetApplied() == 0 })
@@ -64,7 +64,7 @@ func (c *Catalog) isReplaced() bool {
 
 // sightings returns one sighting for each catalog that a reachable server has a replica of.
 func (c *Catalog) sightings() []sighting {
-	written := map[string]bool{} // by the ID of each catalog
+	written := map[string]bool{} // by catalog ID
 	var replaced []string
 	for _, reply := range c.replicaReplies() {
 		written[reply.GetCatalog()] = written[reply.GetCatalog()] || reply.GetWritten()
@@ -78,9 +78,9 @@ func (c *Catalog) sightings() []sighting {
 	return all
 }
 
-// bestCatalog returns the ID of the catalog that a node should belong to, or "" if seen is empty. A catalog that no
-// user has written to yields to a written one, and to an older one. A written catalog yields only to the one that
-// replaces it. Because all nodes use the same order, two catalogs never yield to each other.
+// bestCatalog returns the ID of the catalog that a node should belong to, or "" if seen is empty. It prefers catalogs
+// that users have written to, and then older catalogs. A node leaves a written catalog only if it has been replaced.
+// All nodes use the same order, so two catalogs are never abandoned in favor of each other.
 func bestCatalog(seen []sighting) string {
 	if len(seen) == 0 {
 		return ""
@@ -95,13 +95,13 @@ func bestCatalog(seen []sighting) string {
 	}).id
 }
 
-// hasRival reports whether users have written to a catalog other than this node's, which no operator has replaced.
+// hasRival reports whether another catalog exists that users have written to and that has not been replaced.
 func (c *Catalog) hasRival() bool {
 	return slices.ContainsFunc(c.sightings(), func(s sighting) bool { return s.written && !s.replaced && !s.own })
 }
 
 // moveTo makes this node a member of another catalog. A server starts an empty replica, which the leader then adds to
-// Raft's configuration. The caller is inside localReplica.change.
+// Raft's configuration. It must be called within localReplica.change.
 func (c *Catalog) moveTo(ctx context.Context, catalog string) error {
 	defer c.updateLost(ctx)
 	isReplaced := c.isReplaced()
@@ -123,11 +123,11 @@ func (c *Catalog) moveTo(ctx context.Context, catalog string) error {
 	return c.local.join(ctx, identity{Raft: newName(), Catalog: catalog})
 }
 
-// mayFound returns nil if this server should found the catalog now, or else an error that says what it is waiting for.
+// mayFound returns nil if this server should bootstrap the catalog now, or an error describing what it is waiting for.
 // Call it only when no catalog is known.
 //
-// Because servers that have just started know different parts of the farm, it is not enough that this server has the
-// lowest ID it knows. Every server that it knows must also name it as the founder.
+// Newly started servers may have different views of the farm, so having the lowest known ID is not sufficient. If
+// Config.Expect is greater than 1, every live server must also have selected this server.
 func (c *Catalog) mayFound() error {
 	if c.parts.HasSearched != nil && !c.parts.HasSearched() {
 		return errors.New("this server is still looking for its farm")
@@ -159,10 +159,10 @@ func (c *Catalog) mayFound() error {
 	return nil
 }
 
-// founder returns the server that may create the catalog: the lowest ID among this one and the live ones it knows.
+// founder returns the server that may bootstrap the catalog: the live server with the lowest ID, possibly this one.
 func (c *Catalog) founder() string { return slices.Min(append(c.members.liveServers(), c.cfg.Node)) }
 
-// found starts a new catalog with the given content, and with this server as its only voter. The caller is inside
+// found bootstraps a catalog with the given content and this server as its only voter. It must be called within
 // localReplica.change.
 func (c *Catalog) found(ctx context.Context, content state.View) error {
 	defer c.updateLost(ctx)
@@ -176,7 +176,8 @@ func (c *Catalog) found(ctx context.Context, content state.View) error {
 	if err := writeFirstSnapshot(c.cfg, id, content); err != nil {
 		return fmt.Errorf("bootstrap catalog: %w", err)
 	}
-	// Write the identity last. After an earlier crash the node has no catalog, and reset deletes the snapshot.
+	// Write the identity last. A crash before this point leaves the node without a catalog, and the next reset deletes
+	// the snapshot.
 	if err := c.local.join(ctx, id); err != nil {
 		return fmt.Errorf("bootstrap catalog: %w", err)
 	}

@@ -16,11 +16,11 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// An Authorizer checks the logins of clients. The Catalog calls it only on servers, because password hashes must not
+// An Authorizer verifies client credentials. The Catalog calls it only on servers, because password hashes must not
 // reach agents.
 type Authorizer interface {
-	// Grant returns the permissions of a login, which is empty for an anonymous client. node is the member that
-	// received the login. A wrong login is not an error: see access.Grant.
+	// Grant returns the permissions for the credentials in login, which is empty for an anonymous client. node is the
+	// member that received the credentials. Invalid credentials are not an error; see access.Grant.
 	Grant(ctx context.Context, node string, login auth.Credential) (access.Grant, error)
 }
 
@@ -31,8 +31,9 @@ const loginPatience = 8 * time.Second
 // startPatience is how long a starting node delays its clients' requests while it looks for the leader.
 const startPatience = 5 * time.Second
 
-// Grant returns the permissions that a client's login has on hosted repositories. A server checks the login itself, and
-// sets isLocal. An agent calls any server, which needs no quorum, and returns ErrNoQuorum if none responds.
+// Grant returns the permissions that a client's credentials grant on hosted repositories. A server verifies the
+// credentials locally and sets isLocal. An agent calls any server, which does not require a quorum, and returns
+// ErrNoQuorum if none responds.
 func (c *Catalog) Grant(ctx context.Context, login auth.Credential) (g access.Grant, isLocal bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, loginPatience)
 	defer cancel()
@@ -70,7 +71,7 @@ func (c *Catalog) awaitStart(ctx context.Context) {
 	}
 }
 
-// Grant checks the login of a client of the calling agent.
+// Grant verifies a client's credentials on behalf of an agent.
 func (s *server) Grant(ctx context.Context, p *catalogpb.GrantRequest) (*catalogpb.GrantReply, error) {
 	if p.GetCatalog() != s.catalog.ID() {
 		return &catalogpb.GrantReply{Redirect: s.catalog.redirectOf(errNotLeader)}, nil

@@ -13,10 +13,10 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// A failure says why a server's replica cannot start. The server then reads from the other servers, like an agent.
+// A failure records why a server's replica cannot start. Meanwhile, the server queries other servers, like an agent.
 type failure struct {
 	err error
-	// What a restore would get from a damaged replica:
+	// These fields describe what Restore could recover from a damaged replica.
 	written bool
 	last    position
 	skipped uint64
@@ -24,7 +24,7 @@ type failure struct {
 
 func (f *failure) isDamage() bool { return f != nil && errors.Is(f.err, errDamaged) }
 
-// supervise keeps this server's replica running until ctx ends. It restarts a replica that breaks, retries one that
+// supervise keeps this server's replica running until ctx is done. It restarts a replica that breaks, retries one that
 // cannot start, and replaces a damaged one as soon as that is safe (ADR 8).
 func (c *Catalog) supervise(ctx context.Context) error {
 	pauses := backoff.NewExponentialBackOff()
@@ -57,14 +57,14 @@ func (c *Catalog) supervise(ctx context.Context) error {
 }
 
 func (c *Catalog) retryStart(ctx context.Context) {
-	_ = c.local.change(ctx, func() error { // it fails only while the node stops
+	_ = c.local.change(ctx, func() error { // fails only on shutdown or if the data directory was replaced
 		c.local.resume(ctx)
 		return nil
 	})
 }
 
-// replaceFailed gives up a replica that is damaged, or whose catalog an operator has replaced, if other servers have
-// all that it may have acknowledged. The new replica starts empty, and the leader fills it.
+// replaceFailed discards a failed replica that is damaged or whose catalog has been replaced, provided that other
+// servers have every entry it may have acknowledged. The new replica starts empty and catches up from the leader.
 func (c *Catalog) replaceFailed(ctx context.Context) error {
 	id, failed := c.local.identity(), c.local.failure()
 	if failed == nil {
@@ -82,7 +82,7 @@ func (c *Catalog) replaceFailed(ctx context.Context) error {
 		return nil
 	}
 	return c.local.change(ctx, func() error {
-		if c.local.failure() != failed { // a restore came first
+		if c.local.failure() != failed { // superseded by a concurrent restore
 			return nil
 		}
 		if err := c.local.moveReplicaAside(ctx); err != nil {
@@ -130,8 +130,8 @@ func (c *Catalog) helloLeader(ctx context.Context, catalog string) *catalogpb.He
 	return nil
 }
 
-// quorumHasApplied reports whether the replies, by node ID, show a quorum of working voters that have applied the log
-// which the leader has reported.
+// quorumHasApplied reports whether a quorum of healthy voters has applied the leader's entire log, according to
+// replies, which is keyed by node ID.
 func quorumHasApplied(leader *catalogpb.HelloReply, replies map[string]*catalogpb.HelloReply) bool {
 	voters, complete := 0, 0
 	for _, s := range leader.GetServers() {

@@ -15,17 +15,17 @@ import (
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
-// An identity says which catalog a data directory belongs to. It is on disk before any other node learns of it.
+// An identity records which catalog a data directory belongs to. It is persisted before any other node learns of it.
 type identity struct {
-	// Raft is the name of the replica. Because Raft counts votes by name, a replica that has lost its log or was given
-	// up must never reuse its name.
+	// Raft is the replica's name. Raft counts votes by name, so the name must never be reused after the replica loses
+	// its log or is discarded.
 	Raft string `json:"raft"`
 	// Catalog is the ID of the catalog that the node belongs to, or "". A server has a replica of that catalog.
 	Catalog string `json:"catalog,omitempty"`
 	// Written is true once users have written to the catalog. From then on the node moves only to a catalog that
 	// replaces it.
 	Written bool `json:"written,omitempty"`
-	// Checksum covers the three fields above, and no field that is added later. Older programs omit it.
+	// Checksum covers only the three fields above, even if more are added. Older releases omit it.
 	Checksum string `json:"checksum,omitempty"`
 
 	// damage is set if a replica has lost its identity file. Raft is then empty, and the identity must not be saved.
@@ -51,14 +51,14 @@ func newName() string {
 // newCatalogID returns a random ID that begins with the time, so that an older catalog has a lower ID. See bestCatalog.
 func newCatalogID() string { return fmt.Sprintf("%08x%.16s", time.Now().Unix(), newName()) }
 
-// isCatalogID reports whether text has the form that newCatalogID returns.
+// isCatalogID reports whether text is a well-formed catalog ID.
 func isCatalogID(text string) bool {
 	raw, err := hex.DecodeString(text)
 	return err == nil && len(raw) == 12
 }
 
-// loadIdentity reads the identity from dir. A wrong file counts as a missing one: the node gets a new identity, unless
-// dir has a replica, which is then damaged. It returns an error only if the file exists but cannot be read.
+// loadIdentity reads the identity from dir. If the file is missing or corrupt, it returns a new identity or, if dir
+// contains a replica, an identity marked as damaged. It returns an error only if the file exists but cannot be read.
 func loadIdentity(dir string) (identity, error) {
 	path := filepath.Join(dir, identityFile)
 	id, err := readIdentity(path)
@@ -88,7 +88,7 @@ func readIdentity(path string) (id identity, err error) {
 		return id, errors.New("the replica ID is missing")
 	}
 	strict := json.NewDecoder(bytes.NewReader(raw))
-	strict.DisallowUnknownFields() // without a checksum, an unknown key is a damaged one
+	strict.DisallowUnknownFields() // without a checksum, an unknown key indicates corruption
 	return id, strict.Decode(&identity{})
 }
 

@@ -19,11 +19,12 @@ import (
 	"github.com/pullonce/pullonce/internal/support/boltcheck"
 )
 
-// errDamaged means that a file of the replica is missing or has wrong content.
+// errDamaged means that a replica file is missing or corrupt.
 var errDamaged = errors.New("is damaged")
 
-// classify adds the path to an error from reading that file. The result matches errDamaged, unless the cause is in the
-// environment: a lock, a permission, a lack of resources, or the format of a later release. It returns nil for nil.
+// classify wraps an error from reading the file at path. The result matches errDamaged unless the cause is
+// environmental, such as a lock, missing permissions, exhausted resources or a newer file format. It returns nil if err
+// is nil.
 func classify(path string, err error) error {
 	if err == nil {
 		return nil
@@ -47,15 +48,15 @@ type inspection struct {
 	dir       string
 	snapshots snapshotFiles
 	entries   []*raft.Log       // the readable entries after the snapshot
-	end       uint64            // the last index that the log is known to have had, at least that of the snapshot
+	end       uint64            // the last known log index; at least the snapshot index
 	stable    map[string][]byte // the content of stableBucket
 
 	damage     error // why raft must not start from these files, or nil
-	badEntries error // the first damage among the entries, including those that the snapshot covers
+	badEntries error // the first entry error, even if the snapshot covers that entry
 }
 
-// inspect reads and verifies the replica in dir without changing it. It returns only errors of the environment, and
-// reports damage in the result.
+// inspect reads and verifies the replica in dir without changing it. Damage is reported in the result; only
+// environmental failures (see classify) are returned as errors.
 func inspect(dir string) (*inspection, error) {
 	snapshots, err := readSnapshots(dir)
 	if err != nil {
@@ -73,7 +74,7 @@ func inspect(dir string) (*inspection, error) {
 	return in, nil
 }
 
-// readLog reads as much of the log as it can, and returns any damage that no snapshot can make up for.
+// readLog reads as much of the log as possible. It returns an error for damage that a snapshot cannot repair.
 func (in *inspection) readLog(tx *bolt.Tx) error {
 	stableErr := boltcheck.Walk(tx.Bucket(stableBucket), func(key, value []byte) error {
 		in.stable[string(key)] = bytes.Clone(value)
@@ -99,11 +100,11 @@ func (in *inspection) readLog(tx *bolt.Tx) error {
 	return cmp.Or(stableErr, entriesErr, boltcheck.CheckMetaPages(tx.DB()))
 }
 
-// maxGap is the longest run of unreadable entries that readEntries looks beyond. It exceeds the usual length of a log.
+// maxGap is the number of consecutive unreadable entries at which readEntries stops. It exceeds the typical log length.
 const maxGap = 1 << 15
 
-// readEntries looks up the entries from an index on, and returns an error if the end of the log is uncertain. It uses
-// no cursor, because a cursor cannot pass a damaged page.
+// readEntries reads the entries starting at index from, and returns an error if it cannot determine where the log ends.
+// It looks up each key separately, because a cursor cannot skip a damaged page.
 func (in *inspection) readEntries(bucket *bolt.Bucket, from uint64) error {
 	last, lastErr := lastIndexOf(bucket)
 	for index, gap := from, 0; gap < maxGap; index++ {
@@ -148,7 +149,7 @@ func lastIndexOf(bucket *bolt.Bucket) (last uint64, err error) {
 	return last, err
 }
 
-// checkComplete returns errDamaged unless the snapshot and the log together have all that the replica ever had.
+// checkComplete returns errDamaged unless the snapshot and the log together contain the replica's full state.
 func (in *inspection) checkComplete() error {
 	logPath := filepath.Join(in.dir, logFile)
 	if in.badEntries != nil && in.skipped() > 0 {
@@ -192,7 +193,7 @@ func (in *inspection) content() state.View {
 	return in.snapshots.machine.View()
 }
 
-// dropBadEntries replaces the log by one with only the entries after the snapshot. It writes a new file, because bbolt
+// dropBadEntries rewrites the log, keeping only the entries after the snapshot. It creates a new file, because bbolt
 // cannot delete from a damaged page.
 func (in *inspection) dropBadEntries(cfg Config) error {
 	path := filepath.Join(in.dir, logFile)

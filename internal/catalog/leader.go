@@ -15,15 +15,15 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// retryPause is the pause between two attempts to find a leader.
+// retryPause is the delay between attempts to find a leader.
 const retryPause = 50 * time.Millisecond
 
-// Apply sends an action to the leader and waits until it is applied. Only servers may call it, after checking their
-// client's permissions. login is the client's login, for the Observer; it is "" for an anonymous client and for the
+// Apply sends an action to the leader and waits until it is applied. Only servers may call it, after checking the
+// client's permissions. login identifies the client to the Observer; it is empty for anonymous clients and for the
 // node's own writes.
 //
-// If the catalog rejects the action, Result.Err says why. Apply returns ErrNoQuorum if no leader responds in time. If
-// the error also matches ErrUncertain, the action may have been applied, or may still be.
+// If the catalog rejects the action, Result.Err holds the reason. Apply returns ErrNoQuorum if no leader responds in
+// time. If the error also matches ErrUncertain, the action may have been applied or may be applied later.
 func (c *Catalog) Apply(ctx context.Context, login auth.Credential, action Action) (Result, error) {
 	if !c.cfg.Server {
 		return Result{}, errAgent
@@ -62,12 +62,12 @@ func (c *Catalog) Apply(ctx context.Context, login auth.Credential, action Actio
 // A localCall executes a request on this node's replica, which is the leader.
 type localCall func(ctx context.Context, r *replica) error
 
-// A remoteCall sends a request to another node, which may be the leader of the catalog with that ID. It returns a
+// A remoteCall sends a request to another node, which may be the leader of the catalog with the given ID. It returns a
 // redirect if that node cannot execute the request.
 type remoteCall func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error)
 
 // atLeader executes one request on the leader: it calls local if this node is the leader, and otherwise remote with a
-// client for the leader. It returns their error, or ErrNoQuorum if it finds no leader before ctx ends.
+// client for the leader. It returns their error, or ErrNoQuorum if it finds no leader before ctx is done.
 //
 // While a majority of the voters is reachable, it waits for an election, for at most Config.Patience plus
 // Config.Election. Without a majority it gives up after Config.Patience, and later calls fail fast until the outage
@@ -88,10 +88,10 @@ func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCa
 	return c.findLeader(ctx, local, remote)
 }
 
-// isSilent reports whether a request should give up, because both its wait (ran) and the silence since the last reply
-// (replied) have reached Config.Patience. Once ran reaches a quarter of Config.Poll, it also calls pollVoters.
+// isSilent reports whether a request has timed out: both its duration (ran) and the time since the last reply (replied)
+// have reached Config.Patience. Once ran reaches a quarter of Config.Poll, it also calls pollVoters.
 func (c *Catalog) isSilent(ran time.Duration, replied time.Time) bool {
-	if ran >= c.cfg.Poll/4 { // most requests end sooner
+	if ran >= c.cfg.Poll/4 { // most requests complete sooner
 		c.pollVoters()
 	}
 	return min(ran, time.Since(replied)) >= c.parts.Latency.Extend(c.cfg.Patience)
@@ -105,16 +105,16 @@ func (c *Catalog) updateOutage() bool {
 	return c.outage.ongoing()
 }
 
-// LeaderSeen returns when this node last knew a leader of the catalog. After a restart, the result is up to a minute
-// too early.
+// LeaderSeen returns the last time this node knew of a catalog leader. After a restart, the result may be up to a
+// minute early.
 func (c *Catalog) LeaderSeen() time.Time { return c.outage.leaderSeen() }
 
 // findLeader calls local if this node is the leader, or else remote with a client for the presumed leader. On
 // errNotLeader it follows redirects and tries the other voters; it returns any other result. It returns ErrNoQuorum if
-// ctx ends first.
+// ctx is done first.
 func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remoteCall) error {
 	var last error
-	var hint string             // node that a redirect named as the leader
+	var hint string             // the leader according to the last redirect
 	failed := map[string]bool{} // nodes that have failed in this round
 	for {
 		if err := c.checkLost(); err != nil {
@@ -134,7 +134,7 @@ func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remote
 			redirect, err := c.callServer(call, node, remote)
 			cancel()
 			if err == nil && c.route().leader != node {
-				c.members.helloOne(ctx, node) // else the next write would go to the former leader, which may be down
+				c.members.helloOne(ctx, node) // keep the next write from going to the former leader, which may be down
 			}
 			if !errors.Is(err, errNotLeader) {
 				return err
@@ -152,8 +152,8 @@ func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remote
 	}
 }
 
-// UntilReplaced returns a context that ends when the voters elect a leader other than node. Without it, a call to a
-// leader whose host has lost power, or whose disk hangs, would wait for its timeout.
+// UntilReplaced returns a context that is canceled when a leader other than node is elected. This keeps calls from
+// waiting for a timeout when the leader has lost power or its disk hangs.
 func (c *Catalog) UntilReplaced(ctx context.Context, node string) (context.Context, context.CancelFunc) {
 	term := c.route().term
 	return c.parts.Latency.CancelWhen(ctx, func(time.Duration) bool {
@@ -162,8 +162,7 @@ func (c *Catalog) UntilReplaced(ctx context.Context, node string) (context.Conte
 	})
 }
 
-// noQuorum returns an error that matches ErrNoQuorum. last is the latest failure, or nil to use the reason why ctx
-// ended.
+// noQuorum returns an error that wraps ErrNoQuorum and last or, if last is nil, the context's cause.
 func noQuorum(ctx context.Context, last error) error {
 	return fmt.Errorf("%w: %w", ErrNoQuorum, cmp.Or(last, context.Cause(ctx)))
 }
@@ -183,9 +182,9 @@ func (c *Catalog) nextToCall(hint string, failed map[string]bool) string {
 	return ""
 }
 
-// callServer calls remote with a client for node, and converts a redirect to an error. The error is errNotLeader if
-// node did nothing, in which case the returned redirect may name the leader. It is ErrUncertain if node may have
-// applied the write, and ErrTwoCatalogs if the farm has two catalogs. Errors of remote are returned wrapped.
+// callServer calls remote with a client for node, and converts a redirect to an error. It returns errNotLeader if node
+// did nothing, in which case the returned redirect may identify the leader. It returns ErrUncertain if node may have
+// applied the write, and ErrTwoCatalogs if the farm has two catalogs. Errors from remote are wrapped.
 func (c *Catalog) callServer(ctx context.Context, node string, remote remoteCall) (*catalogpb.Redirect, error) {
 	client, err := c.members.client(node)
 	if err != nil {
@@ -247,7 +246,7 @@ func (s *server) Apply(ctx context.Context, p *catalogpb.ApplyRequest) (*catalog
 	if err != nil {
 		return &catalogpb.ApplyReply{Result: Result{Err: err}.Marshal()}, nil
 	}
-	ctx = context.WithoutCancel(ctx) // else a write whose caller has given up would be missing from the history
+	ctx = context.WithoutCancel(ctx) // record the write in the history even if the caller cancels
 	result, err := r.applyChecked(ctx, command, c.check)
 	if err != nil {
 		return &catalogpb.ApplyReply{Redirect: c.redirectOf(err)}, nil

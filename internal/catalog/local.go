@@ -33,7 +33,7 @@ type localReplica struct {
 	mu      sync.Mutex
 	id      identity
 	replica *replica // nil on an agent, on a server without a catalog, and while failed is set
-	failed  *failure // of the last start, or nil
+	failed  *failure // why the last start failed, or nil
 }
 
 func newLocalReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm confirmer) *localReplica {
@@ -63,7 +63,6 @@ func (l *localReplica) current() *replica {
 	return r
 }
 
-// layer returns the stream layer of this node's replica, or nil.
 func (l *localReplica) layer() *layer {
 	if r := l.current(); r != nil {
 		return r.layer
@@ -103,7 +102,7 @@ func (l *localReplica) failure() *failure {
 	return l.failed
 }
 
-// resume starts a server's replica from its files, unless it is running. It records a failure, so that
+// resume starts a server's replica from its files, unless it is already running. Any failure is recorded so that
 // Catalog.supervise retries.
 func (l *localReplica) resume(ctx context.Context) {
 	id, running := l.state()
@@ -122,7 +121,8 @@ func (l *localReplica) resume(ctx context.Context) {
 	}
 }
 
-// start verifies the replica's files before raft sees them, because raft and bbolt panic on damage.
+// start verifies the replica's files and then opens it. Verification is needed because raft and bbolt panic on corrupt
+// data.
 func (l *localReplica) start(ctx context.Context, id identity) (*replica, *failure) {
 	if err := l.cfg.DirGuard.Check(); err != nil {
 		return nil, &failure{err: err}
@@ -185,8 +185,8 @@ func (l *localReplica) restart(ctx context.Context, r *replica, cause error) err
 	return err
 }
 
-// join makes id the identity of a node that has no replica, and starts one if the node is a server. It creates the log
-// first, because a missing log is damage once the identity names a catalog.
+// join assigns id to a node that has no replica, and starts a replica if the node is a server. It creates the log
+// first, because a missing log is treated as damage once the identity refers to a catalog.
 func (l *localReplica) join(ctx context.Context, id identity) error {
 	if l.cfg.Server {
 		if err := createLog(l.cfg); err != nil {
@@ -260,8 +260,8 @@ func (l *localReplica) keepBackup(ctx context.Context, view state.View) error {
 	return nil
 }
 
-// preserve keeps what this server has of a catalog that it is about to replace: a backup of all that is readable, and
-// the files of a failed replica. The backup comes first, so that a full disk changes nothing.
+// preserve backs up the readable content of a replica that is about to be replaced. If the replica has failed, it also
+// moves its files aside. The backup is written first, so that nothing changes if the disk is full.
 func (l *localReplica) preserve(ctx context.Context) error {
 	if r := l.current(); r != nil {
 		return l.keepBackup(ctx, r.machine.View())
@@ -277,7 +277,7 @@ func (l *localReplica) preserve(ctx context.Context) error {
 	return l.moveReplicaAside(ctx)
 }
 
-// moveReplicaAside keeps the files of a replica that cannot start, before a new one takes its place.
+// moveReplicaAside preserves a failed replica's files before the replica is replaced.
 func (l *localReplica) moveReplicaAside(ctx context.Context) error {
 	return l.moveAside(ctx, stateFiles(l.cfg.Dir))
 }
@@ -296,7 +296,7 @@ func (l *localReplica) moveAside(ctx context.Context, paths []string) error {
 	}
 	for _, path := range paths {
 		if err := os.Rename(path, filepath.Join(aside, filepath.Base(path))); err != nil {
-			_ = os.Remove(aside) // only if it is empty
+			_ = os.Remove(aside) // succeeds only if the directory is empty
 			return err
 		}
 	}
@@ -305,7 +305,7 @@ func (l *localReplica) moveAside(ctx context.Context, paths []string) error {
 	return errors.Join(atomicfile.SyncDir(aside), atomicfile.SyncDir(l.cfg.Dir))
 }
 
-// stateFiles returns the paths of the log and the snapshots in dir, as far as they exist.
+// stateFiles returns the paths of the log and the snapshot directory in dir, omitting any that do not exist.
 func stateFiles(dir string) []string {
 	paths := []string{filepath.Join(dir, logFile), filepath.Join(dir, snapshotDir)}
 	return slices.DeleteFunc(paths, func(path string) bool {
@@ -314,7 +314,7 @@ func stateFiles(dir string) []string {
 	})
 }
 
-// removeState deletes the log and the snapshots of a replica that was given up.
+// removeState deletes the log and the snapshots in dir.
 func removeState(dir string) error {
 	return errors.Join(os.RemoveAll(filepath.Join(dir, logFile)), os.RemoveAll(filepath.Join(dir, snapshotDir)))
 }

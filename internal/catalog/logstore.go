@@ -19,13 +19,13 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// The buckets of a log store. Never rename them: an older program would see an empty log, and start from it.
+// Log store buckets. Never rename them: an older release would start from what appears to be an empty log.
 var (
 	logBucket    = []byte("log.2")    // index, 8 bytes big-endian -> LogEntry
 	stableBucket = []byte("stable.1") // raft's term and vote, and the keys below
 )
 
-// Our own keys in the stable bucket.
+// Keys that this package adds to the stable bucket.
 var (
 	appliedKey = []byte("applied") // the last applied index
 	catalogKey = []byte("catalog") // the catalog's ID, in case the identity file is lost
@@ -38,11 +38,11 @@ const termKey = "CurrentTerm"
 // is durable when it returns nil. A logStore is safe for concurrent use.
 type logStore struct {
 	db          *bolt.DB
-	path        string        // db.Path is not safe beside Close
+	path        string        // db.Path races with Close
 	beforeWrite func() error  // called before entries are written; nil outside of tests
 	rpc         time.Duration // how long a leader waits for a response
 	disk        Disk
-	failed      atomic.Pointer[error] // of the last write; nil after a success
+	failed      atomic.Pointer[error] // the last write's error, or nil if it succeeded
 	broken      chan error            // receives the reason why the replica must restart
 }
 
@@ -58,8 +58,8 @@ func createLog(cfg Config) error {
 	return errors.Join(store.Close(), atomicfile.SyncDir(cfg.Dir))
 }
 
-// openLogStore opens the store at path, or creates it. An existing file must have passed inspect. The caller closes the
-// store.
+// openLogStore opens the store at path, or creates it. An existing file must have passed inspect. The caller must close
+// the store.
 func openLogStore(path string, cfg Config) (*logStore, error) {
 	db, err := bolt.Open(path, 0o600, &bolt.Options{
 		Timeout: time.Second, FreelistType: bolt.FreelistMapType, NoFreelistSync: true, NoSync: cfg.NoSync,
@@ -107,7 +107,7 @@ func (s *logStore) transact(writable bool, use func(*bolt.Tx) error) error {
 	if err != nil {
 		return err
 	}
-	defer func() { _ = tx.Rollback() }() // it does nothing after Commit
+	defer func() { _ = tx.Rollback() }() // no-op after Commit
 	err = boltcheck.Guard(func() error {
 		if err := use(tx); err != nil || !writable {
 			return err
@@ -156,7 +156,7 @@ func (s *logStore) problem() string {
 	return ""
 }
 
-// Close closes the file. It may be called twice.
+// Close closes the file. It is idempotent.
 func (s *logStore) Close() error { return s.db.Close() }
 
 // FirstIndex returns the index of the first entry, or 0 when the log is empty.
@@ -165,7 +165,7 @@ func (s *logStore) FirstIndex() (uint64, error) { return s.bound((*bolt.Cursor).
 // LastIndex returns the index of the last entry, or 0 when the log is empty.
 func (s *logStore) LastIndex() (uint64, error) { return s.bound((*bolt.Cursor).Last) }
 
-// bound returns the index of the entry to which move sets a cursor, or 0 when the log is empty.
+// bound returns the index of the entry that move selects, or 0 if the log is empty.
 func (s *logStore) bound(move func(*bolt.Cursor) (key, value []byte)) (index uint64, err error) {
 	err = s.view(func(tx *bolt.Tx) error {
 		key, _ := move(tx.Bucket(logBucket).Cursor())
@@ -175,8 +175,8 @@ func (s *logStore) bound(move func(*bolt.Cursor) (key, value []byte)) (index uin
 	return index, err
 }
 
-// GetLog reads the entry with that index into l. It returns raft.ErrLogNotFound if the index is outside the log, and
-// errDamaged if the entry is wrong.
+// GetLog reads the entry at index into l. It returns raft.ErrLogNotFound if the index is outside the log, and
+// errDamaged if the entry is corrupt.
 func (s *logStore) GetLog(index uint64, l *raft.Log) error {
 	return s.view(func(tx *bolt.Tx) error {
 		bucket := tx.Bucket(logBucket)
@@ -204,7 +204,7 @@ var errBadEntry = errors.New("invalid log entry")
 // checksumFieldSize is the encoded size of LogEntry.checksum, in bytes.
 const checksumFieldSize = 5
 
-// encodeEntry returns l as a LogEntry. The checksum comes first, where a damaged length of another field cannot hide
+// encodeEntry encodes l as a LogEntry. The checksum comes first, so that a corrupt length in another field cannot hide
 // it.
 func encodeEntry(l *raft.Log) ([]byte, error) {
 	rest, err := proto.Marshal(&catalogpb.LogEntry{
@@ -217,8 +217,8 @@ func encodeEntry(l *raft.Log) ([]byte, error) {
 	return append(checksum, rest...), err
 }
 
-// decodeEntry verifies and decodes a LogEntry, or returns errBadEntry. Older programs write no checksum. They write no
-// unknown field either, so that must be a damaged one.
+// decodeEntry verifies and decodes a LogEntry, or returns errBadEntry. Older releases write neither a checksum nor
+// unknown fields, so an unknown field in an entry without a checksum indicates corruption.
 func decodeEntry(index uint64, raw []byte) (*raft.Log, error) {
 	var e catalogpb.LogEntry
 	if len(raw) == 0 || proto.Unmarshal(raw, &e) != nil {
@@ -291,8 +291,8 @@ func emptyLog(tx *bolt.Tx) (*bolt.Bucket, error) {
 	return tx.CreateBucket(logBucket)
 }
 
-// maxDeletes is the most entries that one transaction deletes. Raft deletes old entries while it stores new ones, and
-// each write waits for the transaction in progress.
+// maxDeletes limits the entries deleted per transaction. Raft deletes old entries concurrently with appends, which must
+// wait for the transaction in progress.
 const maxDeletes = 2048
 
 // DeleteRange deletes the entries from low to high, both included, in transactions of at most 2,048 entries. The

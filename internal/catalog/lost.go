@@ -11,12 +11,12 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Servers that start without their data would found an empty catalog, which accepts anonymous pushes and has no pins.
-// To prevent that, every node remembers that users have written to its catalog, announces the ID in gossip, and stays
-// with that catalog until an operator replaces it. The farm uses no catalog while a remembered one is missing (ADR 8).
+// Servers that start without their data would bootstrap an empty catalog, which accepts anonymous pushes and has no
+// pins. To prevent this, every node records that users have written to its catalog, gossips the ID, and stays with that
+// catalog until an operator replaces it. Catalog requests fail while any recorded catalog is missing (ADR 8).
 
-// ErrLost means that users had written to a catalog of this farm that no server has now. It matches
-// oci.ErrCatalogLost, and also ErrNoQuorum, because callers treat both as an outage.
+// ErrLost means that a catalog that users have written to no longer exists on any server. It matches both
+// oci.ErrCatalogLost and ErrNoQuorum, because callers treat it as an outage.
 var ErrLost error = lostError{}
 
 type lostError struct{}
@@ -28,8 +28,8 @@ func (lostError) Error() string {
 
 func (lostError) Is(target error) bool { return target == oci.ErrCatalogLost || target == ErrNoQuorum }
 
-// setAsideMark is what a node announces instead of an ID when its written catalog belongs to earlier tokens or an
-// earlier identity.
+// setAsideMark is announced in place of a catalog ID by a node that set aside a written catalog when its tokens or
+// identity changed.
 const setAsideMark = "set-aside"
 
 // checkLost returns ErrLost if the last round of poll found that the catalog is lost.
@@ -40,7 +40,7 @@ func (c *Catalog) checkLost() error {
 	return nil
 }
 
-// updateLost updates the result of checkLost. The caller is inside localReplica.change.
+// updateLost updates the result of checkLost. It must be called within localReplica.change.
 func (c *Catalog) updateLost(ctx context.Context) {
 	lost := c.isLost()
 	if c.lost.Swap(lost) == lost {
@@ -68,7 +68,7 @@ func (c *Catalog) isLost() bool {
 		return false // this server may still have it
 	}
 	if c.ID() == "" && c.silentHolder() != "" {
-		return false // this server founds nothing while another one is unreachable
+		return false // bootstrapping is blocked while another server is unreachable
 	}
 	return len(c.missingCatalogs()) > 0 || c.awaitsSetAside()
 }
@@ -136,8 +136,8 @@ func (c *Catalog) awaitsSetAside() bool {
 	return !c.seesWrittenCatalog() && slices.ContainsFunc(c.witnesses(), hasSetAside)
 }
 
-// rememberWritten records on disk and in gossip that users have written to this node's catalog, if they have. The
-// caller is inside localReplica.change.
+// rememberWritten records on disk and in gossip that users have written to this node's catalog, if they have. It must
+// be called within localReplica.change.
 func (c *Catalog) rememberWritten() error {
 	id := c.local.identity()
 	isWritten := slices.ContainsFunc(c.sightings(), func(s sighting) bool { return s.own && s.written })

@@ -38,9 +38,9 @@ type cachedReply struct {
 	at    time.Time
 }
 
-// confirm calls the voters and reports whether a majority of them, including r, has seen no term later than the given
-// one. If so, r was still the leader when confirm was called, because a newer leader needs a majority in a later term.
-// It returns false if ctx ends before a majority has responded.
+// confirm reports whether a majority of the voters, including r, has not advanced past term. If so, r was still the
+// leader when confirm was called, because a new leader needs a majority in a later term. It returns false if ctx is
+// done before a majority has responded.
 func (ms *members) confirm(ctx context.Context, r *replica, term uint64) bool {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -74,7 +74,7 @@ func (ms *members) confirm(ctx context.Context, r *replica, term uint64) bool {
 	return agree > voters/2
 }
 
-// confirmOne reports whether the voter s has seen no term later than the given one. It returns false if the call fails.
+// confirmOne reports whether voter s has not advanced past term. It returns false if the call fails.
 func (ms *members) confirmOne(ctx context.Context, catalog string, s raft.Server, term uint64) bool {
 	name, node := parseReplicaAddress(s.Address)
 	client, err := ms.client(node)
@@ -85,7 +85,7 @@ func (ms *members) confirmOne(ctx context.Context, catalog string, s raft.Server
 	return err == nil && reply.GetRefusal() == "" && reply.GetTerm() <= term
 }
 
-// client returns a client for calls to a server, bound to its id.
+// client returns a gRPC client bound to the given server's node ID.
 func (ms *members) client(node string) (catalogpb.CatalogClient, error) {
 	m, ok := ms.parts.Farm.Member(node)
 	if !ok || m.PeerAddr == "" {
@@ -109,7 +109,6 @@ func (ms *members) liveServers() []string {
 	return ids
 }
 
-// drains reports whether this node is draining.
 func (ms *members) drains() bool {
 	self, _ := ms.parts.Farm.Member(ms.cfg.Node)
 	return self.State == member.Draining
@@ -153,7 +152,7 @@ func (ms *members) helloOne(ctx context.Context, node string) *catalogpb.HelloRe
 	if err == nil {
 		reply, err = client.Hello(call, &catalogpb.HelloRequest{})
 	}
-	if ctx.Err() != nil { // that says nothing about the server
+	if ctx.Err() != nil { // cancellation does not indicate a server failure
 		return nil
 	}
 	ms.mu.Lock()

@@ -8,19 +8,19 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// The kinds of request, as a label of metrics.
+// Values of the "kind" metric label.
 const (
 	kindWrite = "write"
 	kindRead  = "read"
 )
 
-// meters measure the requests of this node to the catalog.
+// meters holds the metrics for this node's catalog requests.
 type meters struct {
 	seconds  *prometheus.HistogramVec
 	timeouts *prometheus.CounterVec
 }
 
-// newMeters returns the request metrics, with 0 for each kind of request.
+// newMeters returns the request metrics with every series initialized to zero.
 func newMeters() meters {
 	m := meters{
 		seconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
@@ -41,8 +41,8 @@ func newMeters() meters {
 	return m
 }
 
-// observe records a request of the given kind that has just ended with err. It counts ErrNoQuorum as a timeout, and
-// otherwise adds the duration to the histogram.
+// observe records a completed request. ErrNoQuorum counts as a timeout; any other outcome is added to the duration
+// histogram.
 func (m meters) observe(kind string, began time.Time, err error) {
 	if errors.Is(err, ErrNoQuorum) {
 		m.timeouts.WithLabelValues(kind).Inc()
@@ -67,8 +67,8 @@ func (m collector) Describe(ch chan<- *prometheus.Desc) {
 	ch <- stateDesc()
 }
 
-// Collect sends the request metrics, the figures of Catalog.Status, and the number of tags, manifests and digests in
-// this node's replica. It does not block on the network.
+// Collect implements prometheus.Collector. It reports request metrics, Catalog.Status and the local replica's item
+// counts without making network calls.
 func (m collector) Collect(ch chan<- prometheus.Metric) {
 	m.catalog.meters.seconds.Collect(ch)
 	m.catalog.meters.timeouts.Collect(ch)
@@ -87,7 +87,7 @@ func stateDesc() *prometheus.Desc {
 		"Catalog state of this node: 1 for the current state, 0 for all other states.", []string{"state"}, nil)
 }
 
-// stateNames returns the values of the metric's label state.
+// stateNames returns the values of the "state" metric label.
 func stateNames() []string {
 	return []string{
 		string(WaitingForCatalog), string(Voter), string(NonVoter), string(Agent), string(NoQuorum), string(Lost),

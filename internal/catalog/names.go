@@ -2,7 +2,7 @@ package catalog
 
 import "github.com/pullonce/pullonce/internal/catalog/state"
 
-// The types of package state that callers of a Catalog need.
+// Aliases for the types in package state that Catalog users need.
 type (
 	Command = state.Command
 	Action  = state.Action

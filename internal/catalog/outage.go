@@ -10,21 +10,21 @@ import (
 )
 
 const (
-	// leaderSeenFile is an empty file in Config.Dir. Its modification time says when this node last knew a leader.
+	// leaderSeenFile is an empty file in Config.Dir whose modification time records when a leader was last known.
 	leaderSeenFile  = "leader-seen"
-	leaderSeenEvery = time.Minute // time between two updates of the file
+	leaderSeenEvery = time.Minute // minimum interval between file updates
 )
 
 // An outage records that a majority of the voters is unreachable, so that requests fail fast instead of waiting. It
 // also records when a leader was last known.
 type outage struct {
-	path  string    // of leaderSeenFile
-	saved time.Time // the time that save wrote last
+	path  string    // path of leaderSeenFile
+	saved time.Time // the last timestamp written by save
 
 	mu     sync.Mutex
-	since  time.Time // when a request found no majority; zero: there is no outage
-	leader string    // the node that seemed to lead at the last update, or ""
-	term   uint64    // of that leader
+	since  time.Time // start of the outage, or zero if there is none
+	leader string    // the presumed leader at the last update, or ""
+	term   uint64    // the leader's term
 	seen   time.Time // when a leader was last known
 }
 
@@ -68,7 +68,6 @@ func (o *outage) update(rt route, majority time.Time) {
 	}
 }
 
-// leaderSeen returns when a leader was last known.
 func (o *outage) leaderSeen() time.Time {
 	o.mu.Lock()
 	defer o.mu.Unlock()

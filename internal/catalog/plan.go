@@ -13,14 +13,14 @@ type replicaStatus struct {
 	voter            bool
 	self             bool
 	silent           bool // it is not responding
-	gone             bool // silent for Config.VoterGone, or its disk is not writable
+	gone             bool // unresponsive for Config.VoterGone, or its disk is not writable
 	obsolete         bool // gone, and not expected back
 	leaving          bool // its node is draining
-	near             bool // it has nearly all of the log
+	near             bool // it has nearly caught up with the leader
 	settled          bool // its node has been up for Config.Settled
 }
 
-// stays reports whether the farm can count on the replica. A short silence does not matter.
+// stays reports whether the replica is expected to remain available, even if it is briefly unresponsive.
 func (s replicaStatus) stays() bool { return !s.gone && !s.leaving }
 
 // works reports whether the replica is responding and is expected to stay.
@@ -29,16 +29,16 @@ func (s replicaStatus) works() bool { return s.stays() && !s.silent }
 // A move is one change to Raft's configuration. The zero move changes nothing.
 type move struct {
 	kind       moveKind
-	name, node string // of the replica
+	name, node string // the affected replica
 }
 
 type moveKind int
 
 const (
 	stay     moveKind = iota
-	add               // add the replica without a vote
-	promote           // give it a vote
-	demote            // take its vote
+	add               // add the replica as a non-voter
+	promote           // make it a voter
+	demote            // make it a non-voter
 	remove            // remove it
 	handOver          // make it the leader
 )
@@ -85,7 +85,7 @@ func choose(servers []replicaStatus) move {
 	staying := filter(voters, replicaStatus.stays)
 	working := filter(voters, replicaStatus.works)
 	spares := filter(servers, func(s replicaStatus) bool { return !s.voter && s.works() && s.near })
-	// A server that has only just gone silent neither raises nor lowers the number of voters.
+	// A briefly unresponsive server does not change the number of voters.
 	fewest := votersFor(len(filter(servers, replicaStatus.works)))
 	most := votersFor(len(filter(servers, replicaStatus.stays)))
 
@@ -97,7 +97,7 @@ func choose(servers []replicaStatus) move {
 		case !s.voter || !s.gone:
 		case len(spares) > 0:
 			return remove.of(s)
-		case len(staying) >= 3: // with fewer, the demotion gains nothing, and its vote may be needed when it returns
+		case len(staying) >= 3: // with fewer voters, demotion has no benefit and this vote may be needed later
 			return demote.of(s)
 		}
 	}
@@ -119,7 +119,7 @@ func choose(servers []replicaStatus) move {
 	}
 	settled := filter(spares, func(s replicaStatus) bool { return s.settled })
 	if len(settled) > 0 && improvesSpread(staying, best(staying, settled).zone) {
-		return promote.of(best(staying, settled)) // the next move demotes the surplus
+		return promote.of(best(staying, settled)) // the next move demotes the extra voter
 	}
 	return move{}
 }

@@ -14,8 +14,8 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// poll sends Hello to the servers in rounds until ctx ends. After each round it joins, founds or changes the catalog if
-// necessary. An agent skips the servers whose version in gossip is unchanged, unless a request is waiting.
+// poll periodically sends Hello to the servers until ctx is done. After each round it joins, bootstraps or switches
+// catalogs if necessary. An agent skips servers whose gossiped version is unchanged, unless a request is waiting.
 func (c *Catalog) poll(ctx context.Context) error {
 	pollAll := true
 	for {
@@ -26,7 +26,7 @@ func (c *Catalog) poll(ctx context.Context) error {
 			servers = slices.DeleteFunc(servers, c.members.isUnchanged)
 		}
 		c.members.helloAll(ctx, servers)
-		c.members.forgetOld() // only now, so that an agent keeps the old reply until it has the new one
+		c.members.forgetOld() // after polling, so that an agent keeps the old reply until the new one arrives
 		err := c.chooseCatalog(ctx)
 		if errors.Is(err, dirguard.ErrReplaced) {
 			return err // The node must restart to read the new directory.
@@ -56,8 +56,8 @@ func (c *Catalog) poll(ctx context.Context) error {
 	}
 }
 
-// pollPause returns the time until the next round of poll. followed says whether this node followed a leader before the
-// last round.
+// pollPause returns the delay before the next polling round. followed indicates whether this node was following a
+// leader before the last round.
 func (c *Catalog) pollPause(rt route, followed bool) time.Duration {
 	pause := c.cfg.Poll
 	switch {
@@ -95,11 +95,11 @@ func (c *Catalog) serversToPoll(all bool) []string {
 // enough, because it may be stale.
 func (c *Catalog) follows(rt route) bool { return !c.members.repliedAt(rt.leader).IsZero() }
 
-// hasLeader reports whether this node leads, or follows a leader.
+// hasLeader reports whether this node is the leader, or follows a leader.
 func (c *Catalog) hasLeader(rt route) bool { return rt.leader == c.cfg.Node || c.follows(rt) }
 
-// maintain does periodic housekeeping until ctx ends. It runs separately from poll, whose rounds block on unresponsive
-// hosts.
+// maintain does periodic housekeeping until ctx is done. It runs separately from poll, whose rounds block on
+// unresponsive hosts.
 func (c *Catalog) maintain(ctx context.Context) error {
 	tick := time.NewTicker(c.cfg.Poll / 2)
 	defer tick.Stop()
@@ -120,8 +120,8 @@ func (c *Catalog) maintain(ctx context.Context) error {
 	}
 }
 
-// calmBelow is a limit for the time that Parts.Latency adds to timeouts. At or above it, the farm's hosts count as
-// busy. A recent delay of 50 ms reaches it.
+// calmBelow is the timeout extension (see Parts.Latency) at which the farm's hosts are considered busy. It corresponds
+// to a recent delay of 50 ms.
 const calmBelow = 200 * time.Millisecond
 
 // isCalm reports whether r is the leader, all other voters are responding, and no recent response was slow.

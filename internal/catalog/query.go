@@ -73,7 +73,7 @@ func isAboutSettings(q *catalogpb.Query) bool {
 
 // isBehind reports whether r has missed changes that another server has applied, such as the farm's first users.
 func (c *Catalog) isBehind(r *replica) bool {
-	has := r.raft.LastIndex() // with a leader, r applies these entries in a moment
+	has := r.raft.LastIndex() // if there is a leader, r will apply these entries shortly
 	if leader, _ := r.leader(); leader == "" {
 		has = r.progress()
 	}
@@ -86,7 +86,7 @@ func (c *Catalog) isBehind(r *replica) bool {
 }
 
 // NobodyKnows reports whether the catalog has no quorum, and neither this node's replica nor its log has the setting
-// with that key. It returns false if a reachable node knows a leader or has applied more of the log, or if the log
+// with the given key. It returns false if a reachable node knows a leader or has applied more of the log, or if the log
 // cannot be read.
 func (c *Catalog) NobodyKnows(key string) bool {
 	r := c.local.current()
@@ -105,7 +105,7 @@ func (c *Catalog) NobodyKnows(key string) bool {
 
 // atAnyServer calls remote on the other servers, one at a time, until one returns a result other than errNotLeader. It
 // needs no leader, but tries the leader first, and then the servers that have applied most of the log. It returns
-// ErrNoQuorum if ctx ends or no server responds.
+// ErrNoQuorum if ctx is done or no server responds.
 func (c *Catalog) atAnyServer(ctx context.Context, remote remoteCall) error {
 	c.awaitVoters(ctx)
 	last := errors.New("no server can be reached")
@@ -126,8 +126,8 @@ func (c *Catalog) atAnyServer(ctx context.Context, remote remoteCall) error {
 	return noQuorum(ctx, last)
 }
 
-// awaitVoters blocks while this node knows servers but no voters, as it does just after its start, or until ctx ends.
-// After Config.Patience it begins an outage, during which it returns immediately.
+// awaitVoters blocks while this node has discovered servers but no voters, as happens at startup, or until ctx is done.
+// After Config.Patience it records an outage. During an outage it returns immediately.
 func (c *Catalog) awaitVoters(ctx context.Context) {
 	for began := time.Now(); len(c.route().servers) == 0 && !c.outage.ongoing() && len(c.members.liveServers()) > 0; {
 		if c.isSilent(time.Since(began), time.Time{}) {
@@ -175,7 +175,7 @@ func (s *server) Query(ctx context.Context, p *catalogpb.QueryRequest) (*catalog
 	return s.query(ctx, p), nil
 }
 
-// QuerySettings is Query for the queries that only servers may send.
+// QuerySettings is like Query but also allows settings queries. Only servers may call it.
 func (s *server) QuerySettings(ctx context.Context, p *catalogpb.QueryRequest) (*catalogpb.QueryReply, error) {
 	return s.query(ctx, p), nil
 }

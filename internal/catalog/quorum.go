@@ -29,7 +29,7 @@ func (c *Catalog) Ready() error {
 	return errCatchingUp
 }
 
-// becomeReady updates the result of Ready until it is nil or ctx ends.
+// becomeReady updates the result of Ready until it is nil or ctx is done.
 func (c *Catalog) becomeReady(ctx context.Context) error {
 	for {
 		err := c.checkReady(ctx)
@@ -40,8 +40,8 @@ func (c *Catalog) becomeReady(ctx context.Context) error {
 	}
 }
 
-// checkReady returns nil if the conditions of Ready hold now, or else the one that does not. It calls all servers,
-// because gossip and cached replies still count a server that was killed a moment ago.
+// checkReady returns an error describing the first unmet condition of Ready, or nil. It calls all servers, because
+// gossip and cached replies may still include a server that was just killed.
 func (c *Catalog) checkReady(ctx context.Context) error {
 	if failed := c.local.failure(); failed != nil {
 		return fmt.Errorf("%s: %w", Failed, failed.err)
@@ -74,7 +74,7 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 		}
 		working++
 		workingVoters += b2i(s.GetVoter())
-		// A voter that has missed the latest change would refuse its vote to the new voter.
+		// A voter that has missed the latest configuration change would not vote for the new voter.
 		isInStep := reply.GetLeader() == leader && configurationOf(reply.GetServers()) == configurationOf(servers)
 		if s.GetVoter() && !isInStep {
 			return errors.New("a change of catalog voters is in progress")
@@ -87,14 +87,14 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 	case spare == 0 && working >= 3:
 		return errors.New("the catalog would lose its quorum if another server stopped: " +
 			"wait for the unavailable voter to be replaced")
-	case workingVoters < min(working, 3): // a farm that grows to two servers
+	case workingVoters < min(working, 3): // the farm is growing to two servers
 		return errors.New("this server is not a catalog voter yet")
 	}
 	return nil
 }
 
-// CanLose returns nil if the catalog would keep its quorum without the server with that ID. Draining servers do not
-// count. It calls the voters, and therefore blocks for up to Config.CallTimeout.
+// CanLose returns nil if the catalog would keep its quorum without the server with the given ID. Draining servers do
+// not count. It calls the voters, and therefore blocks for up to Config.CallTimeout.
 func (c *Catalog) CanLose(id string) error {
 	servers := c.route().servers
 	if !slices.Contains(nodesOf(servers), id) {

@@ -18,7 +18,7 @@ import (
 // them.
 type retryingStable struct {
 	raft.StableStore
-	closed <-chan struct{} // closed when the replica is; after that its votes reach nobody
+	closed <-chan struct{} // closed when the replica closes and can no longer send votes
 	log    *slog.Logger
 }
 
@@ -34,7 +34,7 @@ func (s retryingStable) SetUint64(key []byte, value uint64) error {
 			slog.Any("error", err))
 		select {
 		case <-s.closed:
-			return nil // no vote of this term leaves the node, so nobody relies on it
+			return nil // safe because no vote for this term can be sent
 		case <-time.After(time.Second):
 		}
 	}
@@ -44,11 +44,11 @@ func (s retryingStable) SetUint64(key []byte, value uint64) error {
 // errDamaged.
 type guardedLog struct {
 	*logStore
-	started *atomic.Bool // until it is set, raft reads in the goroutine that starts it
+	started *atomic.Bool // false while raft still reads from the goroutine that starts it
 }
 
-// GetLog ends the calling goroutine of raft if the entry is damaged. Raft can still shut down then, and the store has
-// requested a restart.
+// GetLog reads a log entry. If the entry is damaged and raft has started, GetLog terminates the calling goroutine. Raft
+// can still shut down afterwards, and the store has already requested a restart.
 func (g guardedLog) GetLog(index uint64, l *raft.Log) error {
 	err := g.logStore.GetLog(index, l)
 	if errors.Is(err, errDamaged) && g.started.Load() {
@@ -57,19 +57,18 @@ func (g guardedLog) GetLog(index uint64, l *raft.Log) error {
 	return err
 }
 
-// A raftLog writes raft's log messages to the node's log at lower levels: errors as Info, all others as Debug or below.
-// An error of raft is often only one lost packet.
+// A raftLog forwards raft's messages to the node's logger at reduced levels: errors at Info, and everything else at
+// Debug or below. Raft errors often indicate nothing more than a lost packet.
 type raftLog struct {
 	hclog.Logger // a null logger, for the methods that are not overridden
 	log          *slog.Logger
 }
 
-// newRaftLog returns a logger for raft that writes to log.
 func newRaftLog(log *slog.Logger) hclog.Logger {
 	return &raftLog{hclog.NewNullLogger(), log}
 }
 
-// write writes a message of raft with its attributes. It formats the hclog.Format values among them.
+// write logs a raft message, expanding any hclog.Format values in args.
 func (l *raftLog) write(level slog.Level, text string, args []any) {
 	if !l.log.Enabled(context.Background(), level) {
 		return
@@ -87,13 +86,13 @@ func (l *raftLog) Debug(text string, args ...any) { l.write(slog.LevelDebug-4, t
 func (l *raftLog) Info(text string, args ...any)  { l.write(slog.LevelDebug, text, args) }
 func (l *raftLog) Warn(text string, args ...any)  { l.write(slog.LevelDebug, text, args) }
 
-// Error logs at level Info, but at Debug what raft repeats every second about a server that is down, because the status
-// already shows that.
+// Error logs at Info level. Messages that raft repeats every second while a server is down are logged at Debug level,
+// because the status already reports the failure.
 func (l *raftLog) Error(text string, args ...any) {
 	level := slog.LevelInfo
 	switch text {
 	case "failed to heartbeat to", "failed to appendEntries to", "failed to make requestVote RPC",
-		"failed to accept connection": // the last one comes with every stop
+		"failed to accept connection": // logged on every shutdown
 		level = slog.LevelDebug
 	}
 	l.write(level, text, args)

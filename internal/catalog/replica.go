@@ -41,9 +41,9 @@ type replica struct {
 	latency       *latency.Meter
 	clocks        *clocks
 
-	started atomic.Bool   // raft is set
+	started atomic.Bool   // the raft field has been set
 	ready   atomic.Uint64 // last term in which this replica, as leader, has committed an entry
-	applied atomic.Uint64 // a log index up to which the machine has applied all commands; it may have more
+	applied atomic.Uint64 // all commands up to at least this index have been applied
 	saved   uint64        // the index that saveApplied stored last
 	barrier barrier
 	ctx     context.Context //nolint:containedctx // ends when the replica is closed; raft's futures take no context
@@ -56,11 +56,11 @@ type replica struct {
 	closed bool // spawn starts no more goroutines
 }
 
-// A confirmer reports whether a majority of the voters has seen no term later than the given one.
+// A confirmer reports whether a majority of the voters has not advanced past term.
 type confirmer func(ctx context.Context, r *replica, term uint64) bool
 
-// openReplica starts the replica that id names from the files in cfg.Dir. With an empty log and no snapshot, it waits
-// until a leader sends it the log. The caller closes the replica.
+// openReplica starts the replica identified by id from the files in cfg.Dir. A replica with no log entries or snapshot
+// stays empty until a leader contacts it. The caller must close the replica.
 func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm confirmer) (*replica, error) {
 	r := &replica{
 		catalog: id.Catalog, name: id.Raft, cfg: cfg, log: log, machine: state.NewMachine(),
@@ -113,9 +113,9 @@ func (r *replica) start() error {
 	return nil
 }
 
-// applyCommitted applies the log up to the index that saveApplied has stored. Raft itself applies the log only when
-// there is a leader, and without a quorum this replica may be all that is left of the catalog. (Its option
-// RestoreCommittedLogs loses changes of the voters.)
+// applyCommitted applies the log up to the index stored by saveApplied. Raft applies the log only when there is a
+// leader, but without a quorum this replica may be the only remaining copy of the catalog. Raft's RestoreCommittedLogs
+// option is unsuitable because it loses voter changes.
 func (r *replica) applyCommitted() (err error) {
 	if r.saved, err = r.store.GetUint64(appliedKey); err != nil {
 		return err
@@ -146,7 +146,7 @@ func applyLog(machine *state.Machine, log *logStore, limit uint64) error {
 	return nil
 }
 
-// isEmpty reports whether the replica still waits for the leader's first snapshot.
+// isEmpty reports whether the replica is still waiting for its first snapshot from the leader.
 func (r *replica) isEmpty() bool { return r.machine.View().Index() == 0 }
 
 // progress returns the index up to which the replica has applied the log. After a start, raft's own applied index does
@@ -169,8 +169,8 @@ func (r *replica) stat(name string) uint64 {
 	return n
 }
 
-// trySnapshot asks raft for a snapshot now, for at most Config.RPC. It retries, because raft refuses while the voters
-// are changing. A snapshot that has begun completes before close returns.
+// trySnapshot requests a snapshot and waits for at most Config.RPC. It retries, because raft rejects the request during
+// configuration changes. A snapshot in progress completes before close returns.
 func (r *replica) trySnapshot(ctx context.Context) {
 	ctx, cancel := r.latency.WithTimeout(ctx, r.cfg.RPC)
 	defer cancel()
@@ -202,7 +202,7 @@ func (r *replica) electAtOnce() {
 	longer := conf
 	longer.HeartbeatTimeout++
 	longer.ElectionTimeout++
-	// Raft checks for a leader at once when the timeout becomes shorter. Both configurations are valid.
+	// Shortening the timeout makes raft check for a leader immediately. Both configurations are valid.
 	_ = errors.Join(r.raft.ReloadConfig(longer), r.raft.ReloadConfig(conf))
 }
 
@@ -215,11 +215,10 @@ func (r *replica) setCalm(calm bool) {
 	}
 	if conf := r.raft.ReloadableConfig(); conf.HeartbeatTimeout != timeout {
 		conf.HeartbeatTimeout, conf.ElectionTimeout = timeout, timeout
-		_ = r.raft.ReloadConfig(conf) // it is valid
+		_ = r.raft.ReloadConfig(conf) // conf is always valid
 	}
 }
 
-// config returns the settings for raft.
 func (r *replica) config() *raft.Config {
 	conf := raft.DefaultConfig()
 	conf.LocalID = raft.ServerID(r.name)
@@ -231,15 +230,14 @@ func (r *replica) config() *raft.Config {
 	conf.CommitTimeout = r.cfg.Heartbeat / 2
 	conf.MaxAppendEntries = 256
 	conf.BatchApplyCh = true
-	conf.ShutdownOnRemove = false // the replica is closed by whoever opened it
+	conf.ShutdownOnRemove = false // the replica's owner closes it
 	conf.NoLegacyTelemetry = true
 	conf.Logger = newRaftLog(r.log)
 	return conf
 }
 
-// close stops raft, closes the replica's streams and files, and waits for its goroutines. With handOver, a leader first
-// tries to transfer the leadership to another voter. The files stay. It returns the errors of raft and of closing the
-// files.
+// close stops raft, closes the replica's streams and files, and waits for its goroutines. If handOver is true, a leader
+// first tries to transfer leadership to another voter. No files are deleted.
 func (r *replica) close(handOver bool) error {
 	var stopped raft.Future
 	if r.raft != nil {
@@ -267,8 +265,8 @@ func (r *replica) close(handOver bool) error {
 	return err
 }
 
-// stepDown transfers the leadership to another voter if this replica leads. It blocks until the transfer has ended or
-// failed.
+// stepDown transfers leadership to another voter if this replica is the leader. It blocks until the transfer completes
+// or fails.
 func (r *replica) stepDown() {
 	isOtherVoter := func(s raft.Server) bool { return s.Suffrage == raft.Voter && s.ID != raft.ServerID(r.name) }
 	if r.leads() && slices.ContainsFunc(r.servers(), isOtherVoter) {
@@ -291,19 +289,19 @@ func (r *replica) spawn(f func()) bool {
 // has been elected.
 func (r *replica) leads() bool { return r.raft.State() == raft.Leader }
 
-// leader returns the node and the name of the replica that leads as far as this replica knows, or empty strings.
+// leader returns the leader's node ID and replica name, or empty strings if no leader is known.
 func (r *replica) leader() (node, name string) {
 	address, _ := r.raft.LeaderWithID()
 	name, node = parseReplicaAddress(address)
 	return node, name
 }
 
-// servers returns the replicas in raft's latest configuration, with and without a vote.
+// servers returns the voters and non-voters in the latest Raft configuration.
 func (r *replica) servers() []raft.Server { return r.raft.GetConfiguration().Configuration().Servers }
 
 // apply appends a command to the log and waits until this leader has applied it. If the catalog rejects the command,
-// Result.Err says why. It returns errNotLeader if the command was not appended, and ErrUncertain if it may have been,
-// because ctx ended or the leader changed.
+// Result.Err holds the reason. It returns errNotLeader if the command was not appended, and ErrUncertain if
+// cancellation or a leader change left the outcome unknown.
 func (r *replica) apply(ctx context.Context, c Command) (Result, error) {
 	return r.applyChecked(ctx, c, func(View, Action) error { return nil })
 }
@@ -334,14 +332,14 @@ func (r *replica) applyChecked(ctx context.Context, c Command, check func(View, 
 	return Result{}, fmt.Errorf("%w: %w", ErrUncertain, err)
 }
 
-// notAppended reports whether an error of raft means that the command never reached the log.
+// notAppended reports whether a raft error means that the command never reached the log.
 func notAppended(err error) bool {
 	return errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrEnqueueTimeout) ||
 		errors.Is(err, raft.ErrLeadershipTransferInProgress)
 }
 
-// await waits for a future of raft and returns its error. waited is false, and err nil, when ctx ended first; the
-// future's operation may still succeed then. When the replica is closed, err is raft.ErrRaftShutdown.
+// await waits for f and returns its error, or raft.ErrRaftShutdown if the replica is closed. If ctx is done first, it
+// returns nil, false, and the operation may still succeed.
 //
 //nolint:revive // the error is the future's
 func (r *replica) await(ctx context.Context, f raft.Future) (err error, waited bool) {
@@ -357,7 +355,7 @@ func (r *replica) await(ctx context.Context, f raft.Future) (err error, waited b
 	}
 }
 
-// futureError waits for f and returns its error, or raft.ErrRaftShutdown if ctx ends first. When raft shuts down, it
+// futureError waits for f and returns its error, or raft.ErrRaftShutdown if ctx is done first. When raft shuts down, it
 // never completes the futures in its queues. Their ShutdownCh field would end the wait, but raft neither sets it nor
 // exports their types, hence the reflection.
 func futureError(ctx context.Context, f raft.Future) error {
@@ -370,7 +368,7 @@ func futureError(ctx context.Context, f raft.Future) error {
 }
 
 // readIndex returns the index that a reader must have applied to see every write acknowledged before the call.
-// Concurrent calls share one round of confirmations by the voters. The error is errNotLeader or ErrNoQuorum.
+// Concurrent calls share one round of confirmations by the voters. It fails with errNotLeader or ErrNoQuorum.
 func (r *replica) readIndex(ctx context.Context) (uint64, error) {
 	return r.barrier.wait(ctx, r.spawn, r.confirmLeadership)
 }
@@ -395,7 +393,7 @@ func (r *replica) confirmLeadership() (uint64, error) {
 }
 
 // commitOwnTerm commits an entry in this leader's term, unless it has done so already. Until then the leader may not
-// know all entries that earlier leaders committed. It returns errNotLeader if the commit fails or ctx ends.
+// know all entries that earlier leaders committed. It returns errNotLeader if the commit fails or ctx is done.
 func (r *replica) commitOwnTerm(ctx context.Context, term uint64) error {
 	if r.ready.Load() == term {
 		return nil
@@ -408,8 +406,8 @@ func (r *replica) commitOwnTerm(ctx context.Context, term uint64) error {
 	return nil
 }
 
-// awaitIndex blocks until this replica has applied all log entries up to index. It returns ErrNoQuorum if ctx ends or
-// the replica is closed first. If a command from a later release has stopped the replica, it returns that error
+// awaitIndex blocks until this replica has applied all log entries up to index. It returns ErrNoQuorum if ctx is done
+// or the replica is closed first. If a command from a later release has stopped the replica, it returns that error
 // immediately.
 func (r *replica) awaitIndex(ctx context.Context, index uint64) error {
 	const step = 500 * time.Microsecond
@@ -466,7 +464,7 @@ type round struct {
 }
 
 // wait returns the result of a call to fetch that starts after wait was called. Concurrent callers share one such call,
-// which spawn runs in a goroutine. It returns ErrNoQuorum if ctx ends first or spawn fails.
+// which spawn runs in a goroutine. It returns ErrNoQuorum if ctx is done first or spawn fails.
 func (b *barrier) wait(ctx context.Context, spawn func(func()) bool, fetch func() (uint64, error)) (uint64, error) {
 	b.mu.Lock()
 	if b.next == nil {

@@ -14,18 +14,19 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// Errors of Restore.
+// Errors returned by Restore.
 var (
-	// ErrQuorum means that the catalog works and that users have written to it, so only RestoreOptions.Force replaces
-	// it.
+	// ErrQuorum means that the catalog has a quorum and contains user data. Replacing it requires RestoreOptions.Force.
 	ErrQuorum = errors.New("the catalog has a quorum, so it was not replaced")
-	// ErrSilentHolder means that the catalog may still work, with only this server cut off from it.
+	// ErrSilentHolder means that a server with the catalog is unreachable. The catalog may still be available on the
+	// other side of a network partition.
 	ErrSilentHolder = errors.New(
 		"has the catalog, but is unreachable from this server: check the network, or use --force to restore anyway")
-	// ErrUnreadableReplica means that a lock, a permission or the like hides a replica which may be the newest.
+	// ErrUnreadableReplica means that a replica, possibly the newest, is inaccessible, for example because of a lock or
+	// file permissions.
 	ErrUnreadableReplica = errors.New("cannot read its replica, which may be intact: " +
 		"run `p2pctl status` for details, or use --force to restore anyway")
-	// ErrNothingToRestore means that no reachable server has a catalog, so only a backup can help.
+	// ErrNothingToRestore means that no reachable server has a catalog, so recovery requires a backup.
 	ErrNothingToRestore = errors.New(
 		"no reachable server has a catalog to restore from: specify a backup file, or use --empty")
 )
@@ -36,7 +37,7 @@ type RestoreOptions struct {
 	Backup   io.Reader // the output of Backup, or nil
 	SetAside bool      // use the catalog that SetAside has kept
 	Empty    bool      // start without content
-	Force    bool      // replace a catalog that works and that users have written to
+	Force    bool      // replace the catalog even if it has a quorum and user data
 	Settings []Setting // written to the new catalog before it starts
 }
 
@@ -48,9 +49,9 @@ type Restored struct {
 	Skipped uint64 // unreadable log entries; more may be lost if the end of the log was unreadable
 }
 
-// Restore founds a new catalog on this server, and blocks until the server is its leader. The new catalog replaces
-// every catalog that servers have or nodes remember. All nodes move to it, including those that return later, and each
-// server keeps a backup of its old replica.
+// Restore bootstraps a new catalog on this server and blocks until the server is its leader. The new catalog replaces
+// every catalog that servers have or nodes remember. All nodes switch to it, including nodes that reconnect later, and
+// each server keeps a backup of its old replica.
 //
 // Nothing has changed if the error is ErrQuorum, ErrSilentHolder, ErrUnreadableReplica, ErrNothingToRestore,
 // ErrSnapshotInvalid or, on an agent, oci.ErrDenied.
@@ -82,7 +83,7 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 		}
 	}
 	content := from.Content.Replacing(replaced, o.Settings...)
-	if err := ctx.Err(); err != nil { // servers may have been left out
+	if err := ctx.Err(); err != nil { // the replies may be incomplete
 		return Restored{}, err
 	}
 	if err := c.local.change(ctx, func() error { return c.found(ctx, content) }); err != nil {
@@ -151,15 +152,16 @@ func isSalvageable(reply *catalogpb.HelloReply) bool {
 	return reply.GetApplied() == 0 && reply.GetWritten()
 }
 
-// newestReplica returns the reply of the server with the most up-to-date log of the given catalog, or nil. A damaged
-// replica wins only if it has more readable entries. If no replica runs, catalog is "", and any damaged one will do.
+// newestReplica returns the reply from the server with the most up-to-date log for catalog, or nil. A damaged replica
+// is chosen only if it has more readable entries. If no replica is running, catalog is "" and damaged replicas of any
+// catalog are considered.
 func newestReplica(catalog string, replies map[string]*catalogpb.HelloReply) *catalogpb.HelloReply {
 	var newest *catalogpb.HelloReply
 	for _, reply := range replies {
 		if reply.GetCatalog() != catalog || reply.GetApplied() == 0 {
 			continue
 		}
-		// This is the order of Raft's elections: a former leader may have a long log that was never committed.
+		// Compare terms first, as Raft elections do: a former leader may have a long log that was never committed.
 		order := cmp.Or(cmp.Compare(reply.GetLastTerm(), newest.GetLastTerm()),
 			cmp.Compare(reply.GetLast(), newest.GetLast()))
 		if newest == nil || order > 0 {

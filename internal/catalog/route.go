@@ -7,7 +7,7 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// A route lists the replicas of a catalog and says which node leads.
+// A route identifies a catalog's replicas and leader.
 type route struct {
 	catalog string
 	leader  string // node ID; "" when unknown
@@ -47,8 +47,8 @@ func (c *Catalog) route() route {
 // Servers returns the sorted IDs of the servers in Raft's configuration, voters and non-voters. It does not block.
 func (c *Catalog) Servers() []string { return nodesOf(c.route().servers) }
 
-// nodesOf returns the sorted node IDs of the servers. A node that has lost its replica is in the configuration twice
-// for a moment.
+// nodesOf returns the servers' node IDs, sorted and deduplicated. A node that has lost its replica briefly appears
+// twice in the configuration.
 func nodesOf(servers []*catalogpb.Server) []string {
 	ids := make([]string, 0, len(servers))
 	for _, s := range servers {

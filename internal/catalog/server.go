@@ -80,8 +80,8 @@ func (r *replica) wireServers() []*catalogpb.Server {
 	return wire
 }
 
-// Confirm returns the term of this node's replica, or a refusal when the node does not have the replica that p names.
-// It does not touch the disk, because a leader with a slow disk must be confirmed too.
+// Confirm returns the replica's term, or sets Refusal if this node does not have the requested replica. It avoids disk
+// I/O so that a slow disk cannot prevent leadership confirmation.
 func (s *server) Confirm(_ context.Context, p *catalogpb.ConfirmRequest) (*catalogpb.ConfirmReply, error) {
 	r := s.catalog.local.current()
 	if r == nil || r.catalog != p.GetCatalog() || r.name != p.GetRaft() {

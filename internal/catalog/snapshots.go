@@ -17,13 +17,12 @@ import (
 	"github.com/pullonce/pullonce/internal/catalog/state"
 )
 
-// A snapshotStore adds checks of the metadata to raft's store, which verifies only a snapshot's content.
+// A snapshotStore adds metadata validation to raft's store, which verifies only a snapshot's content.
 type snapshotStore struct {
 	*raft.FileSnapshotStore
-	dir string // has a directory for each snapshot, named by its ID
+	dir string // contains one subdirectory per snapshot ID
 }
 
-// openSnapshots opens the snapshots of the replica in dir.
 func openSnapshots(dir string, log *slog.Logger) (snapshotStore, error) {
 	dir = filepath.Join(dir, snapshotDir)
 	if err := os.MkdirAll(dir, 0o700); err != nil { // raft would make it world-readable
@@ -33,7 +32,7 @@ func openSnapshots(dir string, log *slog.Logger) (snapshotStore, error) {
 	return snapshotStore{store, filepath.Join(dir, "snapshots")}, err
 }
 
-// Open implements raft.SnapshotStore. It returns errDamaged for a snapshot that is missing or wrong.
+// Open implements raft.SnapshotStore. It returns errDamaged if the snapshot is missing or corrupt.
 func (s snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	path := filepath.Join(s.dir, id)
 	meta, content, err := s.FileSnapshotStore.Open(id)
@@ -51,8 +50,8 @@ func (s snapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error
 	return meta, content, nil
 }
 
-// isConsistent reports whether the metadata of a snapshot agrees with itself, and with the snapshot's ID and size. It
-// has no checksum, but nearly every value is stored twice.
+// isConsistent reports whether meta is internally consistent and matches the snapshot's ID and size. The metadata has
+// no checksum, but nearly every value is stored twice.
 func isConsistent(meta *raft.SnapshotMeta, id string, size int64) bool {
 	if meta.ID != id || positionOf(id) != (position{meta.Term, meta.Index}) || meta.Size != size {
 		return false
@@ -73,7 +72,7 @@ func isConsistent(meta *raft.SnapshotMeta, id string, size int64) bool {
 	return len(meta.Configuration.Servers) > 0
 }
 
-// positionOf returns the position with which a snapshot's ID begins, or zero for any other name.
+// positionOf parses the term and index from a snapshot ID. It returns the zero position for other names.
 func positionOf(id string) (p position) {
 	_, _ = fmt.Sscanf(id, "%d-%d-", &p.term, &p.index)
 	return p
@@ -118,17 +117,17 @@ func (s watchedSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, er
 
 // snapshotFiles describes the snapshots of a stopped replica.
 type snapshotFiles struct {
-	found   bool           // there is a good snapshot
-	machine *state.Machine // has the content of the newest good one
-	last    position       // of its last entry; without one, the index at which a new catalog begins
+	found   bool           // a valid snapshot exists
+	machine *state.Machine // content of the newest valid snapshot
+	last    position       // that snapshot's last entry, or a new catalog's initial index
 
-	newestIndex uint64   // of any snapshot, good or damaged
-	damaged     []string // paths
-	damage      error    // of one of them
+	newestIndex uint64   // highest index of any snapshot, valid or damaged
+	damaged     []string // paths of the damaged snapshots
+	damage      error    // error from one of the damaged snapshots
 }
 
-// readSnapshots verifies all snapshots of the replica in dir, and loads the newest good one. It returns only errors of
-// the environment.
+// readSnapshots verifies all snapshots in dir and loads the newest valid one. Only environmental failures (see
+// classify) are returned as errors.
 func readSnapshots(dir string) (snapshotFiles, error) {
 	files := snapshotFiles{machine: state.NewMachine(), last: position{index: state.NewView().Index()}}
 	store, err := openSnapshots(dir, slog.New(slog.DiscardHandler))
@@ -142,7 +141,7 @@ func readSnapshots(dir string) (snapshotFiles, error) {
 	for _, entry := range entries {
 		id := entry.Name()
 		last := positionOf(id)
-		if last.index == 0 || strings.HasSuffix(id, ".tmp") { // raft has not finished it
+		if last.index == 0 || strings.HasSuffix(id, ".tmp") { // incomplete snapshot
 			continue
 		}
 		files.newestIndex = max(files.newestIndex, last.index)

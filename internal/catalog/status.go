@@ -8,14 +8,14 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// A State is a node's relation to the catalog, as text for operators.
+// A State describes a node's catalog role or condition in human-readable form.
 type State string
 
 // The states of a node.
 const (
 	WaitingForCatalog State = "waiting for a catalog"
 	Voter             State = "voter"
-	NonVoter          State = "non-voter" // a server with a replica and without a vote
+	NonVoter          State = "non-voter" // a server that has a replica but does not vote
 	Agent             State = "agent"
 	NoQuorum          State = "no quorum"
 	Lost              State = "catalog lost"   // see ErrLost
@@ -26,19 +26,19 @@ const (
 type Status struct {
 	State   State
 	Catalog string // "" while none is known
-	Leader  string // node, or ""
+	Leader  string // node ID, or "" if unknown
 	Voters  []VoterStatus
-	// Commit is the index of the last command that a majority has. Applied is the last one that this node has applied.
+	// Commit is the last committed log index. Applied is the last index that this node has applied.
 	Commit, Applied, Term uint64
 	// Tolerance is how many more voters may fail before the quorum is lost. A voter that cannot write counts as failed.
 	Tolerance int
-	// Trouble is a problem that an operator should investigate, or "". In the state WaitingForCatalog it says what the
-	// node is waiting for.
+	// Trouble is a problem that an operator should investigate, or "". In the WaitingForCatalog state, it describes
+	// what the node is waiting for.
 	Trouble string
 }
 
-// NoQuorumWarning returns the text for an operator in the state NoQuorum: what stops working, which voters are missing,
-// and what to do. staleTags says that hosted tags still resolve.
+// NoQuorumWarning returns an operator warning for the NoQuorum state: what stops working, which voters are missing, and
+// what to do. staleTags indicates whether hosted tags still resolve.
 func (s Status) NoQuorumWarning(staleTags bool) string {
 	effect, todo := "all pushes fail, and hosted images cannot be pulled by tag", "see"
 	if staleTags {
@@ -62,7 +62,7 @@ type VoterStatus struct {
 	Leader, Alive             bool
 	// Trails is how many commands the voter lagged behind the leader in its last reply, or -1 without a recent reply.
 	Trails int64
-	// Problem says why the voter cannot write to its replica, or is "". Such a voter acknowledges no commands.
+	// Problem is the reason the voter cannot write to its replica, or "". Such a voter cannot acknowledge commands.
 	Problem string
 }
 
@@ -164,14 +164,14 @@ func (c *Catalog) trouble(r *replica, s Status, working int) string {
 	case len(s.Voters) >= 3:
 		return fmt.Sprintf("only %d of %d voters are healthy, so pushes will fail if one more server is lost",
 			working, len(s.Voters))
-	case c.cfg.Expect >= 3: // in a farm that is meant to have one or two servers, this is expected
+	case c.cfg.Expect >= 3: // do not warn if the farm is meant to have only one or two servers
 		return "the catalog has fewer than 3 voters, so pushes will fail if one server is lost: " +
 			"add servers, or lower catalog.expect"
 	}
 	return ""
 }
 
-// waitingFor says why this node has no catalog yet.
+// waitingFor describes why this node has no catalog yet.
 func (c *Catalog) waitingFor() string {
 	if !c.cfg.Server {
 		return "no server with a catalog is reachable"

@@ -30,14 +30,14 @@ func replicaAddress(name, node string) raft.ServerAddress {
 	return raft.ServerAddress(name + "@" + node)
 }
 
-// parseReplicaAddress returns the parts of an address that replicaAddress made, or empty strings for "".
+// parseReplicaAddress is the inverse of replicaAddress. It returns empty strings for an empty address.
 func parseReplicaAddress(a raft.ServerAddress) (name, node string) {
 	name, node, _ = strings.Cut(string(a), "@")
 	return name, node
 }
 
-// A layer is raft's stream layer for one replica. Every stream begins with a handshake that names the catalog and both
-// replicas, so that replicas of different catalogs never talk to each other.
+// A layer implements raft.StreamLayer for one replica. Every stream begins with a handshake that identifies the catalog
+// and both replicas, so that replicas of different catalogs never communicate.
 type layer struct {
 	catalog, name, node string
 	farm                Farm
@@ -51,7 +51,6 @@ type layer struct {
 	conns map[*trackedConn]struct{}
 }
 
-// newLayer returns the stream layer of the replica with that name. It opens nothing.
 func newLayer(catalog, name string, cfg Config, parts Parts) *layer {
 	return &layer{
 		catalog: catalog, name: name, node: cfg.Node, farm: parts.Farm, disk: parts.Disk, dial: parts.Dial,
@@ -59,7 +58,7 @@ func newLayer(catalog, name string, cfg Config, parts Parts) *layer {
 	}
 }
 
-// A trackedConn is a stream that Close of its layer closes.
+// A trackedConn is a stream that is closed when its layer is closed.
 type trackedConn struct {
 	net.Conn
 	layer *layer
@@ -67,8 +66,8 @@ type trackedConn struct {
 
 var errDiskHangs = errors.New("this server's disk is unresponsive")
 
-// Write fails while the disk hangs. Otherwise a leader that cannot write would stay leader, because heartbeats need no
-// disk.
+// Write fails while the disk is unresponsive. Heartbeats involve no disk I/O, so a leader that cannot write would
+// otherwise keep its leadership.
 func (t *trackedConn) Write(b []byte) (int, error) {
 	if t.layer.disk.Hangs() {
 		return 0, errDiskHangs
@@ -84,8 +83,7 @@ func (t *trackedConn) Close() error {
 	return t.Conn.Close()
 }
 
-// track returns c as a connection that Close of the layer also closes.
-// It closes c and returns net.ErrClosed when the layer is closed already.
+// track registers c to be closed with the layer. If the layer is already closed, it closes c and returns net.ErrClosed.
 func (l *layer) track(c net.Conn) (net.Conn, error) {
 	t := &trackedConn{Conn: c, layer: l}
 	l.mu.Lock()
@@ -101,7 +99,7 @@ func (l *layer) track(c net.Conn) (net.Conn, error) {
 	return t, nil
 }
 
-// Accept waits for the next raft stream from another replica. The error is net.ErrClosed once the layer is closed.
+// Accept waits for the next raft stream from another replica. It returns net.ErrClosed once the layer is closed.
 func (l *layer) Accept() (net.Conn, error) {
 	select {
 	case c := <-l.arrived:
@@ -132,7 +130,7 @@ type netAddress raft.ServerAddress
 func (netAddress) Network() string  { return "catalog" }
 func (a netAddress) String() string { return string(a) }
 
-// Dial opens a raft stream to the replica with that address.
+// Dial opens a raft stream to the replica with the given address.
 func (l *layer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	name, node := parseReplicaAddress(address)
 	m, ok := l.farm.Member(node)
@@ -156,7 +154,7 @@ func (l *layer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Con
 	return l.track(c)
 }
 
-// closing is a context that ends when a channel is closed.
+// closing is a context that is canceled when its channel is closed.
 type closing struct{ done <-chan struct{} }
 
 func (closing) Deadline() (time.Time, bool) { return time.Time{}, false }
@@ -208,8 +206,8 @@ func (l *layer) refusal(p *catalogpb.Preface) string {
 	return ""
 }
 
-// receive does the handshake of an incoming raft stream and passes the stream to the replica that find returns.
-// It blocks until raft accepts the stream. The caller closes c after an error.
+// receive does the handshake of an incoming raft stream and passes the stream to the replica that find returns. It
+// blocks until raft accepts the stream. The caller must close c after an error.
 func receive(ctx context.Context, c net.Conn, timeout time.Duration, find func() *layer) error {
 	if err := c.SetDeadline(time.Now().Add(timeout)); err != nil {
 		return err
@@ -242,8 +240,8 @@ func receive(ctx context.Context, c net.Conn, timeout time.Duration, find func()
 	}
 }
 
-// serveStreams accepts raft streams from other nodes and passes them to this node's replica. When ctx ends, it closes
-// the listener and returns nil. If somebody else closes the listener, it still waits for ctx.
+// serveStreams accepts raft streams from other nodes and passes them to the local replica. When ctx is done, it closes
+// the listener and returns nil. It waits for ctx even if the listener is closed elsewhere.
 func (c *Catalog) serveStreams(ctx context.Context) error {
 	var handshakes sync.WaitGroup
 	defer handshakes.Wait()
@@ -270,7 +268,7 @@ func (c *Catalog) serveStreams(ctx context.Context) error {
 	}
 }
 
-// writeFrame writes m after its length in two bytes.
+// writeFrame writes m with a two-byte length prefix.
 func writeFrame(w io.Writer, m proto.Message) error {
 	raw, err := proto.Marshal(m)
 	if err != nil {
@@ -283,7 +281,7 @@ func writeFrame(w io.Writer, m proto.Message) error {
 	return err
 }
 
-// readFrame reads into m what writeFrame wrote.
+// readFrame decodes a frame written by writeFrame into m.
 func readFrame(r io.Reader, m proto.Message) error {
 	var size [2]byte
 	if _, err := io.ReadFull(r, size[:]); err != nil {

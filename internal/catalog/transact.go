@@ -11,7 +11,7 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// An Observer validates and watches what clients do with hosted manifests. The Catalog calls it only on the leader.
+// An Observer validates and monitors client operations on hosted manifests. The Catalog calls it only on the leader.
 type Observer interface {
 	// Check is called before each action of Apply. An error rejects the action and becomes its Result.Err. It must not
 	// block.
@@ -32,8 +32,7 @@ func (c *Catalog) check(v View, action Action) error {
 	return c.observer.Check(v, action)
 }
 
-// observeWrite notifies the Observer if an action that this leader applied for a client of node has stored a manifest
-// or a tag.
+// observeWrite notifies the Observer if action stored a manifest or a tag. node is the member that received the push.
 func (c *Catalog) observeWrite(ctx context.Context, node, user string, action Action, result Result) {
 	if tag, ok := action.(PutTag); ok {
 		action = PutManifest{
@@ -47,7 +46,7 @@ func (c *Catalog) observeWrite(ctx context.Context, node, user string, action Ac
 	c.observer.Pushed(ctx, put, result.Index, node, user)
 }
 
-// userOf returns the user name of a login if the action pushes a manifest or a tag, and otherwise "".
+// userOf returns the user name for the given credentials if action pushes a manifest or a tag, and "" otherwise.
 func (c *Catalog) userOf(ctx context.Context, login auth.Credential, action Action) string {
 	_, putsManifest := action.(PutManifest)
 	_, putsTag := action.(PutTag)
@@ -79,7 +78,7 @@ func (c *Catalog) observeRead(q *catalogpb.Query, result *catalogpb.QueryResult)
 	}
 }
 
-// Content returns the content of the catalog, including every write that was acknowledged before the call. It returns
+// Content returns the catalog's content, including every write that was acknowledged before the call. It returns
 // ErrNoQuorum unless this node is the leader.
 func (c *Catalog) Content(ctx context.Context) (View, error) {
 	r, err := c.leading(c.ID())
@@ -93,11 +92,11 @@ func (c *Catalog) Content(ctx context.Context) (View, error) {
 	return v, nil
 }
 
-// Transact calls decide with the content of the catalog, applies the returned actions in order, and returns a Result
-// for each. All other writes wait meanwhile, so decide must not block.
+// Transact calls decide with the catalog's content, applies the returned actions in order, and returns a Result for
+// each. All other writes wait meanwhile, so decide must not block.
 //
-// Transact returns the error of decide, or ErrNoQuorum unless this node is the leader. After ErrUncertain, some or all
-// of the actions may have been applied.
+// Transact returns any error from decide, or ErrNoQuorum unless this node is the leader. After ErrUncertain, some or
+// all of the actions may have been applied.
 func (c *Catalog) Transact(ctx context.Context, decide func(View) ([]Action, error)) ([]Result, error) {
 	r, err := c.leading(c.ID())
 	if err != nil {
@@ -120,7 +119,7 @@ func (c *Catalog) Transact(ctx context.Context, decide func(View) ([]Action, err
 }
 
 // appendAlone waits for earlier writes, calls decide, and submits its actions to raft without waiting for them.
-// ErrUncertain means that the term changed, possibly after the first actions were submitted. The caller holds
+// ErrUncertain means that the term changed, possibly after the first actions were submitted. The caller must hold
 // r.appending.
 func (r *replica) appendAlone(ctx context.Context, decide func(View) ([]Action, error)) ([]raft.ApplyFuture, error) {
 	term := r.raft.CurrentTerm()

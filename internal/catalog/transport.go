@@ -15,12 +15,12 @@ type raftTransport interface {
 	raft.WithClose
 }
 
-// A trimmingTransport removes from a leader's requests what this follower's snapshot already contains. That is safe,
-// because a snapshot has only committed entries, and every later leader has the same ones (Raft paper, section 5.4).
+// A trimmingTransport trims the leader's requests to omit entries that are already in this follower's snapshot. This is
+// safe because a snapshot contains only committed entries, which every later leader also has (Raft paper, section 5.4).
 //
-// Raft 1.8 lacks this rule. Its follower rejects a request whose previous entry is no longer in the log, so the leader
-// resends its snapshot forever. If that snapshot is older than the follower's, the follower goes back to it, and
-// panics when it misses the entries between the two.
+// It works around a defect in raft 1.8: a follower rejects a request whose previous entry is no longer in its log, so
+// the leader resends its snapshot indefinitely. If that snapshot is older than the follower's, the follower reverts to
+// it and then panics because the intervening entries are missing.
 type trimmingTransport struct {
 	raftTransport
 	store   *logStore
@@ -35,8 +35,8 @@ func newTrimmingTransport(network raftTransport, store *logStore) trimmingTransp
 // Consumer implements raft.Transport.
 func (t trimmingTransport) Consumer() <-chan raft.RPC { return t.trimmed }
 
-// serve passes incoming requests to r until ctx ends. It waits for each response, so that it compares the next request
-// with the current state. Heartbeats bypass it.
+// serve passes incoming requests to r until ctx is done. It waits for each response, so that it compares the next
+// request with the current state. Heartbeats bypass it.
 func (t trimmingTransport) serve(ctx context.Context, r *raft.Raft) {
 	for {
 		select {
@@ -79,8 +79,9 @@ func (t trimmingTransport) install(
 	return response, t.deleteConflicts(q.LastLogIndex, q.LastLogTerm)
 }
 
-// deleteConflicts deletes the log up to a snapshot's last entry, if the log has another entry there (Raft paper,
-// figure 13). Raft would keep it, and then reject all that follows the snapshot. It replaces later entries itself.
+// deleteConflicts deletes the log up to a snapshot's last index if the entry at that index has a different term (Raft
+// paper, figure 13). Raft would otherwise keep the entry and reject everything after the snapshot. Raft replaces later
+// entries itself.
 func (t trimmingTransport) deleteConflicts(index, term uint64) error {
 	var entry raft.Log
 	err := t.store.GetLog(index, &entry)
@@ -110,8 +111,8 @@ func (t trimmingTransport) forward(ctx context.Context, rpc raft.RPC) (response 
 	}
 }
 
-// errLogTruncated means that raft has deleted conflicting entries, and then failed to store the leader's. It still
-// counts the deleted ones, so it would acknowledge entries that follow a gap.
+// errLogTruncated means that raft deleted conflicting entries but failed to store their replacements. Its last index
+// still includes the deleted entries, so it would acknowledge entries that follow a gap.
 var errLogTruncated = errors.New("a write to this server's raft log failed after the log was truncated")
 
 // compactedIndex returns the index of the last entry that is in the snapshot but not in the log, or 0.
@@ -139,7 +140,7 @@ func trimEntries(q raft.AppendEntriesRequest, compacted uint64) *raft.AppendEntr
 	q.LeaderCommitIndex = min(q.LeaderCommitIndex, q.PrevLogEntry+count)
 	if q.PrevLogEntry <= compacted {
 		q.Entries = q.Entries[min(compacted-q.PrevLogEntry, count):]
-		q.PrevLogEntry, q.PrevLogTerm = 0, 0 // raft then checks no previous entry
+		q.PrevLogEntry, q.PrevLogTerm = 0, 0 // makes raft skip the previous-entry check
 	}
 	return &q
 }

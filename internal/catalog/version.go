@@ -16,17 +16,18 @@ import (
 // has another version (ADR 30). Because any member can forge gossip, a version only saves calls; no response to a
 // client depends on it.
 
-// pausePerMember spreads the calls of agents after a change: a server gets about 200 a second, in a farm of any size.
+// pausePerMember staggers agents' calls after a change, limiting each server to about 200 calls per second regardless
+// of farm size.
 const pausePerMember = 5 * time.Millisecond
 
-// announce keeps this server's versions in gossip up to date, until ctx ends.
+// announce keeps this server's versions in gossip up to date, until ctx is done.
 func (c *Catalog) announce(ctx context.Context) error {
 	if c.parts.Announce == nil {
 		return nil
 	}
 	type state struct {
 		catalog, plan uint64
-		index         uint64 // of the content that plan describes
+		index         uint64 // log index at which plan was computed
 	}
 	var last state
 	for sleep.For(ctx, c.cfg.Poll/2) == nil {
@@ -46,8 +47,7 @@ func (c *Catalog) announce(ctx context.Context) error {
 	return nil
 }
 
-// versionOf returns a hash of a reply to Hello. It leaves out the positions in the log, because they change with every
-// write.
+// versionOf returns a hash of a Hello reply. It excludes the time and the log positions, which change constantly.
 func versionOf(reply *catalogpb.HelloReply) uint64 {
 	stable := proto.CloneOf(reply)
 	stable.Applied, stable.Commit, stable.Last, stable.LastTerm = min(reply.GetApplied(), 1), 0, 0, 0
@@ -74,7 +74,7 @@ func (c *Catalog) AnnouncesPlan(hash []byte) bool {
 // isUnchanged reports whether this node is an agent and the server still announces the version of its cached reply.
 func (ms *members) isUnchanged(node string) bool {
 	if ms.cfg.Server {
-		return false // a server needs the positions in the log too
+		return false // servers also need current log positions
 	}
 	m, _ := ms.parts.Farm.Member(node)
 	ms.mu.Lock()

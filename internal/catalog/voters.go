@@ -18,7 +18,7 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// A voterManager keeps Raft's configuration in line with the farm's servers while this node leads.
+// A voterManager keeps Raft's configuration in line with the farm's servers while this node is the leader.
 type voterManager struct {
 	cfg     Config
 	farm    Farm
@@ -31,16 +31,16 @@ type voterManager struct {
 	leader lastLeader
 }
 
-// lastLeader is the replica that this node's replica followed last, and when it last heard from it.
+// lastLeader records the most recent leader and the time of the last contact with it.
 type lastLeader struct {
 	name string
 	at   time.Time
 }
 
-// A tenure holds what a leader has observed since its election. One goroutine uses it.
+// A tenure holds what a leader has observed since its election. It is not safe for concurrent use.
 type tenure struct {
 	replica   *replica
-	lastReply map[string]time.Time // by the name of the replica
+	lastReply map[string]time.Time // by replica name
 	lastAdded time.Time            // when a server was last added
 	expired   time.Time            // last check for expired pins
 	// differsSince is when a replica was first seen with a configuration other than the leader's; zero if there is
@@ -49,9 +49,9 @@ type tenure struct {
 }
 
 const (
-	nearly      = 64                     // entries that a replica may lack when it gets its vote
-	changePause = 100 * time.Millisecond // between two changes of the configuration
-	expireEvery = 2 * time.Second        // between two checks for expired pins
+	nearly      = 64                     // maximum lag, in log entries, for promotion to voter
+	changePause = 100 * time.Millisecond // delay between configuration changes
+	expireEvery = 2 * time.Second        // interval between checks for expired pins
 	repeatAfter = 10 * time.Second       // see repeatConfiguration
 )
 
@@ -60,7 +60,7 @@ func (vm *voterManager) wake() {
 	chans.Notify(vm.due)
 }
 
-// run changes the configuration and deletes expired pins whenever this node leads, until ctx ends.
+// run changes the configuration and deletes expired pins whenever this node is the leader, until ctx is done.
 func (vm *voterManager) run(ctx context.Context) error {
 	var t *tenure
 	var again <-chan time.Time
@@ -139,8 +139,8 @@ func (vm *voterManager) nextMove(ctx context.Context, t *tenure) move {
 	return plan(vm.replicaStatuses(t))
 }
 
-// newcomer returns the move that adds a server which has a replica of the catalog but is not in the configuration, or
-// the zero move. Because a removed server keeps its replica, this also re-adds a server that returns.
+// newcomer returns the move that adds a server which has a catalog replica but is not in the configuration, or the zero
+// move. Because a removed server keeps its replica, this also re-adds a server that returns.
 func (vm *voterManager) newcomer(r *replica) move {
 	servers, replies := r.wireServers(), vm.members.recentReplies()
 	for _, node := range slices.Sorted(maps.Keys(replies)) {
@@ -153,9 +153,9 @@ func (vm *voterManager) newcomer(r *replica) move {
 	return move{}
 }
 
-// replicaStatuses returns the status of each replica in the configuration. A server loses its vote or its membership
-// only through its own replies or its silence. Gossip, which agents can influence, only shortens the wait for a silent
-// server.
+// replicaStatuses returns the status of each replica in the configuration. A server is demoted or removed only because
+// of its own replies or its failure to respond. Gossip, which agents can influence, only shortens the wait for an
+// unresponsive server.
 func (vm *voterManager) replicaStatuses(t *tenure) []replicaStatus {
 	r, now := t.replica, time.Now()
 	replies := vm.members.recentReplies()
@@ -246,7 +246,7 @@ func (vm *voterManager) repeatConfiguration(ctx context.Context, t *tenure) erro
 	return nil
 }
 
-// configurationOf returns a text that is equal for equal raft configurations.
+// configurationOf returns a canonical string for comparing Raft configurations.
 func configurationOf(servers []*catalogpb.Server) string {
 	lines := make([]string, 0, len(servers))
 	for _, s := range servers {
@@ -275,8 +275,8 @@ func (vm *voterManager) expirePins(ctx context.Context, t *tenure) error {
 	return nil
 }
 
-// rememberLeader records when this node last heard from the leader. If this node becomes the next leader, it measures
-// the old leader's silence from that time.
+// rememberLeader records the last contact with the leader. If this node is elected next, it measures the previous
+// leader's downtime from that point.
 func (vm *voterManager) rememberLeader() {
 	r := vm.local.current()
 	if r == nil || r.leads() {

@@ -5,9 +5,9 @@ import (
 	"slices"
 )
 
-// values is a configuration as the user has written it, before anything is derived from the host.
+// values is a snapshot of the configuration before any host-dependent settings are derived.
 type values struct {
-	texts     map[string]string // by the path of the key
+	texts     map[string]string // by key path
 	upstreams []string
 }
 

@@ -32,7 +32,7 @@ func (l *loader) check() {
 	l.checkHosted()
 }
 
-// wrong records a problem with the key at path, unless its value could not even be parsed.
+// wrong records a problem with the key at path, unless the key already has a parse error.
 func (l *loader) wrong(path, format string, args ...any) {
 	if !l.invalid[path] {
 		l.report(path, fmt.Sprintf(format, args...))
@@ -42,7 +42,6 @@ func (l *loader) wrong(path, format string, args ...any) {
 // A setting is the path of a key and its value.
 type setting struct{ path, value string }
 
-// checkReadable returns an error if the file cannot be read.
 func checkReadable(path string) error {
 	if path == "" {
 		return errors.New("must not be empty")
@@ -51,8 +50,7 @@ func checkReadable(path string) error {
 	return err
 }
 
-// checkPaths records these problems in l: an empty data directory, a socket path that is too long, and an admin token
-// that cannot be read or is too short.
+// checkPaths validates the data directory, the admin socket path and the admin token file.
 func (l *loader) checkPaths() {
 	n := l.settings.Node
 	if strings.TrimSpace(n.DataDir) == "" {
@@ -73,7 +71,8 @@ func (l *loader) checkPaths() {
 	}
 }
 
-// checkTrust rejects a malformed trust.token, and one that is set together with trust.token_file.
+// checkTrust verifies that trust.token is well formed, that trust.token_file is a path rather than a token, and that at
+// most one of the two is set.
 func (l *loader) checkTrust() {
 	t := l.settings.Node.Trust
 	if token.Resembles(t.TokenFile) {
@@ -87,9 +86,8 @@ func (l *loader) checkTrust() {
 	}
 }
 
-// checkTLS records the problems of the registry.tls settings in l. Mode files needs a certificate file and a key file
-// that load as a pair; other modes allow neither. registry.tls.mode must be set, if only to off, when the registry
-// listens on a non-loopback address.
+// checkTLS validates the registry.tls settings. The "files" mode requires a matching certificate and key; other modes
+// allow neither. If the registry listens on a non-loopback address, the mode must be set, even if only to "off".
 func (l *loader) checkTLS() {
 	n := l.settings.Node
 	t := n.RegistryTLS
@@ -120,8 +118,7 @@ func (l *loader) checkTLS() {
 	}
 }
 
-// checkListeners records a problem in l when registry.listen is empty, and for each pair of listeners with the same
-// port and overlapping addresses. Port 0 is never a conflict.
+// checkListeners verifies that registry.listen is not empty and that no two listeners conflict. Port 0 never conflicts.
 func (l *loader) checkListeners() {
 	n := l.settings.Node
 	if len(n.Registry.Listen) == 0 {
@@ -168,9 +165,8 @@ func overlap(a, b netip.Addr) bool {
 	return false
 }
 
-// checkUpstreams records a problem in l when the default upstream is not configured, or has no auth_realm although
-// mirror_auth is bearer. It also records a username without a password file or the reverse, and password or CA files
-// that cannot be used.
+// checkUpstreams verifies that the default upstream is configured and, if mirror_auth is bearer, has an auth_realm. It
+// also validates each upstream's username, password file and TLS files.
 func (l *loader) checkUpstreams() {
 	n, upstreams := l.settings.Node, l.settings.upstreams
 	defaultUpstream := n.Registry.Names.Default
@@ -213,8 +209,8 @@ func (l *loader) checkUpstreams() {
 	}
 }
 
-// checkHosted records a problem in l when hosted.prefix names Docker Hub or a configured upstream, and when
-// hosted.min_copies is above hosted.copies.
+// checkHosted verifies that hosted.prefix does not shadow Docker Hub or an upstream, and that hosted.min_copies does
+// not exceed hosted.copies.
 func (l *loader) checkHosted() {
 	n := l.settings.Node
 	switch prefix := n.Hosted.Prefix; {

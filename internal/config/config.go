@@ -1,15 +1,16 @@
-// Package config reads the configuration of p2pd from a file, the environment and flags, and checks it.
+// Package config loads and validates p2pd's configuration from a file, the environment and flags.
 //
-// All settings are fields of the packages that use them: [node.Config] is composed of their Config structs. The table
-// in keys.go binds each key of the file to one field, with its syntax and its help text. The default of a key is the
-// value that the package's Default has in that field. The same table generates the environment variables, the flags,
-// docs/configuration.md and the Helm chart's schema.
+// Start with [Load], which builds a [Config] from [Sources]. Flags override the environment, which overrides the file.
+// Load reports all errors together, each with the line, variable or flag that caused it. Lower-level packages do not
+// read the environment.
 //
-// To add a key, add an entry to the table, and run the tests with -update.
-// If its default depends on the host or on another key, compute it in derive.go.
+// Each setting is a field in the Config struct of the package that uses it; [node.Config] combines these structs. The
+// table in keys.go binds each [Key] to a field and defines its syntax and help text. Defaults come from each package's
+// Default function. The table also generates the environment variables, the flags, docs/configuration.md and the Helm
+// chart's schema.
 //
-// Flags override the environment, which overrides the file. [Load] reports all errors at once, each with the line,
-// variable or flag that caused it. No package below this one reads the environment.
+// To add a key, add an entry to the table and run the tests with -update. If its default depends on the host or on
+// another key, compute it in derive.go.
 package config
 
 import (
@@ -24,26 +25,26 @@ import (
 type Config struct {
 	Node node.Config
 	Log  Log
-	// ClusterDNS is for the node's Network.
+	// ClusterDNS configures how the node's Network resolves Kubernetes Service names.
 	ClusterDNS hostnet.ClusterDNS
-	// SecretFiles are the paths of all files with credentials or certificates, sorted. The node must read them again
-	// when they change.
+	// SecretFiles lists the sorted paths of the registry's TLS files and the upstreams' password and Docker config
+	// files. The node must reload them when they change.
 	SecretFiles []string
 
-	// Warnings name the retired keys that the sources set.
+	// Warnings reports any retired keys that were set.
 	Warnings []Problem
 
 	values values // for ChangedKeys
 }
 
-// Log configures the log.
+// Log configures logging.
 type Log struct {
 	Level  slog.Level // lowest level that is logged. Default: info
 	Format string     // "text", "json", or "auto" for text on a terminal and JSON elsewhere. Default: auto
 }
 
-// settings is a Config that is being loaded. The other fields are the keys that derive converts into fields of the
-// Config, because they depend on the disk or on each other.
+// settings is a Config under construction. The additional fields hold values that depend on the disk or on each other;
+// derive converts them to Config fields.
 type settings struct {
 	Config
 	cacheMax, cacheFree   diskShare

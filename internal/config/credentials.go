@@ -13,8 +13,7 @@ import (
 	"github.com/pullonce/pullonce/internal/upstream"
 )
 
-// upstreamSettings are the settings of one upstream. Its mirror.Upstream gets the credentials from the other fields,
-// see rules.
+// upstreamSettings holds one upstream's settings. The rules method derives its credentials from the extra fields.
 type upstreamSettings struct {
 	mirror.Upstream
 	credentials            []credential
@@ -34,7 +33,7 @@ type credential struct {
 	exec         []string     // program and its arguments
 }
 
-// source returns the origin of the credentials. host is the upstream's name in Docker's credential files.
+// source returns the CredentialSource for c. host is the upstream's name in Docker's credential files.
 func (c credential) source(host string) upstream.CredentialSource {
 	switch {
 	case c.dockerConfig != "":
@@ -75,7 +74,6 @@ func (u *upstreamSettings) dockerHost() string {
 	return u.Client.Name
 }
 
-// everyRepository returns the pattern "*".
 func everyRepository() auth.Pattern {
 	pattern, err := auth.ParsePattern("*")
 	if err != nil {
@@ -86,7 +84,6 @@ func everyRepository() auth.Pattern {
 
 var helperPattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
 
-// credentialSyntax describes the rules in upstreams.<name>.credentials.
 func credentialSyntax() ruleSyntax[credential] {
 	return ruleSyntax[credential]{
 		listExample: "{match: team/*, username: robot, password_file: /etc/p2pd/robot}",

@@ -26,12 +26,12 @@ const (
 	dockerHubService = "registry.docker.io"
 )
 
-// derive sets everything that depends on the host or on several keys: paths, sizes on
-// the disk, and the upstreams. It keeps all values that the user has set.
+// derive computes the settings that depend on the host or on several keys: paths, disk limits and upstreams. It
+// preserves values that the user has set.
 func (l *loader) derive(s Sources) {
 	n := &l.settings.Node
 	n.InPod = slices.ContainsFunc(s.Environ, func(v string) bool { return strings.HasPrefix(v, kube.HostEnv+"=") })
-	n.OnAnyNode = slices.Contains(s.Environ, "PULLONCE_ON_ANY_NODE=true") // the chart sets it
+	n.OnAnyNode = slices.Contains(s.Environ, "PULLONCE_ON_ANY_NODE=true") // set by the Helm chart
 	l.derivePaths(s)
 	l.deriveSizes(s.DiskBytes)
 	if t := &n.RegistryTLS; t.Mode == "" && (t.CertFile != "" || t.KeyFile != "") {
@@ -50,9 +50,8 @@ func (l *loader) isSet(path string) bool {
 	return ok
 }
 
-// derivePaths sets data_dir and admin.socket, unless the user has set them. The data directory is
-// rootDataDir for root and the service, else userDataDir. The socket is in the data directory; for an installed node it
-// is in runSocketDir, if that exists.
+// derivePaths sets the defaults for data_dir and admin.socket. Root and the service user get rootDataDir, and other
+// users get userDataDir. The socket goes in the data directory or, for an installed node, in runSocketDir if it exists.
 func (l *loader) derivePaths(s Sources) {
 	n := &l.settings.Node
 	if !l.isSet("data_dir") {
@@ -110,9 +109,9 @@ func diskSize(dir string) (int64, error) {
 	}
 }
 
-// deriveUpstreams gives each upstream its credential rules and the environment's proxies, and stores all in
-// Node.Mirror.Upstreams. It adds docker.io if that is the default upstream, and the built-in upstreams.
-// docker.io gets Docker Hub's token service, unless auth_realm or another URL is set.
+// deriveUpstreams populates Node.Mirror.Upstreams, including credential rules and proxy settings. It adds the built-in
+// upstreams, and docker.io if that is the default. docker.io uses Docker Hub's token service unless auth_realm or a
+// custom URL is set.
 func (l *loader) deriveUpstreams() {
 	n := &l.settings.Node
 	if n.Registry.Names.Default == dockerHub {
@@ -137,8 +136,7 @@ func (l *loader) deriveUpstreams() {
 	}
 }
 
-// secretFiles returns the paths of the registry's TLS certificate and key, and of the upstreams' password and Docker
-// config files. They are sorted and without duplicates.
+// secretFiles returns the sorted, deduplicated paths for Config.SecretFiles.
 func (l *loader) secretFiles() []string {
 	n := l.settings.Node
 	files := []string{n.RegistryTLS.CertFile, n.RegistryTLS.KeyFile}

@@ -7,21 +7,21 @@ import (
 	"strings"
 )
 
-// Error lists all problems of a configuration.
+// Error lists all problems found in a configuration.
 type Error struct {
 	Problems []Problem
 }
 
-// Problem is one problem of a configuration.
+// Problem describes one configuration error or warning.
 type Problem struct {
 	Source string `json:"source"` // "p2pd.yaml:7", "environment P2PD_ZONE", "flag --zone" or "default"
-	Key    string `json:"key"`    // path of the key; "" if Source names the key, or if the whole source is wrong
+	Key    string `json:"key"`    // key path; "" if Source identifies the key or the whole source is invalid
 	Text   string `json:"text"`
-	// IsWarning says that the node starts anyway.
+	// IsWarning indicates that the problem does not prevent the node from starting.
 	IsWarning bool `json:"warning,omitempty"`
 
-	order int // position of the source when problems are sorted
-	line  int // in the file; 0 for other sources
+	order int // sort order of the source
+	line  int // line number in the file; 0 for other sources
 }
 
 // String returns the problem as one line: source, key and text.
@@ -41,7 +41,6 @@ func (e *Error) Error() string {
 	return strings.Join(lines, "\n")
 }
 
-// problems collects the problems of a configuration while it is read.
 type problems struct{ all []Problem }
 
 // add adds one problem for each line of text.
@@ -75,7 +74,7 @@ const (
 type origin struct {
 	kind originKind
 	name string // path of the file, or name of the variable or flag
-	line int    // in the file; 0 means the whole file
+	line int    // line number; 0 means the whole file
 }
 
 // String returns the text of Problem.Source.

@@ -10,7 +10,7 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// A field is the part of a configuration struct that a key sets, with the syntax of its values.
+// A field binds a key to a configuration struct field and defines its value syntax.
 type field struct {
 	unit   string                                // syntax of a value, for the documentation
 	isList bool                                  // whether the key takes any number of values

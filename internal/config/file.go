@@ -11,12 +11,10 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// maxFileBytes limits the size of the configuration file.
 const maxFileBytes = 1 << 20
 
-// readFile applies the configuration file to the settings. The file is path, else fromEnvironment,
-// else the default file if it exists. It records a problem in l when the file is unreadable, too
-// large or invalid.
+// readFile applies the configuration file at path. If path is empty, it uses fromEnvironment, and then the default file
+// if that exists. It records a problem if the file is unreadable, too large or invalid.
 func (l *loader) readFile(path, fromEnvironment string) {
 	if path == "" {
 		path = fromEnvironment
@@ -51,8 +49,8 @@ func readLimited(path string) ([]byte, error) {
 	return raw, err
 }
 
-// parseFile applies the content of a configuration file to the settings. It records a problem in l for invalid YAML,
-// for several documents, and for each wrong key or value. An empty file is valid.
+// parseFile applies the contents of a configuration file. It records problems for invalid YAML, multiple documents, and
+// invalid keys or values. An empty file is valid.
 func (l *loader) parseFile(name string, raw []byte) {
 	at := origin{kind: fromFile, name: name}
 	dec, err := yaml.NewLoader(bytes.NewReader(raw))
@@ -83,7 +81,7 @@ func (l *loader) parseFile(name string, raw []byte) {
 	l.section(at, root, "")
 }
 
-// yamlError reports an error of the YAML library with its line.
+// yamlError records a YAML parser error with its line number.
 func (l *loader) yamlError(at origin, err error) {
 	text := err.Error()
 	if bad, ok := errors.AsType[*yaml.LoadError](err); ok {
@@ -92,9 +90,8 @@ func (l *loader) yamlError(at origin, err error) {
 	l.problems.add(at, "", "invalid YAML: "+strings.ReplaceAll(text, "\n", " ")+fileAdvice)
 }
 
-// section applies all keys in a YAML mapping to the settings, and reports each problem with its line. prefix is the
-// common part of the keys' paths: "" for the whole file, else it ends in a dot. Repeated keys and aliases are problems;
-// an empty section is not.
+// section applies the keys in a YAML mapping and records problems with their line numbers. prefix is the section's path
+// with a trailing dot, or "" at the top level. Duplicate keys and aliases are errors; empty sections are allowed.
 func (l *loader) section(at origin, n *yaml.Node, prefix string) {
 	at.line = n.Line
 	name := strings.TrimSuffix(prefix, ".")
@@ -108,7 +105,7 @@ func (l *loader) section(at origin, n *yaml.Node, prefix string) {
 		l.problems.add(at, name, "expected nested keys, such as "+l.example(prefix))
 		return
 	}
-	lines := make(map[string]int) // of the keys so far
+	lines := make(map[string]int) // line number of each key seen so far
 	for i := 0; i+1 < len(n.Content); i += 2 {
 		key, value := n.Content[i], n.Content[i+1]
 		at.line = key.Line
@@ -175,7 +172,7 @@ func (l *loader) setNode(at origin, k *Key, value *yaml.Node) {
 	l.set(at, k, texts)
 }
 
-// scalars returns the texts of a YAML scalar or of a list of scalars. Any other node is an error.
+// scalars returns the values of a YAML scalar or list of scalars. Any other node is an error.
 func scalars(n *yaml.Node) ([]string, error) {
 	switch {
 	case isNull(n):
@@ -195,7 +192,7 @@ func scalars(n *yaml.Node) ([]string, error) {
 	return texts, nil
 }
 
-// isNull reports whether a key has no value, or null.
+// isNull reports whether n is missing or null.
 func isNull(n *yaml.Node) bool {
 	if n.Kind == 0 {
 		return true
@@ -214,8 +211,8 @@ func (l *loader) example(prefix string) string {
 	return ""
 }
 
-// suggestion returns "; did you mean KEY?" for another key whose last element equals that of path, or "". It prefers a
-// key or section beside path to a key elsewhere. The comparison ignores case, "-", "_" and a final "s".
+// suggestion returns "; did you mean KEY?" if another key has the same last element as path, and "" otherwise. It
+// prefers sibling keys and sections. The comparison ignores case, "-", "_" and a trailing "s".
 func suggestion(path string) string {
 	plain := func(path string) string {
 		name := strings.ToLower(path[strings.LastIndex(path, ".")+1:])

@@ -24,10 +24,10 @@ func AddFlags(flags *pflag.FlagSet) {
 
 // flagHelp returns the first sentence of a key's help, and its default. docs/configuration.md has the rest.
 func flagHelp(k Key) string {
-	const oneLine = 70 // beyond so many characters, the default gets a line of its own
+	const oneLine = 70 // above this length, the default goes on its own line
 	help, _, _ := strings.Cut(k.Help, ". ")
 	help = strings.ToLower(help[:1]) + strings.TrimSuffix(help[1:], ".")
-	help = strings.ReplaceAll(help, "`", "'") // pflag would take text in backquotes for the name of the value
+	help = strings.ReplaceAll(help, "`", "'") // pflag treats backquoted text as the value's name
 	separator := " "
 	if len(help)+len(k.Default) > oneLine {
 		separator = "\n"

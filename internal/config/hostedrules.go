@@ -11,8 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout"
 )
 
-// parsedKey returns a rule's key that takes one value. It stores the parsed value in the field that
-// target selects.
+// parsedKey returns a single-valued ruleKey that stores the parsed value in the field that target selects.
 func parsedKey[R, T any](name string, parse parser[T], target func(*R) *T) ruleKey[R] {
 	return ruleKey[R]{name: name, set: func(rule *R, texts []string) (err error) {
 		*target(rule), err = parse(texts[0])
@@ -23,7 +22,6 @@ func parsedKey[R, T any](name string, parse parser[T], target func(*R) *T) ruleK
 var errNoMatch = errors.New(
 	`"match" is required: specify a repository pattern without the hosted prefix, such as team/*, or "*" for all`)
 
-// retentionSyntax describes the rules in hosted.retention.
 func retentionSyntax() ruleSyntax[hosted.Rule] {
 	const example = "{match: team/*, keep_tags: 20, keep_digests: 3}"
 	return ruleSyntax[hosted.Rule]{
@@ -63,7 +61,6 @@ func tagPattern(text string) (string, error) {
 	return text, nil
 }
 
-// onPushSyntax describes the rules in hosted.on_push.
 func onPushSyntax() ruleSyntax[rollout.PushRule] {
 	const example = "{match: team/*, warm: all, webhook: https://ci.example/pushed}"
 	hosts := func(text string) (string, error) { return text, rollout.CheckHosts(text) }

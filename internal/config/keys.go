@@ -7,24 +7,24 @@ import (
 	"github.com/pullonce/pullonce/node"
 )
 
-// Key is one key of the configuration.
+// Key describes a configuration key.
 type Key struct {
-	Path    string // in the file, such as "registry.listen"; <name> stands for the name of an upstream
-	Env     string // variable in the environment, such as "P2PD_REGISTRY_LISTEN"
-	Flag    string // without dashes; "" if the key has no flag
+	Path    string // such as "registry.listen"; <name> is a placeholder for an upstream name
+	Env     string // environment variable, such as "P2PD_REGISTRY_LISTEN"
+	Flag    string // flag name without leading dashes; "" if there is none
 	Unit    string // syntax of the value
-	Default string // as written in the file, or in words where it depends on the host or on other keys
-	Help    string // meaning, in full sentences
+	Default string // default value, or a description if it depends on the host or other keys
+	Help    string // description in full sentences
 
 	field field
 }
 
-// Keys returns all keys in the order of the documentation.
+// Keys returns all keys in documentation order.
 func Keys() []Key {
 	return append(defaults().keys(), newUpstream("<name>").keys("<name>")...)
 }
 
-// keys returns all keys except those of upstreams. Their fields are fields of s. It is long because it is a table.
+// keys returns all keys except the per-upstream keys, bound to the fields of s.
 func (s *settings) keys() []Key { //nolint:funlen // a table
 	n, r := &s.Node, &s.Node.Registry
 	return complete([]Key{
@@ -364,8 +364,8 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 	})
 }
 
-// complete sets Env and Unit of each key in place, and returns keys. An empty Default becomes the field's current
-// value, or "none".
+// complete fills in each key's Env and Unit and returns keys. An empty Default is set to the field's current value, or
+// "none".
 func complete(keys []Key) []Key {
 	for i := range keys {
 		k := &keys[i]
@@ -380,8 +380,7 @@ func complete(keys []Key) []Key {
 	return keys
 }
 
-// envName returns the variable for a key: P2PD_ and the path in upper case, with _ for all characters but letters and
-// digits.
+// envName returns a key's environment variable: P2PD_ followed by the uppercased path, with separators replaced by _.
 func envName(path string) string {
 	return "P2PD_" + strings.Map(func(r rune) rune {
 		letter := r >= 'A' && r <= 'Z'
@@ -393,5 +392,6 @@ func envName(path string) string {
 	}, strings.ToUpper(path))
 }
 
-// mayChange begins the help of a key that names a mechanism. scripts/check-compatibility.sh does not freeze such keys.
+// mayChange prefixes the help for keys that expose implementation details. scripts/check-compatibility.sh allows such
+// keys to change.
 const mayChange = "May change: this key can be renamed or removed in any release. "

@@ -19,20 +19,20 @@ const defaultFile = "/etc/p2pd/p2pd.yaml"
 
 // Sources are the inputs of a configuration.
 type Sources struct {
-	// File is the path of the configuration file. Default "": P2PD_CONFIG in Environ, else /etc/p2pd/p2pd.yaml if it
-	// exists.
+	// File is the path of the configuration file. If it is empty, Load uses P2PD_CONFIG from Environ, or else
+	// /etc/p2pd/p2pd.yaml if it exists.
 	File string
 	// Environ is the environment in the form of os.Environ.
 	Environ []string
-	// Flags are the values of the flags that were given, by name without dashes.
+	// Flags holds the flags that the user set, keyed by name without leading dashes.
 	Flags map[string]string
 	// Root reports whether the program runs as root. The default data directory depends on it.
 	Root bool
-	// Service reports whether the program runs as the package's user, who owns /var/lib/p2pd. The defaults of the data
-	// directory and of the socket depend on it.
+	// Service reports whether the program runs as the service user, which owns /var/lib/p2pd. The default data
+	// directory and socket path depend on it.
 	Service bool
-	// DiskBytes is the size of the disk with the data directory, to which percentages refer. Default 0: query the file
-	// system.
+	// DiskBytes is the size of the data directory's disk, used to evaluate percentages. If it is 0, Load queries the
+	// file system.
 	DiskBytes int64
 }
 
@@ -46,8 +46,8 @@ func FromProcess() Sources {
 	return s
 }
 
-// Load reads and checks a configuration. It reads the files that the configuration names, but changes nothing. If
-// anything is wrong, it returns an *Error with all problems, and the Config must not be used.
+// Load reads and validates a configuration, including the files that it refers to. It modifies nothing. On failure, it
+// returns an *Error that lists all problems, and the Config must not be used.
 func Load(s Sources) (Config, error) {
 	l := read(s, retiredKeys())
 	l.settings.values = l.values()
@@ -96,7 +96,7 @@ type loader struct {
 	invalid  map[string]bool   // paths of the keys with a value that could not be parsed
 	retired  []retiredKey
 	problems problems
-	proxies  httpproxy.Config // of the environment
+	proxies  httpproxy.Config // from the environment
 }
 
 // find returns the first key for which match returns true, or nil.
@@ -125,8 +125,7 @@ func (l *loader) setText(at origin, k *Key, text string) {
 	}
 }
 
-// report adds a problem with the value of a key. Problems with variables and flags do not name the key: their origin
-// does.
+// report records a problem with a key's value. It omits the key for variables and flags, whose names identify it.
 func (l *loader) report(path, text string) {
 	at, ok := l.origins[path]
 	if !ok {
@@ -152,8 +151,7 @@ func ownVariables(environ []string) map[string]string {
 	return vars
 }
 
-// environmentProxies returns the proxies in the variables HTTP_PROXY, HTTPS_PROXY and NO_PROXY, or in those with the
-// same names in lower case.
+// environmentProxies reads HTTP_PROXY, HTTPS_PROXY and NO_PROXY, falling back to their lowercase forms.
 func environmentProxies(vars map[string]string) httpproxy.Config {
 	return httpproxy.Config{
 		HTTPProxy:  cmp.Or(vars["HTTP_PROXY"], vars["http_proxy"]),
@@ -203,7 +201,7 @@ func upstreamOf(variable string) string {
 	shortest := ""
 	for _, k := range newUpstream("x").keys("x") {
 		suffix := strings.TrimPrefix(k.Env, "P2PD_UPSTREAMS_X")
-		// NO_PROXY ends in PROXY: the longer suffix, and so the shorter name, is right.
+		// Prefer the longest suffix, so that NO_PROXY is not mistaken for PROXY.
 		if name, ok := strings.CutSuffix(rest, suffix); ok &&
 			name != "" && (shortest == "" || len(name) < len(shortest)) {
 			shortest = name
@@ -236,13 +234,12 @@ func splitList(text string) []string {
 	return out
 }
 
-// newUpstream returns the defaults of an upstream.
 func newUpstream(name string) *upstreamSettings {
 	return &upstreamSettings{Upstream: mirror.DefaultUpstream(name)}
 }
 
-// addUpstream adds an upstream with defaults, and its keys, unless it exists; in both cases it returns true. For an
-// invalid name it records a problem and returns false.
+// addUpstream adds an upstream with default settings and registers its keys, unless it already exists. It returns
+// false, and records a problem, only if the name is invalid.
 func (l *loader) addUpstream(at origin, name string) bool {
 	if l.settings.upstreams[name] != nil {
 		return true

@@ -20,7 +20,7 @@ import (
 	"github.com/pullonce/pullonce/node"
 )
 
-// A parser converts the text of one value. Its errors say which values are accepted.
+// A parser parses a single value. Its errors describe the accepted values.
 type parser[T any] func(text string) (T, error)
 
 var (
@@ -30,7 +30,7 @@ var (
 	hostPattern   = regexp.MustCompile(`^[a-z0-9]([a-z0-9._-]{0,250}[a-z0-9])?(:[0-9]{1,5})?$`)
 )
 
-// units accepts G as Docker and systemd interpret it, and Gi as Kubernetes does.
+// units maps size suffixes to bytes. G is binary, as in Docker and systemd, and so is Gi, as in Kubernetes.
 var units = map[string]int64{
 	"b": 1,
 	"k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40,
@@ -50,7 +50,7 @@ func parseBytes(text string) (int64, error) {
 		if unit, ok := units[strings.ToLower(match[3])]; ok {
 			number, err := strconv.ParseFloat(match[1]+match[2], 64)
 			if total := number * float64(unit); err == nil && total <= math.MaxInt64/2 {
-				if match[2] == "" { // exact, beyond what a float64 holds
+				if match[2] == "" { // avoid float64 rounding for integers
 					whole, _ := strconv.ParseInt(match[1], 10, 64)
 					return whole * unit, nil
 				}
@@ -103,7 +103,7 @@ func parseShare(text string) (diskShare, error) {
 	return diskShare{bytes: n}, nil
 }
 
-// formatBytes returns the shortest exact text that parseBytes accepts, such as "64MiB".
+// formatBytes formats n in the largest binary unit that represents it exactly, such as "64MiB".
 func formatBytes(n int64) string {
 	for _, unit := range []string{"TiB", "GiB", "MiB", "KiB"} {
 		if size := units[strings.ToLower(unit)]; n >= size && n%size == 0 {
@@ -116,7 +116,6 @@ func formatBytes(n int64) string {
 	return fmt.Sprintf("%dB", n)
 }
 
-// bytesAtLeast returns a parser for sizes of at least least bytes.
 func bytesAtLeast(least int64) parser[int64] {
 	return func(text string) (int64, error) {
 		n, err := parseBytes(text)
@@ -155,7 +154,7 @@ func zeroOrDurationFrom(least time.Duration) parser[time.Duration] {
 	}
 }
 
-// intFrom returns a parser for whole numbers in a range, both ends included.
+// intFrom returns a parser for integers from least to most, inclusive.
 func intFrom(least, most int) parser[int] {
 	return func(text string) (int, error) {
 		n, err := strconv.Atoi(text)
@@ -166,8 +165,8 @@ func intFrom(least, most int) parser[int] {
 	}
 }
 
-// oneOf returns a parser that accepts only the given words. If the words include yes, it also reads true and on as yes.
-// Likewise it reads false as no or off, and off as no.
+// oneOf returns a parser that accepts the given words and their Boolean synonyms: "true" and "on" for "yes", "false"
+// and "off" for "no", and "false" for "off".
 func oneOf[T ~string](words ...T) parser[T] {
 	return func(text string) (T, error) {
 		if slices.Contains(words, T(text)) {
@@ -184,7 +183,7 @@ func oneOf[T ~string](words ...T) parser[T] {
 	}
 }
 
-// alternatives returns the words as in "a, b or c".
+// alternatives formats words as "a, b or c".
 func alternatives[T ~string](words []T) string {
 	var text strings.Builder
 	text.WriteString(string(words[0]))
@@ -209,7 +208,6 @@ func parseBool(text string) (bool, error) {
 	return false, fmt.Errorf("invalid value %q: expected true or false", text)
 }
 
-// parseLevel accepts debug, info, warn and error.
 func parseLevel(text string) (slog.Level, error) {
 	var level slog.Level
 	if _, err := oneOf("debug", "info", "warn", "error")(text); err != nil {
@@ -218,8 +216,7 @@ func parseLevel(text string) (slog.Level, error) {
 	return level, level.UnmarshalText([]byte(text))
 }
 
-// label returns a parser for printable text of at most 64 bytes, the limit of gossip. With required, the parser rejects
-// empty text.
+// label returns a parser for printable text up to the gossip limit of 64 bytes. If required is set, it rejects "".
 func label(required bool) parser[string] {
 	return func(text string) (string, error) {
 		switch {
@@ -234,7 +231,7 @@ func label(required bool) parser[string] {
 	}
 }
 
-// anyText accepts all text without a zero byte, which no file name can have.
+// anyText accepts any string without NUL bytes, which are invalid in file names.
 func anyText(text string) (string, error) {
 	if strings.ContainsRune(text, 0) {
 		return "", errors.New("must not contain a null byte")
@@ -265,7 +262,7 @@ func farmListenAddress(text string) (string, error) {
 	return listenAddress(text)
 }
 
-// hostName parses the name of a host without a port, and returns it in lower case.
+// hostName parses a host name without a port and converts it to lower case.
 func hostName(text string) (string, error) {
 	strange := func(r rune) bool { return r <= ' ' || r == ':' || r == '/' || r == 0x7f }
 	if text == "" || strings.ContainsFunc(text, strange) {
@@ -274,7 +271,7 @@ func hostName(text string) (string, error) {
 	return strings.ToLower(text), nil
 }
 
-// optional returns a parser that also accepts the empty text.
+// optional wraps parse to also accept the empty string.
 func optional[T any](parse parser[T]) parser[T] {
 	return func(text string) (value T, err error) {
 		if text == "" {
@@ -295,8 +292,8 @@ func advertiseAddress(text string) (string, error) {
 	return a.String(), nil
 }
 
-// seedAddress parses "host:port", or a host without a port, which gets the default port of gossip.
-// IPv6 addresses with a port need brackets. It does not resolve names.
+// seedAddress parses "host[:port]", using the default gossip port if none is given. IPv6 addresses with a port need
+// brackets. It does not resolve names.
 func seedAddress(text string) (string, error) {
 	if ip, err := netip.ParseAddr(text); err == nil {
 		return net.JoinHostPort(ip.String(), strconv.Itoa(gossip.DefaultPort)), nil
@@ -377,7 +374,7 @@ func mirrorAuth(text string) (node.MirrorAuth, error) {
 	return oneOf(node.MirrorAuthBearer, node.MirrorAuthOff)(text)
 }
 
-// maxPrefix limits hosted.prefix in bytes. Names of repositories have at most 255.
+// maxPrefix is the maximum length of hosted.prefix. A full repository name is limited to 255 bytes.
 const maxPrefix = 64
 
 // hostedPrefix checks a value of hosted.prefix, and returns it unchanged. The prefix must have a
@@ -396,8 +393,8 @@ func hostedPrefix(text string) (string, error) {
 	return text, nil
 }
 
-// imageName checks the form of a name as for docker pull, and returns it unchanged. It accepts every registry, because
-// other keys decide which upstreams exist.
+// imageName validates an image name in docker pull syntax and returns it unchanged. It accepts any registry, because
+// other keys determine which upstreams exist.
 func imageName(text string) (string, error) {
 	anyRegistry := oci.Names{Default: dockerHub, IsSelf: func(string) bool { return true }}
 	if _, err := anyRegistry.Image(text); err != nil {

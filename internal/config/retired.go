@@ -5,17 +5,17 @@ import (
 	"strings"
 )
 
-// A retiredKey is a key of an earlier release. It only causes a warning, so that an upgrade stops no node, unless
-// ignoring it would weaken security. docs/configuration.md lists the harmless ones.
+// A retiredKey is a key that is no longer supported. Setting it causes only a warning, so that nodes still start after
+// an upgrade, unless ignoring it would weaken security. docs/configuration.md lists the nonfatal keys.
 type retiredKey struct {
 	path, advice string
 	isFatal      bool
 }
 
-// retiredKeys returns the keys that earlier releases had. No release has dropped one yet.
+// retiredKeys returns the keys that have been removed. There are none yet.
 func retiredKeys() []retiredKey { return nil }
 
-// IgnoredKeys returns the retired keys that cause only a warning, with Path and Env.
+// IgnoredKeys returns the retired keys that cause only a warning. Only Path and Env are set.
 func IgnoredKeys() (keys []Key) {
 	for _, k := range retiredKeys() {
 		if !k.isFatal {
@@ -29,8 +29,8 @@ func (l *loader) isRetiredSection(path string) bool {
 	return slices.ContainsFunc(l.retired, func(k retiredKey) bool { return strings.HasPrefix(k.path, path+".") })
 }
 
-// reportUnknown records the problem with a key that does not exist: a retired one for which matches reports true, or
-// else text.
+// reportUnknown records a problem for an unknown key. If matches accepts a retired key, it reports that key's advice
+// instead of text.
 func (l *loader) reportUnknown(at origin, key, text string, matches func(path string) bool) {
 	keys := l.retired
 	switch i := slices.IndexFunc(keys, func(k retiredKey) bool { return matches(k.path) }); {

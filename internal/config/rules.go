@@ -23,12 +23,11 @@ type ruleSyntax[R any] struct {
 type ruleKey[R any] struct {
 	name   string
 	isList bool
-	set    func(rule *R, texts []string) error // gets exactly one text unless isList is true
+	set    func(rule *R, texts []string) error // texts has exactly one element unless isList is set
 }
 
-// A ruleError is an error in a list of rules.
 type ruleError struct {
-	line int    // in the file
+	line int    // line number in the file
 	key  string // such as "[0].match"; "" means the list itself
 	text string
 }
@@ -36,7 +35,7 @@ type ruleError struct {
 // rules returns a field that parses a list of rules from YAML or JSON. The field replaces *target only when all
 // rules are valid, and otherwise returns all errors.
 func rules[R any](target *[]R, unit string, s ruleSyntax[R]) field {
-	text := "" // of the rules that were assigned, without comments and layout
+	text := "" // the assigned rules, without comments or formatting
 	assign := func(n *yaml.Node) []ruleError {
 		all, errs := s.parse(n)
 		if len(errs) == 0 {
@@ -50,7 +49,7 @@ func rules[R any](target *[]R, unit string, s ruleSyntax[R]) field {
 		unit: unit, rules: assign, ruleKeys: s.names(),
 		text: func() string { return text },
 		set: func(texts []string) error {
-			var doc yaml.Node // YAML includes JSON
+			var doc yaml.Node // YAML is a superset of JSON
 			if err := yaml.Unmarshal([]byte(strings.Join(texts, ",")), &doc); err != nil || len(doc.Content) != 1 {
 				return errors.New("invalid JSON: expected a list of rules such as " + s.jsonExample)
 			}

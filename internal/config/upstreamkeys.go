@@ -6,7 +6,7 @@ import (
 	"github.com/pullonce/pullonce/internal/auth"
 )
 
-// keys returns the keys of an upstream with that name. Their fields are fields of u. It is long because it is a table.
+// keys returns the keys for the named upstream, bound to the fields of u.
 func (u *upstreamSettings) keys(name string) []Key { //nolint:funlen // a table
 	c := &u.Client
 	keys := []Key{

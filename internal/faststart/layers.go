@@ -1,6 +1,7 @@
-// Package faststart sends layers to the snapshotter of this host, which mounts them instead of unpacking them. It
-// checks access as for a pull, and leaves the making of unpacked layers to package unpack. A Sender is safe for
-// concurrent use.
+// Package faststart serves unpacked layers to this host's snapshotter, which mounts them directly.
+//
+// Start with [Sender.SendLayer]. A [Sender] applies the same access checks as a pull, and is safe for concurrent use.
+// Package unpack creates the unpacked layers.
 package faststart
 
 import (
@@ -23,14 +24,14 @@ import (
 	"github.com/pullonce/pullonce/internal/support/lru"
 )
 
-// The snapshotter of p2pengine gets no credential from its engine, so it reads a repository with the credential of the
-// last client on this host that read a manifest there. That client was its engine, a moment earlier.
+// The engine does not pass credentials to p2pengine's snapshotter. The Sender therefore reuses the credentials of the
+// last local client to read a manifest from the repository, which is normally the engine itself.
 const (
 	maxLogins     = 1024
 	loginLifetime = 10 * time.Minute
 )
 
-// Parts are what a Sender uses of other packages.
+// Parts holds the dependencies of a Sender.
 type Parts struct {
 	Names  oci.Names
 	Listen []string // the addresses of the node's registry, as host:port
@@ -49,18 +50,19 @@ type Sender struct {
 	logins *lru.Cache[oci.Repository, auth.Caller]
 }
 
-// NewSender returns a Sender that knows no login yet.
+// NewSender returns a Sender with no cached credentials.
 func NewSender(parts Parts) *Sender {
 	return &Sender{parts: parts, logins: lru.New[oci.Repository, auth.Caller](maxLogins, loginLifetime)}
 }
 
-// RememberLogin notes which client on this host has read a manifest of repo, for SendLayer.
+// RememberLogin records the local client that read a manifest from repo, so that SendLayer can use its credentials.
 func (s *Sender) RememberLogin(repo oci.Repository, c auth.Caller) { s.logins.Set(repo, c) }
 
-// SendLayer sends the unpacked form of a layer to the snapshotter of this host, or the original with q.Original. With
-// q.HardLink it only stores the unpacked form on this node, and writes newlines as a sign of progress. It calls begin
-// as soon as it knows what it will send, and writes the bytes to the returned writer. An error before that call means
-// that the layer has no unpacked form, or that this host may not read it from the repository.
+// SendLayer sends an unpacked layer to this host's snapshotter, or the original layer if q.Original is set. If
+// q.HardLink is set, it only stores the unpacked layer on this node and writes newlines to signal progress.
+//
+// SendLayer calls begin with the layer's description and writes to the returned writer. An error before that call means
+// that the requested form of the layer is unavailable, or that this host may not read it from the repository.
 func (s *Sender) SendLayer(
 	ctx context.Context, q p2pengineapi.LayerQuery, begin func(p2pengineapi.Layer) io.Writer,
 ) error {
@@ -85,7 +87,7 @@ func (s *Sender) SendLayer(
 			return s.parts.Mirror.Blob(ctx, repo, q.Digest, false)
 		})
 	}
-	// The original of a mounted layer is exempt, because other images may share the snapshot.
+	// Requests for a mounted layer's original skip this check, because other images may share the snapshot.
 	if err := s.parts.Mirror.CheckBlocked(repo, image.Digest); err != nil {
 		return err
 	}
@@ -96,7 +98,7 @@ func (s *Sender) SendLayer(
 	done := s.parts.Pulls.Unpacked(repo, q.Digest, unpacked.Digest)
 	w := begin(unpacked)
 	if q.HardLink {
-		progress := func() { _, _ = io.WriteString(w, "\n") } // a lost client ends ctx
+		progress := func() { _, _ = io.WriteString(w, "\n") } // a disconnect cancels ctx
 		err = s.parts.Mirror.StoreUnpackedLayer(ctx, unpacked.Digest, unpacked.Size, progress)
 	} else {
 		err = copyBlob(ctx, w, func() (mirror.Blob, error) {
@@ -118,8 +120,8 @@ func (s *Sender) LayerMounted(q p2pengineapi.LayerQuery) {
 	}
 }
 
-// excludes reports whether the engine must unpack an image itself. An agent in a pod needs that for its
-// own image: after new tokens, a mounted layer starts no container until the agent has confirmed it.
+// excludes reports whether the engine must unpack an image itself. An agent in a pod must exclude its own image: after
+// the farm's tokens change, containers cannot start from a mounted layer until the agent has confirmed it.
 func (s *Sender) excludes(name string) bool {
 	image, err := s.parts.Names.Image(name)
 	if err != nil {
@@ -142,7 +144,7 @@ func (s *Sender) authorizeLayer(ctx context.Context, repo oci.Repository, d oci.
 	return s.parts.Mirror.StatBlob(ctx, repo, d)
 }
 
-// parsePulled returns the farm's name of an image that an engine on this host pulls.
+// parsePulled converts the image name used by a local engine to the image's name in the farm.
 func (s *Sender) parsePulled(image string) (oci.Image, error) {
 	address, rest, _ := strings.Cut(image, "/")
 	host, port, err := net.SplitHostPort(address)
@@ -155,7 +157,7 @@ func (s *Sender) parsePulled(image string) (oci.Image, error) {
 		return strings.HasSuffix(listen, ":"+strings.TrimPrefix(port, "0"))
 	})
 	switch {
-	case !isOwnPort: // another registry, which must not name this node's repositories
+	case !isOwnPort: // another registry's names must not map to this node's repositories
 	case p2pengineapi.IsGrantAddress(address):
 		image = p2pengineapi.GrantPath(rest)
 	case isLoopback:

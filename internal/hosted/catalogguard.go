@@ -21,21 +21,20 @@ import (
 const (
 	// guardFile is the file in the data directory with the ID of the catalog that the hosted blobs belong to.
 	guardFile = "hosted-catalog"
-	// anyCatalog in the file lets the next catalog decide which blobs stay.
-	anyCatalog = "any"
-	// guardInterval is the time between two checks of the catalog.
+	// anyCatalog is the guardFile value that lets the next catalog take ownership of the blobs.
+	anyCatalog    = "any"
 	guardInterval = 2 * time.Second
 )
 
-// A CatalogGuard protects the hosted blobs on this server from a catalog that does not know them, such as the empty one
-// of a farm with new tokens. Under that catalog, they would all be garbage collected before the old one is restored. It
-// is safe for concurrent use.
+// A CatalogGuard protects this server's hosted blobs from a catalog that does not reference them, such as the empty
+// catalog created when a farm's tokens change. The blobs could otherwise be garbage collected before the old catalog is
+// restored. It is safe for concurrent use.
 type CatalogGuard struct {
 	path     string
 	dirGuard dirguard.Guard
 	store    *blobstore.Store
 	log      *slog.Logger
-	owner    atomic.Value // a string: the ID of the blobs' catalog, anyCatalog, or "" when the file is lost
+	owner    atomic.Value // string: the owning catalog's ID, anyCatalog, or "" if the file is missing
 }
 
 // OpenCatalogGuard returns the guard for the hosted blobs in store. dir is the data directory, which is only written
@@ -50,8 +49,7 @@ func OpenCatalogGuard(dir string, dirGuard dirguard.Guard, store *blobstore.Stor
 	return g
 }
 
-// Check returns an error for the operator when the hosted blobs belong to another catalog than the one with the ID
-// current.
+// Check returns an error for the operator if the hosted blobs belong to a catalog other than current.
 func (g *CatalogGuard) Check(current string) error {
 	owner := g.owner.Load()
 	if g.store.Usage().Hosted == 0 || owner == anyCatalog {
@@ -71,12 +69,12 @@ type GuardedCatalog interface {
 	ID() string
 	// Local returns the content of this server's replica.
 	Local() catalog.View
-	// Covers reports whether the catalog has replaced the one with the ID old, or comes from a backup of it.
+	// Covers reports whether the catalog replaced the catalog with ID old or was restored from its backup.
 	Covers(ctx context.Context, old string) (bool, error)
 }
 
-// Run periodically checks for a new catalog and assigns the blobs to it as soon as that is safe. It blocks until ctx
-// ends and returns its error.
+// Run periodically checks for a new catalog and assigns the blobs to it as soon as that is safe. It blocks until ctx is
+// done and returns its error.
 func (g *CatalogGuard) Run(ctx context.Context, c GuardedCatalog) error {
 	for {
 		if err := g.update(ctx, c); err != nil && ctx.Err() == nil {

@@ -16,16 +16,15 @@ import (
 type Collection struct {
 	// RepoLinks are blobs that were removed from a repository because none of its manifests lists them.
 	RepoLinks []catalog.UnusedRepoLink
-	// Servers says which blobs each server has removed from its disk, or why it could not.
+	// Servers holds each server's result or error.
 	Servers []replicas.Collected
 }
 
-// Collect removes hosted content that no manifest needs. It first removes unused repository links from the catalog, and
-// then has all servers delete the blobs without a repository link. Content that was pushed or used within Config.Grace
-// stays, so that unfinished pushes find their blobs. With dryRun it removes nothing and returns what a real run would
-// remove.
+// Collect removes hosted content that no manifest references. It first removes unused repository links from the
+// catalog, and then has all servers delete unlinked blobs. Content pushed or used within Config.Grace is retained to
+// protect pushes in progress. If dryRun is true, Collect only reports what it would remove.
 //
-// After an error, the result lists the repository links removed so far. Errors of individual servers appear only in the
+// On error, the result lists the repository links removed so far. Errors from individual servers appear only in the
 // result.
 func (r *Registry) Collect(ctx context.Context, dryRun bool) (Collection, error) {
 	if !r.cfg.Server {
@@ -35,7 +34,7 @@ func (r *Registry) Collect(ctx context.Context, dryRun bool) (Collection, error)
 	return r.collect(ctx, dryRun, r.catalog.Status().Catalog)
 }
 
-// collect is Collect for the catalog with that ID.
+// collect implements Collect. It deletes no blobs if the catalog's ID no longer matches id.
 func (r *Registry) collect(ctx context.Context, dryRun bool, id string) (Collection, error) {
 	var out Collection
 	unused, err := r.unusedRepoLinks(ctx)
@@ -110,9 +109,8 @@ func withoutOtherRepoLinks(unused []catalog.UnusedRepoLink) []oci.Digest {
 	return out
 }
 
-// collectRegularly runs Retain and Collect every Config.CollectEvery and blocks until ctx ends. It skips a run while
-// another node leads the catalog or collections are paused. Errors are logged. With a CollectEvery of 0 it returns at
-// once.
+// collectRegularly runs Retain and Collect every Config.CollectEvery until ctx is done, logging any errors. It skips
+// runs while this node is not the catalog leader or collection is paused. If CollectEvery is 0, it returns immediately.
 func (r *Registry) collectRegularly(ctx context.Context) {
 	if r.cfg.CollectEvery == 0 {
 		return

@@ -7,12 +7,12 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// DeleteTag removes a tag from repo. Its manifest stays and can still be pulled by digest.
+// DeleteTag removes a tag from repo. The manifest can still be pulled by digest.
 func (r *Registry) DeleteTag(ctx context.Context, repo oci.Repository, tag string) error {
 	return r.delete(ctx, catalog.DeleteTag{Repository: repo.Path, Tag: tag})
 }
 
-// DeleteManifest removes manifest d and its tags from repo. The blobs that it lists stay until they are collected.
+// DeleteManifest removes manifest d and its tags from repo. Its blobs remain until they are garbage collected.
 func (r *Registry) DeleteManifest(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	if err := r.delete(ctx, catalog.DeleteManifest{Repository: repo.Path, Digest: d}); err != nil {
 		return err
@@ -21,8 +21,8 @@ func (r *Registry) DeleteManifest(ctx context.Context, repo oci.Repository, d oc
 	return nil
 }
 
-// DeleteBlob removes the repository link from repo to blob d, even while a manifest of repo lists d. The bytes stay
-// until they are collected.
+// DeleteBlob unlinks blob d from repo, even if a manifest in repo references it. The data remains on disk until it is
+// garbage collected.
 func (r *Registry) DeleteBlob(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	if err := r.delete(ctx, catalog.RemoveRepoLink{Repository: repo.Path, Digest: d}); err != nil {
 		return err
@@ -31,8 +31,8 @@ func (r *Registry) DeleteBlob(ctx context.Context, repo oci.Repository, d oci.Di
 	return nil
 }
 
-// delete applies a deletion. The error is oci.ErrNotFound when there is nothing to delete, and an *auth.DeniedError
-// when a pinned image needs it.
+// delete applies a deletion. It returns oci.ErrNotFound when there is nothing to delete, and an *auth.DeniedError when
+// a pinned image needs it.
 func (r *Registry) delete(ctx context.Context, action catalog.Action) error {
 	if err := r.writable(ctx); err != nil { // otherwise the leader may apply the deletion after the client got an error
 		return err

@@ -1,16 +1,18 @@
-// Package hosted serves the repositories that belong to the farm itself: clients push to them, and there is no
-// upstream.
+// Package hosted serves the repositories that clients push to the farm. These repositories have no upstream.
 //
-// A push has three steps. StartUpload receives the bytes of a blob. Committing the upload replicates the blob to its
-// servers and adds a repository link to the catalog. PutManifest does the same for a manifest and then sets its tags.
-// Each step returns only when its result would survive the loss of this node, and names are written after the bytes
-// that they refer to, so a client never sees half a push.
+// Registry is the main type. An Upload receives a blob, a Rule configures retention, and a CatalogGuard protects blobs
+// when the catalog changes. Start with registry.go, then upload.go for pushes and resolve.go for pulls.
 //
-// A pull resolves a tag, or looks up a blob's repository link, in the catalog. The bytes then come from any node that
-// has them, as for upstream content; that part is not in this package.
+// A push has three steps. Registry.StartUpload begins receiving a blob. Upload.Commit replicates the blob and adds a
+// repository link to the catalog. Registry.PutManifest replicates the manifest and sets its tags. The last two steps
+// return only when enough servers have stored the data. Metadata is written after the data it refers to, so clients
+// never see a partial push.
 //
-// Garbage collection removes the repository links that no manifest needs, and then the blobs that have none left.
+// A pull resolves a tag or a repository link in the catalog. Other packages then fetch the data from any node that has
+// it, as they do for upstream content.
 //
-// The catalog records which names exist, and package replicas copies the bytes to other servers. Only servers make
-// changes: an agent resolves names and relays pushes (package relay). A Registry is safe for concurrent use.
+// Garbage collection removes unreferenced repository links, and then blobs with no remaining links.
+//
+// Package catalog stores the metadata, and package replicas copies blobs between servers. Only servers make changes;
+// agents resolve names and forward pushes using package relay. A Registry is safe for concurrent use.
 package hosted

@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A graph holds the manifests of one repository and the references that retain them. Call keep for the manifests that
-// must stay before computing removals.
+// A graph holds a repository's manifests and the references between them. Call keep for each manifest to retain before
+// calling removals.
 type graph struct {
 	repo      oci.Repository
 	manifests []*catalog.Manifest // newest first
@@ -26,7 +26,7 @@ type graph struct {
 	pins   map[string]oci.Digest // by tag
 	warm   []oci.Digest
 
-	kept map[oci.Digest]string // the reason, for operators
+	kept map[oci.Digest]string // why each manifest is retained, for display
 }
 
 // newGraph returns the graph of a repository in which nothing is kept yet.
@@ -68,15 +68,16 @@ func newGraph(v catalog.View, repo oci.Repository) *graph {
 	return g
 }
 
-// addPart records that part stays with whole. It does nothing unless they are two manifests of the repository.
+// addPart records that retaining whole also retains part. It does nothing unless they are distinct manifests in the
+// repository.
 func (g *graph) addPart(whole, part oci.Digest) {
 	if whole != part && g.byDigest[whole] != nil && g.byDigest[part] != nil {
 		g.parts[whole], g.isPart[part] = append(g.parts[whole], part), true
 	}
 }
 
-// breakCycles treats every part that is unreachable from a top-level image as an image itself. Such parts exist because
-// incorrect manifest descriptions can list each other.
+// breakCycles promotes every part that is unreachable from a top-level image to a top-level image. Such parts occur
+// when invalid manifest metadata forms a reference cycle.
 func (g *graph) breakCycles() {
 	reached := map[oci.Digest]bool{}
 	for d := range g.byDigest {
@@ -102,7 +103,7 @@ func (g *graph) keep(d oci.Digest, reason string) {
 	}
 }
 
-// keepPinned keeps the manifests that pins name, and those that pinned tags return to when their pins end.
+// keepPinned retains pinned manifests, and the manifests that pinned tags will resolve to once they are unpinned.
 func (g *graph) keepPinned() {
 	for _, t := range g.tags {
 		if d, ok := g.pins[t.Name]; ok {
@@ -125,8 +126,8 @@ func (g *graph) below(d oci.Digest, seen map[oci.Digest]bool) {
 	}
 }
 
-// removals returns the actions that delete these tags, and all manifests that are not kept. Indexes go before images,
-// so that no client gets half an index.
+// removals returns the actions that delete the given tags and all manifests that are not retained. Indexes are deleted
+// first, so that clients never see an index with missing children.
 func (g *graph) removals(tags []catalog.Tag) []catalog.Action {
 	var actions []catalog.Action
 	for _, t := range tags {

@@ -19,7 +19,7 @@ import (
 const (
 	// maxRecordedPulls is how many pull records the leader caches.
 	maxRecordedPulls = 65_536
-	// maxPullPrecision is the longest interval between two pull records of one manifest.
+	// maxPullPrecision is the upper limit for Config.pullPrecision.
 	maxPullPrecision = time.Hour
 
 	// pushKeys and pullKeys are the key prefixes of the settings that hold the records. They are followed by the
@@ -33,7 +33,7 @@ type pushRecord struct {
 	Tags []string `json:"tags,omitempty"`
 
 	key   string
-	index uint64 // of the setting
+	index uint64 // the setting's log index
 }
 
 // pushesOf returns the key prefix of a repository's push records. The keys sort in the order of the pushes.
@@ -42,13 +42,13 @@ func pushesOf(repository string) string { return pushKeys + repository + "@" }
 // pullKey returns the key of the setting that holds the time of a manifest's last pull.
 func pullKey(repository string, d oci.Digest) string { return pullKeys + repository + "@" + d.String() }
 
-// store returns the action that stores the record of the command with this log index.
+// store returns the action that saves p under the push's log index.
 func (p pushRecord) store(repository string, index uint64) catalog.SetSetting {
 	raw, _ := json.Marshal(p) //nolint:errchkjson // it has only texts and the present time
 	return catalog.SetSetting{Key: fmt.Sprintf("%s%016x", pushesOf(repository), index), Value: raw}
 }
 
-// readPushes decodes push records, and returns the latest first. It skips damaged ones.
+// readPushes decodes push records and returns them newest first, skipping corrupt records.
 func readPushes(settings []catalog.Setting) []pushRecord {
 	var pushes []pushRecord
 	for _, s := range slices.Backward(settings) {
@@ -84,7 +84,7 @@ func (r *Registry) RecordPull(repository string, d oci.Digest) {
 	chans.Notify(r.newPulls)
 }
 
-// storePulls writes the records that RecordPull has queued. It blocks until ctx ends.
+// storePulls writes the records that RecordPull has queued. It blocks until ctx is done.
 func (r *Registry) storePulls(ctx context.Context) {
 	for {
 		select {
@@ -121,8 +121,8 @@ func (r *Registry) lastPull(v catalog.View, repository string, d oci.Digest) tim
 	return stored
 }
 
-// History returns the digests that a tag has had, newest first, or oci.ErrNotFound when it has had none. Only a server
-// may call it.
+// History returns the digests that a tag has pointed to, newest first, or oci.ErrNotFound if there are none. It must be
+// called on a server.
 func (r *Registry) History(ctx context.Context, image oci.Image) ([]imageapi.Push, error) {
 	path := image.Repository.Path
 	settings, err := r.catalog.Settings(ctx, pushesOf(path), false)
@@ -157,7 +157,7 @@ func (r *Registry) History(ctx context.Context, image oci.Image) ([]imageapi.Pus
 // historyFor is how long a push stays in the history after its manifest was removed or pushed again with the same tags.
 const historyFor = 90 * 24 * time.Hour
 
-// oldRecords returns actions that delete the records which neither the history nor retention needs any more.
+// oldRecords returns actions that delete the push and pull records no longer needed for history or retention.
 func oldRecords(v catalog.View) []catalog.Action {
 	var actions []catalog.Action
 	seen := map[string]bool{}

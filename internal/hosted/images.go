@@ -13,7 +13,6 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// repository returns the hosted repository with this path.
 func (r *Registry) repository(path string) oci.Repository {
 	return oci.Repository{Upstream: r.cfg.Prefix, Path: path}
 }
@@ -27,8 +26,8 @@ func (r *Registry) transact(ctx context.Context, decide func(catalog.View) ([]ca
 	return err
 }
 
-// Retag moves the tag of image to its digest, and the tag's pin too. The history names node as the author. Call it on
-// the leader of the catalog.
+// Retag points image.Tag, and its pin if there is one, to image.Digest. The history attributes the change to node.
+// Retag must be called on the catalog leader.
 func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) error {
 	path := image.Repository.Path
 	return r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
@@ -47,12 +46,12 @@ func (r *Registry) Retag(ctx context.Context, image oci.Image, node string) erro
 	})
 }
 
-// Remove deletes a tag or, if image has no tag, all tags of its digest. It also deletes the manifest and its parts,
-// unless other images need them. A part that was pushed with a tag of its own is kept. Remove returns the deleted tags
-// and manifests. Their blobs stay until Collect.
+// Remove deletes a tag or, if image has no tag, all tags that point to its digest. It also deletes the manifest and its
+// children and referrers, unless other images need them. Children and referrers that were pushed with their own tag are
+// kept. Remove returns the deleted tags and manifests. Their blobs remain until Collect runs.
 //
-// Call it on the leader of the catalog. The error is imageapi.ErrRefused when the image is pinned or an index lists the
-// digest.
+// Remove must be called on the catalog leader. It returns imageapi.ErrRefused if the image is pinned, or if it is
+// specified by digest and an index references it.
 func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.Image, err error) {
 	err = r.transact(ctx, func(v catalog.View) ([]catalog.Action, error) {
 		g := newGraph(v, image.Repository)
@@ -86,7 +85,7 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 // removed. Anyone who may push can take over their tags and list them in an index, so removing that index must not
 // delete them. Call it after keepAllBut.
 func (g *graph) keepFormerImages(removed oci.Digest, pushes []pushRecord) {
-	if g.kept[removed] == "" { // it can be a part of its own parts, which must not keep it
+	if g.kept[removed] == "" { // prevent a reference cycle from retaining the manifest
 		g.kept[removed] = "is being removed"
 		defer delete(g.kept, removed)
 	}
@@ -121,13 +120,13 @@ func (g *graph) keepAllBut(image oci.Image) (tags []catalog.Tag) {
 	return tags
 }
 
-// maxRecounted limits how many blobs Images counts again for further indexes that list the same manifests, because a
-// client can cheaply add many indexes of one huge manifest.
+// maxRecounted limits how many blobs Images recounts for manifests shared between indexes, because a client can cheaply
+// create many indexes that reference one huge manifest.
 const maxRecounted = 1 << 19
 
-// Images returns each hosted or imported tag, and each manifest that has no tag and is not part of another one, with
-// their sizes. Beyond maxRecounted, a size omits the blobs of manifests that earlier images list too. Call it on the
-// leader of the catalog.
+// Images returns all hosted and imported tags and all untagged top-level manifests, with their sizes. Once maxRecounted
+// is exceeded, sizes omit the blobs of manifests shared with earlier images. Images must be called on the catalog
+// leader.
 func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
 	v, err := r.catalog.Content(ctx)
 	if err != nil {
@@ -167,7 +166,7 @@ func (r *Registry) Images(ctx context.Context) ([]imageapi.Image, error) {
 	return images, nil
 }
 
-// names returns all tags, and the manifests that have no tag and are not part of another one.
+// names returns all tags and untagged top-level manifests.
 func (g *graph) names() []oci.Image {
 	var names []oci.Image
 	tagged := map[oci.Digest]bool{}
@@ -182,8 +181,8 @@ func (g *graph) names() []oci.Image {
 	return names
 }
 
-// addContent adds the size of the blob or manifest d to sizes, and the sizes of everything that it lists. It skips the
-// list of a manifest for which follow returns false.
+// addContent records the size of the blob or manifest d, and of everything it references, in sizes. It descends into a
+// manifest only if follow returns true.
 func addContent(
 	v catalog.View, repository string, d oci.Digest, sizes map[oci.Digest]int64, follow func(*catalog.Manifest) bool,
 ) {

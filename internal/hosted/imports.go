@@ -24,7 +24,7 @@ func (r *Registry) StorageOf(repo oci.Repository) oci.Repository {
 	return oci.ImportRepository(r.cfg.Prefix, repo)
 }
 
-// nameOf is the reverse of StorageOf: it returns the repository under which clients pull from a hosted one.
+// nameOf is the inverse of StorageOf: it returns the repository name that clients pull from.
 func nameOf(storage oci.Repository) oci.Repository {
 	if repo, isImport := oci.ImportedAt(storage.Path); isImport {
 		return repo
@@ -33,7 +33,7 @@ func nameOf(storage oci.Repository) oci.Repository {
 }
 
 // StoreBlob stores the blob d on this server without adding it to a repository. It is garbage collected unless
-// AddStoredBlob follows within Config.Grace. The error is an *oci.MismatchError if content does not match d.
+// AddStoredBlob follows within Config.Grace. It returns an *oci.MismatchError if content does not match d.
 func (r *Registry) StoreBlob(ctx context.Context, d oci.Digest, content io.Reader) error {
 	u, err := r.store.StartUpload(r.repository(oci.ImportPaths+"upload"), d.Algorithm())
 	if err != nil {
@@ -54,9 +54,9 @@ func (r *Registry) AddStoredBlob(ctx context.Context, repo oci.Repository, d oci
 	return r.publish(ctx, "", receivedBlob{repo, d, size})
 }
 
-// SetTags moves the tags of hosted and imported images to their digests. If any hosted tag is pinned at another digest,
-// the whole call is rejected unless movePins is set. Unlike a push, SetTags does not trigger hosted.on_push. The
-// history names node as the author. Call it on the leader of the catalog.
+// SetTags points the tags of hosted and imported images to their digests. If any hosted tag is pinned to another
+// digest, the whole call fails unless movePins is set. Unlike a push, SetTags does not trigger hosted.on_push. The
+// history attributes the changes to node. SetTags must be called on the catalog leader.
 func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string, movePins bool) error {
 	return r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
 		for _, image := range images {
@@ -86,7 +86,7 @@ func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string,
 
 // RemoveImport deletes an imported tag with its pin or, if image has no tag, a digest with all its tags. It also
 // deletes their manifests, unless other imports need them. It returns the deleted tags and manifests, or
-// oci.ErrNotFound if image is not imported. Call it on the leader of the catalog.
+// oci.ErrNotFound if image is not imported. It must be called on the catalog leader.
 func (r *Registry) RemoveImport(ctx context.Context, image oci.Image) (removed []oci.Image, err error) {
 	err = r.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
 		g := newGraph(v, r.StorageOf(image.Repository))
@@ -115,8 +115,7 @@ func (r *Registry) RemoveImport(ctx context.Context, image oci.Image) (removed [
 	return removed, err
 }
 
-// selectImport returns the pins and the imported tags that image names. It leaves out pins of digests that are not
-// imported.
+// selectImport returns the pins and imported tags that match image, excluding pins to digests that were not imported.
 func (g *graph) selectImport(image oci.Image) (pins, tags []catalog.Tag, _ error) {
 	isNamed := func(t catalog.Tag) bool {
 		tagFits := image.Tag == "" || t.Name == image.Tag
@@ -127,7 +126,7 @@ func (g *graph) selectImport(image oci.Image) (pins, tags []catalog.Tag, _ error
 		if isNamed(t) {
 			tags = append(tags, t)
 		} else if d, pinned := g.pins[t.Name]; pinned && isNamed(catalog.Tag{Name: t.Name, Digest: d}) {
-			// Without its pin, the tag would jump to the later import.
+			// Removing the pin would make the tag resolve to the newer import.
 			return nil, nil, fmt.Errorf("%w: %s:%s is pinned to this previously imported image: run p2pctl unpin first",
 				imageapi.ErrRefused, image.Repository, t.Name)
 		}
@@ -164,8 +163,8 @@ func (g *graph) keepOtherImports(named []catalog.Tag) {
 	}
 }
 
-// removedNames returns the names in repo of the given tags, followed by the names of those of their manifests that are
-// not kept, without duplicates.
+// removedNames returns deduplicated references in repo to the given tags, followed by any of their manifests that are
+// not retained.
 func (g *graph) removedNames(repo oci.Repository, named []catalog.Tag) []oci.Image {
 	var tags, manifests []oci.Image
 	for _, t := range named {
@@ -180,9 +179,9 @@ func (g *graph) removedNames(repo oci.Repository, named []catalog.Tag) []oci.Ima
 	return append(tags, manifests...)
 }
 
-// Contents returns the names from which all hosted and imported manifests in v are reachable: the tags, and the
-// manifests that no index lists and no tag names. Each repository's tags are in the order in which they were set,
-// because retention depends on that order.
+// Contents returns the roots from which all hosted and imported manifests in v are reachable: all tags, and untagged
+// manifests that no index references. Each repository's tags are in the order in which they were set, because retention
+// depends on that order.
 func (r *Registry) Contents(v catalog.View) []oci.Image {
 	var names []oci.Image
 	for _, path := range v.Repositories("", math.MaxInt) {

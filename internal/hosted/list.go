@@ -31,7 +31,7 @@ func (r *Registry) Repositories(ctx context.Context, n int, last string) (paths 
 
 // Tags returns up to n tags of repo that follow the tag last; "" starts with the first. They are sorted
 // case-insensitively, as the OCI specification requires, and then by bytes. more reports whether further tags follow.
-// The error is oci.ErrNameUnknown for an unknown repository. Tags needs a quorum.
+// It returns oci.ErrNameUnknown for an unknown repository. Tags needs a quorum.
 func (r *Registry) Tags(
 	ctx context.Context, repo oci.Repository, n int, last string,
 ) (tags []string, more bool, err error) {
@@ -48,8 +48,8 @@ func (r *Registry) Tags(
 	})
 }
 
-// readPages collects up to n names that follow last, by calling read for one page after another. more reports whether
-// further names exist: for that, readPages reads one name beyond n.
+// readPages calls read repeatedly to collect up to n names after last. It reads one extra name to determine whether
+// more follow.
 func readPages(
 	n int, last string, read func(after string, n int) ([]string, error),
 ) (names []string, more bool, err error) {

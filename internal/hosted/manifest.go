@@ -30,8 +30,8 @@ type Referrer struct {
 	Annotations  map[string]string `json:"annotations,omitempty"`
 }
 
-// Referrer returns the entry for m in the list of referrers of its subject. If m has no artifact type, the entry has
-// the media type of the config instead, as the OCI specification says.
+// Referrer returns m's entry in its subject's referrers list. If m has no artifact type, the config's media type is
+// used, as the OCI distribution specification requires.
 func (m PushedManifest) Referrer() Referrer {
 	r := Referrer{
 		MediaType: m.MediaType, Digest: m.Digest, Size: int64(len(m.Raw)),
@@ -43,11 +43,11 @@ func (m PushedManifest) Referrer() Referrer {
 	return r
 }
 
-// PutManifest stores a manifest in repo and sets its tags, atomically. It returns when enough servers have the manifest
-// on disk and the catalog has it. After catalog.ErrNoQuorum the tags may still have been set.
+// PutManifest atomically stores a manifest in repo and sets its tags. It returns once the manifest is on disk on enough
+// servers and recorded in the catalog. If it returns catalog.ErrNoQuorum, the tags may still have been set.
 //
-// A *catalog.MissingError names the blobs and manifests that repo lacks; layers with URLs and the subject may be
-// missing. An *auth.DeniedError means that a tag is pinned.
+// It returns a *catalog.MissingError if a referenced blob or manifest is not in repo, except for the subject and layers
+// with URLs. It returns an *auth.DeniedError if a tag is pinned.
 func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m PushedManifest) error {
 	if err := r.ready(ctx); err != nil {
 		return err
@@ -84,8 +84,7 @@ func (r *Registry) nobodyMovedTags(ctx context.Context, put catalog.PutManifest,
 	return true
 }
 
-// putCommand returns the catalog command that adds m with its tags to repo. The command lists the blobs and manifests
-// of m. It does not execute the command.
+// putCommand builds the catalog action that adds m and its tags to repo.
 func putCommand(repo oci.Repository, m PushedManifest) catalog.PutManifest {
 	put := catalog.PutManifest{
 		Repository: repo.Path, Tags: m.Tags,
@@ -122,7 +121,6 @@ func shortestAnnotations(all map[string]string) map[string]string {
 	return kept
 }
 
-// digestsOf returns the digests of descriptors in the same order.
 func digestsOf(descriptors []oci.Descriptor) (digests []oci.Digest) {
 	for _, d := range descriptors {
 		digests = append(digests, d.Digest)
@@ -130,9 +128,8 @@ func digestsOf(descriptors []oci.Descriptor) (digests []oci.Digest) {
 	return digests
 }
 
-// listedBy returns the descriptors in m: the manifests of an index, or the config and the layers of an image. A
-// repository must have the required ones before it accepts m. The optional ones are layers with URLs, from which
-// clients can get them. Each digest occurs once.
+// listedBy returns the deduplicated descriptors in m: an index's manifests, or an image's config and layers. Required
+// content must be in the repository before m is accepted. Layers that clients can download from a URL are optional.
 func listedBy(m oci.Manifest) (required, optional []oci.Descriptor) {
 	all := m.Manifests
 	if !m.Index() {

@@ -12,11 +12,11 @@ import (
 const (
 	// maxDescriptors is how many blobs and manifests one manifest may list.
 	maxDescriptors = 10_000
-	// maxForeignLayers limits the layers with URLs. They need no upload, but each takes memory in the catalog. Engines
-	// allow fewer layers.
+	// maxForeignLayers limits the number of layers with URLs, which use catalog memory without requiring an upload.
+	// Container engines have a lower layer limit.
 	maxForeignLayers = 128
-	// maxDepth and maxValues bound the JSON of a manifest before it is parsed: the nesting, and the
-	// total number of arrays and objects.
+	// maxDepth and maxValues limit a manifest's JSON nesting depth and its total number of arrays and objects. Both are
+	// checked before parsing.
 	maxDepth  = 32
 	maxValues = 4*maxDescriptors + 10_000
 )
@@ -49,8 +49,8 @@ func ParsePushed(contentType string, raw []byte, ref oci.Reference) (PushedManif
 		return PushedManifest{}, fmt.Errorf("%w: %w", oci.ErrManifestInvalid, err)
 	}
 	m.MediaType, m.Annotations = m.Manifest.MediaType, more.Annotations
-	// Nodes store one type for each digest. If the bytes allowed two types, a push could change the manifests of other
-	// repositories.
+	// Nodes store one media type per digest. If the content were valid as two types, a push could change a manifest's
+	// type in other repositories.
 	if more.MediaType == "" && (m.MediaType == oci.MediaTypeDockerManifest || m.MediaType == oci.MediaTypeDockerList) {
 		return PushedManifest{}, fmt.Errorf("%w: a Docker manifest must have a mediaType field", oci.ErrManifestInvalid)
 	}

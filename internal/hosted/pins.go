@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// CheckPins returns an error that matches oci.ErrDenied when an action would change a pinned tag, or delete a part of a
-// pinned image. Call it on the leader, see catalog.Observer.
+// CheckPins returns an error matching oci.ErrDenied if action would change a pinned tag or delete part of a pinned
+// image. It must be called on the leader; see catalog.Observer.
 func (r *Registry) CheckPins(v catalog.View, action catalog.Action) error {
 	switch do := action.(type) {
 	case catalog.PutManifest:

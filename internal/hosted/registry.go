@@ -25,13 +25,13 @@ type Config struct {
 	Prefix string
 	// CollectEvery is the time between garbage collections; 0 means never. Default 24 h.
 	CollectEvery time.Duration
-	// Grace is how long an unreferenced blob is kept. A push must take less time from its first blob to its manifest.
-	// Default 1 h.
+	// Grace is how long an unreferenced blob is kept. It must exceed the duration of a push, from the first blob to the
+	// manifest. Default 1 h.
 	Grace time.Duration
 	// StaleTags is how long tags resolve to their last known digest after the catalog has lost its quorum; 0 means
 	// never. Default 1 h.
 	StaleTags time.Duration
-	// Retention says which tags and manifests are removed before each garbage collection. Default: none.
+	// Retention determines which tags and manifests are removed before each garbage collection. Default: none.
 	Retention []Rule
 }
 
@@ -86,8 +86,7 @@ type collector interface {
 	) ([]catalog.UnusedRepoLink, *catalog.RepoLinkCursor, error)
 }
 
-// RepoLinks caches on this node which repository contains which blob, so that pulls by digest work while the catalog is
-// unavailable.
+// RepoLinks is a node-local cache of repository links. It allows pulls by digest while the catalog is unavailable.
 type RepoLinks interface {
 	// Add caches a repository link. size is the size of the blob in bytes, or -1.
 	Add(repo oci.Repository, d oci.Digest, size int64)
@@ -103,12 +102,11 @@ type Parts struct {
 	Catalog   Catalog
 	Replicas  *replicas.Replicator
 	RepoLinks RepoLinks
-	// Ready blocks until this node knows the ring, or until ctx ends.
+	// Ready blocks until this node knows the ring, or until ctx is done.
 	Ready func(ctx context.Context) error
 }
 
-// A Registry handles pushes, pulls, lists and deletions of hosted repositories. On a server, it needs Run to be
-// running.
+// A Registry handles pushes, pulls, listings and deletions for hosted repositories. Servers must also call Run.
 type Registry struct {
 	cfg       Config
 	store     *blobstore.Store
@@ -120,13 +118,13 @@ type Registry struct {
 
 	unpublished *lru.Cache[string, receivedBlob] // by upload ID
 	pulled      *lru.Cache[string, time.Time]    // when each pullKey was queued last
-	// pendingPulls holds the times of the pulls that are not recorded yet, by pullKey. It never drops one, because
+	// pendingPulls holds the pull times that have not been stored yet, by pullKey. Entries are never evicted, because
 	// retention could then remove images that are in use.
 	pendingPulls sync.Map
 	newPulls     chan struct{} // wakes storePulls
 }
 
-// New returns a Registry. It starts nothing.
+// New returns a Registry. It starts no goroutines.
 func New(cfg Config, parts Parts, log *slog.Logger) *Registry {
 	return &Registry{
 		cfg: cfg, store: parts.Store, catalog: parts.Catalog, replicas: parts.Replicas, repoLinks: parts.RepoLinks,
@@ -136,7 +134,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Registry {
 	}
 }
 
-// Run collects garbage at the configured interval and records pulls, until ctx ends. Agents do not call it.
+// Run collects garbage at the configured interval and records pulls, until ctx is done. Agents do not call it.
 func (r *Registry) Run(ctx context.Context) error {
 	var pulls sync.WaitGroup
 	defer pulls.Wait()
@@ -145,15 +143,15 @@ func (r *Registry) Run(ctx context.Context) error {
 	return nil
 }
 
-// Prefix returns the upstream name that all hosted repositories have.
+// Prefix returns the upstream name shared by all hosted repositories.
 func (r *Registry) Prefix() string { return r.cfg.Prefix }
 
-// Hosts reports whether repo belongs to the farm itself.
+// Hosts reports whether repo is a hosted repository.
 func (r *Registry) Hosts(repo oci.Repository) bool {
 	return r.cfg.Prefix != "" && repo.Upstream == r.cfg.Prefix
 }
 
-// maxRetries is how often a write is retried after its response was lost.
+// maxRetries is the maximum number of retries for a write whose outcome is unknown.
 const maxRetries = 3
 
 // apply submits one action to the catalog on behalf of the client in ctx (auth.CallerOf). If the catalog rejects the
@@ -183,8 +181,8 @@ func (r *Registry) applyWithRetry(
 	}
 }
 
-// writable returns nil when this node knows the ring and the catalog has a quorum. Otherwise it returns the error of
-// ctx, or catalog.ErrNoQuorum.
+// writable returns nil when this node knows the ring and the catalog has a quorum. Otherwise it returns the context's
+// error, or catalog.ErrNoQuorum.
 func (r *Registry) writable(ctx context.Context) error {
 	if err := r.ready(ctx); err != nil {
 		return err

@@ -10,10 +10,10 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// ResolveTag returns the digest of a tag in repo, or oci.ErrNotFound.
+// ResolveTag returns the digest that a tag in repo points to, or oci.ErrNotFound.
 //
-// While the catalog has no quorum, it returns the last digest that a reachable server knows, and stale is true. The
-// error is catalog.ErrNoQuorum when none knows the tag, and when Config.StaleTags has passed.
+// While the catalog has no quorum, it returns the last digest known to a reachable server and sets stale. It returns
+// catalog.ErrNoQuorum if that lookup fails or the outage has exceeded Config.StaleTags.
 func (r *Registry) ResolveTag(
 	ctx context.Context, repo oci.Repository, name string,
 ) (d oci.Digest, stale bool, err error) {
@@ -29,14 +29,13 @@ func (r *Registry) ResolveTag(
 	return tag.Digest, false, err
 }
 
-// StaleTagsLeft returns for how much longer tags resolve without a quorum of the catalog. It is 0 when they no longer
-// do.
+// StaleTagsLeft returns how much longer tags can be resolved without a catalog quorum, or 0 if that period has expired.
 func (r *Registry) StaleTagsLeft() time.Duration {
 	return max(0, r.cfg.StaleTags-time.Since(r.catalog.LeaderSeen()))
 }
 
 // ResolveManifest returns the media type of manifest d in repo, or oci.ErrNotFound. Without a quorum it uses the last
-// known state, as findRepoLink does. The type is "" when only a cached repository link says that repo has d.
+// known state, as findRepoLink does. The media type is empty if d is known only from a cached repository link.
 func (r *Registry) ResolveManifest(
 	ctx context.Context, repo oci.Repository, d oci.Digest,
 ) (mediaType string, err error) {
@@ -47,7 +46,7 @@ func (r *Registry) ResolveManifest(
 			if _, found := r.repoLinks.Find(ctx, repo, d); found {
 				return "", nil
 			}
-			err = noQuorum // the local replica may lag, so "not found" proves nothing
+			err = noQuorum // the replica may be stale, so "not found" is inconclusive
 		}
 	}
 	if errors.Is(err, oci.ErrNotFound) {
@@ -71,7 +70,7 @@ func (r *Registry) ResolveBlob(ctx context.Context, repo oci.Repository, d oci.D
 }
 
 // Holds reports whether any hosted repository has the blob or manifest d. It needs no quorum, and may miss the latest
-// pushes. The error is catalog.ErrNoQuorum if no server responds.
+// pushes. It returns catalog.ErrNoQuorum if no server responds.
 func (r *Registry) Holds(ctx context.Context, d oci.Digest) (bool, error) {
 	return r.catalog.Holds(ctx, d, true)
 }
@@ -104,9 +103,8 @@ func (r *Registry) StatBlob(ctx context.Context, repo oci.Repository, d oci.Dige
 }
 
 // findRepoLink returns the repository link of blob d in repo. If the catalog has none, it drops this node's cached
-// entry and returns oci.ErrNotFound. Without a quorum it falls back to any replica of the catalog, and then to the
-// caches of the nodes. If none of these has the entry, the error is catalog.ErrNoQuorum, because the blob may still
-// exist.
+// entry and returns oci.ErrNotFound. Without a quorum it falls back to any catalog replica, and then to the caches of
+// the nodes. If none of these has the entry, the error is catalog.ErrNoQuorum, because the blob may still exist.
 func (r *Registry) findRepoLink(ctx context.Context, repo oci.Repository, d oci.Digest) (catalog.RepoLink, error) {
 	repoLink, found, err := r.catalog.RepoLink(ctx, repo.Path, d, false)
 	if errors.Is(err, catalog.ErrNoQuorum) {
@@ -115,7 +113,7 @@ func (r *Registry) findRepoLink(ctx context.Context, repo oci.Repository, d oci.
 			if size, remembered := r.repoLinks.Find(ctx, repo, d); remembered && size >= 0 {
 				return catalog.RepoLink{Size: size, Used: true}, nil
 			}
-			err = noQuorum // the local replica may lag, so "not found" proves nothing
+			err = noQuorum // the replica may be stale, so "not found" is inconclusive
 		}
 	}
 	if err != nil {

@@ -19,15 +19,15 @@ import (
 // KeepAll is the value of Rule.KeepTags and Rule.KeepDigests that removes nothing.
 const KeepAll = math.MaxInt
 
-// A Rule says how long tags and their former digests stay. The first rule that matches a tag applies. Anything that no
-// rule matches is kept.
+// A Rule is a retention policy for tags and their previous digests. The first rule that matches a tag applies. Anything
+// that no rule matches is kept.
 type Rule struct {
-	Match auth.Pattern // of repositories, without the prefix
+	Match auth.Pattern // matches repository paths, without the prefix
 	// Tags is a pattern for path.Match. Default "*", which also matches images that have no recorded tag.
 	Tags string
-	// KeepTags is how many matching tags stay in each repository: those that were set last. Default KeepAll.
+	// KeepTags is the number of most recently set matching tags to retain per repository. Default KeepAll.
 	KeepTags int
-	// KeepDigests is how many digests of each matching tag stay, including the current one. Default KeepAll.
+	// KeepDigests is the number of digests to retain per matching tag, including the current one. Default KeepAll.
 	KeepDigests int
 	// KeepPushed and KeepPulled additionally keep anything pushed or pulled within that time. Default 0 and 7 days.
 	KeepPushed, KeepPulled time.Duration
@@ -38,7 +38,7 @@ func DefaultRule() Rule {
 	return Rule{Tags: "*", KeepTags: KeepAll, KeepDigests: KeepAll, KeepPulled: 7 * 24 * time.Hour}
 }
 
-// pullPrecision returns the time between two records of pulls of one manifest.
+// pullPrecision returns the minimum interval between recorded pulls of a manifest.
 func (c Config) pullPrecision() time.Duration {
 	precision := maxPullPrecision
 	for _, rule := range c.Retention {
@@ -49,10 +49,11 @@ func (c Config) pullPrecision() time.Duration {
 	return precision
 }
 
-// Retain removes the tags and manifests that Config.Retention does not keep, and reports why the others stay. Their
-// blobs stay until Collect. It also deletes outdated history records. With dryRun it changes nothing. Each decision and
-// its removal are atomic with respect to pushes and pins. Call it on the leader of the catalog. After an error some
-// removals may have been applied.
+// Retain removes the tags and manifests that Config.Retention does not keep, and reports why the rest are retained. It
+// also deletes outdated history records. Blobs remain until Collect runs. If dryRun is true, nothing is changed.
+//
+// Retain must be called on the catalog leader. Each decision and its removal are atomic with respect to pushes and
+// pins. On error, some removals may have been applied.
 func (r *Registry) Retain(ctx context.Context, dryRun bool) (out imageapi.Retention, err error) {
 	v, err := r.catalog.Content(ctx)
 	if err != nil {
@@ -117,20 +118,20 @@ func summarize(decisions []imageapi.Decision) (out imageapi.Retention) {
 	return out
 }
 
-// A selection applies the rules of retention to one repository.
+// A selection applies the retention rules to one repository.
 type selection struct {
 	*graph
 	cfg            Config
 	now            time.Time
-	pushes         []pushRecord // the latest first
+	pushes         []pushRecord // newest first
 	pushed, pulled map[oci.Digest]time.Time
 
-	keptTags    map[string]string // the reason
+	keptTags    map[string]string // why each tag is retained
 	removedTags []catalog.Tag
 	decisions   []imageapi.Decision
 }
 
-// selectKept decides which tags and manifests of a repository stay. It changes nothing.
+// selectKept determines which tags and manifests to retain, without modifying the repository.
 func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) *selection {
 	s := &selection{
 		graph: newGraph(v, r.repository(repository)), cfg: r.cfg, now: now,
@@ -232,7 +233,7 @@ func (s *selection) keepDigests() {
 		reason := s.inUse(rule, image.Digest)
 		switch {
 		case rule == nil:
-		case image.Tag != "" && s.keptTags[image.Tag] == "" && rule.KeepTags != KeepAll: // they go with their tag
+		case image.Tag != "" && s.keptTags[image.Tag] == "" && rule.KeepTags != KeepAll: // removed with the tag
 		case rule.KeepDigests == KeepAll:
 			reason = "the rule for " + of + " has no keep_digests"
 		case newer[image.Tag] < rule.KeepDigests:
@@ -245,8 +246,8 @@ func (s *selection) keepDigests() {
 	}
 }
 
-// versions returns each manifest once for each tag that it has or had, newest first. A manifest without a recorded tag
-// has the tag "", unless it is a part of another one.
+// versions returns an entry for each current or former tag of each manifest, newest first. Top-level manifests with no
+// recorded tag are included with an empty tag.
 func (s *selection) versions() []oci.Image {
 	var all []oci.Image
 	seen, tagged := map[oci.Image]bool{}, map[oci.Digest]bool{}

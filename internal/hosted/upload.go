@@ -18,30 +18,29 @@ const (
 	maxUnpublished = 4096
 )
 
-// An Upload is a blob that a client sends in one or more requests. One goroutine uses it; others may call Offset
-// meanwhile.
+// An Upload is a blob that a client sends in one or more requests. Only Offset may be called concurrently with other
+// methods.
 type Upload interface {
-	// ID returns the name under which OpenUpload finds the upload again.
+	// ID returns the identifier to pass to OpenUpload.
 	ID() string
-	// Offset returns the number of bytes that have arrived.
+	// Offset returns the number of bytes received.
 	Offset() int64
-	// Append adds all bytes of r and returns how many were kept, even after an error. It fails with oci.ErrTooLarge,
-	// with blobstore.ErrNotStored when the disk is full, and with the error of r.
+	// Append copies r to the upload and returns the number of bytes stored, even on error. It may return
+	// oci.ErrTooLarge, blobstore.ErrNotStored if the disk is full, or an error from r.
 	Append(ctx context.Context, r io.Reader) (int64, error)
-	// Commit turns the upload into blob d of its repository. It returns when enough servers have the blob on disk and
-	// the catalog has its repository link. It fails with an *oci.MismatchError when the bytes do not have that digest,
-	// with replicas.ErrTooFew, and with catalog.ErrNoQuorum. After an error Commit may be retried.
+	// Commit stores the upload as blob d. It returns once the blob is on disk on enough servers and linked to the
+	// repository in the catalog. It may return an *oci.MismatchError if the content does not match d,
+	// replicas.ErrTooFew or catalog.ErrNoQuorum. A failed Commit may be retried.
 	Commit(ctx context.Context, d oci.Digest) error
-	// Cancel removes the upload and its bytes.
+	// Cancel discards the upload and its data.
 	Cancel() error
-	// Close ends the use of the upload by this caller; OpenUpload opens it again. After Commit or Cancel it does
-	// nothing.
+	// Close releases the upload so that OpenUpload can reopen it. It is a no-op after Commit or Cancel.
 	Close() error
 }
 
-// StartUpload starts an upload into repo. algorithm, oci.SHA256 or oci.SHA512, is used to hash the bytes while they
-// arrive. The bytes are also forwarded to the other servers if there are only a few. StartUpload checks the quorum and
-// the space, so that a client does not send a large blob in vain, and an agent can choose another server.
+// StartUpload starts an upload to repo. Incoming data is hashed with algorithm, oci.SHA256 or oci.SHA512, and in small
+// farms is also streamed to the other servers. StartUpload checks for a quorum and free space first, so that a push
+// fails before a large blob is sent and an agent can choose another server.
 func (r *Registry) StartUpload(ctx context.Context, repo oci.Repository, algorithm string) (Upload, error) {
 	if err := r.writable(ctx); err != nil {
 		return nil, err
@@ -58,7 +57,7 @@ func (r *Registry) StartUpload(ctx context.Context, repo oci.Repository, algorit
 }
 
 // OpenUpload opens an unfinished upload into repo, to continue it in another request. It also finds an upload whose
-// bytes are complete but whose Commit failed. The error is oci.ErrNotFound when repo has no such upload, and
+// bytes are complete but whose Commit failed. It returns oci.ErrNotFound when repo has no such upload, and
 // blobstore.ErrBusy while another request uses it.
 func (r *Registry) OpenUpload(_ context.Context, repo oci.Repository, id string) (Upload, error) {
 	if b, ok := r.unpublished.Get(id); ok && b.repo == repo {
@@ -114,8 +113,8 @@ func (u *receivedUpload) ID() string { return u.id }
 // Offset implements Upload.
 func (u *receivedUpload) Offset() int64 { return u.size }
 
-// Append implements Upload. It drops the bytes of r, up to the size of the blob: a client that got an error for its
-// last request sends the same body again. The digest of the blob has been checked, so the repeated bytes need no check.
+// Append implements Upload. It discards up to the blob's size from r, because a client resends the body when it retries
+// a failed request. The stored blob has already been verified, so the resent data is not checked.
 func (u *receivedUpload) Append(_ context.Context, r io.Reader) (int64, error) {
 	n, err := io.Copy(io.Discard, io.LimitReader(r, u.size+1))
 	if err == nil && n > u.size {
@@ -165,9 +164,9 @@ func (r *Registry) addRepoLink(ctx context.Context, repo oci.Repository, d oci.D
 	return nil
 }
 
-// Mount adds blob d of repository from to repo as well, so that the client need not upload it. If from is zero, any
-// repository counts, but only for blobs on this node's disk. Mount reports false without an error when the client has
-// to upload the blob, because from is not hosted or does not have it, or too few replicas are left.
+// Mount links blob d from another repository into repo, so that the client need not upload it. If from is zero, any
+// repository may be the source, but the blob must be on this node's disk. Mount returns false, nil if the client must
+// upload the blob: the source is not hosted or does not contain it, or too few replicas remain.
 func (r *Registry) Mount(ctx context.Context, repo, from oci.Repository, d oci.Digest) (bool, error) {
 	if err := r.writable(ctx); err != nil {
 		return false, err

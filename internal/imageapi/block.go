@@ -7,27 +7,26 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// MaxReasonBytes limits the reason of a Block.
+// MaxReasonBytes is the maximum length of Block.Reason.
 const MaxReasonBytes = 200
 
 // A Block makes every node reject a digest, under any name.
 type Block struct {
 	Digest oci.Digest `json:"digest"`
-	// Manifests are blocked too, because Digest is an index that lists them. Anybody can list an innocent image in an
-	// index, so they are blocked only in Repositories.
+	// Manifests lists the child manifests if Digest is an index. They are blocked only in Repositories, because an
+	// attacker could list a legitimate image in an index.
 	Manifests    []oci.Digest `json:"manifests,omitempty"`
 	Repositories []string     `json:"repositories,omitempty"`
-	// Incomplete says that the farm could not read the manifest, or that it lists too many others, so Manifests may be
-	// incomplete.
+	// Incomplete indicates that child manifests may not all be blocked, because a manifest was unreadable, the index
+	// was too large, or no repository was found.
 	Incomplete bool `json:"incomplete,omitempty"`
-	// Name is the repository and the tag that the operator gave. It is zero if the operator gave a bare digest.
+	// Name is the repository and tag that the operator specified. It is zero for a bare digest.
 	Name   oci.Image `json:"name,omitzero"`
-	Reason string    `json:"reason"` // clients see it
+	Reason string    `json:"reason"` // shown to clients
 	Since  time.Time `json:"since"`
 }
 
-// Covers reports whether the block applies to the digest of image in its repository. An image without a repository
-// stands for any.
+// Covers reports whether the block applies to image. An image without a repository matches any repository.
 func (b Block) Covers(image oci.Image) bool {
 	if b.Digest == image.Digest {
 		return true

@@ -1,8 +1,7 @@
-// Package imageapi defines the requests and results of an operator's commands for images: warm, pin, and those of
-// p2pctl image.
+// Package imageapi defines the requests and results for image commands such as p2pctl warm, pin and image.
 //
-// The admin API sends these types as JSON. Packages rollout and hosted do the work. All
-// types are plain values.
+// Start with [Command], [Request] and [Result], which are plain values that the admin API sends as JSON. Packages
+// rollout and hosted implement the commands.
 package imageapi
 
 import (
@@ -12,11 +11,11 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Errors of the commands, in addition to oci.ErrNotFound for an unknown image. Match them with errors.Is.
+// Commands return these errors, or oci.ErrNotFound for an unknown image. Test for them with errors.Is.
 var (
-	// ErrInvalid means that a name or an option of the request is wrong.
+	// ErrInvalid means that the request contains an invalid name or option.
 	ErrInvalid = errors.New("invalid")
-	// ErrRefused means that the state of the farm or of the upstream does not allow the request. The text says why.
+	// ErrRefused means that the state of the farm or upstream prevents the request. The message gives the reason.
 	ErrRefused = errors.New("refused")
 	// ErrNotServer means that the node is an agent.
 	ErrNotServer = errors.New("this host is an agent: run this on a server")
@@ -24,8 +23,7 @@ var (
 	ErrNoAnswer = errors.New("a host did not respond")
 )
 
-// A Command is the last element of a path of the admin API. The method of rollout.Operator with the same name describes
-// each.
+// A Command is the last element of an admin API path. Each is documented by the corresponding rollout.Operator method.
 type Command string
 
 // The commands.
@@ -49,39 +47,39 @@ const (
 
 // A Request holds the parameters of a command. Each command uses some of the fields.
 type Request struct {
-	// Images are names as oci.Names.Image parses them. A digest may be short: six or more hex digits. SetBlock, Unblock
-	// and Inspect take one image, which may be a complete digest without a repository.
+	// Images lists names in the syntax of oci.Names.Image. Digests may be abbreviated to six or more hex digits.
+	// SetBlock, Unblock and Inspect take one image, which may be a full digest without a repository.
 	Images []string `json:"images,omitempty"`
 	// Hosts selects the hosts to warm: "all" or "", "50%", "zone=a", "role=agent", or a comma-separated list of node
 	// IDs, host names and zones.
 	Hosts string `json:"hosts,omitempty"`
-	// Platforms are fetched instead of each host's own, such as "linux/arm64".
+	// Platforms lists the platforms to fetch, such as "linux/arm64". By default, each host fetches its own.
 	Platforms []string `json:"platforms,omitempty"`
 	// Percent is the share of the selected hosts, from 0 to 100, that must be able to store the images.
 	Percent float64 `json:"percent,omitempty"`
-	// Seconds is how long the images stay warm or pinned. For a pin, 0 means until it is lifted.
+	// Seconds is how long the images stay warm or pinned. For a pin, 0 means no expiry.
 	Seconds float64 `json:"seconds,omitempty"`
-	// Extend keeps the end of an earlier warm-up job of the same images and hosts, if that is later.
+	// Extend prevents the request from shortening an existing warm-up job for the same images and hosts.
 	Extend bool `json:"extend,omitempty"`
-	// Hold pins the tags at their old digests before the hosts are warmed. Such a pin ends with Release, or a minute
-	// after the last command that has it in IfPinned.
+	// Hold pins the tags to their old digests before the hosts are warmed. A hold lasts until Release, or until about a
+	// minute after the last command that lists it in IfPinned.
 	Hold bool `json:"hold,omitempty"`
-	// FollowPins makes Warm take the digest of a pinned tag from its pin, and not from the upstream.
+	// FollowPins makes Warm use a tag's pinned digest, if any, instead of querying the upstream.
 	FollowPins bool `json:"follow_pins,omitempty"`
 	// Engine makes the engines of the hosts pull the images too. A host is then ready only when its engine has them.
 	Engine bool `json:"engine,omitempty"`
-	// Parallel limits the engines that pull at the same time: a number, or a share of the hosts such as "25%". "" means
-	// no limit.
+	// Parallel limits how many engines pull concurrently, as a number or a percentage of the hosts such as "25%". ""
+	// means no limit.
 	Parallel string `json:"parallel,omitempty"`
-	// User is the login that has sent the request, for the history of pins. It is "" for an operator of a server.
+	// User is the authenticated user, recorded in the pin history. It is "" for a server operator.
 	User string `json:"-"`
-	// IfPinned are pins that must be unchanged. Otherwise SetPin is refused. Progress and SetPin renew them.
+	// IfPinned lists pins that must be unchanged for SetPin to succeed. Progress and SetPin renew them.
 	IfPinned []oci.Image `json:"if_pinned,omitempty"`
 	// Kind limits a list to Hosted or to Cached images. "" means both.
 	Kind string `json:"kind,omitempty"`
-	// KeepPins makes SetBlock change nothing if the block would end a pin.
+	// KeepPins makes SetBlock change nothing if the block would remove a pin.
 	KeepPins bool `json:"keep_pins,omitempty"`
-	// Reason says why an image is blocked.
+	// Reason explains why an image is blocked.
 	Reason string `json:"reason,omitempty"`
 }
 
@@ -99,21 +97,21 @@ type Result struct {
 	Blocks  []Block `json:"blocks,omitempty"`
 	// Keeps are the images that stay warm indefinitely, sorted by name.
 	Keeps []Keep `json:"keeps,omitempty"`
-	// Unpinned are the pins that a block has ended.
+	// Unpinned lists the pins that a block removed.
 	Unpinned []oci.Image `json:"unpinned,omitempty"`
-	// RunsOn are the IDs of the nodes whose p2pengine sees a container of the inspected image, under any name.
+	// RunsOn lists the IDs of nodes where p2pengine reports a container running the inspected image, under any name.
 	RunsOn []string `json:"runs_on,omitempty"`
-	// Replaced are the tags that had other digests before an import.
+	// Replaced lists the tags that an import moved to a different digest.
 	Replaced []Replacement `json:"replaced,omitempty"`
-	// Started says that the hosts are being warmed. It is false when too few of them can store the images.
+	// Started indicates that the hosts are being warmed. It is false when too few of them can store the images.
 	Started bool `json:"started,omitempty"`
 	// Hosts is the progress of the hosts that are warmed, sorted by ID.
 	Hosts []Host `json:"hosts,omitempty"`
-	// Failed are the members that did not respond, or could not do their part.
+	// Failed lists the members that did not respond or reported an error.
 	Failed []Host `json:"failed,omitempty"`
-	// Engines has the hosts that know something about their engines, sorted by ID.
+	// Engines lists the available engine reports, sorted by node ID.
 	Engines []Engine `json:"engines,omitempty"`
-	// Truncated says that there are more images than fit into one response.
+	// Truncated indicates that there are more images than fit into one response.
 	Truncated bool `json:"truncated,omitempty"`
 }
 
@@ -121,13 +119,13 @@ type Result struct {
 type Image struct {
 	Name oci.Image `json:"name"` // with its digest
 	Kind string    `json:"kind,omitempty"`
-	// Pull is the argument for docker pull on a host of the farm. It names the digest.
+	// Pull is the digest reference to pass to docker pull on a host in the farm.
 	Pull string `json:"pull,omitempty"`
-	// Private says that clients need a login for the upstream: the image is neither public nor shared. Only SetPin
-	// reports it.
+	// Private indicates that clients need upstream credentials, because the image is neither public nor shared. Only
+	// commands that change the plan, such as SetPin, report it.
 	Private bool `json:"private,omitempty"`
-	// Bearer says that the node challenges all clients for a token of the image's upstream (mirror_auth: bearer). Only
-	// SetPin reports it.
+	// Bearer indicates that the node challenges all clients for a token from the image's upstream (mirror_auth:
+	// bearer). It is reported along with Private.
 	Bearer bool `json:"bearer,omitempty"`
 	// Bytes is the size of the manifests, configs and layers. For a cached image, it counts only platforms that are on
 	// the same host.
@@ -137,7 +135,7 @@ type Image struct {
 	// Hosts are the IDs of the nodes that have all layers of at least one platform.
 	Hosts     []string  `json:"hosts,omitempty"`
 	WarmUntil time.Time `json:"warm_until,omitzero"`
-	// Kept says that the image stays warm indefinitely; see Keep.
+	// Kept indicates that the image stays warm indefinitely; see Keep.
 	Kept bool `json:"kept,omitempty"`
 	// Receiving is the number of nodes that are downloading one of the layers.
 	Receiving int `json:"receiving,omitempty"`
@@ -146,8 +144,8 @@ type Image struct {
 // A Pin holds a tag at one digest.
 type Pin struct {
 	Name  oci.Image `json:"name"`           // with tag and digest
-	Until time.Time `json:"until,omitzero"` // by the clock of the catalog's leader; zero: until it is lifted
-	// Held says that the pin only holds the tag while a deployment runs; see Request.Hold.
+	Until time.Time `json:"until,omitzero"` // expiry by the catalog leader's clock; zero means never
+	// Held indicates a temporary pin that lasts only during a deployment; see Request.Hold.
 	Held bool `json:"held,omitempty"`
 }
 
@@ -155,19 +153,19 @@ type Pin struct {
 // and otherwise its upstream.
 type Keep struct {
 	Name       string     `json:"name"`            // with a tag or a digest
-	Digest     oci.Digest `json:"digest,omitzero"` // that the hosts keep now; zero for none
+	Digest     oci.Digest `json:"digest,omitzero"` // digest currently kept warm, if any
 	Hosts      string     `json:"hosts"`           // as in Request.Hosts
 	Engine     bool       `json:"engine,omitempty"`
-	Configured bool       `json:"configured,omitempty"` // it comes from warm.keep, and not from a command
-	Error      string     `json:"error,omitempty"`      // why the farm cannot follow the name now
+	Configured bool       `json:"configured,omitempty"` // set by warm.keep rather than by a command
+	Error      string     `json:"error,omitempty"`      // why the last refresh failed
 }
 
 // A Push is an entry in the history of a tag: a push, a retag or a pin.
 type Push struct {
 	Digest  oci.Digest `json:"digest"`
 	Time    time.Time  `json:"time,omitzero"`     // zero when it was not recorded
-	User    string     `json:"user,omitempty"`    // "" for a client without a login
-	Node    string     `json:"node,omitempty"`    // that received the push or the command
+	User    string     `json:"user,omitempty"`    // "" for an anonymous client
+	Node    string     `json:"node,omitempty"`    // node that received the push or command
 	Retag   bool       `json:"retag,omitempty"`   // an operator moved the tag
 	Current bool       `json:"current,omitempty"` // the tag has this digest now
 	Removed bool       `json:"removed,omitempty"` // the repository no longer has the manifest
@@ -182,10 +180,10 @@ type Host struct {
 	ID    string `json:"id"`
 	Ready bool   `json:"ready"`          // everything is on its disk or, with Request.Engine, in its engine
 	Step  string `json:"step,omitempty"` // with Request.Engine: Queued, Unpacking or ""
-	Bytes int64  `json:"bytes"`          // on its disk
-	Total int64  `json:"total"`          // 0 while it does not have the manifests
+	Bytes int64  `json:"bytes"`          // bytes on disk so far
+	Total int64  `json:"total"`          // total bytes; 0 until the node has the manifests
 	Error string `json:"error,omitempty"`
-	// Final says that the image itself causes Error, so that waiting does not help.
+	// Final indicates that Error is caused by the image itself, so retrying will not help.
 	Final bool `json:"final,omitempty"`
 }
 
@@ -205,7 +203,7 @@ func (r Result) Ready() int {
 	return n
 }
 
-// A Decision says what the retention rules do with a hosted tag, or with a manifest if Name has no tag.
+// A Decision is the retention outcome for a hosted tag, or for a manifest if Name has no tag.
 type Decision struct {
 	Name   oci.Image `json:"name"`
 	Remove bool      `json:"remove"`
@@ -214,30 +212,29 @@ type Decision struct {
 
 // A Retention is the result of applying the retention rules.
 type Retention struct {
-	Tags      int `json:"tags"`      // removed
-	Manifests int `json:"manifests"` // removed
-	Kept      int `json:"kept"`      // tags and manifests in repositories that have a rule
-	// Decisions has the first MaxListed of them, removals first.
+	Tags      int `json:"tags"`      // number of tags removed
+	Manifests int `json:"manifests"` // number of manifests removed
+	Kept      int `json:"kept"`      // tags and manifests kept in repositories that have a rule
+	// Decisions lists up to MaxListed decisions, removals first.
 	Decisions []Decision `json:"decisions,omitempty"`
 }
 
-// MaxListed is the largest number of images or decisions in the response of one node.
+// MaxListed is the maximum number of images or decisions in one node's response.
 const MaxListed = 5000
 
-// Sizes adds up the sizes of images. It keeps no list of each image's blobs, because clients decide how long those
-// lists are.
+// Sizes accumulates image sizes. It does not store per-image blob lists, because clients control their length.
 type Sizes struct {
 	bytes, shared map[oci.Digest]int64 // by image
 	firstUse      map[oci.Digest]use   // by blob
 }
 
-// A use says that an image has a blob. unshared is the part of the blob's size that does not count as shared yet.
+// A use records the first image to reference a blob. unshared is the number of bytes not yet counted as shared.
 type use struct {
 	image    oci.Digest
 	unshared int64
 }
 
-// NewSizes returns Sizes without images.
+// NewSizes returns an empty Sizes.
 func NewSizes() Sizes {
 	return Sizes{bytes: map[oci.Digest]int64{}, shared: map[oci.Digest]int64{}, firstUse: map[oci.Digest]use{}}
 }
@@ -248,8 +245,8 @@ func (s Sizes) Has(image oci.Digest) bool {
 	return ok
 }
 
-// Add counts a manifest or blob of size bytes for an image. Call it once for each pair. Only a blob that exists can
-// count as shared, so that a list of invented digests takes no memory.
+// Add adds a manifest or blob of size bytes to an image's total. Call it once per image and blob. Only existing blobs
+// are tracked for sharing, so that bogus digests consume no memory.
 func (s Sizes) Add(image, blob oci.Digest, size int64, exists bool) {
 	s.bytes[image] += size
 	if !exists {

@@ -9,26 +9,26 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// maxAttestations limits the attestations of one goal. BuildKit makes one for each platform.
+// maxAttestations limits the number of attestations per goal. BuildKit creates one per platform.
 const maxAttestations = 64
 
-// forAttestations returns the goal that accompanies g if its image is attested.
+// forAttestations returns the goal for the attestations of g's image.
 //
-// Docker 29 pulls the attestation of a platform, the attestation's list of referrers, and the signatures in that list.
-// Other engines need none of them, and a registry or an archive may lack them. So they have a task of their own, whose
-// errors fail no command and raise no alarm.
+// Docker 29 pulls a platform's attestation, its referrers list and the signatures in that list. Other engines do not
+// need them, and a registry or archive may lack them. They are therefore fetched by a separate task, whose errors
+// neither fail commands nor raise alarms.
 func (g goal) forAttestations() goal {
 	g.attestations = true
 	return g
 }
 
-// fetchAttestations fetches as much as it can of the attestations of a task and of their referrers.
+// fetchAttestations fetches a task's attestations and their referrers on a best-effort basis.
 func (wr *Warmer) fetchAttestations(ctx context.Context, t *task) error {
 	g := t.goal
 	if err := wr.allow(ctx, g); err != nil {
 		return err
 	}
-	// An import must not make hosts contact the upstream for something that its archive lacked.
+	// For an imported image, do not contact the upstream for content that was missing from the archive.
 	source := wr.parts.Images.Source(ctx, g.image.Repository, g.image.Digest)
 	read := wr.fetchedManifests(ctx, source)
 	attestations, err := findAttestations(read, g)

@@ -14,14 +14,15 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// The limits of imageapi.Block.Manifests and Repositories, so that a block fits into one setting of the catalog.
+// Length limits for imageapi.Block.Manifests and Repositories, so that a block fits in one catalog setting.
 const maxBlockedManifests, maxBlockedRepositories = 400, 20
 
-// Block makes all nodes reject the single image in q.Images, which may be a bare digest. It ends the pins and warm-up
-// jobs of that image, and returns when all reachable members have stored the block. It works without the upstream.
-// Blocking the same digest again replaces the reason.
+// Block makes all nodes reject the single image in q.Images, which may be a bare digest. It removes the image's pins
+// and warm-up jobs, and returns once all reachable members have stored the block. It works even if the upstream is
+// unavailable. Blocking the same digest again replaces the reason.
 //
-// With q.KeepPins, Block changes nothing if it would end a pin. The result then has these Pins, and no Blocks.
+// If q.KeepPins is set and a pin other than a hold would be removed, Block changes nothing and returns the affected
+// Pins with no Blocks.
 func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	if err := checkReason(q.Reason); err != nil {
 		return out, err
@@ -65,12 +66,12 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 	return out, nil
 }
 
-// repositoriesOf returns the repository of image or, for a bare digest, those in which the farm has it.
+// repositoriesOf returns the image's repository or, for a bare digest, the farm's repositories that contain it.
 func (o *Operator) repositoriesOf(ctx context.Context, p *imagePlan, image oci.Image) (names []string) {
 	if image.Repository != (oci.Repository{}) {
 		return []string{image.Repository.String()}
 	}
-	listed, _ := o.list(ctx, p, "", filter{digests: []oci.Digest{image.Digest}}) // none makes the block incomplete
+	listed, _ := o.list(ctx, p, "", filter{digests: []oci.Digest{image.Digest}}) // on error, the block is incomplete
 	for _, i := range listed.Images {
 		names = append(names, i.Name.Repository.String())
 	}
@@ -118,8 +119,7 @@ func (o *Operator) resolveToBlock(ctx context.Context, p *imagePlan, image oci.I
 	return image, err
 }
 
-// listedBy returns the manifests that image lists if it is an index, including those of nested indexes. After an error
-// it still returns all that it found.
+// listedBy returns the manifests that an index lists, recursively. On error it returns partial results.
 func (o *Operator) listedBy(ctx context.Context, image oci.Image) (found []oci.Digest, _ error) {
 	var errs []error
 	for queue := []oci.Digest{image.Digest}; len(queue) > 0; queue = queue[1:] {
@@ -144,8 +144,7 @@ func (o *Operator) listedBy(ctx context.Context, image oci.Image) (found []oci.D
 	return found, errors.Join(errs...)
 }
 
-// readAnywhere returns the manifest of image from any node's cache. It falls back to the image's repository, if image
-// names one.
+// readAnywhere returns the image's manifest from any node's cache, falling back to its repository if specified.
 func (o *Operator) readAnywhere(ctx context.Context, image oci.Image) (oci.Manifest, error) {
 	images := o.parts.Images
 	mediaType, raw, err := images.HeldManifest(ctx, image.Digest)
@@ -160,7 +159,7 @@ func (o *Operator) readAnywhere(ctx context.Context, image oci.Image) (oci.Manif
 	return oci.ParseManifest(mediaType, raw)
 }
 
-// plannedWith returns the pinned and warm images that b blocks, entirely or for one platform. They have no tags.
+// plannedWith returns digest references for the pinned and warm images that b blocks on at least one platform.
 func (o *Operator) plannedWith(ctx context.Context, p *imagePlan, b imageapi.Block) (found []oci.Image) {
 	planned := p.pinnedImages()
 	for _, w := range p.WarmupJobs {
@@ -174,9 +173,8 @@ func (o *Operator) plannedWith(ctx context.Context, p *imagePlan, b imageapi.Blo
 	return found
 }
 
-// Unblock lifts the block of the single image in q.Images. A tag stands for the digest that was blocked under that tag.
-// A manifest that a blocked index lists can be unblocked alone. The pins and warm-up jobs that the block ended are not
-// restored.
+// Unblock removes the block on the single image in q.Images. A tag refers to the digest that was blocked under that
+// tag. A manifest in a blocked index can be unblocked individually. Pins and warm-up jobs are not restored.
 func (o *Operator) Unblock(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	image, p, err := o.beginBlock(ctx, q)
 	if err != nil {

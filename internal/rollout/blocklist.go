@@ -33,9 +33,8 @@ func blocksIn(v catalog.View) blocklist {
 	return parseBlocks(slices.Collect(v.Settings(state.BlockKeys, "")))
 }
 
-// check returns an *auth.DeniedError with the operator's reason if one of the digests is blocked in repo. All checks
-// for blocks go through it. The error names no repository, because the client may not know the one that the operator
-// gave.
+// check returns an *auth.DeniedError with the operator's reason if any of the digests is blocked in repo. All block
+// checks use it. The error omits the repository that the operator specified, to avoid disclosing it to the client.
 func (l blocklist) check(repo oci.Repository, digests ...oci.Digest) error {
 	for _, b := range l {
 		for _, d := range digests {
@@ -48,8 +47,8 @@ func (l blocklist) check(repo oci.Repository, digests ...oci.Digest) error {
 	return nil
 }
 
-// checkImage returns an error if image is blocked or, if read finds an index, one of the manifests that it lists.
-// Clients can still pull the other platforms of such an index, but the farm does not pin, warm or keep it.
+// checkImage returns an error if image is blocked, or if it is an index that read can load and that lists a blocked
+// manifest. Clients can still pull the other platforms of such an index, but the farm does not pin, warm or keep it.
 func (l blocklist) checkImage(read manifestReader, image oci.Image) error {
 	if len(l) == 0 {
 		return nil
@@ -67,7 +66,8 @@ func (l blocklist) covering(image oci.Image) blocklist {
 	return slices.DeleteFunc(slices.Clone(l), func(b imageapi.Block) bool { return !b.Covers(image) })
 }
 
-// decideBlock returns the actions that store b and end the pins and warm-up jobs of what it covers and of images.
+// decideBlock returns the actions that store b and remove the pins and warm-up jobs of every image that is covered by b
+// or listed in images.
 func decideBlock(v catalog.View, b imageapi.Block, images []oci.Image) ([]catalog.Action, error) {
 	if settingBytes(v, state.BlockKeys) > maxBlockBytes {
 		return nil, fmt.Errorf("%w: too many images are blocked", imageapi.ErrRefused)

@@ -16,12 +16,12 @@ import (
 type cache struct {
 	*env
 	warmer *Warmer
-	walks  chan struct{} // has an element while eachStored runs
+	walks  chan struct{} // semaphore that serializes eachStored
 }
 
-// storedNames returns the names of the images whose tags or manifests this node has, by digest. An image appears once
-// for each of its tags. An untagged image appears once, unless an index of its repository lists it. The result is
-// incomplete if ctx ends. order lists the digests, starting with the most recently resolved tag.
+// storedNames maps digests to the names of images whose tags or manifests this node stores. An image appears once per
+// tag. An untagged image appears once, unless an index in its repository lists it. order lists the digests, most
+// recently resolved tag first. The result is incomplete if ctx is cancelled.
 func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Image, order []oci.Digest) {
 	all := c.parts.Images.Known()
 	known := make(map[oci.Image]bool, len(all))
@@ -53,9 +53,9 @@ func (c *cache) storedNames(ctx context.Context) (names map[oci.Digest][]oci.Ima
 	return names, order
 }
 
-// eachStored calls visit for each image on this node's disk, and for the image also if it is stored, until ctx ends.
-// Because any client can fill the cache with huge manifests, visit must not retain the content, and only one walk runs
-// at a time.
+// eachStored calls visit for each image on this node's disk, until ctx is done. The "also" parameter specifies an
+// additional image to visit if it is stored. Because any client can fill the cache with huge manifests, visit must not
+// retain the content, and only one walk runs at a time.
 func (c *cache) eachStored(ctx context.Context, also oci.Image, visit func(names []oci.Image, stored content)) error {
 	select {
 	case c.walks <- struct{}{}:
@@ -80,8 +80,8 @@ func (c *cache) eachStored(ctx context.Context, also oci.Image, visit func(names
 	return context.Cause(ctx)
 }
 
-// list returns the images on this node's disk. The Hosts of an image name this node if it has all layers of a platform.
-// also is listed even if it is only a part of an index; it may be zero.
+// list returns the images on this node's disk. An image's Hosts field contains this node if it has all layers for at
+// least one platform. If the "also" parameter is nonzero, that image is listed even if it belongs to an index.
 //
 // Callers may truncate the list, so complete images come first, then images whose manifest is stored, and then bare
 // tags. Within each group, recently resolved tags come first.
@@ -118,9 +118,9 @@ func (c *cache) list(ctx context.Context, also oci.Image) ([]imageapi.Image, err
 	return images, err
 }
 
-// remove removes an image from this node's cache, and forgets all tags of its digest. It deletes the manifests and
-// blobs in parts, except those that other images on this node need. Even these leave the image's repository, unless
-// another image there has them, and then they are no longer public.
+// remove removes an image and all its tags from this node's cache. It deletes the manifests and blobs in parts unless
+// other images need them. Shared parts are unlinked from the image's repository or, if another image in that repository
+// uses them, lose their public status.
 func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest) error {
 	unused, unlinked, err := c.unusedByOthers(ctx, image, parts)
 	if err != nil {
@@ -142,8 +142,8 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 	return errors.Join(errs...)
 }
 
-// unusedByOthers returns the parts of an image that neither another image on this node nor a task needs, and those that
-// none needs in the same repository.
+// unusedByOthers returns two subsets of parts: the digests that no other image or task on this node uses, and the
+// digests that no other image or task in the same repository uses.
 func (c *cache) unusedByOthers(
 	ctx context.Context, image oci.Image, parts []oci.Digest,
 ) (anywhere, inRepository map[oci.Digest]bool, err error) {
@@ -174,7 +174,7 @@ func (c *cache) unusedByOthers(
 	return anywhere, inRepository, err
 }
 
-// watch returns how much this node has of each of the image's blobs, and who sent the bytes. It starts no download.
+// watch reports this node's progress on each blob and where the data came from. It does not start downloads.
 func (c *cache) watch(image oci.Image, blobs []oci.Digest) *rolloutpb.WatchReply {
 	r := &rolloutpb.WatchReply{FromPeers: map[string]int64{}, Limit: c.cfg.DownloadLimit}
 	for _, d := range blobs {
@@ -193,7 +193,6 @@ func (c *cache) watch(image oci.Image, blobs []oci.Digest) *rolloutpb.WatchReply
 	return r
 }
 
-// layerProgress returns how much of a blob this node has.
 func (c *cache) layerProgress(d oci.Digest) *rolloutpb.WatchReply_Layer {
 	if info, err := c.parts.Store.Stat(d); err == nil {
 		return &rolloutpb.WatchReply_Layer{Bytes: info.Size}

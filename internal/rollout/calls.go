@@ -41,7 +41,7 @@ func newCall[Q, R proto.Message](
 	return call[Q, R]{"/" + rolloutpb.Rollout_ServiceDesc.ServiceName + "/" + name, handle, timeout}
 }
 
-// The calls. rollout.proto describes them, and the table of roles in package peers says who may make them.
+// The RPCs are documented in rollout.proto. The role table in package peers determines who may call them.
 var (
 	callCheck        = newCall("Check", (*server).Check, time.Minute)
 	callProgress     = newCall("Progress", (*server).Progress, 5*time.Second)
@@ -62,8 +62,8 @@ var (
 const (
 	// gatherTimeout is how long invokeAll waits for forwarders before it calls the remaining members directly.
 	gatherTimeout = 2 * time.Second
-	// maxReplyFields limits the fields of a reply at all depths, counting each element of a list. An element of two
-	// bytes can take a hundred in memory.
+	// maxReplyFields limits the fields in a reply, including nested fields and list elements. An element that is two
+	// bytes on the wire can occupy a hundred in memory.
 	maxReplyFields = 1 << 18
 )
 
@@ -106,8 +106,8 @@ func invoke[Q, R proto.Message](ctx context.Context, cl *client, m member.Member
 	return unmarshalReply[R](encoded)
 }
 
-// unmarshalReply decodes a reply that was received as the unknown fields of an empty message. That detour allows it to
-// check maxReplyFields before it allocates anything.
+// unmarshalReply decodes a reply that was received as the unknown fields of an empty message. This allows it to enforce
+// maxReplyFields before allocating memory.
 func unmarshalReply[R proto.Message](encoded *emptypb.Empty) (none R, _ error) {
 	raw := encoded.ProtoReflect().GetUnknown()
 	if countFields(raw, none.ProtoReflect().Descriptor()) > maxReplyFields {
@@ -146,8 +146,8 @@ type outcome[R any] struct {
 	err    error
 }
 
-// invokeAll makes the same call to all the members, and returns their outcomes in the same order. In a large farm,
-// other members forward the call if the table of roles allows that; see peers.Gather.
+// invokeAll calls all the given members and returns their outcomes in the same order. In a large farm, other members
+// forward the call if the role table permits it; see peers.Gather.
 func invokeAll[Q, R proto.Message](
 	ctx context.Context, cl *client, members []member.Member, c call[Q, R], q Q,
 ) []outcome[R] {
@@ -171,14 +171,14 @@ func invokeAll[Q, R proto.Message](
 			return nil
 		})
 	}
-	_ = g.Wait() // none fails
+	_ = g.Wait() // errors are in outcomes
 	return outcomes
 }
 
-// invokeLeader makes a call to the leader of the catalog. It retries twice while the leader changes.
+// invokeLeader calls the catalog leader. It retries up to twice if the leader is changing or unreachable.
 func invokeLeader[Q, R proto.Message](ctx context.Context, cl *client, c call[Q, R], q Q) (r R, err error) {
 	for attempt := 1; ; attempt++ {
-		// This waits for an election.
+		// Reading the plan waits for any election to finish.
 		if err := cl.follower.fresh(ctx).err; err != nil {
 			return r, err
 		}
@@ -208,7 +208,7 @@ func failures[R any](outcomes []outcome[R]) (failed []imageapi.Host) {
 	return failed
 }
 
-// engines returns what the members know about their engines, sorted by ID.
+// engines returns the members' engine reports, sorted by node ID.
 func engines[R interface{ GetEngine() *rolloutpb.Engine }](outcomes []outcome[R]) (known []imageapi.Engine) {
 	for _, o := range outcomes {
 		if e := decodeEngine(o.reply.GetEngine()); e.IsKnown() {
@@ -220,7 +220,7 @@ func engines[R interface{ GetEngine() *rolloutpb.Engine }](outcomes []outcome[R]
 	return known
 }
 
-// errorCodes lists the errors that errors.Is still matches after they arrive from another node.
+// errorCodes maps sentinel errors to gRPC codes, so that errors.Is works across nodes.
 var errorCodes = []struct {
 	err  error
 	code codes.Code
@@ -239,7 +239,7 @@ func toStatus(err error) error {
 			return status.Error(known.code, err.Error())
 		}
 	}
-	// Only the table of roles and the codec return a bare gRPC error. A wrapped one belongs to some other call.
+	// Only the role check and the codec return unwrapped gRPC errors. A wrapped error comes from a nested call.
 	if _, isStatus := err.(interface{ GRPCStatus() *status.Status }); isStatus || err == nil {
 		return err
 	}
@@ -262,7 +262,7 @@ func fromStatus(err error) error {
 	return e
 }
 
-// A remoteError is another node's error. It matches its kind if errorCodes has that.
+// A remoteError is an error from another node. It wraps the corresponding sentinel in errorCodes, if any.
 type remoteError struct {
 	kind error
 	text string

@@ -21,8 +21,8 @@ import (
 type Config struct {
 	// Network is used to call webhooks. Default: hostnet.OS.
 	Network hostnet.Network
-	// DownloadLimit is this node's limit for downloads from peers, in bytes a second. It is only shown in reports. 0
-	// means none.
+	// DownloadLimit is the rate limit for downloads from peers, in bytes per second, or 0 for no limit. This package
+	// only reports it.
 	DownloadLimit int64
 	// File stores this node's copy of the plan.
 	File string
@@ -31,13 +31,13 @@ type Config struct {
 	// Names parses the names that operators enter. Registry is the "host:port" at which engines reach their node.
 	Names    oci.Names
 	Registry string
-	// Bearer says that the node challenges all clients for a token of the default upstream.
+	// Bearer indicates that the node challenges all clients for a token from the default upstream.
 	Bearer bool
 	// Platform is this host's platform, as "os/architecture[/variant]". Default: Linux on this program's architecture.
 	Platform string
 	// Copies is the number of servers that keep the layers of a pinned or running image.
 	Copies int
-	// MaxKept limits the total bytes of those images and of hosted blobs on this server. 0 means no limit.
+	// MaxKept limits the total bytes of pinned images, running images and hosted blobs on a server. 0 means no limit.
 	MaxKept int64
 	// Patience is how long a request for a tag waits for the plan before it falls back to this node's copy. Default 2
 	// s.
@@ -49,14 +49,13 @@ type Config struct {
 	OnPush []PushRule
 	// Keep lists the images that stay warm on all hosts while this node leads the catalog. Default: none.
 	Keep []string
-	// ExpectFastStart says that this host should have fast start, so that its status reports when it is missing.
-	// Default false.
+	// ExpectFastStart makes this host's status report a problem if fast start is inactive. Default false.
 	ExpectFastStart bool
 }
 
 // A PushRule describes the actions to take after a tag is pushed to a matching hosted repository.
 type PushRule struct {
-	Match   auth.Pattern // of repositories, without the prefix
+	Match   auth.Pattern // repository pattern, without the hosted prefix
 	Warm    string       // hosts, as in imageapi.Request.Hosts; "" for none
 	Webhook string       // URL that gets a POST request after the hosts are warm; "" for none
 }
@@ -68,7 +67,7 @@ func Default() Config {
 	}
 }
 
-// Members knows the nodes of the farm. *gossip.Gossip implements it.
+// Members provides the farm's membership. *gossip.Gossip implements it.
 type Members interface {
 	Self() member.Member
 	Members() []member.Member
@@ -87,6 +86,6 @@ type Parts struct {
 	Warmed func(oci.Repository, []oci.Descriptor)
 	// HasClients reports whether an engine has pulled through this node or runs on its host.
 	HasClients func() bool
-	// LacksMirror reports whether the node knows, without p2pengine, that this host's engine does not use it.
+	// LacksMirror reports whether this host's engine is known to bypass the node. It does not rely on p2pengine.
 	LacksMirror func() bool
 }

@@ -12,26 +12,25 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Limits for one image, with all its platforms. They bound the memory that a client can make a node use.
+// Per-image limits, across all platforms. They bound the memory that a client can make a node allocate.
 const (
 	maxManifests = 1024
-	maxBlobs     = 32 << 10 // a blob counts for each manifest that lists it
-	petabyte     = 1 << 50  // the largest size of a blob, so that sums of false sizes do not overflow
+	maxBlobs     = 32 << 10 // a blob counts once per manifest that lists it
+	petabyte     = 1 << 50  // maximum blob size, so that sums of forged sizes cannot overflow
 )
 
-// errNoPlatform means that an image does not exist for a platform.
 var errNoPlatform = errors.New("the image is not available for the platform")
 
 // A content lists the manifests and blobs of an image, for some platforms.
 type content struct {
-	sizes map[oci.Digest]int64 // of manifests and blobs, in bytes
-	blobs []oci.Descriptor     // configs and layers, each once, with digest and size; a layer also has its media type
-	// images has the blobs of each platform. An attestation is not a platform.
+	sizes map[oci.Digest]int64 // manifest and blob sizes in bytes
+	blobs []oci.Descriptor     // unique configs and layers: only digest, size and, for layers, media type
+	// images lists the blobs of each platform, excluding attestations.
 	images [][]oci.Descriptor
-	listed int // sum of the lengths in images
-	// plainConfig is the configuration of a container image without an index, and otherwise zero.
+	listed int // number of blob references, including duplicates
+	// plainConfig is the config descriptor if this is a container image without an index.
 	plainConfig oci.Descriptor
-	// attested says that the index has attestations of the requested platforms. They are not part of this content.
+	// attested is true if the index has attestations for the requested platforms. They are not included here.
 	attested bool
 }
 
@@ -39,7 +38,7 @@ type content struct {
 type manifestReader func(d oci.Digest) (mediaType string, raw []byte, err error)
 
 // readContent returns the manifests and blobs of the image d for the given platforms, or for all platforms if none is
-// given. It skips layers that clients download from other URLs. After an error it still returns all that it found.
+// given. It skips layers that clients download from external URLs. On error it returns partial results.
 func readContent(read manifestReader, d oci.Digest, platforms []string) (content, error) {
 	return readManifests(read, []oci.Digest{d}, platforms)
 }
@@ -93,7 +92,7 @@ func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]
 	var blobs []oci.Descriptor
 	for _, b := range m.Blobs() {
 		if len(b.URLs) == 0 {
-			short := oci.Descriptor{Digest: b.Digest, Size: b.Size} // the other fields can have any length
+			short := oci.Descriptor{Digest: b.Digest, Size: b.Size} // drop fields of unbounded length
 			if oci.IsLayerType(b.MediaType) {
 				short.MediaType = b.MediaType
 			}
@@ -118,10 +117,10 @@ type indexEntry struct {
 	Platform *platformFields
 }
 
-// platformFields are the same in an index and in the configuration of an image.
+// platformFields holds the platform fields common to index entries and image configurations.
 type platformFields struct{ OS, Architecture, Variant string }
 
-// usualVariants has the variant that engines assume for an architecture without one.
+// usualVariants maps each architecture to the variant that engines assume by default.
 var usualVariants = map[string]string{"amd64": "v1", "arm": "v7", "arm64": "v8"}
 
 // fit rates how well the entry matches a platform: 2 for an exact match, 1 for a fallback, and 0 for no match.
@@ -169,8 +168,8 @@ func choosePlatforms(raw []byte, platforms []string) (chosen []oci.Digest, err e
 	return chosen, nil
 }
 
-// checkConfigPlatform returns errNoPlatform unless the image configuration raw matches each of the platforms, by the
-// rules for an index. A configuration that names no platform matches all.
+// checkConfigPlatform returns errNoPlatform unless the image configuration raw matches every platform, using the same
+// rules as for an index. A configuration without a platform always matches.
 func checkConfigPlatform(raw []byte, platforms []string) error {
 	var p platformFields
 	_ = json.Unmarshal(raw, &p) // the engine reports a damaged configuration

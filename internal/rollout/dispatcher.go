@@ -24,7 +24,7 @@ import (
 const (
 	// p2pengineGoneAfter is how long p2pengine is considered running after its last report.
 	p2pengineGoneAfter = 2 * p2pengineapi.MaxWait
-	// tagWait is how long a switch waits for p2pengine to move the engine's tags.
+	// tagWait is how long a pin change waits for p2pengine to update the engine's tags.
 	tagWait = 20 * time.Second
 )
 
@@ -35,7 +35,7 @@ type Dispatcher struct {
 	follower *follower
 	warmer   *Warmer
 	grantKey []byte
-	changed  *signal // the Warmer's; it also broadcasts when the report or the orders may have changed
+	changed  *signal // shared with the Warmer; also broadcasts when the report or orders may have changed
 
 	mu         sync.Mutex
 	report     p2pengineapi.Report
@@ -88,7 +88,7 @@ func (d *Dispatcher) EngineOrders(ctx context.Context, r p2pengineapi.Report) (o
 	return orders
 }
 
-// EndPolls makes EngineOrders return at once, so that it does not delay a restart of the node.
+// EndPolls makes EngineOrders return immediately, so that long polls do not delay a node restart.
 func (d *Dispatcher) EndPolls() {
 	d.mu.Lock()
 	d.isStopping = true
@@ -127,7 +127,7 @@ func (d *Dispatcher) engineJobs() []warmupJob {
 		}
 	}
 	jobs := slices.Concat(first, others)
-	// The plan is sorted.
+	// The plan is sorted, so duplicates are adjacent.
 	return slices.CompactFunc(jobs, func(a, b warmupJob) bool { return a.Image.ByDigest() == b.Image.ByDigest() })
 }
 
@@ -157,8 +157,7 @@ func (d *Dispatcher) orders() p2pengineapi.Orders {
 		}
 		orders.Images = append(orders.Images, order)
 	}
-	// A repeated warm-up job changes the version too, so that p2pengine checks again whether somebody has removed the
-	// image.
+	// Include the plan hash, so that repeating a warm-up job makes p2pengine check that the image is still present.
 	raw, _ := json.Marshal([]any{orders, d.follower.latest().plan.Hash}) //nolint:errchkjson // only strings and numbers
 	orders.Version = fmt.Sprintf("%x", sha256.Sum256(raw))
 	return orders
@@ -177,8 +176,7 @@ func (d *Dispatcher) missingInEngine() []warmupJob {
 	})
 }
 
-// addEngineProgress turns h, the progress of this node's cache, into that of a host which is ready only when its engine
-// has the images.
+// addEngineProgress updates the cache progress in h so that the host is ready only once its engine has the images.
 func (d *Dispatcher) addEngineProgress(h *rolloutpb.HostReply, images []oci.Image) {
 	r := d.lastReport()
 	isCached := h.Ready
@@ -196,7 +194,7 @@ func (d *Dispatcher) addEngineProgress(h *rolloutpb.HostReply, images []oci.Imag
 		}
 	}
 	if h.Ready {
-		h.Ready, h.Error = r.Version == d.orders().Version, "" // an older report proves nothing
+		h.Ready, h.Error = r.Version == d.orders().Version, "" // a report on older orders may be stale
 	}
 }
 
@@ -262,7 +260,7 @@ func (d *Dispatcher) runsAny(ctx context.Context, digests []oci.Digest) bool {
 	return false
 }
 
-// EngineStatus returns the public part of what this node knows about its host's engine.
+// EngineStatus returns the publicly visible status of this host's engine.
 func (d *Dispatcher) EngineStatus() imageapi.EngineStatus {
 	r := d.lastReport()
 	s := imageapi.EngineStatus{FastStart: r.FastStart, MountError: r.MountError}

@@ -10,8 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// An env holds the settings and dependencies that the parts of a Service and the Operator share. It has no state of its
-// own.
+// An env holds the settings and dependencies shared by a Service's components and the Operator. It is stateless.
 type env struct {
 	cfg   Config
 	parts Parts
@@ -23,9 +22,9 @@ func (e *env) heldManifests(ctx context.Context) manifestReader {
 	return func(d oci.Digest) (string, []byte, error) { return e.parts.Images.HeldManifest(ctx, d) }
 }
 
-// storedContent returns the content of an image, as far as this node has its manifests. It stops reading when ctx ends.
+// storedContent returns the content listed in an image's locally stored manifests. It stops when ctx is done.
 func (e *env) storedContent(ctx context.Context, image oci.Digest) content {
-	c, _ := readContent(func(d oci.Digest) (string, []byte, error) { // most platforms are missing
+	c, _ := readContent(func(d oci.Digest) (string, []byte, error) { // missing platforms are normal
 		if err := ctx.Err(); err != nil {
 			return "", nil, err
 		}

@@ -20,10 +20,9 @@ import (
 )
 
 const (
-	// planFresh is how old the plan may be for a tag that it does not pin, and so how soon a node finds a pin that it
-	// has missed.
+	// planFresh is the maximum plan age when resolving an unpinned tag. It bounds how long a node can miss a new pin.
 	planFresh = time.Second
-	// quickRead is how long a request for a tag without a pin waits for the plan, after a read has failed.
+	// quickRead is how long a request for an unpinned tag waits for the plan after a failed read.
 	quickRead = 250 * time.Millisecond
 	// retryRead is the minimum time between a failed read of the plan and the next one.
 	retryRead = 100 * time.Millisecond
@@ -34,21 +33,20 @@ const (
 type follower struct {
 	cfg     Config
 	read    func(ctx context.Context, known []byte) (catalog.Plan, error)
-	wanted  chan struct{} // has a value while a caller waits for a new read
-	renewed chan struct{} // has a value when there is a new plan
+	wanted  chan struct{} // signals that a caller needs a new read
+	renewed chan struct{} // signals that the plan has changed
 
 	saving sync.Mutex
-	saved  *imagePlan // in Config.File
+	saved  *imagePlan // the plan in Config.File
 
 	mu   sync.Mutex
 	last reading
-	// patientUntil is zero while reads succeed. After this time, requests for tags without a pin wait only for
-	// quickRead.
+	// patientUntil is when requests for unpinned tags start to wait only for quickRead. It is zero while reads succeed.
 	patientUntil time.Time
-	// firstPlanBy is zero until a request has waited for the first plan. Later requests wait only until the same time.
+	// firstPlanBy is the deadline shared by all requests that wait for the first plan. The first such request sets it.
 	firstPlanBy time.Time
-	hasPlan     bool      // from the leader or from Config.File
-	running     time.Time // when the read in progress began; zero without one
+	hasPlan     bool      // a plan was loaded from the leader or Config.File
+	running     time.Time // start time of the read in progress, or zero
 }
 
 // A reading is the result of one read of the plan.
@@ -56,7 +54,7 @@ type reading struct {
 	plan  *imagePlan // after an error, the previous plan
 	began time.Time
 	err   error
-	next  chan struct{} // closed when the next read has ended
+	next  chan struct{} // closed when the next read completes
 }
 
 var errNotRead = errors.New("the catalog has not been read yet")
@@ -76,8 +74,8 @@ func newFollower(cfg Config, read func(context.Context, []byte) (catalog.Plan, e
 	}
 }
 
-// run reads the plan whenever a caller requests a newer one, until ctx ends. It calls changed before any caller sees a
-// new plan.
+// run reads the plan whenever a caller requests a newer one, until ctx is done. It calls changed before any caller sees
+// a new plan.
 func (f *follower) run(ctx context.Context, changed func(old, now *imagePlan)) {
 	f.expectFarm()
 	for {
@@ -182,7 +180,7 @@ func justAfter(t time.Time) time.Time {
 	return t.Add(time.Nanosecond)
 }
 
-// since returns the result of a read that began at t or later, and starts one if necessary. If ctx ends first, it
+// since returns the result of a read that began at t or later, and starts one if necessary. If ctx is done first, it
 // returns the last plan with the error of ctx.
 func (f *follower) since(ctx context.Context, t time.Time) reading {
 	for {
@@ -238,7 +236,8 @@ func (f *follower) pinned(ctx context.Context, tag oci.Image, arrived time.Time)
 	return pin.Name.Digest, ok
 }
 
-// waitLimit returns the deadline until which a request for an unpinned tag waits for the plan. The caller holds f.mu.
+// waitLimit returns the deadline until which a request for an unpinned tag waits for the plan. The caller must hold
+// f.mu.
 func (f *follower) waitLimit(arrived time.Time) time.Time {
 	began := cmp.Or(f.running, arrived)
 	if f.patientUntil.IsZero() {

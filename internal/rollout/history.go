@@ -16,18 +16,17 @@ import (
 )
 
 const (
-	// pinKeys is the key prefix of the settings that hold the last pins of a tag. The tag's name follows. The value is
-	// a JSON array, newest first.
+	// pinKeys is the key prefix for pin histories, followed by the tag name. Values are JSON arrays, newest first.
 	pinKeys = "pins/"
-	// maxPinHistory is how many pins of a tag the catalog remembers.
+	// maxPinHistory is the maximum number of history entries per tag.
 	maxPinHistory = 20
-	// maxPinHistories limits the tags with a history. It is twice as many as the plan can pin.
+	// maxPinHistories limits the number of tags with a history to twice the number that the plan can pin.
 	maxPinHistories = 20_000
 	// pinHistoryFor is how long an unpinned tag keeps its history after its last pin.
 	pinHistoryFor = 90 * 24 * time.Hour
 )
 
-// parsePins decodes the history of a tag's pins. A damaged one is empty.
+// parsePins decodes a tag's pin history. It returns nil if the data is corrupt.
 func parsePins(raw []byte) []imageapi.Push {
 	var history []imageapi.Push
 	if json.Unmarshal(raw, &history) != nil {
@@ -42,7 +41,7 @@ func recordEngines(v catalog.View, image oci.Image, q change) (actions []catalog
 	if !q.Engine {
 		return nil
 	}
-	for pin := range v.Pins() { // the tags in these engines will follow the pins of the image
+	for pin := range v.Pins() { // the engines' tags will follow these pins
 		name, err := oci.ParseImage(pin.Name)
 		if err != nil || name.At(pin.Digest).ByDigest() != image.ByDigest() {
 			continue
@@ -102,8 +101,8 @@ func oldPinHistories(v catalog.View) (keys []string) {
 	return keys
 }
 
-// History returns the digests at which the first tag in q.Images was pinned or, if it is hosted, pushed. The result
-// also has the tag's current pin.
+// History returns the pin history and current pin of the first tag in q.Images. For a hosted tag, the history also
+// includes pushes.
 func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	images, p, err := o.begin(ctx, q, true)
 	if err != nil {
@@ -144,7 +143,7 @@ func (o *Operator) history(ctx context.Context, p *imagePlan, tag oci.Image) ([]
 	return history, nil
 }
 
-// mergeHistories merges two histories by their times. It keeps the order of each, because some entries have no time.
+// mergeHistories merges two histories by time. It preserves each one's order, because some entries lack a timestamp.
 func mergeHistories(pins, pushes []imageapi.Push) (all []imageapi.Push) {
 	for len(pins) > 0 && len(pushes) > 0 {
 		if pins[0].Time.After(pushes[0].Time) {
@@ -156,9 +155,8 @@ func mergeHistories(pins, pushes []imageapi.Push) (all []imageapi.Push) {
 	return slices.Concat(all, pins, pushes)
 }
 
-// Previous returns the first tag in q.Images with the digest that a rollback would use, and the tag's history. That
-// digest is the one in the name or, without one, the newest in the history before the current one. Previous changes
-// nothing.
+// Previous returns the rollback target and history of the first tag in q.Images, without changing anything. The target
+// is the digest in the name, if any, or else the newest digest that is not current, removed or blocked.
 func (o *Operator) Previous(ctx context.Context, q imageapi.Request) (out imageapi.Result, err error) {
 	images, p, err := o.begin(ctx, q, true)
 	if err != nil {

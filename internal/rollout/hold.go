@@ -14,9 +14,9 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A hold is a temporary pin that keeps an unpinned tag at its old digest while a deployment runs. It has a short lease,
-// which the commands of the deployment renew, so it expires when p2pctl or its server dies. A setting marks it, because
-// unlike other pins it is not recorded in the history, moves no tag in an engine, and ends without a warning.
+// A hold is a temporary pin that keeps an unpinned tag at its old digest during a deployment. The deployment's commands
+// renew its short lease, so it expires if p2pctl or its server dies. A marker setting distinguishes it from other pins:
+// a hold is not recorded in the history, does not update engine tags, and expires without a warning.
 
 const (
 	holdFor    = time.Minute
@@ -25,7 +25,7 @@ const (
 
 func holdKey(tag oci.Image) string { return state.WarmKeys + tag.ByTag().String() + " hold" }
 
-// holds reports whether the mark w belongs to the pin with this digest and end. A mark can outlive its pin.
+// holds reports whether the marker w belongs to the pin with this digest and expiry. A marker can outlive its pin.
 func (w warmupJob) holds(d oci.Digest, until time.Time) bool {
 	return w.Image.Digest == d && !until.IsZero()
 }
@@ -36,14 +36,14 @@ func holdMarker(v catalog.View, tag oci.Image) (mark warmupJob) {
 	return mark
 }
 
-// heldPin returns the pin of a tag, and whether that is a hold.
+// heldPin returns a tag's pin and reports whether it is a hold.
 func heldPin(v catalog.View, tag oci.Image) (catalog.Pin, bool) {
 	pin, _ := v.Pin(tag.ByTag().String())
 	return pin, holdMarker(v, tag).holds(pin.Digest, pin.Until)
 }
 
-// holdActions returns the actions that begin or renew a hold. The mark comes first, so that no node sees the pin
-// without it.
+// holdActions returns the actions that create or renew a hold. The marker is written first, so that no node sees the
+// pin without it.
 func holdActions(image oci.Image, shared bool) []catalog.Action {
 	mark := warmupJob{Image: image, Until: time.Now().Add(holdFor).UTC(), Hold: true, Shared: shared}
 	return []catalog.Action{
@@ -52,7 +52,7 @@ func holdActions(image oci.Image, shared bool) []catalog.Action {
 	}
 }
 
-// unmarkHold returns the action that deletes the mark of a tag, if it has one.
+// unmarkHold returns the action that deletes a tag's hold marker, if any.
 func unmarkHold(v catalog.View, tag oci.Image) []catalog.Action {
 	if v.Setting(holdKey(tag)) == nil {
 		return nil
@@ -60,8 +60,8 @@ func unmarkHold(v catalog.View, tag oci.Image) []catalog.Action {
 	return []catalog.Action{catalog.SetSetting{Key: holdKey(tag)}}
 }
 
-// renewals returns the actions that extend those pins that expire soon. It extends an operator's pin too, because the
-// tag must not move in the middle of a deployment.
+// renewals returns the actions that extend pins that are about to expire. This includes operators' pins, because a tag
+// must not move during a deployment.
 func renewals(v catalog.View, pins []oci.Image) (actions []catalog.Action) {
 	for _, image := range pins {
 		pin, isHeld := heldPin(v, image)
@@ -79,8 +79,8 @@ func renewals(v catalog.View, pins []oci.Image) (actions []catalog.Action) {
 	return actions
 }
 
-// releases returns the actions that end a failed deployment of images: the holds of their tags, and their warm-up jobs.
-// What several deployments share ends only with its lease, because another one may still need it.
+// releases returns the actions that remove a failed deployment's holds and warm-up jobs. Shared holds and their jobs
+// are left to expire, because another deployment may still need them.
 func releases(v catalog.View, images []oci.Image) (actions []catalog.Action) {
 	for _, image := range images {
 		pin, isHeld := heldPin(v, image)
@@ -97,9 +97,9 @@ func releases(v catalog.View, images []oci.Image) (actions []catalog.Action) {
 	return actions
 }
 
-// endWarmupJobs returns the actions that end the warm-up jobs of a digest that its tag no longer wants, so that new
-// hosts do not fetch it. They stay if another tag is pinned at that digest. Only the leader ends the jobs of keep
-// rules.
+// endWarmupJobs returns the actions that delete the warm-up jobs of a digest that its tag no longer uses, so that new
+// hosts do not fetch it. The jobs remain if another tag is pinned to the digest. Jobs that belong to keep rules are
+// left to keepRuleSet.sync.
 func endWarmupJobs(v catalog.View, image oci.Image) (actions []catalog.Action) {
 	for pin := range v.Pins() {
 		name, err := oci.ParseImage(pin.Name)
@@ -149,7 +149,7 @@ func (o *Operator) hold(ctx context.Context, images []oci.Image, user string) er
 func (o *Operator) renewMeanwhile(ctx context.Context, images, pins []oci.Image) (stop func()) {
 	known := o.follower.latest().plan.Pins
 	pins = slices.DeleteFunc(slices.Clone(pins), func(pin oci.Image) bool {
-		// A deployer's rights were checked only for images; see Repositories.
+		// The deployer's permissions were checked only for images; see Repositories.
 		isOwn := slices.ContainsFunc(images, func(i oci.Image) bool { return i.ByTag() == pin.ByTag() })
 		isEndless := known[pin.ByTag()] == imageapi.Pin{Name: pin}
 		return !isOwn || isEndless
@@ -175,8 +175,8 @@ func (o *Operator) renewMeanwhile(ctx context.Context, images, pins []oci.Image)
 	}
 }
 
-// Release ends the holds of the tags in q.Images at once, except those that several deployments share, and the warm-up
-// jobs of their digests. It does not affect other pins.
+// Release immediately removes the holds on the tags in q.Images and the warm-up jobs for their digests. It does not
+// affect regular pins, or holds that several deployments share.
 func (o *Operator) Release(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
 	images, _, err := o.begin(ctx, q, true)
 	if err == nil {
@@ -185,8 +185,8 @@ func (o *Operator) Release(ctx context.Context, q imageapi.Request) (imageapi.Re
 	return imageapi.Result{Images: withNames(images)}, err
 }
 
-// release ends the holds of the tags. It notifies no other member, because nodes query the leader on every request for
-// a pinned tag.
+// release removes the holds on tags. Other members need no notification, because they query the leader on every request
+// for a pinned tag.
 func (o *Operator) release(ctx context.Context, tags []oci.Image) error {
 	ctx, cancel := context.WithTimeout(ctx, holdFor)
 	defer cancel()

@@ -13,18 +13,17 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-// allHosts is the text of the selector for all hosts.
 const allHosts = "all"
 
-// A selector says which hosts are warmed. Each node applies it to itself, including a node that joins later.
+// A selector specifies the hosts to warm. Each node evaluates it locally, including nodes that join later.
 type selector struct {
-	Text string `json:"text"` // as imageapi.Request.Hosts
+	Text string `json:"text"` // same syntax as imageapi.Request.Hosts
 	// MaxHash selects the nodes whose IDs have at most this hash, so the hosts for "10%" are a subset of those for
 	// "50%".
 	MaxHash uint64 `json:"max_hash,omitempty"`
 }
 
-// CheckHosts returns an error unless text has a form that imageapi.Request.Hosts allows.
+// CheckHosts returns an error if text is not a valid value for imageapi.Request.Hosts.
 func CheckHosts(text string) error {
 	_, err := shareIn(text)
 	return err
@@ -72,7 +71,7 @@ func roundUp(x float64) int {
 // joinHosts returns the text of a selector that covers the hosts of both a and b, and possibly more. a may be "" for
 // none.
 func joinHosts(a, b string) string {
-	const maxBytes = 2048 // a setting has 20 such texts
+	const maxBytes = 2048 // one setting stores up to maxPinHistory selectors
 	shareA, _ := shareIn(a)
 	shareB, _ := shareIn(b)
 	joined := allHosts
@@ -121,7 +120,6 @@ func newSelector(text string, members []member.Member) (selector, error) {
 	return selector{Text: text}, nil
 }
 
-// selects reports whether m is one of the hosts.
 func (s selector) selects(m member.Member) bool {
 	if s.MaxHash > 0 {
 		return xxhash.Sum64String(m.ID) <= s.MaxHash

@@ -36,7 +36,7 @@ func (o *Operator) Inspect(ctx context.Context, q imageapi.Request) (out imageap
 	}
 	p := o.follower.fresh(ctx).plan
 	image, err := o.served(ctx, p, requested, true)
-	if errors.Is(err, oci.ErrNotFound) { // a digest that may suit only one platform is shown without the tag
+	if errors.Is(err, oci.ErrNotFound) { // omit the tag, because the digest may be platform-specific
 		image, err = o.served(ctx, p, requested, false)
 		image.Tag = ""
 	}
@@ -98,7 +98,7 @@ func (o *Operator) list(ctx context.Context, p *imagePlan, kind string, f filter
 	q := f.encode()
 	all := inventory{names: map[oci.Image]bool{}, pinned: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
 	all.kinds = map[oci.Image]string{}
-	// An operator may pin a listed tag, so only the tags of servers are trusted. The table of roles enforces that for
+	// An operator may pin a listed tag, so trust only tags reported by servers. The role table enforces this for
 	// ListTagged.
 	ofServers := invokeAll(ctx, o.client, o.members(isServer), callListTagged, q)
 	ofAgents := invokeAll(ctx, o.client, o.members(func(m member.Member) bool { return !m.Server }), callListStored, q)
@@ -107,7 +107,7 @@ func (o *Operator) list(ctx context.Context, p *imagePlan, kind string, f filter
 	}
 	for _, r := range ofAgents {
 		stored := decodeImages(r.member.ID, r.reply.GetImages())
-		all.add(r.member.ID, withoutTags(f.apply(stored))) // a compromised agent ignores the filter
+		all.add(r.member.ID, withoutTags(f.apply(stored))) // a compromised agent could ignore the filter
 	}
 	// Only the catalog is authoritative for hosted names.
 	maps.DeleteFunc(all.names, func(name oci.Image, _ bool) bool { return o.kindOf(name) == imageapi.Hosted })
@@ -154,7 +154,7 @@ type inventory struct {
 	names     map[oci.Image]bool
 	facts     map[oci.Digest]imageapi.Image
 	pinned    map[oci.Image]bool
-	kinds     map[oci.Image]string // by digest, as the catalog has them
+	kinds     map[oci.Image]string // from the catalog, keyed by digest reference
 	truncated bool
 }
 
@@ -174,7 +174,7 @@ func (v *inventory) add(node string, images []imageapi.Image) {
 			f.Bytes, f.SharedBytes = i.Bytes, i.SharedBytes
 		}
 		counted := len(f.Hosts) > 0 && f.Hosts[len(f.Hosts)-1] == node
-		if len(i.Hosts) > 0 && !counted { // a node speaks only for itself
+		if len(i.Hosts) > 0 && !counted { // trust a node's report only about itself
 			f.Hosts = append(f.Hosts, node)
 		}
 		if i.Receiving > 0 && !receives[i.Name.Digest] {
@@ -185,7 +185,7 @@ func (v *inventory) add(node string, images []imageapi.Image) {
 	}
 }
 
-// images returns the images, sorted by name. It lists a digest without a tag only when no node knows a tag of it.
+// images returns the images sorted by name. A digest is listed untagged only if no node has a tag for it.
 func (v *inventory) images() []imageapi.Image {
 	for name := range v.names {
 		if name.Tag != "" {
@@ -196,7 +196,7 @@ func (v *inventory) images() []imageapi.Image {
 	for name := range v.names {
 		i := v.facts[name.Digest]
 		i.Name, i.Kind = name, v.kinds[name.ByDigest()]
-		if i.Bytes > 0 || v.pinned[name] { // otherwise a node only knows the tag
+		if i.Bytes > 0 || v.pinned[name] { // otherwise only the tag is cached
 			images = append(images, i)
 		}
 	}
@@ -237,7 +237,7 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	if out, err := o.removeImport(ctx, p, image); !errors.Is(err, oci.ErrNotFound) {
 		return out, err
 	}
-	// The cached digest may suit only one platform.
+	// Fall back to a platform-specific digest.
 	if image, err = o.served(ctx, p, images[0], true); errors.Is(err, oci.ErrNotFound) {
 		image, err = o.served(ctx, p, images[0], false)
 	}
@@ -247,7 +247,7 @@ func (o *Operator) Remove(ctx context.Context, q imageapi.Request) (out imageapi
 	if pins := o.describe(imageapi.Image{Name: image}).Pins; len(pins) > 0 {
 		return out, fmt.Errorf("%w: %s is pinned: run p2pctl unpin first", imageapi.ErrRefused, pins[0].Name.ByTag())
 	}
-	// The owner of a layer may have it without the manifest, so this node sends all members the digests of the image.
+	// A layer's owner may not have the manifest, so send every member the image's full list of digests.
 	c, _ := readContent(o.heldManifests(ctx), image.Digest, nil)
 	if len(c.sizes) == 0 && image.Tag == "" {
 		return out, fmt.Errorf("cannot remove %s from the cache: %w", image, oci.ErrNotFound)
@@ -267,7 +267,7 @@ func (o *Operator) removeCached(ctx context.Context, image oci.Image, parts []oc
 	return failures(invokeAll(ctx, o.client, o.members(nil), callRemoveCached, q))
 }
 
-// Retain has the leader of the catalog apply its retention rules; see hosted.Registry.Retain.
+// Retain asks the catalog leader to apply its retention rules; see hosted.Registry.Retain.
 func (o *Operator) Retain(ctx context.Context, dryRun bool) (imageapi.Retention, error) {
 	if err := o.checkServer(); err != nil {
 		return imageapi.Retention{}, err

@@ -12,7 +12,7 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/archive"
 )
 
-// maxTagsAtOnce is how many tags of an import go into one request to the leader.
+// maxTagsAtOnce is the maximum number of imported tags per request to the leader.
 const maxTagsAtOnce = 5000
 
 // parseImported parses the name of an image in an archive. It rejects a short digest.
@@ -29,11 +29,12 @@ func (o *Operator) parseImported(text string) (oci.Image, error) {
 	return image, err
 }
 
-// Import adds the images in the archive r to the farm. Hosted names become hosted images. Names of upstreams become
-// imports, and their tags are pinned indefinitely. No tag changes until all content is replicated.
+// Import adds the images in the archive r to the farm. Images with hosted names become hosted images. Images with
+// upstream names become imports, and their tags are pinned indefinitely. No tag changes until all content is
+// replicated.
 //
-// Import rejects an archive that contains a blocked image. Unless options.Replace is set, it also rejects one that
-// would move a pinned or hosted tag. The result lists the tags that the archive replaces, even after that rejection.
+// Import rejects an archive that contains a blocked image. Unless options.Replace is set, it also rejects an archive
+// that would move a pinned or hosted tag; the result still lists the tags that would be replaced.
 func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Reader) (out imageapi.Result, err error) {
 	if err := o.checkServer(); err != nil {
 		return out, err
@@ -73,11 +74,11 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 	return out, nil
 }
 
-// nameImported sets the tags among names, and pins those of upstreams. It returns the members that have not stored the
-// new plan.
+// nameImported sets the tags in names and pins the upstream tags. It returns the members that failed to store the new
+// plan.
 func (o *Operator) nameImported(ctx context.Context, names []oci.Image, replace bool) ([]imageapi.Host, error) {
 	var tags, pins []oci.Image
-	changesPlan := replace // the pins of hosted tags move
+	changesPlan := replace // replacing a hosted tag also moves its pin
 	for _, name := range names {
 		isHosted := o.parts.Hosted.Hosts(name.Repository)
 		changesPlan = changesPlan || !isHosted
@@ -102,7 +103,7 @@ func (o *Operator) nameImported(ctx context.Context, names []oci.Image, replace 
 	return r.Failed, err
 }
 
-// asImported returns an Image for each name. Those of upstreams have the kind imageapi.Imported.
+// asImported returns an Image for each name, marking upstream images as imageapi.Imported.
 func (o *Operator) asImported(names []oci.Image) []imageapi.Image {
 	images := withNames(names)
 	for i, name := range names {

@@ -25,7 +25,7 @@ import (
 // stores it in the catalog. For each keep rule, the leader maintains one warm-up job in the plan, at the name's current
 // digest. Hosts therefore see only ordinary warm-up jobs, and only the leader polls the upstream.
 
-// maxResolves is how many keep rules the leader resolves at the same time.
+// maxResolves is how many keep rules the leader resolves concurrently.
 const maxResolves = 8
 
 // A keepRule holds the options of the warm-up job that the leader maintains for it. Its Image has either a tag or a
@@ -33,7 +33,7 @@ const maxResolves = 8
 type keepRule struct {
 	warmupJob
 	configured bool
-	err        error // of a configured name that the farm does not serve
+	err        error // set if the farm does not serve the configured name
 }
 
 // keepRuleName returns the name under which an image is kept: by its digest if it has one, and otherwise by its tag.
@@ -44,7 +44,7 @@ func keepRuleName(image oci.Image) oci.Image {
 	return image.ByDigest()
 }
 
-// keepRuleOf returns the name of the keep rule that the image of a warm-up job belongs to.
+// keepRuleOf returns the keep rule name for a warm-up job's image.
 func keepRuleOf(image oci.Image) string {
 	if image.Tag == "" {
 		return image.String()
@@ -52,12 +52,12 @@ func keepRuleOf(image oci.Image) string {
 	return image.ByTag().String()
 }
 
-// A keepRuleSet knows the keep rules, and why the leader cannot follow some of them.
+// A keepRuleSet provides the keep rules and records the errors from refreshing them.
 type keepRuleSet struct {
 	*env
 
 	mu   sync.Mutex
-	errs map[string]error // of the last refresh, by name; empty on other nodes than the leader
+	errs map[string]error // errors from the last refresh, by rule name; leader only
 }
 
 // configured returns the keep rules of Config.Keep, by name.
@@ -95,9 +95,8 @@ func jobsByKeepRule(v catalog.View) map[string]warmupJob {
 	return kept
 }
 
-// sync returns the actions that give each keep rule its warm-up job and delete the outdated ones. digests holds
-// the keep rules that were just resolved. The others stay at their old digests, so that an outage of the upstream
-// evicts nothing.
+// sync returns the actions that create a warm-up job for each keep rule and delete outdated jobs. digests holds the
+// newly resolved digests by rule name. Other rules keep their old digests, so that an upstream outage evicts nothing.
 func (l *keepRuleSet) sync(v catalog.View, rules map[string]keepRule, digests map[string]oci.Digest) []catalog.Action {
 	var actions []catalog.Action
 	blocks, present, wanted := blocksIn(v), jobsByKeepRule(v), map[string]bool{}
@@ -112,7 +111,7 @@ func (l *keepRuleSet) sync(v catalog.View, rules map[string]keepRule, digests ma
 		}
 		w := k.warmupJob
 		w.Image, w.Kept, w.Since = w.Image.At(d), true, old.Since
-		w.Automatic = l.parts.Hosted.Hosts(w.Image.Repository) // whoever may push decides what the tag means
+		w.Automatic = l.parts.Hosted.Hosts(w.Image.Repository) // any user who can push controls the tag
 		wanted[w.key()] = true
 		if !reflect.DeepEqual(w, old) {
 			w.Since = time.Now().UTC()
@@ -127,7 +126,7 @@ func (l *keepRuleSet) sync(v catalog.View, rules map[string]keepRule, digests ma
 	return actions
 }
 
-// decide returns the actions that begin or end the keep rules of q.Images, and update their warm-up jobs.
+// decide returns the actions that add or remove the keep rules for q.Images and update their warm-up jobs.
 func (l *keepRuleSet) decide(v catalog.View, q change) (actions []catalog.Action, _ error) {
 	if q.Kind == changeKeep && settingBytes(v, state.KeepKeys) > maxPlanBytes/4 {
 		return nil, errTooManyWarmupJobs
@@ -211,7 +210,7 @@ func (o *Operator) Keep(ctx context.Context, q imageapi.Request) (out imageapi.R
 		}
 	}
 	c := change{Kind: changeKeep, Images: images, Hosts: hosts, Platforms: q.Platforms, Engine: q.Engine}
-	c.Parallel, _ = parallelLimit(q.Parallel, len(o.members(hosts.selects))) // checkEngineOptions has accepted it
+	c.Parallel, _ = parallelLimit(q.Parallel, len(o.members(hosts.selects))) // validated by checkEngineOptions
 	return o.publish(ctx, c)
 }
 
@@ -227,8 +226,8 @@ func (o *Operator) Unkeep(ctx context.Context, q imageapi.Request) (imageapi.Res
 	return o.publish(ctx, change{Kind: changeUnkeep, Images: images})
 }
 
-// resolveKeepRule returns the name of a keep rule with the digest of its pin or, without a pin, its upstream's current
-// digest. Unless that digest equals known, it also checks that the farm can warm the image.
+// resolveKeepRule resolves a keep rule's name to its pinned digest, if any, or else to the upstream's current digest.
+// If the digest differs from known, it also checks that the farm can warm the image.
 func (o *Operator) resolveKeepRule(
 	ctx context.Context, p *imagePlan, name oci.Image, known oci.Digest,
 ) (oci.Image, error) {
@@ -259,8 +258,8 @@ func (o *Operator) checkUsable(ctx context.Context, image oci.Image, w warmupJob
 	return errors.New(hosts[0].Error)
 }
 
-// followKeepRules moves the jobs of keep rules to the current digests while this node leads the catalog. It blocks
-// until ctx ends.
+// followKeepRules periodically refreshes the keep rules while this node leads the catalog. On a server, it blocks until
+// ctx is done.
 func (o *Operator) followKeepRules(ctx context.Context) {
 	for o.parts.Members.Self().Server && sleep.For(ctx, o.cfg.Poll) == nil {
 		var failed map[string]error
@@ -277,8 +276,7 @@ func (o *Operator) followKeepRules(ctx context.Context) {
 	}
 }
 
-// refreshKeepRules resolves all keep rules and updates their warm-up jobs. It returns the errors by the name of the
-// keep rule.
+// refreshKeepRules resolves all keep rules and updates their warm-up jobs. It returns errors by rule name.
 func (o *Operator) refreshKeepRules(ctx context.Context) map[string]error {
 	v := o.parts.Catalog.Local()
 	rules, present := o.keepRules.all(v), jobsByKeepRule(v)
@@ -309,7 +307,7 @@ func (o *Operator) refreshKeepRules(ctx context.Context) map[string]error {
 			return nil
 		})
 	}
-	_ = g.Wait() // none fails
+	_ = g.Wait() // errors are in failed
 	// After an error, the next round or the next leader retries.
 	_ = o.transactIfNeeded(ctx, func(v catalog.View) []catalog.Action {
 		return o.keepRules.sync(v, o.keepRules.all(v), digests)

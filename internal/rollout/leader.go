@@ -14,14 +14,14 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// A change is an operation on images that only the leader of the catalog applies. It is a parsed ChangeRequest; see
+// A change is an operation on images that only the catalog leader applies. It is a parsed ChangeRequest; see
 // rollout.proto for the fields that each kind uses.
 type change struct {
 	Kind      rolloutpb.ChangeRequest_Kind
 	Images    []oci.Image
-	Node      string // that received the command
+	Node      string // ID of the node that received the command
 	User      string
-	For       time.Duration // 0 means no end
+	For       time.Duration // 0 means no expiry
 	IfPinned  []oci.Image
 	Hosts     selector
 	Platforms []string
@@ -34,7 +34,6 @@ type change struct {
 	Ended     []oci.Image
 }
 
-// The kinds of changes.
 const (
 	changePin          = rolloutpb.ChangeRequest_KIND_PIN
 	changeUnpin        = rolloutpb.ChangeRequest_KIND_UNPIN
@@ -52,8 +51,8 @@ const (
 	changeRemoveImport = rolloutpb.ChangeRequest_KIND_REMOVE_IMPORT
 )
 
-// maxPlanBytes limits the size of all pins. The warm-up jobs have the same limit separately. Every node gets the whole
-// plan in one message.
+// maxPlanBytes limits the total size of pins and, separately, of warm-up jobs, because nodes receive the whole plan in
+// one message.
 const maxPlanBytes = 1 << 20
 
 // A leader writes the plan and hosted names to the catalog. Its transactions succeed only while this node leads the
@@ -63,7 +62,7 @@ type leader struct {
 	keepRules *keepRuleSet
 }
 
-// apply applies a change. For a removal, it returns the names that are gone.
+// apply applies a change. For a removal, it returns the removed names.
 func (l *leader) apply(ctx context.Context, q change) (removed []oci.Image, _ error) {
 	isRemoval := q.Kind == changeRemove || q.Kind == changeRemoveImport
 	switch {
@@ -161,7 +160,6 @@ func (q change) end() time.Time {
 	return time.Now().Add(q.For).UTC()
 }
 
-// warmupJob returns the warm-up job for an image with the options of q.
 func (q change) warmupJob(image oci.Image) warmupJob {
 	return warmupJob{
 		Image: image, Hosts: q.Hosts, Platforms: q.Platforms, Since: time.Now().UTC(), Until: q.end(),
@@ -193,9 +191,8 @@ func checkPinSpace(v catalog.View, user string) error {
 	return nil
 }
 
-// decideWarmupJob returns the action that stores w, or an error if the plan is full. With extend, an existing warm-up
-// job with the same key keeps its end if that is later. A job for only the caches does not cancel such a job for the
-// engines.
+// decideWarmupJob returns the action that stores w, or an error if the plan is full. If extend is set, an existing job
+// with the same key is never shortened. A cache-only job that replaces an unexpired job inherits its engine options.
 func decideWarmupJob(v catalog.View, w warmupJob, extend bool) (catalog.Action, error) {
 	var old warmupJob
 	exists := json.Unmarshal(v.Setting(w.key()), &old) == nil && !expired(old.Until)
@@ -221,8 +218,8 @@ func decideWarmupJob(v catalog.View, w warmupJob, extend bool) (catalog.Action, 
 
 var errTooManyWarmupJobs = fmt.Errorf("%w: too many images are kept warm", imageapi.ErrRefused)
 
-// remove deletes an imported or hosted image, and ends the warm-up jobs of whatever is gone. For a cached image it only
-// ends the warm-up jobs. It returns the names that are gone.
+// remove deletes an imported or hosted image and its warm-up jobs, and returns the removed names. For a cached image,
+// it deletes only the warm-up jobs and running-image records.
 func (l *leader) remove(ctx context.Context, image oci.Image, isImport bool) (removed []oci.Image, err error) {
 	switch {
 	case isImport:
@@ -238,7 +235,7 @@ func (l *leader) remove(ctx context.Context, image oci.Image, isImport bool) (re
 	return removed, l.forget(ctx, removed)
 }
 
-// forget deletes the warm-up jobs of the images, and the records that say containers run them.
+// forget deletes the warm-up jobs and running-image records for images.
 func (l *leader) forget(ctx context.Context, images []oci.Image) error {
 	return l.transact(ctx, func(v catalog.View) (actions []catalog.Action, _ error) {
 		for _, image := range images {
@@ -252,8 +249,8 @@ func (l *leader) forget(ctx context.Context, images []oci.Image) error {
 	})
 }
 
-// deleteExpired deletes the warm-up jobs, the records of running images and the histories of pins that have expired, if
-// this node is the leader. It ignores errors: the next call retries.
+// deleteExpired deletes expired warm-up jobs, running-image records and pin histories if this node is the leader. It
+// ignores errors, because the next call retries.
 func (l *leader) deleteExpired(ctx context.Context) {
 	if !l.parts.Members.Self().Server {
 		return
@@ -266,7 +263,7 @@ func (l *leader) deleteExpired(ctx context.Context) {
 	})
 }
 
-// expiredSettings returns the keys of the pin histories, warm-up jobs and records of running images that have expired.
+// expiredSettings returns the keys of expired pin histories, warm-up jobs and running-image records.
 func expiredSettings(v catalog.View) []string {
 	keys := oldPinHistories(v)
 	for _, w := range warmupJobsIn(v, state.WarmKeys) {

@@ -13,10 +13,10 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// withShortDigest matches a name whose digest has too few hex digits for SHA-256. The algorithm may be missing, too.
+// withShortDigest matches a name whose SHA-256 digest is abbreviated or lacks the algorithm prefix.
 var withShortDigest = regexp.MustCompile(`^([^@]+)@(?:sha256:([0-9a-f]{6,63})|([0-9a-f]{6,64}))$`)
 
-// bareDigest matches a digest without a repository, also a short one.
+// bareDigest matches a full or abbreviated digest without a repository.
 var bareDigest = regexp.MustCompile(`^sha(256|512):[0-9a-f]+$`)
 
 // parseName parses an image name as an operator enters it. If the name has a short digest, parseName returns its hex
@@ -29,7 +29,7 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 	}
 	whole := text
 	if m := withShortDigest.FindStringSubmatch(text); m != nil {
-		// Any digest keeps the tag from becoming "latest".
+		// A placeholder digest keeps the tag from defaulting to "latest".
 		whole, short = m[1]+"@"+oci.FromBytes(oci.SHA256, nil).String(), m[2]+m[3]
 	}
 	if image, err = names.Image(whole); err != nil {
@@ -44,8 +44,8 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 	return image, short, nil
 }
 
-// parseOne returns the single image of a request. An operator may also give a complete digest without a repository. A
-// deployer may not, because its rights depend on the repository.
+// parseOne returns the request's single image. Operators may specify a full digest without a repository. Deployers may
+// not, because their permissions depend on the repository.
 func (o *Operator) parseOne(ctx context.Context, q imageapi.Request) (oci.Image, error) {
 	if len(q.Images) != 1 {
 		return oci.Image{}, fmt.Errorf("%w: specify exactly one image", imageapi.ErrInvalid)
@@ -104,7 +104,7 @@ func (o *Operator) resolveName(ctx context.Context, text string) (oci.Image, err
 		imageapi.ErrInvalid, short, len(known), image.Repository)
 }
 
-// knownDigests returns the digests in the repository of image: those of stored images, of blocks, and of earlier pins.
+// knownDigests returns the digests of stored, blocked and previously pinned images in the image's repository.
 func (o *Operator) knownDigests(ctx context.Context, image oci.Image) (map[oci.Digest]bool, error) {
 	all := filter{image: oci.Image{Repository: image.Repository}}
 	listed, err := o.list(ctx, o.follower.latest().plan, o.kindOf(image), all)

@@ -22,29 +22,29 @@ import (
 )
 
 const (
-	// maxPushParts limits the manifests, configs and layers of an image that is warmed after its push, for all
-	// platforms together. Each host keeps their list in memory, and a user can push thousands of such images.
+	// maxPushParts limits the manifests, configs and layers of an image that is warmed on push, across all platforms.
+	// Each host keeps the list in memory, and a user can push thousands of images.
 	maxPushParts = 512
-	// maxPushBytes limits the manifests of such an image together. After a restart, a host reads those of all warm
-	// images at once.
+	// maxPushBytes limits the total manifest size of such an image, because a restarting host reads the manifests of
+	// all warm images.
 	maxPushBytes = 256 << 10
 
 	pushWarmFor    = 2 * time.Hour    // how long a pushed image stays warm
 	pushWait       = 10 * time.Minute // how long a webhook waits for the hosts
 	failedWait     = 30 * time.Second // how long it waits for hosts that report errors
-	webhookTimeout = 10 * time.Second // of one attempt
+	webhookTimeout = 10 * time.Second // per attempt
 	webhookTries   = 5
 )
 
-// A push is the body of a request to a webhook.
+// A push is the body of a webhook request.
 type push struct {
 	Repository string     `json:"repository"`
 	Tags       []string   `json:"tags"`
 	Digest     oci.Digest `json:"digest"`
 	User       string     `json:"user"`
 	Time       time.Time  `json:"time"`
-	Hosts      int        `json:"hosts"` // that the rule selects
-	Ready      int        `json:"ready"` // hosts that have the image
+	Hosts      int        `json:"hosts"` // number of selected hosts
+	Ready      int        `json:"ready"` // number of hosts that have the image
 
 	repo oci.Repository
 	rule PushRule
@@ -69,8 +69,7 @@ func (o *Operator) Pushed(repo oci.Repository, d oci.Digest, tags []string, user
 	}
 }
 
-// Run warms hosts and calls webhooks after pushes, and follows the tags of images that stay warm, until ctx ends. It
-// logs errors, and returns nil.
+// Run applies push rules and refreshes keep rules until ctx is done. It logs errors and always returns nil.
 func (o *Operator) Run(ctx context.Context) error {
 	var limiter pushLimiter
 	var handling sync.WaitGroup

@@ -16,16 +16,15 @@ import (
 )
 
 const (
-	maxImages   = 100                       // in one request
-	maxDuration = 10 * 365 * 24 * time.Hour // of a pin or a warm-up job
+	maxImages   = 100                       // per request
+	maxDuration = 10 * 365 * 24 * time.Hour // for pins and warm-up jobs
 )
 
-// An Operator executes an operator's commands for the whole farm. Config.OnPush and images that stay warm work only
-// while Run is running.
+// An Operator executes image commands across the farm. Config.OnPush and keep rules require Run to be running.
 //
-// The commands return the errors of package imageapi, oci.ErrNotFound for an unknown image, catalog.ErrNoQuorum, or the
-// error of an upstream. A member that fails does not fail the command: the result lists it. Only List and Inspect work
-// on agents.
+// Commands return an imageapi error, oci.ErrNotFound for an unknown image, catalog.ErrNoQuorum, or an upstream error.
+// Failures of individual members are listed in the result and do not fail the command. Only List and Inspect work on
+// agents.
 type Operator struct {
 	*env
 	follower  *follower
@@ -34,7 +33,7 @@ type Operator struct {
 	pushes    chan push
 }
 
-// NewOperator returns the Operator that runs commands such as warm and pin on the node of s.
+// NewOperator returns an Operator that runs commands through s.
 func NewOperator(s *Service) *Operator {
 	return &Operator{
 		env: s.env, follower: s.follower, client: s.client, keepRules: s.keepRules, pushes: make(chan push, maxPushes),
@@ -88,7 +87,7 @@ func (o *Operator) checkServer() error {
 	return nil
 }
 
-// isServer reports whether gossip says that m is a server. Use it only to choose whom to call.
+// isServer reports whether gossip advertises m as a server. Use it only for routing, not for authorization.
 func isServer(m member.Member) bool { return m.Server }
 
 // members returns the members for which keep returns true, sorted by ID. A nil keep selects all. Members that have left
@@ -143,8 +142,9 @@ func (o *Operator) checkBlocked(ctx context.Context, image oci.Image) error {
 	return o.follower.latest().plan.Blocks.checkImage(o.heldManifests(ctx), image)
 }
 
-// served returns image with the digest that hosts last pulled for its tag, unless it already has a digest. It queries
-// no upstream, and returns oci.ErrNotFound if no server knows the tag. With forAll, the digest must suit all platforms.
+// served returns image with the digest that hosts last pulled for its tag, unless it already has a digest. It does not
+// query the upstream, and returns oci.ErrNotFound if no server knows the tag. If forAll is set, the digest must be
+// valid for all platforms.
 func (o *Operator) served(ctx context.Context, p *imagePlan, image oci.Image, forAll bool) (_ oci.Image, err error) {
 	image.Digest = cmp.Or(image.Digest, p.Pins[image].Name.Digest)
 	if !image.Digest.IsZero() {
@@ -170,8 +170,8 @@ func (o *Operator) served(ctx context.Context, p *imagePlan, image oci.Image, fo
 	return image, nil
 }
 
-// notFound returns oci.ErrNotFound for a search of the farm. If hosts have failed, the error names the first and also
-// matches imageapi.ErrNoAnswer.
+// notFound returns oci.ErrNotFound for a farm-wide search. If any hosts failed, the error identifies the first and also
+// wraps imageapi.ErrNoAnswer.
 func (o *Operator) notFound(failed []imageapi.Host) error {
 	if len(failed) == 0 {
 		return oci.ErrNotFound
@@ -183,8 +183,7 @@ func (o *Operator) notFound(failed []imageapi.Host) error {
 	return fmt.Errorf("%w: %s; the image was %w on the other hosts", imageapi.ErrNoAnswer, hosts, oci.ErrNotFound)
 }
 
-// describe returns a result that lists the images and the pins of their tags and digests. It fills in the fields that
-// follow from their names and from the plan.
+// describe returns a result with the images and their pins. It fills in fields derived from the names and the plan.
 func (o *Operator) describe(images ...imageapi.Image) imageapi.Result {
 	cfg, p := o.cfg, o.follower.latest().plan
 	named, kept, warmUntil := map[oci.Image]bool{}, map[oci.Image]bool{}, map[oci.Image]time.Time{}
@@ -215,7 +214,6 @@ func (o *Operator) describe(images ...imageapi.Image) imageapi.Result {
 	return out
 }
 
-// withNames returns an Image for each name.
 func withNames(names []oci.Image) (images []imageapi.Image) {
 	for _, name := range names {
 		images = append(images, imageapi.Image{Name: name})
@@ -223,7 +221,7 @@ func withNames(names []oci.Image) (images []imageapi.Image) {
 	return images
 }
 
-// commit has the leader apply a change. For a removal, it returns the names that are gone.
+// commit asks the leader to apply a change. For a removal, it returns the removed names.
 func (o *Operator) commit(ctx context.Context, q change) (removed []oci.Image, _ error) {
 	q.Node = o.parts.Members.Self().ID
 	r, err := invokeLeader(ctx, o.client, callChange, q.encode())
@@ -233,8 +231,8 @@ func (o *Operator) commit(ctx context.Context, q change) (removed []oci.Image, _
 	return parseAll(r.GetRemoved(), oci.ParseImage)
 }
 
-// publish has the leader apply a change, and returns when all reachable members have stored the new plan. From then on,
-// every member that can reach the leader follows it.
+// publish commits a change and waits until all reachable members have stored the new plan. After it returns, the change
+// is in effect on every member that can reach the leader.
 func (o *Operator) publish(ctx context.Context, q change) (imageapi.Result, error) {
 	if _, err := o.commit(ctx, q); err != nil {
 		return imageapi.Result{}, err
@@ -275,7 +273,7 @@ func (o *Operator) Pin(ctx context.Context, q imageapi.Request) (imageapi.Result
 		change{Kind: changePin, Images: images, For: seconds(q.Seconds), IfPinned: q.IfPinned, User: q.User})
 }
 
-// Unpin ends the pins of the tags in q.Images. It returns oci.ErrNotFound for a tag that is not pinned.
+// Unpin removes the pins on the tags in q.Images. It returns oci.ErrNotFound if a tag is not pinned.
 func (o *Operator) Unpin(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
 	images, p, err := o.begin(ctx, q, true)
 	if err != nil {

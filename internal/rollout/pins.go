@@ -18,7 +18,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// alarmFor is how long a failed pull of a pinned image stays an alarm.
+// alarmFor is how long an alarm lasts after a failed pull of a pinned image.
 const alarmFor = 5 * time.Minute
 
 // PinsParts holds the dependencies of Pins. All are required.
@@ -26,21 +26,21 @@ type PinsParts struct {
 	Store   *blobstore.Store
 	Catalog *catalog.Catalog
 	Members Members
-	// Joined blocks until this node knows the members, or has waited long enough for them.
+	// Joined blocks until this node has learned the farm's membership or the wait times out.
 	Joined func(context.Context) error
 }
 
-// Pins applies the plan to the requests of clients: it resolves pinned tags, rejects blocked digests, and knows which
-// repositories have imports. It also records failed pulls of pinned images. Because Pins does not depend on the mirror,
-// it can be created first and passed to the mirror, which the Service then uses to fetch images.
+// Pins applies the plan to client requests: it resolves pinned tags, rejects blocked digests, and reports which
+// repositories have imports. It also records failed pulls of pinned images. Pins does not depend on the mirror, so it
+// can be created first and passed to the mirror, which the Service in turn uses to fetch images.
 type Pins struct {
 	deps     PinsParts
 	logger   *slog.Logger
 	follower *follower
 
 	mu       sync.Mutex
-	kept     []oci.Image             // that the Warmer protects; replaced, never modified
-	failures map[oci.Image]time.Time // of the last failed pull, by the name of the pin
+	kept     []oci.Image             // images that the Warmer protects; replaced, never modified
+	failures map[oci.Image]time.Time // time of the last failed pull, by pin name
 }
 
 // NewPins returns Pins with the plan that this node stored in its last run. Pass it to New, because only a running
@@ -77,7 +77,7 @@ func (p *Pins) isPlanAnnounced() bool {
 	})
 }
 
-// NextPinEnd returns the pin that ends first, or the zero value when no pin has an end.
+// NextPinEnd returns the next pin to expire, ignoring holds. It returns the zero value if there is none.
 func (p *Pins) NextPinEnd() (next imageapi.PinEnd) {
 	for _, pin := range p.follower.latest().plan.Pins {
 		isEarlier := next.At.IsZero() || pin.Until.Before(next.At)
@@ -96,8 +96,8 @@ func (p *Pins) AwaitPlan(ctx context.Context) {
 	}
 }
 
-// HasImports reports whether an upstream's repository has imported images. With patient, it calls AwaitPlan first, so
-// that a new host does not send its first pull by digest to the upstream.
+// HasImports reports whether an upstream repository has imported images. If patient is set, it calls AwaitPlan first,
+// so that a new host does not send its first pull by digest to the upstream.
 func (p *Pins) HasImports(ctx context.Context, repo oci.Repository, patient bool) bool {
 	if patient {
 		p.AwaitPlan(ctx)
@@ -168,8 +168,8 @@ func (p *Pins) isPartOf(image, d oci.Digest) bool {
 	return isManifest || isBlob
 }
 
-// PullFailed implements mirror.Pins. It raises an alarm when d belongs to a pinned image, unless the client lacked a
-// login or a right.
+// PullFailed implements mirror.Pins. It raises an alarm if d belongs to a pinned image, unless err is an authentication
+// or authorization error.
 func (p *Pins) PullFailed(repo oci.Repository, d oci.Digest, err error) {
 	_, lacksLogin := errors.AsType[*auth.UnauthorizedError](err)
 	_, lacksRight := errors.AsType[*auth.DeniedError](err)

@@ -21,38 +21,37 @@ type imagePlan struct {
 	Hash       []byte                     `json:"hash"` // from the catalog; nil if the content may differ from it
 	Pins       map[oci.Image]imageapi.Pin `json:"pins"` // by name without digest
 	WarmupJobs []warmupJob                `json:"warms"`
-	// Imports are the paths of the hosted repositories that keep imported images, sorted.
+	// Imports lists the sorted paths of the hosted repositories that store imported images.
 	Imports []string  `json:"imports,omitempty"`
 	Blocks  blocklist `json:"blocks,omitempty"`
-	// Earlier has the digests that this node has seen each pinned tag at before, newest first.
+	// Earlier maps each pinned tag to the previous digests that this node has seen, newest first.
 	Earlier map[oci.Image][]oci.Digest `json:"earlier,omitempty"`
 }
 
 // A warmupJob tells some hosts to fetch an image and keep it cached. The catalog stores it as a setting, in JSON.
 type warmupJob struct {
-	Image     oci.Image `json:"image"` // with a digest, and with a tag if that had the digest
+	Image     oci.Image `json:"image"` // includes the tag if the digest was resolved from it
 	Hosts     selector  `json:"hosts"`
-	Platforms []string  `json:"platforms,omitempty"` // none: each host's own
+	Platforms []string  `json:"platforms,omitempty"` // if empty, each host uses its own platform
 	Since     time.Time `json:"since"`
 	Until     time.Time `json:"until"`
-	// Automatic says that a push has caused the warm-up job. Such jobs get only half of the plan and of each cache, so
-	// that a user who may push cannot prevent operators from warming.
+	// Automatic indicates that a push triggered the job. Such jobs may use only half of the plan and half of each
+	// cache, so that users who can push cannot crowd out operators' jobs.
 	Automatic bool `json:"automatic,omitempty"`
-	// Engine says that the hosts' engines must pull the image too. At most Parallel of them pull at the same time; 0
+	// Engine indicates that the hosts' engines must pull the image too. At most Parallel of them pull concurrently; 0
 	// means no limit.
 	Engine   bool `json:"engine,omitempty"`
 	Parallel int  `json:"parallel,omitempty"`
-	// Kept says that the leader maintains the warm-up job for an image that stays warm indefinitely; see keepwarm.go.
+	// Kept indicates that the job belongs to a keep rule; see keepwarm.go.
 	Kept bool `json:"kept,omitempty"`
-	// Hold says that this is not a job, but marks the pin of Image as a hold; see hold.go.
+	// Hold indicates that this entry is not a job, but the hold marker for Image's pin; see hold.go.
 	Hold bool `json:"hold,omitempty"`
-	// Shared says that more than one deployment has requested the hold.
+	// Shared indicates that more than one deployment has requested the hold.
 	Shared bool `json:"shared,omitempty"`
 }
 
-// key returns the key under which the catalog stores w as a setting. Jobs with the same image digest, hosts and
-// platforms have the same key, so a new one replaces the old one. The key of a hold depends only on the tag, and that
-// of a kept image on the digest and the tag.
+// key returns the catalog setting key for w. Jobs with the same image digest, hosts and platforms share a key, so a new
+// job replaces the old one. Holds are keyed by tag, and keep rule jobs by digest and tag.
 func (w warmupJob) key() string {
 	if w.Hold {
 		return holdKey(w.Image)
@@ -104,7 +103,7 @@ func parsePlan(from catalog.Plan) *imagePlan {
 	return p
 }
 
-// rememberEarlier fills in p.Earlier from the plan before it.
+// rememberEarlier populates p.Earlier from the previous plan.
 func (p *imagePlan) rememberEarlier(old *imagePlan) {
 	p.Earlier = map[oci.Image][]oci.Digest{}
 	for tag, pin := range p.Pins {
@@ -131,7 +130,7 @@ func (p *imagePlan) versionsIn(running map[oci.Image]int) map[string]bool {
 	for tag, pin := range p.Pins {
 		runsEarlier := slices.ContainsFunc(p.Earlier[tag], func(d oci.Digest) bool {
 			earlier := tag.At(d).ByDigest()
-			return running[earlier] > 0 && !pinned[earlier] // another tag may still want it
+			return running[earlier] > 0 && !pinned[earlier] // another tag may still be pinned to it
 		})
 		if runsEarlier || running[pin.Name.ByDigest()] > 0 {
 			short := imageapi.ShortDigest(pin.Name)

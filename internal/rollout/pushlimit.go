@@ -10,27 +10,26 @@ import (
 )
 
 const (
-	maxPushes      = 1024 // that are in flight or queued, in all repositories
-	parallelPushes = 16   // that are in flight, in one repository
+	maxPushes      = 1024 // active or queued pushes across all repositories
+	parallelPushes = 16   // active pushes per repository
 )
 
 var errTooManyPushes = errors.New("too many pushes are waiting to be processed")
 
-// A pushLimiter bounds the work after pushes, without making one repository wait for another. The zero value is ready
-// to use.
+// A pushLimiter limits post-push work without letting one repository delay another. The zero value is ready to use.
 type pushLimiter struct {
 	mu      sync.Mutex
-	pending []*pendingPush // the oldest first
+	pending []*pendingPush // oldest first
 }
 
 type pendingPush struct {
 	repo   oci.Repository
-	slots  chan struct{} // a semaphore, which all pushes of repo share
+	slots  chan struct{} // semaphore shared by all pushes to repo
 	cancel context.CancelCauseFunc
 }
 
-// do waits until repo has a free slot, calls handle, and returns its error. Beyond maxPushes, it cancels the oldest
-// push of the repository that has the most, so that a flood affects only the flooder's pushes.
+// do waits for a free slot for repo, calls handle, and returns its error. If more than maxPushes are pending, it
+// cancels the oldest push of the busiest repository, so that a flood does not affect other repositories.
 func (l *pushLimiter) do(ctx context.Context, repo oci.Repository, handle func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -50,8 +49,8 @@ func (l *pushLimiter) do(ctx context.Context, repo oci.Repository, handle func(c
 	return err
 }
 
-// add queues p, and gives it the semaphore of the other pushes to its repository. If the queue overflows, add cancels
-// the oldest push of the repository that has the most.
+// add queues p and assigns it its repository's semaphore. If the queue overflows, it cancels the oldest push of the
+// repository with the most pending pushes.
 func (l *pushLimiter) add(p *pendingPush) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

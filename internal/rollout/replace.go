@@ -10,8 +10,7 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// replacements returns the tags among names that currently have another digest in the farm, so that an import would
-// move them. It queries no upstream.
+// replacements returns the tags in names that an import would move to a different digest. It queries no upstream.
 func (o *Operator) replacements(ctx context.Context, names []oci.Image) (found []imageapi.Replacement, _ error) {
 	parts := o.parts
 	v, err := parts.Catalog.Latest(ctx)

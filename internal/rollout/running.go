@@ -15,12 +15,12 @@ const (
 	runningFor = 24 * time.Hour
 	// reportEvery is the interval at which a host reports a running image again, and the leader rewrites its record.
 	reportEvery = runningFor / 4
-	// maxRunning limits the records of running images in the catalog, and maxReported those in one call.
+	// maxRunning limits the running-image records in the catalog. maxReported limits the images per call.
 	maxRunning, maxReported = 4096, 256
 )
 
-// A running identifies an image that containers run on some host of this platform. The catalog has a setting for it,
-// whose value is the expiry time.
+// A running identifies an image that containers are using on a given platform. The catalog stores it as a setting whose
+// value is the expiry time.
 type running struct {
 	image    oci.Image // without a tag
 	platform string

@@ -27,8 +27,8 @@ type server struct {
 	slots      *slots
 }
 
-// Register adds the service Rollout to a gRPC server. Errors become gRPC errors here and not in the handlers, because
-// this node also calls the handlers directly.
+// Register registers the Rollout service with a gRPC server. Errors are converted to gRPC errors here rather than in
+// the handlers, because this node also calls the handlers directly.
 func (s *Service) Register(registrar grpc.ServiceRegistrar) {
 	service := rolloutpb.Rollout_ServiceDesc
 	service.Methods = slices.Clone(service.Methods)

@@ -41,8 +41,8 @@ type Service struct {
 	alive     atomic.Int64 // number of live members at the last change
 }
 
-// New returns a Service that keeps the plan of pins up to date while Run is running. The images of the stored plan are
-// protected from eviction at once.
+// New returns a Service whose Run method keeps this node's copy of the plan up to date. Images in the stored plan are
+// protected from eviction immediately.
 func New(cfg Config, pins *Pins, parts Parts, log *slog.Logger) *Service {
 	e, f := &env{cfg: cfg, parts: parts, log: log}, pins.follower
 	s := &Service{env: e, Pins: pins, Warmer: newWarmer(e, pins), follower: f, keepRules: &keepRuleSet{env: e}}
@@ -58,7 +58,7 @@ func New(cfg Config, pins *Pins, parts Parts, log *slog.Logger) *Service {
 	return s
 }
 
-// Run follows the plan until ctx ends. It returns nil when all fetches have stopped.
+// Run applies the plan until ctx is done. It returns nil once all fetches have stopped.
 func (s *Service) Run(ctx context.Context) error {
 	var work sync.WaitGroup
 	defer work.Wait()
@@ -92,8 +92,8 @@ func (s *Service) Run(ctx context.Context) error {
 	}
 }
 
-// planChanged expires the cached digests of newly pinned or warmed tags, so that an older digest cannot come back when
-// a pin ends. It also logs the pins that have ended.
+// planChanged expires the cached digests of newly pinned or warmed tags, so that a tag cannot revert to an older digest
+// when it is unpinned. It also logs pins that have expired or been removed.
 func (s *Service) planChanged(old, now *imagePlan) {
 	for _, w := range now.WarmupJobs {
 		known := slices.ContainsFunc(old.WarmupJobs, func(o warmupJob) bool {
@@ -140,20 +140,20 @@ func (s *Service) MembersChanged() {
 	if before := s.alive.Swap(alive); alive > before {
 		s.follower.expectFarm()
 	} else if alive < before && s.parts.Members.Self().Server {
-		chans.Notify(s.Warmer.wake) // this server may have to replace one that kept images
+		chans.Notify(s.Warmer.wake) // this server may need to take over another server's images
 	}
 }
 
-// Alarms returns the problems with pins and kept images that an operator should know about, sorted. They contain only
-// short digests, because everybody on the host can read them. The log has the names and the errors.
+// Alarms returns a sorted list of problems with pins and kept images. Any user on the host can read alarms, so they
+// identify images only by short digest. Names and errors are in the log.
 func (s *Service) Alarms() []string {
 	alarms := slices.Concat(s.Pins.alarms(), s.keepRules.alarms())
 	slices.Sort(alarms)
 	return slices.Compact(alarms)
 }
 
-// reportRunning reports to the leader which images this host's containers run, until ctx ends. It reports each image at
-// most once in reportEvery.
+// reportRunning tells the leader which images this host's containers are running, until ctx is done. It reports each
+// image at most once per reportEvery.
 func (s *Service) reportRunning(ctx context.Context) {
 	reported := map[oci.Image]time.Time{}
 	due := func() (images []oci.Image) {

@@ -14,7 +14,7 @@ type signal struct {
 
 func newSignal() *signal { return &signal{next: make(chan struct{})} }
 
-// broadcast makes all calls of await check their conditions again.
+// broadcast wakes all waiters to recheck their conditions.
 func (s *signal) broadcast() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -23,7 +23,7 @@ func (s *signal) broadcast() {
 }
 
 // await calls isDone now and after each broadcast, and returns true as soon as isDone does. It returns false after the
-// timeout, or when ctx ends.
+// timeout, or when ctx is done.
 func (s *signal) await(ctx context.Context, timeout time.Duration, isDone func() bool) bool {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()

@@ -19,25 +19,25 @@ const (
 	slotLease = 30 * time.Second
 	// slotWait is how long one call waits for a slot.
 	slotWait = 15 * time.Second
-	// minFailedPull is the minimum duration of a pull that ends with an error. Until then, the error in p2pengine's
-	// report may still be that of the previous attempt.
+	// minFailedPull is how long to wait before treating a pull as failed. Until then, an error in p2pengine's report
+	// may be left over from the previous attempt.
 	minFailedPull = 3 * time.Second
 )
 
-// slots is the semaphore that limits how many engines unpack images at the same time. The leader of the catalog keeps
-// it in memory. Because a new leader learns the holders only from their renewals, the limit can be exceeded once after
-// an election.
+// slots is the semaphore that limits how many engines unpack images concurrently. The catalog leader keeps it in
+// memory. Because a new leader learns the holders only from their renewals, the limit can be exceeded once after an
+// election.
 type slots struct {
 	released *signal
 
 	mu    sync.Mutex
-	until map[string]time.Time // end of each lease, by node ID
+	until map[string]time.Time // lease expiry by node ID
 }
 
 func newSlots() *slots { return &slots{released: newSignal(), until: map[string]time.Time{}} }
 
 // acquire blocks until fewer than limit other nodes hold a slot, and gives one to node. It returns false after
-// slotWait, or when ctx ends.
+// slotWait, or when ctx is done.
 func (s *slots) acquire(ctx context.Context, node string, limit int) bool {
 	return s.released.await(ctx, slotWait, func() bool {
 		s.mu.Lock()
@@ -72,15 +72,15 @@ type scheduler struct {
 	client     *client
 }
 
-// A retry says when the engine may next try to pull an image that it still lacks.
+// A retry holds the backoff state for an image that the engine has yet to pull.
 type retry struct {
 	at    time.Time
 	pause time.Duration
-	since time.Time // of the warm-up job; a new job is tried at once
+	since time.Time // start of the warm-up job; a new job resets the backoff
 }
 
 // run lets the engine pull the images that it lacks, one at a time and with a backoff for each image. It blocks until
-// ctx ends.
+// ctx is done.
 func (s *scheduler) run(ctx context.Context) {
 	retries := map[oci.Image]retry{}
 	var next warmupJob

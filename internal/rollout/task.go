@@ -23,11 +23,11 @@ import (
 // A goal is an image that this node must have. Goals are comparable.
 type goal struct {
 	image     oci.Image // without a tag
-	platforms string    // with commas
-	layers    bool      // false: only the manifests. Layers that a client pulls stay too
+	platforms string    // comma-separated
+	layers    bool      // if false, fetch only manifests, but still protect layers that clients pull
 	pinned    bool
-	running   bool // containers run the image, on any host
-	// attestations makes this the goal for the attestations of the platforms, instead of the platforms themselves.
+	running   bool // a container on some host is running the image
+	// attestations selects the platforms' attestations instead of their images.
 	attestations bool
 }
 
@@ -36,11 +36,11 @@ func (g goal) isKept() bool { return g.layers && (g.pinned || g.running) }
 
 func (g goal) platformList() []string { return strings.Split(g.platforms, ",") }
 
-// A task pursues one goal for as long as the plan contains it.
+// A task fetches and maintains the content for one goal while that goal is in the plan.
 type task struct {
 	goal  goal
 	ended chan struct{} // closed when the plan no longer has the goal
-	retry chan struct{} // has a value when an operator wants the next attempt now
+	retry chan struct{} // signals that an operator requested an immediate retry
 
 	mu      sync.Mutex
 	started bool
@@ -49,17 +49,17 @@ type task struct {
 
 // A taskState is the progress of a task.
 type taskState struct {
-	content  content // as far as the manifests are known
-	reserved bool    // the cache has space for all of it; false after a failed attempt
+	content  content // from the manifests read so far
+	reserved bool    // cache space is reserved; false after a failed attempt
 	done     bool
-	err      error // of the last attempt
+	err      error // from the last attempt
 }
 
 func newTask(g goal, stored content) *task {
 	return &task{goal: g, ended: make(chan struct{}), retry: make(chan struct{}, 1), now: taskState{content: stored}}
 }
 
-// start reports whether this is its first call. The caller then runs the task.
+// start marks t as started. It returns true only to the first caller, which must run the task.
 func (t *task) start() (first bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -80,10 +80,10 @@ func (t *task) change(f func(*taskState)) {
 }
 
 // runTask fetches the image of t. It retries after errors, and fetches again if a part of the image is lost. It blocks
-// until t or ctx ends.
+// until the task's goal is removed from the plan or ctx is done.
 func (wr *Warmer) runTask(ctx context.Context, t *task) {
 	retry := &backoff.ExponentialBackOff{InitialInterval: time.Second, Multiplier: 2, MaxInterval: wr.cfg.Poll}
-	if t.goal.running || t.goal.attestations { // the farm may never be able to get these
+	if t.goal.running || t.goal.attestations { // these may never become available
 		retry.MaxInterval *= 60
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -188,8 +188,8 @@ func (wr *Warmer) fetchManifests(ctx context.Context, g goal) (content, error) {
 	return c, err
 }
 
-// checkPlatform returns errNoPlatform when an image without an index does not suit the platforms of g. Only the image's
-// configuration names its platform.
+// checkPlatform returns errNoPlatform if an image without an index does not match g's platforms. Such an image declares
+// its platform only in its configuration.
 func (wr *Warmer) checkPlatform(ctx context.Context, g goal, c content) error {
 	config := c.plainConfig
 	if config.Digest.IsZero() || c.sizes[config.Digest] > oci.MaxManifestBytes {
@@ -205,8 +205,8 @@ func (wr *Warmer) checkPlatform(ctx context.Context, g goal, c content) error {
 	return checkConfigPlatform(raw, g.platformList())
 }
 
-// allow returns nil if this node may fetch the image of g. Because any agent can claim to run an image, such a claim
-// must not make the farm's credential bring private content into the cache (P12).
+// allow returns nil if this node may fetch g's image. Any agent can claim to be running an image, so such a claim must
+// not cause private content to be fetched with the farm's credentials (P12).
 func (wr *Warmer) allow(ctx context.Context, g goal) error {
 	images, repo, d := wr.parts.Images, g.image.Repository, g.image.Digest
 	if !g.running {
@@ -247,7 +247,7 @@ func (wr *Warmer) checkStored(d oci.Digest) error {
 func (wr *Warmer) reserve(t *task, c content) (err error) {
 	wr.updating.Lock()
 	defer wr.updating.Unlock()
-	automatic := !t.goal.pinned && wr.follower.latest().plan.isAutomatic(t.goal.image) // running images are, too
+	automatic := !t.goal.pinned && wr.follower.latest().plan.isAutomatic(t.goal.image) // includes running images
 	capacity := wr.parts.Store.Capacity()
 	if automatic {
 		capacity /= 2
@@ -266,8 +266,8 @@ func (wr *Warmer) reserve(t *task, c content) (err error) {
 	return err
 }
 
-// checkKeptSpace returns errNoSpace when the blobs of a goal do not fit into Config.MaxKept, beside hosted blobs and
-// other kept images. Running images get half of the space, so that they leave room for pins.
+// checkKeptSpace returns errNoSpace if a goal's blobs, hosted blobs and other kept images together would exceed
+// Config.MaxKept. Running images may use only half of the space, to leave room for pins.
 func (wr *Warmer) checkKeptSpace(g goal, wanted map[oci.Digest]int64) error {
 	if wr.cfg.MaxKept == 0 {
 		return nil
@@ -313,7 +313,7 @@ func (wr *Warmer) checkSpace(wanted map[oci.Digest]int64, capacity int64) error 
 		} else if err != nil {
 			free -= size
 		} else if !info.Hosted {
-			free -= info.Size // the size in a manifest may be false
+			free -= info.Size // the manifest's size is untrusted
 		}
 	}
 	return checkFits(missing, free,
@@ -359,8 +359,8 @@ func (wr *Warmer) fetchBlob(ctx context.Context, repo oci.Repository, blob oci.D
 
 var errNoLayer = errors.New("not found")
 
-// layerError adds the layer's digest to err. A missing layer gets a fixed text, so that all hosts report the same error
-// no matter which node told them.
+// layerError adds the layer's digest to err. It uses a fixed message for a missing layer, so that all hosts report the
+// same error regardless of its source.
 func layerError(repo oci.Repository, d oci.Digest, err error) error {
 	if errors.Is(err, oci.ErrNotFound) {
 		return fmt.Errorf("the image is incomplete: layer %s was %w in %s", d, errNoLayer, repo)

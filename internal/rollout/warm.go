@@ -11,16 +11,17 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// Warm makes the hosts in q.Hosts fetch q.Images and keep them for q.Seconds. It resolves tags at the upstream. It
-// returns as soon as the hosts have started; pass the names in the result to Progress.
+// Warm makes q.Hosts fetch q.Images and keep them for q.Seconds. It resolves tags at the upstream. It returns as soon
+// as the hosts have started; pass the names in the result to Progress.
 //
-// The hosts first check their space. If fewer than q.Percent of them can store the images, Warm changes nothing and the
-// result is not Started. With q.Hold, the tags are held at their old digests before any layer is fetched; see hold.go.
+// The hosts first check their free space. If fewer than q.Percent of them can store the images, Warm changes nothing
+// and Result.Started is false. If q.Hold is set, the tags are held at their old digests before any layer is fetched;
+// see hold.go.
 func (o *Operator) Warm(ctx context.Context, q imageapi.Request) (imageapi.Result, error) {
 	return o.warm(ctx, q, false)
 }
 
-// warm implements Warm. automatic says that a push, not an operator, caused it; see warmupJob.Automatic.
+// warm implements Warm. automatic is true if a push triggered the call; see warmupJob.Automatic.
 func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool) (out imageapi.Result, err error) {
 	requested, p, err := o.begin(ctx, q, q.Hold)
 	if err != nil {
@@ -52,7 +53,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	}
 	if q.Hold {
 		defer func() {
-			if err != nil || ctx.Err() != nil { // the caller does not learn of the holds
+			if err != nil || ctx.Err() != nil { // the caller cannot release holds that it never learns about
 				_ = o.release(context.WithoutCancel(ctx), images)
 			}
 		}()
@@ -67,8 +68,8 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	}
 	jobs := slices.Clone(images)
 	for i := range jobs {
-		// A warm-up job with a tag makes its digest the tag's last known one. That is right only if the upstream
-		// supplied the digest and no switch is pending.
+		// A tagged job updates the tag's last known digest, which is correct only if the digest came from the upstream
+		// and no switch is pending.
 		if !requested[i].Digest.IsZero() || q.Hold {
 			jobs[i].Tag = ""
 		}
@@ -77,7 +78,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 		Kind: changeWarm, Images: jobs, Hosts: hosts, Platforms: q.Platforms, For: seconds(q.Seconds),
 		Extend: q.Extend, Automatic: automatic, Engine: q.Engine,
 	}
-	c.Parallel, _ = parallelLimit(q.Parallel, len(checked.Hosts)) // checkWarmupOptions has accepted it
+	c.Parallel, _ = parallelLimit(q.Parallel, len(checked.Hosts)) // validated by checkWarmupOptions
 	if _, err := o.publish(ctx, c); err != nil {
 		return out, err
 	}
@@ -86,7 +87,6 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 	return out, nil
 }
 
-// checkWarmupOptions returns imageapi.ErrInvalid for options that no warm-up job can have.
 func checkWarmupOptions(q imageapi.Request) error {
 	if q.Seconds <= 0 {
 		return fmt.Errorf("%w: a warm-up job requires a duration", imageapi.ErrInvalid)
@@ -124,9 +124,9 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 	return out, fmt.Errorf("look up %s in the list of warm images: %w", images[0], oci.ErrNotFound)
 }
 
-// invokeHosts sends Check or Progress to the selected hosts, and returns their replies as Result.Hosts. Two kinds of
-// members must not hold up a deployment: one that is gone and, with engine, a server without a known engine. They go
-// into Result.Failed instead, unless the selector names them.
+// invokeHosts sends Check or Progress to the selected hosts and returns their replies in Result.Hosts. Offline members
+// and, if engine is set, servers without a known engine must not delay a deployment. They are reported in Result.Failed
+// instead, unless the selector lists them by name or ID.
 func (o *Operator) invokeHosts(
 	ctx context.Context, hosts selector, c call[*rolloutpb.HostRequest, *rolloutpb.HostReply],
 	images []oci.Image, platforms []string, engine bool,

@@ -17,7 +17,7 @@ import (
 	"github.com/pullonce/pullonce/ring"
 )
 
-// maxFetches is how many blobs a node fetches for the plan at the same time.
+// maxFetches is how many blobs a node fetches for the plan concurrently.
 const maxFetches = 16
 
 // A Warmer fetches the images that the plan requires on this node, and protects them from eviction. On a server these
@@ -27,8 +27,8 @@ type Warmer struct {
 	*env
 	pins     *Pins
 	follower *follower
-	wake     chan struct{} // has a value when the tasks may have to change
-	fetches  chan struct{} // a semaphore for maxFetches
+	wake     chan struct{} // signals that the tasks may need updating
+	fetches  chan struct{} // semaphore of size maxFetches
 	changed  *signal       // broadcasts when the tasks or their states have changed
 
 	updating sync.Mutex // serializes update and reserve
@@ -112,7 +112,7 @@ func keepers(image oci.Digest, servers []string, n int) []string {
 	return sorted[:min(n, len(sorted))]
 }
 
-// warmGoal returns the goal of a node that is warmed with an image.
+// warmGoal returns this node's goal for a warm-up job.
 func (wr *Warmer) warmGoal(image oci.Image, platforms []string) goal {
 	return goal{image: image.ByDigest(), platforms: cmp.Or(strings.Join(platforms, ","), wr.cfg.Platform), layers: true}
 }
@@ -122,8 +122,8 @@ func (wr *Warmer) pinGoal(image oci.Image) goal {
 	return goal{image: image.ByDigest(), platforms: wr.cfg.Platform, pinned: true}
 }
 
-// update creates a task for each new goal of the latest plan, and ends the tasks whose goals are gone. It returns all
-// tasks, which Service.Run starts.
+// update creates tasks for new goals in the latest plan and stops obsolete tasks. It returns all current tasks, which
+// Service.Run starts.
 func (wr *Warmer) update() map[goal]*task {
 	wr.updating.Lock()
 	defer wr.updating.Unlock()
@@ -158,7 +158,7 @@ func (wr *Warmer) update() map[goal]*task {
 	return tasks
 }
 
-// storedPart returns the content of g as far as this node has its manifests.
+// storedPart returns the content listed in g's locally stored manifests.
 func (wr *Warmer) storedPart(g goal) content {
 	read, roots := wr.parts.Store.Manifest, []oci.Digest{g.image.Digest}
 	if g.attestations {
@@ -175,7 +175,7 @@ func (wr *Warmer) currentTasks() map[goal]*task {
 	return wr.tasks
 }
 
-// protect tells the store which blobs it must not evict. The caller holds wr.updating.
+// protect tells the store which blobs it must not evict. The caller must hold wr.updating.
 func (wr *Warmer) protect() {
 	kept := map[oci.Digest]int64{}
 	for _, t := range wr.currentTasks() {
@@ -264,8 +264,8 @@ func (wr *Warmer) Unkept() []imageapi.Unkept {
 	return images[:min(len(images), imageapi.MaxUnkept)]
 }
 
-// FetchAlarms reports the pinned and kept images that this node cannot fetch. No command waits for them, so nobody else
-// would see the errors.
+// FetchAlarms reports the pinned and kept images that this node cannot fetch. No command waits for these fetches, so
+// their errors would otherwise go unnoticed.
 func (wr *Warmer) FetchAlarms() (alarms []string) {
 	p := wr.follower.latest().plan
 	for g, t := range wr.currentTasks() {

@@ -19,7 +19,7 @@ const maxWatched = 1024
 // returns oci.ErrTooLarge for more than maxWatched blobs.
 func (o *Operator) Layers(ctx context.Context, image oci.Image) (imageapi.Swarm, error) {
 	parts, s := o.parts, imageapi.Swarm{Image: image}
-	c, _ := readContent(func(d oci.Digest) (string, []byte, error) { // most platforms are missing
+	c, _ := readContent(func(d oci.Digest) (string, []byte, error) { // missing platforms are normal
 		if mediaType, raw, err := parts.Store.PeekManifest(d); err == nil {
 			return mediaType, raw, nil
 		}
@@ -65,8 +65,7 @@ func (o *Operator) Watch(ctx context.Context, s imageapi.Swarm) imageapi.Swarm {
 	return s
 }
 
-// checkedReport converts the reply of a member, which may be hostile. It clamps the progress to the sizes of the
-// layers, and drops senders that are not among the known members.
+// checkedReport converts a member's untrusted reply. It clamps progress to the layer sizes and drops unknown senders.
 func checkedReport(
 	o outcome[*rolloutpb.WatchReply], layers []imageapi.Layer, known map[string]bool,
 ) imageapi.SwarmHost {

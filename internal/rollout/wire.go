@@ -11,7 +11,7 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// parseAll is the reverse of texts. It stops at the first error.
+// parseAll applies parse to each string, stopping at the first error.
 func parseAll[T any](all []string, parse func(string) (T, error)) (values []T, _ error) {
 	for _, text := range all {
 		v, err := parse(text)
@@ -31,7 +31,7 @@ func optionalText(image oci.Image) string {
 	return image.String()
 }
 
-// parseOptional is the reverse of optionalText.
+// parseOptional is the inverse of optionalText.
 func parseOptional(text string) (oci.Image, error) {
 	if text == "" {
 		return oci.Image{}, nil
@@ -39,7 +39,7 @@ func parseOptional(text string) (oci.Image, error) {
 	return oci.ParseImage(text)
 }
 
-// errorText returns the start of an error's text as valid UTF-8, which protobuf requires. It returns "" for nil.
+// errorText returns err's message, truncated and converted to valid UTF-8 as protobuf requires. It returns "" for nil.
 func errorText(err error) string {
 	if err == nil {
 		return ""
@@ -47,7 +47,6 @@ func errorText(err error) string {
 	return fmt.Sprintf("%.500s", strings.ToValidUTF8(err.Error(), "\uFFFD"))
 }
 
-// encode returns the message for c.
 func (c change) encode() *rolloutpb.ChangeRequest {
 	q := &rolloutpb.ChangeRequest{
 		Kind: c.Kind, Images: oci.Strings(c.Images), Node: c.Node, User: c.User, DurationNs: int64(c.For),
@@ -64,7 +63,7 @@ func (c change) encode() *rolloutpb.ChangeRequest {
 	return q
 }
 
-// decodeChange is the reverse of change.encode. It rejects invalid names and digests.
+// decodeChange is the inverse of change.encode. It rejects invalid names and digests.
 func decodeChange(q *rolloutpb.ChangeRequest) (change, error) {
 	images, imagesErr := parseAll(q.GetImages(), oci.ParseImage)
 	ifPinned, pinsErr := parseAll(q.GetIfPinned(), oci.ParseImage)
@@ -96,7 +95,6 @@ func (f filter) encode() *rolloutpb.ListRequest {
 	return &rolloutpb.ListRequest{Image: optionalText(f.image), Digests: oci.Strings(f.digests)}
 }
 
-// An imageRequest is a message that names an image and some digests.
 type imageRequest interface {
 	GetImage() string
 	GetDigests() []string
@@ -138,7 +136,7 @@ func decodeImages(node string, listed []*rolloutpb.ListedImage) (images []imagea
 	return images
 }
 
-// decodeEngine converts a member's report about its engine. It truncates long texts and skips invalid names.
+// decodeEngine converts a member's engine report. It truncates long strings and skips invalid names.
 func decodeEngine(from *rolloutpb.Engine) imageapi.Engine {
 	e := imageapi.Engine{
 		Name: fmt.Sprintf("%.20s", from.GetName()), Error: fmt.Sprintf("%.500s", from.GetError()),
@@ -201,7 +199,7 @@ func encodeRetention(from imageapi.Retention) *rolloutpb.RetainReply {
 	return r
 }
 
-// decodeRetention is the reverse of encodeRetention. It skips invalid names.
+// decodeRetention is the inverse of encodeRetention. It skips invalid names.
 func decodeRetention(from *rolloutpb.RetainReply) imageapi.Retention {
 	r := imageapi.Retention{
 		Tags: int(from.GetRemovedTags()), Manifests: int(from.GetRemovedManifests()), Kept: int(from.GetKept()),

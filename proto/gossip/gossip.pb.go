@@ -4,7 +4,7 @@
 // 	protoc        (unknown)
 // source: proto/gossip/gossip.proto
 
-// Messages that nodes exchange by gossip. memberlist itself transports a member's id (as node name) and gossip address.
+// Messages that nodes exchange by gossip. memberlist itself transports a member's ID (as node name) and gossip address.
 
 package gossippb
 
@@ -75,7 +75,7 @@ func (State) EnumDescriptor() ([]byte, []int) {
 	return file_proto_gossip_gossip_proto_rawDescGZIP(), []int{0}
 }
 
-// Meta is what a node announces of itself, in at most 512 bytes.
+// Meta is the metadata that a node announces about itself. It is limited to 512 bytes.
 type Meta struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Name         string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
@@ -90,15 +90,15 @@ type Meta struct {
 	PeerAddress  string                 `protobuf:"bytes,11,opt,name=peer_address,json=peerAddress,proto3" json:"peer_address,omitempty"`    // ip:port
 	PeerAddress6 string                 `protobuf:"bytes,12,opt,name=peer_address6,json=peerAddress6,proto3" json:"peer_address6,omitempty"` // a second address over IPv6, or empty
 	Revocations  uint64                 `protobuf:"fixed64,13,opt,name=revocations,proto3" json:"revocations,omitempty"`                     // a hash of the node's set of revocations
-	// Padding of random length, so that the messages of few nodes have the same length: memberlist v0.7.0 may drop one of
-	// two queued messages of equal length.
+	// Random-length padding that makes equal message lengths unlikely. memberlist v0.7.0 may drop one of two queued
+	// messages of equal length.
 	Padding        []byte `protobuf:"bytes,15,opt,name=padding,proto3" json:"padding,omitempty"`
-	Token          string `protobuf:"bytes,14,opt,name=token,proto3" json:"token,omitempty"`                                           // id of the agent token that the node has joined with
-	Impaired       bool   `protobuf:"varint,16,opt,name=impaired,proto3" json:"impaired,omitempty"`                                    // its disk cannot store blobs
-	CatalogVersion uint64 `protobuf:"fixed64,20,opt,name=catalog_version,json=catalogVersion,proto3" json:"catalog_version,omitempty"` // of a server: HelloReply.version of the catalog
-	PlanVersion    uint64 `protobuf:"fixed64,21,opt,name=plan_version,json=planVersion,proto3" json:"plan_version,omitempty"`          // of the catalog's leader: a prefix of the hash of the pins and warm images
-	FastStart      bool   `protobuf:"varint,22,opt,name=fast_start,json=fastStart,proto3" json:"fast_start,omitempty"`                 // its host mounts unpacked layers
-	WrittenCatalog string `protobuf:"bytes,23,opt,name=written_catalog,json=writtenCatalog,proto3" json:"written_catalog,omitempty"`   // id of its catalog, once users have written to that; or "set-aside"
+	Token          string `protobuf:"bytes,14,opt,name=token,proto3" json:"token,omitempty"`                                           // ID of the agent token that the node has joined with
+	Impaired       bool   `protobuf:"varint,16,opt,name=impaired,proto3" json:"impaired,omitempty"`                                    // the node cannot store blobs
+	CatalogVersion uint64 `protobuf:"fixed64,20,opt,name=catalog_version,json=catalogVersion,proto3" json:"catalog_version,omitempty"` // servers only: the catalog's HelloReply.version
+	PlanVersion    uint64 `protobuf:"fixed64,21,opt,name=plan_version,json=planVersion,proto3" json:"plan_version,omitempty"`          // catalog leader only: hash prefix of the pins and warm images
+	FastStart      bool   `protobuf:"varint,22,opt,name=fast_start,json=fastStart,proto3" json:"fast_start,omitempty"`                 // the host mounts unpacked layers
+	WrittenCatalog string `protobuf:"bytes,23,opt,name=written_catalog,json=writtenCatalog,proto3" json:"written_catalog,omitempty"`   // the node's catalog ID once it contains user data, or "set-aside"
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -327,13 +327,13 @@ func (x *LocalState) GetAbsent() []*AbsentMember {
 	return nil
 }
 
-// AbsentMember is a member that is in the ring but not active, or that has left. The latter is also sent as a
+// AbsentMember describes a member that is inactive but still in the ring, or that has left. Departures are also
 // broadcast.
 type AbsentMember struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	GossipAddress string                 `protobuf:"bytes,2,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
-	Meta          *Meta                  `protobuf:"bytes,3,opt,name=meta,proto3" json:"meta,omitempty"`                          // zone and egress are those that the ring uses
+	Meta          *Meta                  `protobuf:"bytes,3,opt,name=meta,proto3" json:"meta,omitempty"`                          // zone and egress hold the values that the ring uses
 	AbsentMs      int64                  `protobuf:"varint,4,opt,name=absent_ms,json=absentMs,proto3" json:"absent_ms,omitempty"` // duration of the absence
 	Left          bool                   `protobuf:"varint,5,opt,name=left,proto3" json:"left,omitempty"`                         // the member is not in the ring any more
 	unknownFields protoimpl.UnknownFields
@@ -408,7 +408,7 @@ func (x *AbsentMember) GetLeft() bool {
 // Snapshot lists the live members for a peer whose ring differs.
 type Snapshot struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
-	GossipAddresses map[string]string      `protobuf:"bytes,2,rep,name=gossip_addresses,json=gossipAddresses,proto3" json:"gossip_addresses,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // by id
+	GossipAddresses map[string]string      `protobuf:"bytes,2,rep,name=gossip_addresses,json=gossipAddresses,proto3" json:"gossip_addresses,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"` // keyed by node ID
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }

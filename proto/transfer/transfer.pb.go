@@ -1,4 +1,4 @@
-// The protocol by which the nodes of a farm move the pieces of blobs between them.
+// The protocol that nodes use to exchange blob pieces.
 //
 // A node that wants a blob registers with the blob's owner, learns the piece list and its neighbours, and exchanges
 // pieces with them.
@@ -31,9 +31,9 @@ type RangeRequest_Mode int32
 
 const (
 	RangeRequest_MODE_UNSPECIFIED RangeRequest_Mode = 0
-	// The sender cannot store the blob: the node fetches all of it, and responds when these bytes have arrived.
+	// The sender cannot store the blob. The receiver fetches the entire blob and responds once the range has arrived.
 	RangeRequest_MODE_IN_ORDER RangeRequest_Mode = 1
-	// The sender has no egress: the node reads the bytes from the upstream, and does not store them.
+	// The sender has no egress. The receiver downloads the range from the upstream without storing it.
 	RangeRequest_MODE_UPSTREAM RangeRequest_Mode = 2
 )
 
@@ -136,7 +136,7 @@ type ListHeader struct {
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
 	Size          int64                  `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`                            // bytes
 	PieceSize     int64                  `protobuf:"varint,3,opt,name=piece_size,json=pieceSize,proto3" json:"piece_size,omitempty"` // bytes
-	Issuer        string                 `protobuf:"bytes,4,opt,name=issuer,proto3" json:"issuer,omitempty"`                         // node id; "" for a blob from the upstream
+	Issuer        string                 `protobuf:"bytes,4,opt,name=issuer,proto3" json:"issuer,omitempty"`                         // node ID; "" for a blob from the upstream
 	Nonce         []byte                 `protobuf:"bytes,5,opt,name=nonce,proto3" json:"nonce,omitempty"`                           // 8 bytes
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -272,23 +272,23 @@ type RegisterRequest struct {
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
 	Upstream      string                 `protobuf:"bytes,2,opt,name=upstream,proto3" json:"upstream,omitempty"`
 	Repository    string                 `protobuf:"bytes,3,opt,name=repository,proto3" json:"repository,omitempty"`
-	Size          int64                  `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"` // bytes, as the manifest says; 0 when not known
+	Size          int64                  `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"` // blob size in bytes, from the manifest; 0 if unknown
 	Node          *Node                  `protobuf:"bytes,5,opt,name=node,proto3" json:"node,omitempty"`  // the sender
 	Lost          []string               `protobuf:"bytes,6,rep,name=lost,proto3" json:"lost,omitempty"`  // nodes that the sender has skipped, for example because they are unreachable
 	List          *ListHeader            `protobuf:"bytes,7,opt,name=list,proto3" json:"list,omitempty"`  // piece list of the sender's pieces, if it has any
-	Have          []byte                 `protobuf:"bytes,9,opt,name=have,proto3" json:"have,omitempty"`  // bitmap of checked pieces
+	Have          []byte                 `protobuf:"bytes,9,opt,name=have,proto3" json:"have,omitempty"`  // bitmap of verified pieces
 	RingHash      uint64                 `protobuf:"fixed64,10,opt,name=ring_hash,json=ringHash,proto3" json:"ring_hash,omitempty"`
 	More          bool                   `protobuf:"varint,11,opt,name=more,proto3" json:"more,omitempty"`                                        // later requests: the sender needs more neighbours
 	Complete      bool                   `protobuf:"varint,13,opt,name=complete,proto3" json:"complete,omitempty"`                                // later requests: the node has the whole blob
 	Neighbours    int32                  `protobuf:"varint,14,opt,name=neighbours,proto3" json:"neighbours,omitempty"`                            // how many neighbours the sender has already
-	Tried         []string               `protobuf:"bytes,15,rep,name=tried,proto3" json:"tried,omitempty"`                                       // nodes that were found to be without the blob
-	Ahead         bool                   `protobuf:"varint,16,opt,name=ahead,proto3" json:"ahead,omitempty"`                                      // no client waits for the blob yet
-	Wanted        bool                   `protobuf:"varint,17,opt,name=wanted,proto3" json:"wanted,omitempty"`                                    // later requests: one does now
+	Tried         []string               `protobuf:"bytes,15,rep,name=tried,proto3" json:"tried,omitempty"`                                       // nodes that turned out not to have the blob
+	Ahead         bool                   `protobuf:"varint,16,opt,name=ahead,proto3" json:"ahead,omitempty"`                                      // a prefetch: no client is waiting for the blob yet
+	Wanted        bool                   `protobuf:"varint,17,opt,name=wanted,proto3" json:"wanted,omitempty"`                                    // later requests: a client is now waiting
 	Token         string                 `protobuf:"bytes,18,opt,name=token,proto3" json:"token,omitempty"`                                       // allows pulls from the repository at its upstream; "" when none is needed
-	DownloadLimit int64                  `protobuf:"varint,19,opt,name=download_limit,json=downloadLimit,proto3" json:"download_limit,omitempty"` // bytes a second that the sender accepts from all peers; 0 means no limit
+	DownloadLimit int64                  `protobuf:"varint,19,opt,name=download_limit,json=downloadLimit,proto3" json:"download_limit,omitempty"` // bytes per second that the sender accepts from all peers; 0 means no limit
 	Delegated     bool                   `protobuf:"varint,23,opt,name=delegated,proto3" json:"delegated,omitempty"`                              // the called node's parent has delegated the sender to it
-	Refuted       bool                   `protobuf:"varint,24,opt,name=refuted,proto3" json:"refuted,omitempty"`                                  // a piece list of this blob was false lately: use none of an interrupted download
-	OtherHolders  int32                  `protobuf:"varint,25,opt,name=other_holders,json=otherHolders,proto3" json:"other_holders,omitempty"`    // how many further holders in the sender's zone a redirect has named
+	Refuted       bool                   `protobuf:"varint,24,opt,name=refuted,proto3" json:"refuted,omitempty"`                                  // the blob recently had a corrupt piece list, so do not use restored lists
+	OtherHolders  int32                  `protobuf:"varint,25,opt,name=other_holders,json=otherHolders,proto3" json:"other_holders,omitempty"`    // number of additional holders in the sender's zone that a redirect listed
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -468,19 +468,19 @@ type RegisterReply struct {
 	Error         *peers.Error           `protobuf:"bytes,1,opt,name=error,proto3" json:"error,omitempty"`
 	Inline        []byte                 `protobuf:"bytes,2,opt,name=inline,proto3" json:"inline,omitempty"` // the whole blob, when it is small
 	IsInline      bool                   `protobuf:"varint,3,opt,name=is_inline,json=isInline,proto3" json:"is_inline,omitempty"`
-	List          *ListHeader            `protobuf:"bytes,4,opt,name=list,proto3" json:"list,omitempty"` // first reply that carries anything
+	List          *ListHeader            `protobuf:"bytes,4,opt,name=list,proto3" json:"list,omitempty"` // set in the first non-empty reply
 	MidstatesFrom int32                  `protobuf:"varint,5,opt,name=midstates_from,json=midstatesFrom,proto3" json:"midstates_from,omitempty"`
 	Midstates     []byte                 `protobuf:"bytes,6,opt,name=midstates,proto3" json:"midstates,omitempty"`
-	Neighbours    []string               `protobuf:"bytes,7,rep,name=neighbours,proto3" json:"neighbours,omitempty"`              // node ids. Their addresses come from gossip
+	Neighbours    []string               `protobuf:"bytes,7,rep,name=neighbours,proto3" json:"neighbours,omitempty"`              // node IDs; addresses come from gossip
 	Redirect      string                 `protobuf:"bytes,8,opt,name=redirect,proto3" json:"redirect,omitempty"`                  // register with this node instead
 	Members       []byte                 `protobuf:"bytes,9,opt,name=members,proto3" json:"members,omitempty"`                    // with a redirect, when the rings differ: an encoded pullonce.gossip.Snapshot
-	WaitsFor      []string               `protobuf:"bytes,10,rep,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"` // the nodes that this node waits for, the nearest first
-	Progress      *Progress              `protobuf:"bytes,11,opt,name=progress,proto3" json:"progress,omitempty"`                 // heartbeats: of the blob on this node
+	WaitsFor      []string               `protobuf:"bytes,10,rep,name=waits_for,json=waitsFor,proto3" json:"waits_for,omitempty"` // the chain of nodes that this node is waiting for, nearest first
+	Progress      *Progress              `protobuf:"bytes,11,opt,name=progress,proto3" json:"progress,omitempty"`                 // heartbeats: this node's download progress
 	Declined      bool                   `protobuf:"varint,12,opt,name=declined,proto3" json:"declined,omitempty"`                // this node cannot store the blob: fail over to its successor
-	Delegated     bool                   `protobuf:"varint,13,opt,name=delegated,proto3" json:"delegated,omitempty"`              // with a redirect: this node has enough children, and names one of them
-	// Heartbeats: pieces are slow on purpose, because of a rate limit or a network link between zones.
+	Delegated     bool                   `protobuf:"varint,13,opt,name=delegated,proto3" json:"delegated,omitempty"`              // with a redirect: this node has enough children and redirects to one of them
+	// Heartbeats: slow delivery is expected, because of a rate limit or a cross-zone link.
 	Throttled bool `protobuf:"varint,14,opt,name=throttled,proto3" json:"throttled,omitempty"`
-	// Heartbeats: bytes a second that the root gets from the upstream. It is set only while that is too slow.
+	// Heartbeats: the root's upstream download rate in bytes per second. Set only while the download is too slow.
 	SlowDownload  *int64 `protobuf:"varint,15,opt,name=slow_download,json=slowDownload,proto3,oneof" json:"slow_download,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -621,12 +621,12 @@ func (x *RegisterReply) GetSlowDownload() int64 {
 	return 0
 }
 
-// Progress tells a waiting node that a download is slow and not dead. Ages and times are in milliseconds.
+// Progress lets a waiting node distinguish a slow download from a stalled one. All values are in milliseconds.
 type Progress struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	MovedAgeMs    int64                  `protobuf:"varint,1,opt,name=moved_age_ms,json=movedAgeMs,proto3" json:"moved_age_ms,omitempty"` // since a byte moved
-	OpenAgeMs     int64                  `protobuf:"varint,2,opt,name=open_age_ms,json=openAgeMs,proto3" json:"open_age_ms,omitempty"`    // since a request for bytes was open, such as one to the upstream
-	TimeoutMs     int64                  `protobuf:"varint,3,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`      // how long that request may stay without a byte
+	MovedAgeMs    int64                  `protobuf:"varint,1,opt,name=moved_age_ms,json=movedAgeMs,proto3" json:"moved_age_ms,omitempty"` // time since data was last transferred
+	OpenAgeMs     int64                  `protobuf:"varint,2,opt,name=open_age_ms,json=openAgeMs,proto3" json:"open_age_ms,omitempty"`    // time since a data request, such as an upstream request, was last in flight
+	TimeoutMs     int64                  `protobuf:"varint,3,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`      // idle timeout for that request
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -685,12 +685,12 @@ func (x *Progress) GetTimeoutMs() int64 {
 type Haves struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
-	List          []byte                 `protobuf:"bytes,2,opt,name=list,proto3" json:"list,omitempty"`     // id, 16 bytes
+	List          []byte                 `protobuf:"bytes,2,opt,name=list,proto3" json:"list,omitempty"`     // 16-byte piece list ID
 	Bitmap        []byte                 `protobuf:"bytes,3,opt,name=bitmap,proto3" json:"bitmap,omitempty"` // first message
 	Pieces        []uint32               `protobuf:"varint,4,rep,packed,name=pieces,proto3" json:"pieces,omitempty"`
-	Load          int32                  `protobuf:"varint,5,opt,name=load,proto3" json:"load,omitempty"`       // pieces being sent now
+	Load          int32                  `protobuf:"varint,5,opt,name=load,proto3" json:"load,omitempty"`       // number of pieces currently being sent
 	Node          *Node                  `protobuf:"bytes,6,opt,name=node,proto3" json:"node,omitempty"`        // first message: the sender
-	Seeding       bool                   `protobuf:"varint,7,opt,name=seeding,proto3" json:"seeding,omitempty"` // the sender still has pieces that it has sent to nobody
+	Seeding       bool                   `protobuf:"varint,7,opt,name=seeding,proto3" json:"seeding,omitempty"` // the sender has pieces that it has not yet sent to any peer
 	Header        *ListHeader            `protobuf:"bytes,8,opt,name=header,proto3" json:"header,omitempty"`    // first message: the list that the pieces belong to
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -789,7 +789,7 @@ type PieceRequest struct {
 	Piece         int32                  `protobuf:"varint,3,opt,name=piece,proto3" json:"piece,omitempty"`
 	Node          string                 `protobuf:"bytes,4,opt,name=node,proto3" json:"node,omitempty"`
 	OnlySource    bool                   `protobuf:"varint,5,opt,name=only_source,json=onlySource,proto3" json:"only_source,omitempty"` // the sender knows no other source
-	Urgent        bool                   `protobuf:"varint,6,opt,name=urgent,proto3" json:"urgent,omitempty"`                           // a client waits for the piece, or nearly nothing else is missing
+	Urgent        bool                   `protobuf:"varint,6,opt,name=urgent,proto3" json:"urgent,omitempty"`                           // a client is waiting for the piece, or the download is nearly complete
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -871,11 +871,11 @@ type RangeRequest struct {
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
 	Upstream      string                 `protobuf:"bytes,2,opt,name=upstream,proto3" json:"upstream,omitempty"`
 	Repository    string                 `protobuf:"bytes,3,opt,name=repository,proto3" json:"repository,omitempty"`
-	Size          int64                  `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"` // bytes of the blob, as the manifest says; 0 when not known
+	Size          int64                  `protobuf:"varint,4,opt,name=size,proto3" json:"size,omitempty"` // blob size in bytes, from the manifest; 0 if unknown
 	Offset        int64                  `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`
 	Length        int64                  `protobuf:"varint,6,opt,name=length,proto3" json:"length,omitempty"` // at most 4 MiB. The reply is shorter at the end of the blob
 	Token         string                 `protobuf:"bytes,7,opt,name=token,proto3" json:"token,omitempty"`    // as in RegisterRequest
-	Node          string                 `protobuf:"bytes,8,opt,name=node,proto3" json:"node,omitempty"`      // id of the sender
+	Node          string                 `protobuf:"bytes,8,opt,name=node,proto3" json:"node,omitempty"`      // ID of the sender
 	Mode          RangeRequest_Mode      `protobuf:"varint,9,opt,name=mode,proto3,enum=pullonce.transfer.RangeRequest_Mode" json:"mode,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -979,9 +979,9 @@ type PieceReply struct {
 	Status        PieceReply_Status      `protobuf:"varint,1,opt,name=status,proto3,enum=pullonce.transfer.PieceReply_Status" json:"status,omitempty"`
 	Load          int32                  `protobuf:"varint,2,opt,name=load,proto3" json:"load,omitempty"`
 	Error         *peers.Error           `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
-	Progress      *Progress              `protobuf:"bytes,5,opt,name=progress,proto3" json:"progress,omitempty"` // with the status busy: of the uploads that go first
-	Size          int64                  `protobuf:"varint,6,opt,name=size,proto3" json:"size,omitempty"`        // of Range: bytes of the whole blob
-	Data          []byte                 `protobuf:"bytes,15,opt,name=data,proto3" json:"data,omitempty"`        // last field, so that it can follow the head uncopied
+	Progress      *Progress              `protobuf:"bytes,5,opt,name=progress,proto3" json:"progress,omitempty"` // with STATUS_BUSY: progress of the uploads ahead of this request
+	Size          int64                  `protobuf:"varint,6,opt,name=size,proto3" json:"size,omitempty"`        // Range only: total blob size in bytes
+	Data          []byte                 `protobuf:"bytes,15,opt,name=data,proto3" json:"data,omitempty"`        // must be last, to avoid copying; see package bulk
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1137,7 +1137,7 @@ func (x *ScatterRequest) GetData() []byte {
 type ScatterReply struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Accepted bool                   `protobuf:"varint,1,opt,name=accepted,proto3" json:"accepted,omitempty"`
-	// Not accepted, and need not be scattered again: the node has the piece.
+	// The receiver declined the piece because it already has it, so the piece need not be scattered again.
 	Had           bool `protobuf:"varint,2,opt,name=had,proto3" json:"had,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1190,7 +1190,7 @@ func (x *ScatterReply) GetHad() bool {
 type TakeOverRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Digest        string                 `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
-	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`      // id of the sender
+	Node          string                 `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`      // ID of the sender
 	Outrun        bool                   `protobuf:"varint,3,opt,name=outrun,proto3" json:"outrun,omitempty"` // the called node is responding, but a trial has shown that the sender is much faster
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

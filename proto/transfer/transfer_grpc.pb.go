@@ -1,4 +1,4 @@
-// The protocol by which the nodes of a farm move the pieces of blobs between them.
+// The protocol that nodes use to exchange blob pieces.
 //
 // A node that wants a blob registers with the blob's owner, learns the piece list and its neighbours, and exchanges
 // pieces with them.
@@ -36,21 +36,20 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type TransferClient interface {
-	// Register joins the swarm of a blob that the called node leads. The first request says what is wanted; later ones
-	// report changes. The replies bring the piece list, midstates as they become known, neighbours, and a heartbeat every
-	// 5 s.
+	// Register joins the blob's swarm, which the receiver leads. The first request identifies the blob, and later
+	// requests report changes. Replies carry the piece list, midstates as they become known, neighbours, and a heartbeat
+	// every 5 s.
 	Register(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[RegisterRequest, RegisterReply], error)
-	// Exchange tells a neighbour what this node has, and the other way round, until either ends the call.
+	// Exchange streams piece availability between two neighbours until either closes the stream.
 	Exchange(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[Haves, Haves], error)
-	// Piece requests one piece. The reply is written by a codec of its own that does not copy the bytes; on the wire it
-	// is this message.
+	// Piece requests one piece. The reply uses a custom zero-copy codec that is wire-compatible with PieceReply.
 	Piece(ctx context.Context, in *PieceRequest, opts ...grpc.CallOption) (*PieceReply, error)
-	// Range requests bytes of a blob for a node that cannot take part in its swarm. The status is absent when the called
-	// node cannot serve them in the requested mode.
+	// Range requests a byte range for a node that cannot join the blob's swarm. The reply has the status STATUS_ABSENT if
+	// the receiver cannot serve the range in the requested mode.
 	Range(ctx context.Context, in *RangeRequest, opts ...grpc.CallOption) (*PieceReply, error)
-	// Scatter sends a piece that was not requested: a root or gateway sends each piece to one node.
+	// Scatter pushes an unsolicited piece. A root or gateway pushes each piece to one node.
 	Scatter(ctx context.Context, in *ScatterRequest, opts ...grpc.CallOption) (*ScatterReply, error)
-	// TakeOver tells a node that the sender reads the blob from the upstream in its place. The node stops reading, and
+	// TakeOver announces that the sender is taking over the upstream download. The receiver stops its own download and
 	// redirects the nodes that have registered with it.
 	TakeOver(ctx context.Context, in *TakeOverRequest, opts ...grpc.CallOption) (*TakeOverReply, error)
 }
@@ -133,21 +132,20 @@ func (c *transferClient) TakeOver(ctx context.Context, in *TakeOverRequest, opts
 // All implementations must embed UnimplementedTransferServer
 // for forward compatibility.
 type TransferServer interface {
-	// Register joins the swarm of a blob that the called node leads. The first request says what is wanted; later ones
-	// report changes. The replies bring the piece list, midstates as they become known, neighbours, and a heartbeat every
-	// 5 s.
+	// Register joins the blob's swarm, which the receiver leads. The first request identifies the blob, and later
+	// requests report changes. Replies carry the piece list, midstates as they become known, neighbours, and a heartbeat
+	// every 5 s.
 	Register(grpc.BidiStreamingServer[RegisterRequest, RegisterReply]) error
-	// Exchange tells a neighbour what this node has, and the other way round, until either ends the call.
+	// Exchange streams piece availability between two neighbours until either closes the stream.
 	Exchange(grpc.BidiStreamingServer[Haves, Haves]) error
-	// Piece requests one piece. The reply is written by a codec of its own that does not copy the bytes; on the wire it
-	// is this message.
+	// Piece requests one piece. The reply uses a custom zero-copy codec that is wire-compatible with PieceReply.
 	Piece(context.Context, *PieceRequest) (*PieceReply, error)
-	// Range requests bytes of a blob for a node that cannot take part in its swarm. The status is absent when the called
-	// node cannot serve them in the requested mode.
+	// Range requests a byte range for a node that cannot join the blob's swarm. The reply has the status STATUS_ABSENT if
+	// the receiver cannot serve the range in the requested mode.
 	Range(context.Context, *RangeRequest) (*PieceReply, error)
-	// Scatter sends a piece that was not requested: a root or gateway sends each piece to one node.
+	// Scatter pushes an unsolicited piece. A root or gateway pushes each piece to one node.
 	Scatter(context.Context, *ScatterRequest) (*ScatterReply, error)
-	// TakeOver tells a node that the sender reads the blob from the upstream in its place. The node stops reading, and
+	// TakeOver announces that the sender is taking over the upstream download. The receiver stops its own download and
 	// redirects the nodes that have registered with it.
 	TakeOver(context.Context, *TakeOverRequest) (*TakeOverReply, error)
 	mustEmbedUnimplementedTransferServer()

@@ -35,30 +35,29 @@ var (
 	errStopping  = errors.New("p2pengine is shutting down")
 )
 
-// downloads fetches unpacked layers from the node, all layers of an image concurrently.
+// downloads fetches unpacked layers from the node. An image's layers are fetched concurrently.
 type downloads struct {
 	dir     string
 	nodeDir string // see Config
 	node    Node
-	// alongside runs concurrently with each download, once the node has said that the unpacked layer exists. It may be
-	// nil.
+	// alongside, if not nil, runs concurrently with each download once the node confirms that the unpacked layer
+	// exists.
 	alongside func(context.Context, p2pengineapi.LayerQuery, p2pengineapi.Layer)
 	tasks     sync.WaitGroup
 
 	mu  sync.Mutex
 	all map[*download]bool
-	// waiting holds the prefetched downloads. The key includes the image, because the node decides access for each
-	// repository.
+	// waiting holds unclaimed prefetches. The key includes the image because access is authorized per repository.
 	waiting map[p2pengineapi.LayerQuery]*download
 	stopped bool
 }
 
-// A download belongs to downloads.waiting, or else to the one caller that has taken it.
+// A download fetches one unpacked layer. It is owned by downloads.waiting until a caller claims it with take.
 type download struct {
 	of      *downloads
 	image   string
 	cancel  context.CancelCauseFunc
-	abandon *time.Timer // nil when a caller has taken the download; downloads.mu guards it
+	abandon *time.Timer // nil once claimed; guarded by downloads.mu
 	done    chan struct{}
 
 	alongside sync.WaitGroup
@@ -66,7 +65,7 @@ type download struct {
 
 	// These are set before done is closed.
 	layer     p2pengineapi.Layer
-	path      string // of the verified and synced file
+	path      string // the verified and synced file
 	err       error
 	whyCopied error // nil for a hard link
 }
@@ -75,7 +74,7 @@ func newDownloads(dir string, node Node) *downloads {
 	return &downloads{dir: dir, node: node, all: map[*download]bool{}, waiting: map[p2pengineapi.LayerQuery]*download{}}
 }
 
-// take returns the download of a layer, and starts it unless it was prefetched. The caller calls discard.
+// take claims a layer's download, starting it if it was not prefetched. The caller must call discard.
 func (ds *downloads) take(ctx context.Context, q p2pengineapi.LayerQuery) *download {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
@@ -108,8 +107,8 @@ func (ds *downloads) prefetch(ctx context.Context, q p2pengineapi.LayerQuery) {
 	ds.waiting[q] = d
 }
 
-// release reports whether a prefetched download is abandoned, and then removes it from ds.waiting. It is not abandoned
-// while a pull of its image works on another layer.
+// release removes d from ds.waiting if it is abandoned, and reports whether it did. A prefetch is not abandoned while a
+// pull is still processing another layer of the same image.
 func (ds *downloads) release(q p2pengineapi.LayerQuery, d *download) bool {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
@@ -127,7 +126,7 @@ func (ds *downloads) release(q p2pengineapi.LayerQuery, d *download) bool {
 	return true
 }
 
-// start fetches an unpacked layer from the node in the background, and keeps going when ctx ends. The caller holds mu.
+// start begins a background download that continues even if ctx is cancelled. The caller must hold ds.mu.
 func (ds *downloads) start(ctx context.Context, q p2pengineapi.LayerQuery) *download {
 	ctx, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
 	d := &download{of: ds, image: q.Image, cancel: cancel, done: make(chan struct{})}
@@ -158,7 +157,7 @@ func (ds *downloads) stop() {
 	ds.tasks.Wait()
 }
 
-// run hard-links the node's file of a layer, and copies the layer where that is not possible.
+// run hard-links the node's layer file, falling back to a copy.
 func (d *download) run(ctx context.Context, q p2pengineapi.LayerQuery) error {
 	source, err := openNodeDir(d.of.nodeDir, d.of.dir)
 	if err != nil {
@@ -192,7 +191,7 @@ func (d *download) open(ctx context.Context, q p2pengineapi.LayerQuery) (p2pengi
 	return layer, body, err
 }
 
-// awaitFile blocks until the node has a layer as a whole file.
+// awaitFile blocks until the node has stored the entire layer on disk.
 func (d *download) awaitFile(ctx context.Context, q p2pengineapi.LayerQuery) (p2pengineapi.Layer, error) {
 	q.HardLink = true
 	layer, body, err := d.open(ctx, q)
@@ -201,7 +200,7 @@ func (d *download) awaitFile(ctx context.Context, q p2pengineapi.LayerQuery) (p2
 	}
 	defer func() { _ = body.Close() }()
 	_, err = io.Copy(io.Discard, body)
-	if errors.Is(err, io.ErrUnexpectedEOF) { // a node with a full cache disk can still pass the layer through
+	if errors.Is(err, io.ErrUnexpectedEOF) { // a node with a full cache disk can still stream the layer
 		return layer, errNoFile
 	}
 	return layer, err
@@ -235,7 +234,7 @@ func copyVerified(f *os.File, r io.Reader, layer p2pengineapi.Layer) error {
 		if _, err := io.CopyBuffer(io.MultiWriter(f, hash), io.LimitReader(r, n), buf); err != nil {
 			return err
 		}
-		_ = unix.SyncFileRange(int(f.Fd()), offset, n, unix.SYNC_FILE_RANGE_WRITE) // so Sync has little left to do
+		_ = unix.SyncFileRange(int(f.Fd()), offset, n, unix.SYNC_FILE_RANGE_WRITE) // speeds up the final Sync
 	}
 	if got := oci.FromHash(layer.Digest.Algorithm(), hash); got != layer.Digest {
 		return fmt.Errorf("the node sent a layer with digest %s instead of %s", got, layer.Digest)
@@ -253,7 +252,7 @@ func (d *download) wait(ctx context.Context) (p2pengineapi.Layer, error) {
 	}
 }
 
-// discard cancels the download, and deletes its file unless that was moved.
+// discard cancels the download and deletes its file, unless the file has been moved.
 func (d *download) discard() {
 	d.cancel(nil)
 	<-d.done

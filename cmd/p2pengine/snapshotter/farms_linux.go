@@ -18,7 +18,7 @@ import (
 const (
 	// farmTimeout is how long a new container waits for a hung node.
 	farmTimeout = 2 * time.Second
-	// A new farm first has to unpack a layer. The snapshotter polls every confirmPoll, for at most confirmTimeout.
+	// A new farm needs time to unpack a layer before confirming it, so poll every confirmPoll for up to confirmTimeout.
 	confirmTimeout, confirmPoll = time.Minute, 500 * time.Millisecond
 )
 
@@ -50,15 +50,16 @@ func readRecord(dir string) (r record, err error) {
 
 // A farmCheck ensures that a layer forged by a compromised server does not survive a change of tokens.
 //
-// containerd finds an existing layer by its chain id, without a call to Prepare, and cannot be made to unpack it again,
-// which is why the check happens when a snapshot is created on top of the layer. Because unpacking is deterministic, a
-// new farm can confirm a genuine layer.
+// The check runs when a snapshot is created on top of the layer, because containerd reuses existing layers by chain ID
+// without calling Prepare and cannot be forced to unpack them again. Unpacking is deterministic, so a new farm can
+// confirm a genuine layer.
 type farmCheck struct {
 	file string // caches the farm that the node last reported
 	node Node
 }
 
-// check returns nil when the node's farm vouches for all mounted layers in dirs.
+// check verifies that the node's farm has produced or confirmed every mounted layer in dirs. It succeeds if the farm is
+// not known yet.
 func (f *farmCheck) check(ctx context.Context, dirs []string) error {
 	records := map[string]record{}
 	for _, dir := range dirs {
@@ -87,12 +88,12 @@ func (f *farmCheck) check(ctx context.Context, dirs []string) error {
 func (f *farmCheck) current(ctx context.Context) string {
 	ctx, cancel := context.WithTimeout(ctx, farmTimeout)
 	defer cancel()
-	last, _ := os.ReadFile(f.file) // it is missing before the first response
+	last, _ := os.ReadFile(f.file) // does not exist until the node first responds
 	farm, err := f.node.Farm(ctx)
 	if err != nil || farm == "" {
 		return string(last)
 	}
-	if farm != string(last) { // after an error, the next call tries again
+	if farm != string(last) { // a failed write is retried on the next call
 		_ = atomicfile.Write(f.file, []byte(farm), 0o600)
 	}
 	return farm

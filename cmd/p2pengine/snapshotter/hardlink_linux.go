@@ -15,14 +15,15 @@ import (
 // takenOverXattr marks a file that the node once owned. Only root can set an attribute in the namespace "trusted".
 const takenOverXattr = "trusted.pullonce.taken-over"
 
-// The kernel counts the node as a writer until its last read of the partial blob returns, so a lease needs retries.
+// Acquiring a lease needs retries, because the kernel counts the node as a writer until its last read of the partial
+// blob returns.
 const leaseTries, leasePause = 10, 20 * time.Millisecond
 
 // A nodeDir is the node's data directory. The node is less trusted than root, and can change everything in it at any
 // time, so each file is opened only once, and all checks and changes use that descriptor.
 type nodeDir struct {
 	fd   int
-	user uint32 // of the node
+	user uint32 // the node's UID
 }
 
 // openNodeDir opens the node's data directory, if its files can be hard-linked into the directory target.
@@ -54,9 +55,9 @@ func openNodeDir(dir, target string) (nodeDir, error) {
 
 func (n nodeDir) close() { _ = unix.Close(n.fd) }
 
-// hardLink makes target a hard link to the node's file of a layer, which nobody but root can change afterwards.
+// hardLink links the node's layer file to target, after ensuring that only root can modify the file.
 //
-// It does not hash the file. The node has done that, and a node that lies would also supply a false digest.
+// It does not hash the file. The node has already done so, and a compromised node could also forge the digest.
 func (n nodeDir) hardLink(layer p2pengineapi.Layer, target string) error {
 	hex := layer.Digest.Hex()
 	name := path.Join("blobs", layer.Digest.Algorithm(), hex[:2], hex) // the layout of package blobstore
@@ -77,7 +78,7 @@ func (n nodeDir) hardLink(layer p2pengineapi.Layer, target string) error {
 	return os.NewSyscallError("link "+name, unix.Linkat(fd, "", unix.AT_FDCWD, target, unix.AT_EMPTY_PATH))
 }
 
-// checkBlob returns an error unless the file is a whole blob that the node owns, or that root has taken over before.
+// checkBlob verifies that fd is a finished blob that the node owns, or that root has previously taken over.
 func (n nodeDir) checkBlob(fd int) error {
 	var stat unix.Stat_t
 	if err := unix.Fstat(fd, &stat); err != nil {
@@ -95,25 +96,24 @@ func (n nodeDir) checkBlob(fd int) error {
 	return nil
 }
 
-// takeOver makes root the owner of a file, and returns an error if anybody can still write to it.
+// takeOver makes root the owner of a file. It returns an error if any process may still have it open for writing.
 func takeOver(fd int, size int64) error {
-	// The owner goes first, because the old owner could change the mode again. This also disables the entries of an
-	// ACL.
+	// Change the owner first, so that the previous owner cannot revert the mode. The chmod also masks any ACL entries.
 	if err := unix.Fchown(fd, 0, 0); err != nil {
 		return os.NewSyscallError("chown", err)
 	}
 	if err := unix.Fchmod(fd, 0o444); err != nil {
 		return os.NewSyscallError("chmod", err)
 	}
-	_ = unix.Fsetxattr(fd, takenOverXattr, []byte("1"), 0) // without it, the next snapshot of this layer is a copy
+	_ = unix.Fsetxattr(fd, takenOverXattr, []byte("1"), 0) // on failure, the layer is copied next time
 	if err := takeReadLease(fd); err != nil {
 		return err
 	}
-	// Otherwise a power cut could return the file to the node.
+	// Sync, so that a power failure cannot revert the ownership change.
 	if err := unix.Fsync(fd); err != nil {
 		return os.NewSyscallError("sync", err)
 	}
-	// An open that passed its permission check before the chown may have arrived since.
+	// Recheck the lease: an open call that passed its permission check before the chown may have broken it.
 	if lease, err := unix.FcntlInt(uintptr(fd), unix.F_GETLEASE, 0); err != nil || lease != unix.F_RDLCK {
 		return errWritable
 	}
@@ -129,7 +129,7 @@ func takeOver(fd int, size int64) error {
 
 var errWritable = errors.New("a process may still have the file open for writing")
 
-// takeReadLease succeeds only if no process has the file open for writing, or has a shared mapping that it can write.
+// takeReadLease succeeds only if no process has the file open for writing or has a writable shared mapping of it.
 func takeReadLease(fd int) error {
 	for range leaseTries {
 		_, err := unix.FcntlInt(uintptr(fd), unix.F_SETLEASE, unix.F_RDLCK)

@@ -9,11 +9,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// isChownedCopy reports whether a committed snapshot already belongs to the root of a user namespace. uidMap has
-// ranges of the form container:host:size, with commas.
+// isChownedCopy reports whether a committed snapshot is already owned by a user namespace's root user. uidMap is a
+// comma-separated list of container:host:size ranges.
 //
-// Unless its configuration gives the snapshotter the capability remap-ids, containerd copies the image and changes
-// its owners. It still sends the map, and an id-mapped mount would then shift the owners a second time.
+// Unless the snapshotter is configured with the remap-ids capability, containerd copies the image and changes its
+// ownership. It still passes the mapping, so an ID-mapped mount would shift the IDs a second time.
 func (s *Snapshotter) isChownedCopy(ctx context.Context, name, uidMap string) bool {
 	if uidMap == "" {
 		return false

@@ -17,10 +17,10 @@ import (
 // needsXino reports whether overlayfs must give the files of a snapshot unique inode numbers. own and lower are the
 // results of Snapshotter.directories.
 //
-// Each mounted layer is a file system with its own inode numbers. Docker's export, commit, cp and COPY --from recognize
-// hard links by that number alone, so they would merge two hard-linked files of different layers that share it. The
-// mount option xino=on prevents that, but BuildKit refuses it, and its numbers are too large for 32-bit programs and
-// JavaScript, so it is used only for snapshots with such a pair.
+// Each mounted layer is a file system with its own inode numbers. Docker's export, commit, cp and COPY --from detect
+// hard links by inode number alone, so they would merge hard-linked files from different layers whose numbers collide.
+// The xino=on mount option prevents this, but BuildKit rejects it, and its numbers are too large for 32-bit programs
+// and JavaScript. needsXino therefore requires it only if there is a collision.
 func needsXino(own string, lower []string) (bool, error) {
 	var all []uint64
 	for _, dir := range lower {
@@ -40,7 +40,7 @@ func needsXino(own string, lower []string) (bool, error) {
 	return hasDuplicate, err
 }
 
-// cachedHardLinkedInodes is hardLinkedInodes for a committed snapshot, which never changes.
+// cachedHardLinkedInodes is like hardLinkedInodes but caches the result. The snapshot must be committed (immutable).
 func cachedHardLinkedInodes(dir string) (numbers []uint64, err error) {
 	cache := filepath.Join(dir, hardLinksName)
 	if raw, err := os.ReadFile(cache); err == nil && json.Unmarshal(raw, &numbers) == nil {
@@ -70,8 +70,8 @@ func hardLinkedInodes(dir string) ([]uint64, error) {
 	return slices.Collect(maps.Keys(names)), nil
 }
 
-// countNames adds the files of one directory to names, by inode number. It parses struct linux_dirent64, because
-// os.ReadDir needs a system call for each file to get that number.
+// countNames counts the files in dir by inode number, adding to names, and returns the subdirectories. It parses struct
+// linux_dirent64 directly, because os.ReadDir would need a system call per file to get the inode number.
 func countNames(dir string, names map[uint64]int, buf []byte) (subdirs []string, err error) {
 	const lengthOffset, typeOffset, nameOffset = 16, 18, 19
 	fd, err := unix.Open(dir, unix.O_RDONLY|unix.O_DIRECTORY|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)

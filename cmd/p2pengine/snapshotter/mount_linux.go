@@ -19,7 +19,7 @@ func installImage(image, dir string) error {
 	if err := os.Rename(image, filepath.Join(dir, imageName)); err != nil {
 		return err
 	}
-	// A snapshot that loses its image in a power cut would look like an empty layer.
+	// If a power failure lost the image, the snapshot would look like an empty layer.
 	if err := errors.Join(atomicfile.SyncDir(dir), atomicfile.SyncDir(filepath.Dir(dir))); err != nil {
 		return err
 	}
@@ -42,7 +42,7 @@ func ensureMounted(dir string) error {
 	return err
 }
 
-// mountByLoopDevice mounts an image through a loop device, which the kernel releases with the last mount.
+// mountByLoopDevice mounts an image through a loop device, which the kernel releases on the last unmount.
 func mountByLoopDevice(image, target string) error {
 	m := mount.Mount{Type: "erofs", Source: image, Options: []string{"ro", "loop"}}
 	return m.Mount(target)
@@ -61,8 +61,8 @@ func unmount(target string) error {
 	return os.NewSyscallError("unmount "+target, unix.Unmount(target, unix.MNT_DETACH))
 }
 
-// tryMount writes a small compressed image into the empty directory dir, mounts it, and reads it. A kernel can have
-// EROFS without LZ4.
+// tryMount tests kernel support by mounting and reading a small image in the empty directory dir. The image is
+// compressed, because a kernel may support EROFS but not LZ4.
 func tryMount(dir string) error {
 	image, target := filepath.Join(dir, imageName), filepath.Join(dir, mountPointName)
 	defer func() { _, _, _ = unmount(target), os.Remove(target), os.Remove(image) }()
@@ -91,7 +91,7 @@ func writeTrialImage(path string, content []byte) error {
 		return err
 	}
 	defer func() { _ = f.Close() }()
-	w := erofs.NewWriter(f, nil, 1<<20) // there is no small file for the scratch file
+	w := erofs.NewWriter(f, nil, 1<<20) // a scratch file is needed only for small files
 	file := &erofs.Inode{Mode: erofs.TypeRegular | 0o400}
 	if file.Content, err = w.WriteContent(bytes.NewReader(content), int64(len(content))); err != nil {
 		return err

@@ -24,13 +24,13 @@ import (
 )
 
 const (
-	// criNamespace is containerd's namespace for Kubernetes. CRI has no call that saves, pushes or exports.
+	// criNamespace is containerd's namespace for Kubernetes. CRI cannot save, push or export images.
 	criNamespace = "k8s.io"
-	// storeTimeout limits the work for one original layer.
+	// storeTimeout limits the time to store one original layer.
 	storeTimeout = time.Hour
 )
 
-// keepsOriginals reports whether the engine of a namespace gets the original of each mounted layer.
+// keepsOriginals reports whether original layers are stored in addition to mounted layers in namespace.
 func (c Config) keepsOriginals(namespace string) bool {
 	if c.OriginalLayers == "" {
 		return namespace != criNamespace
@@ -51,8 +51,8 @@ func (s *Snapshotter) prefetchOriginal(ctx context.Context, q p2pengineapi.Layer
 	}
 }
 
-// storeOriginal copies a layer from the node into containerd's content store, where `docker save` and `docker push`
-// read it. The image's manifest refers to it, which keeps it there.
+// storeOriginal copies a layer from the node into containerd's content store, for docker save and docker push. The
+// image manifest's reference protects it from garbage collection.
 func (s *Snapshotter) storeOriginal(ctx context.Context, namespace string, q p2pengineapi.LayerQuery,
 	diffID oci.Digest,
 ) error {
@@ -75,7 +75,7 @@ func (s *Snapshotter) storeOriginal(ctx context.Context, namespace string, q p2p
 	if err != nil {
 		return err
 	}
-	defer func() { _ = manager.Delete(context.WithoutCancel(ctx), lease) }() // or it expires
+	defer func() { _ = manager.Delete(context.WithoutCancel(ctx), lease) }() // on failure, the lease expires
 
 	q.Original = true
 	described, body, err := openLayer(ctx, s.node, q)

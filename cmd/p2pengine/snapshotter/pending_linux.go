@@ -20,13 +20,14 @@ import (
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
-// prepareLimit is how long Prepare waits for a layer. containerd holds a read lock during Prepare, so a garbage
-// collection waits for that call, and all new containers wait for the collection.
+// prepareLimit is how long Prepare waits for a layer. containerd holds a read lock during Prepare, which blocks garbage
+// collection, which in turn blocks all new containers.
 //
-// A slower layer is committed as pending. containerd's next call is Stat, without the lock, and the pull waits there.
+// A layer that takes longer is committed as pending. The pull then waits in Stat, which containerd calls next without
+// holding the lock.
 const prepareLimit = time.Second
 
-// An installation puts an unpacked layer into the directory of a snapshot, in its own goroutine.
+// An installation is a background task that installs an unpacked layer in a snapshot directory.
 type installation struct {
 	query  p2pengineapi.LayerQuery
 	cancel context.CancelFunc
@@ -39,8 +40,8 @@ func (i *installation) stop() {
 	<-i.done
 }
 
-// commitUnpacked makes the unpacked form of a layer the content of the new snapshot key, and commits it. After an
-// error, the snapshot is empty again.
+// commitUnpacked installs an unpacked layer in the new snapshot identified by key, and commits it. On error, the
+// snapshot is left empty.
 func (s *Snapshotter) commitUnpacked(ctx context.Context, key, parent string, q p2pengineapi.LayerQuery,
 	labels map[string]string,
 ) error {
@@ -78,7 +79,7 @@ func (s *Snapshotter) commitUnpacked(ctx context.Context, key, parent string, q 
 		s.pending.Delete(name)
 		i.stop()
 		uninstall(dir)
-		_ = os.Remove(filepath.Join(dir, pendingName)) // if it stays, no container starts on the layer
+		_ = os.Remove(filepath.Join(dir, pendingName)) // if this fails, containers cannot use the layer
 	}
 	return err
 }
@@ -138,9 +139,9 @@ func (s *Snapshotter) withdraw(ctx context.Context, key string) error {
 	s.withdrawing.Lock()
 	defer s.withdrawing.Unlock()
 	if _, err := s.Snapshotter.Stat(ctx, key); err != nil {
-		return err // another pull was first, and the name may belong to a good snapshot now
+		return err // another pull already removed it, and the name may now refer to a valid snapshot
 	}
-	if value, ok := s.pending.Load(key); ok { // otherwise an earlier process has left it, and a new download can work
+	if value, ok := s.pending.Load(key); ok { // if absent, a previous process left it, so a retry may succeed
 		i := value.(*installation)
 		s.withdrawn.Store(i.query, true)
 		s.log.Warn("layer not mounted", slog.String("layer", i.query.Digest.String()), slog.Any("error", i.err))
@@ -156,7 +157,7 @@ func (s *Snapshotter) withdraw(ctx context.Context, key string) error {
 	if err != nil {
 		return fmt.Errorf("cannot remove the incomplete layer %s from containerd: %w", k.name, err)
 	}
-	_ = s.Remove(ctx, key) // or containerd's garbage collection does it
+	_ = s.Remove(ctx, key) // on failure, containerd's garbage collector removes it
 	return fmt.Errorf("the layer %s is incomplete: %w", k.name, errdefs.ErrNotFound)
 }
 
@@ -171,7 +172,8 @@ func (s *Snapshotter) Remove(ctx context.Context, key string) error {
 	return nil
 }
 
-// Usage returns the space that a snapshot takes. The size of a pending layer is unknown when it is committed.
+// Usage returns a snapshot's disk usage. For unpacked layers, it reads the image file's size, because the size of a
+// pending layer is unknown at commit time.
 func (s *Snapshotter) Usage(ctx context.Context, key string) (snapshots.Usage, error) {
 	dir, err := s.directory(ctx, key)
 	if err != nil {

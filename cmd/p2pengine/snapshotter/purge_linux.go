@@ -33,12 +33,14 @@ import (
 const (
 	// dockerNamespace is containerd's namespace for Docker.
 	dockerNamespace = "moby"
-	// snapshotReference and the name of a snapshotter are the label by which an image's config keeps its top layer.
+	// snapshotReference, followed by a snapshotter name, is the image config label that protects the top layer from
+	// garbage collection.
 	snapshotReference = "containerd.io/gc.ref.snapshot."
 )
 
-// Purge makes containerd remove all snapshots of a running Snapshotter, and the images that Docker has unpacked only
-// there. It returns when they are unmounted and deleted. It fails while a container uses one.
+// Purge makes containerd remove all snapshots of a running Snapshotter, and any Docker images that only this
+// snapshotter has unpacked. It blocks until they are unmounted and deleted, and fails if a container is using a
+// snapshot.
 //
 // Deleting the directory is not enough: containerd would remember the snapshots, and could never pull those layers
 // with fast start again.
@@ -80,8 +82,8 @@ func purgeNamespace(ctx context.Context, conn *grpc.ClientConn, namespace string
 	if err != nil {
 		return err
 	}
-	// This snapshot proves that the Snapshotter responds. Its removal makes containerd also collect the snapshots that
-	// failed pulls have left, of which it has no record.
+	// Create a snapshot to verify that the Snapshotter is responding. Removing it also makes containerd collect
+	// untracked snapshots left by failed pulls.
 	if _, err := remote.Prepare(leases.WithLease(ctx, lease.ID), lease.ID, ""); err != nil {
 		return err
 	}
@@ -109,7 +111,7 @@ func removeUncommitted(ctx context.Context, remote snapshots.Snapshotter) error 
 	})
 }
 
-// releaseFromImages removes the labels by which images refer to this snapshotter's snapshots.
+// releaseFromImages removes the image labels that reference this snapshotter's snapshots.
 func releaseFromImages(ctx context.Context, store content.Store) error {
 	const label = snapshotReference + engineconfig.Snapshotter
 	return store.Walk(ctx, func(info content.Info) error {
@@ -142,8 +144,8 @@ func ignoreNotFound(err error) error {
 	return err
 }
 
-// removeOwnImages removes the images that only this snapshotter has unpacked, which frees their original layers. The
-// other images are from before fast start.
+// removeOwnImages removes the images that only this snapshotter has unpacked, which frees their original layers. Other
+// images predate fast start and are kept.
 func removeOwnImages(ctx context.Context, images imagesapi.ImagesClient, store content.Store) error {
 	list, err := images.List(ctx, &imagesapi.ListImagesRequest{})
 	if err != nil {

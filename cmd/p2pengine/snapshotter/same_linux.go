@@ -13,9 +13,8 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// checkSameFiles returns an error if the engine would unpack a layer differently than the server did, which is possible
-// because the server does not see the layers below it. lower holds the directories of the lower snapshots, the top one
-// first.
+// checkSameFiles returns an error if the engine would unpack the layer differently from the server, which does not see
+// the layers below it. lower lists the lower snapshot directories, topmost first.
 func checkSameFiles(layer p2pengineapi.Layer, lower []string) error {
 	if layer.Whiteouts && len(lower) == 0 {
 		return errors.New("the image's base layer contains whiteouts (file deletion markers), " +
@@ -29,8 +28,8 @@ func checkSameFiles(layer p2pengineapi.Layer, lower []string) error {
 	return nil
 }
 
-// checkImplicitDir returns an error if a directory without an entry would inherit anything. containerd copies the
-// attributes from the first lower layer that has the path.
+// checkImplicitDir returns an error if a directory with no tar entry would inherit non-default attributes. containerd
+// copies them from the first lower layer that contains the path.
 func checkImplicitDir(path string, lower []string) error {
 	for _, dir := range lower {
 		resolved, err := continuity.RootPath(filepath.Join(dir, mountPointName), path)

@@ -22,7 +22,8 @@ import (
 // stopGrace is how long in-flight calls from containerd may continue when the snapshotter stops.
 const stopGrace = 5 * time.Second
 
-// Open locks the directory, tries a mount, and listens on the socket. The caller must call Run.
+// Open locks cfg.Dir, tests mount support, and listens on cfg.Socket. A failed mount test is not an error; see
+// [Snapshotter.MountError]. The caller must call Run.
 func Open(ctx context.Context, cfg Config, node Node, log *slog.Logger) (*Snapshotter, error) {
 	dir, err := filepath.Abs(cfg.Dir)
 	if err != nil {
@@ -32,7 +33,7 @@ func Open(ctx context.Context, cfg Config, node Node, log *slog.Logger) (*Snapsh
 		return nil, err
 	}
 	metadata, err := storage.NewMetaStore(filepath.Join(dir, "metadata.db"), func(o *bbolt.Options) error {
-		o.Timeout = 2 * stopGrace // for the lock
+		o.Timeout = 2 * stopGrace // how long to wait for the file lock
 		return nil
 	})
 	if err != nil {
@@ -48,8 +49,8 @@ func Open(ctx context.Context, cfg Config, node Node, log *slog.Logger) (*Snapsh
 // open locks the directory, removes what an earlier process left behind, tests whether the kernel can mount unpacked
 // layers, and starts listening.
 func (s *Snapshotter) open(ctx context.Context, cfg Config) (err error) {
-	// The first transaction takes the lock. Only then may this process delete the files and the socket of an earlier
-	// one.
+	// The first transaction acquires the lock, which must be held before deleting a previous process's files and
+	// socket.
 	if err := s.metadata.WithTransaction(ctx, true, func(context.Context) error { return nil }); err != nil {
 		return fmt.Errorf("cannot lock %s (another p2pengine process may be using it): %w", s.dir, err)
 	}
@@ -93,10 +94,10 @@ func listen(ctx context.Context, path string) (net.Listener, error) {
 	return l, nil
 }
 
-// MountError returns why this host cannot mount unpacked layers, or nil.
+// MountError returns the reason that this host cannot mount unpacked layers, or nil if it can.
 func (s *Snapshotter) MountError() error { return s.mountErr }
 
-// Run serves containerd until ctx ends, and then closes the Snapshotter. The mounts are kept, so that running
+// Run serves containerd until ctx is done, then closes the Snapshotter. Mounts are left in place, so that running
 // containers do not depend on p2pengine.
 func (s *Snapshotter) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
@@ -106,7 +107,7 @@ func (s *Snapshotter) Run(ctx context.Context) error {
 	var tasks sync.WaitGroup
 	tasks.Go(func() {
 		<-ctx.Done()
-		s.downloads.stop() // the pulls that wait for them fall back to normal pulls
+		s.downloads.stop() // waiting pulls fall back to normal unpacking
 		force := time.AfterFunc(stopGrace, server.Stop)
 		defer force.Stop()
 		server.GracefulStop()
@@ -122,7 +123,7 @@ func (s *Snapshotter) Run(ctx context.Context) error {
 	}
 	unfinished, _ := filepath.Glob(filepath.Join(s.downloads.dir, "*"))
 	for _, path := range unfinished {
-		_ = os.Remove(path) // or the next process does
+		_ = os.Remove(path) // on failure, the next Open removes it
 	}
 	return errors.Join(err, s.Close())
 }

@@ -27,15 +27,15 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// The labels with which an engine describes the layer of a snapshot.
+// Snapshot labels that the engine sets to describe a layer.
 const (
-	chainLabel  = "containerd.io/snapshot.ref"              // the chain id that the image's config claims
-	imageLabel  = "containerd.io/snapshot/cri.image-ref"    // the name that is pulled
-	layerLabel  = "containerd.io/snapshot/cri.layer-digest" // as in the manifest
-	layersLabel = "containerd.io/snapshot/cri.image-layers" // this layer and those above it, with commas
+	chainLabel  = "containerd.io/snapshot.ref"              // chain ID claimed by the image config
+	imageLabel  = "containerd.io/snapshot/cri.image-ref"    // image reference being pulled
+	layerLabel  = "containerd.io/snapshot/cri.layer-digest" // layer digest from the manifest
+	layersLabel = "containerd.io/snapshot/cri.image-layers" // this and all higher layers, comma-separated
 )
 
-// The names in the directory of a snapshot.
+// File names in a snapshot directory.
 const (
 	imageName      = "layer.erofs"
 	mountPointName = "fs"
@@ -44,9 +44,9 @@ const (
 	hardLinksName  = "links.json"
 )
 
-// A Snapshotter implements containerd's interface for snapshotters. Goroutines may share it.
+// A Snapshotter implements [snapshots.Snapshotter] by mounting unpacked layers. It is safe for concurrent use.
 type Snapshotter struct {
-	snapshots.Snapshotter // of overlayfs
+	snapshots.Snapshotter // the underlying overlay snapshotter
 
 	cfg       Config
 	dir       string
@@ -58,10 +58,10 @@ type Snapshotter struct {
 	downloads *downloads
 	farms     *farmCheck
 
-	mounting sync.Mutex // so that no layer is mounted twice
+	mounting sync.Mutex // prevents mounting a layer twice
 
-	pending     sync.Map // the *installation of each pending layer, by the name of its snapshot
-	withdrawn   sync.Map // the queries of failed installations, for which the next Prepare falls back to a normal pull
+	pending     sync.Map // maps pending snapshot names to *installation
+	withdrawn   sync.Map // set of failed layer queries; the next Prepare falls back to a normal pull
 	withdrawing sync.Mutex
 }
 
@@ -79,7 +79,8 @@ func (s *Snapshotter) Prepare(ctx context.Context, key, parent string, opts ...s
 		// other images share.
 		opts = append(opts, withoutLabels(snapshots.LabelSnapshotUIDMapping, snapshots.LabelSnapshotGIDMapping))
 	}
-	// A pull that has unpacked the parent itself skips Stat, although another pull may have committed it as pending.
+	// Another pull may have committed the parent as pending. If this pull unpacked the parent itself, it skipped Stat,
+	// so wait here.
 	if err := s.awaitPending(ctx, parent); err != nil {
 		return nil, err
 	}
@@ -114,11 +115,10 @@ type newLayer struct {
 	namespace string
 	parent    string
 	dir       string
-	lower     []string // the directories of the lower snapshots, the top one first
+	lower     []string // lower snapshot directories, topmost first
 }
 
-// install downloads and checks the unpacked form of a layer, and mounts it in the target. After an error, the target is
-// empty again.
+// install downloads and verifies an unpacked layer, and mounts it in target. On error, target is left empty.
 func (s *Snapshotter) install(ctx context.Context, target newLayer, q p2pengineapi.LayerQuery,
 	labels map[string]string,
 ) error {
@@ -139,8 +139,7 @@ func (s *Snapshotter) install(ctx context.Context, target newLayer, q p2penginea
 			slog.String("layer", q.Digest.String()), slog.Any("reason", download.whyCopied))
 	}
 
-	// Images share a snapshot by its chain id, so a forged one in the config of one image would change the files of
-	// another.
+	// Snapshots are shared by chain ID, so a forged ID in one image's config could replace another image's files.
 	if chainIDOf(target.parent, layer.DiffID) != labels[chainLabel] {
 		return errors.New("the layer's diff ID does not match the image configuration")
 	}
@@ -163,11 +162,11 @@ func (s *Snapshotter) install(ctx context.Context, target newLayer, q p2penginea
 	s.log.Info("layer mounted", slog.String("image", q.Image), slog.String("layer", q.Digest.String()))
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	_ = s.node.LayerMounted(ctx, q) // only p2pctl pulls needs it
+	_ = s.node.LayerMounted(ctx, q) // best effort; only used by p2pctl pulls
 	return nil
 }
 
-// isLost reports whether the snapshot in dir was a mounted layer, and would now look like an empty one.
+// isLost reports whether the snapshot in dir has lost its unpacked layer and would appear empty.
 func isLost(dir string) bool {
 	_, err := os.Stat(filepath.Join(dir, recordName))
 	return err == nil && !hasImage(dir) && !isMounted(filepath.Join(dir, mountPointName))
@@ -176,11 +175,10 @@ func isLost(dir string) bool {
 func uninstall(dir string) {
 	_ = os.Remove(filepath.Join(dir, recordName))
 	_ = os.Remove(filepath.Join(dir, imageName))
-	_ = unmount(filepath.Join(dir, mountPointName)) // if it stays, the engine's first write fails
+	_ = unmount(filepath.Join(dir, mountPointName)) // if this fails, so does the engine's first write
 }
 
-// A snapshotKey is a key as containerd gives it to a snapshotter: namespace/serial/name. The name of a layer is its
-// chain id.
+// A snapshotKey is a parsed containerd key of the form namespace/serial/name. For a layer, name is the chain ID.
 type snapshotKey struct{ namespace, serial, name string }
 
 func parseKey(key string) (k snapshotKey) {
@@ -189,7 +187,7 @@ func parseKey(key string) (k snapshotKey) {
 	return k
 }
 
-// chainIDOf returns the chain id of a layer on top of the snapshot parent (OCI image specification, "Layer ChainID").
+// chainIDOf returns the chain ID of a layer on top of the snapshot parent (OCI image specification, "Layer ChainID").
 func chainIDOf(parent string, diffID oci.Digest) string {
 	if parent == "" {
 		return diffID.String()
@@ -199,8 +197,8 @@ func chainIDOf(parent string, diffID oci.Digest) string {
 	}).String()
 }
 
-// Commit commits a snapshot that the engine has filled. containerd looks for mounted layers by chainLabel, so no other
-// snapshot gets it.
+// Commit commits a snapshot that the engine has populated. It strips chainLabel, which containerd uses to find mounted
+// layers.
 func (s *Snapshotter) Commit(ctx context.Context, name, key string, opts ...snapshots.Opt) error {
 	return s.Snapshotter.Commit(ctx, name, key, append(opts, withoutLabels(chainLabel))...)
 }
@@ -214,8 +212,9 @@ func withoutLabels(names ...string) snapshots.Opt {
 	}
 }
 
-// Walk lists snapshots. With filters, it lists only those of the caller's namespace: containerd finds a mounted layer
-// in this way, and each namespace needs its own, because each has its own original layers.
+// Walk calls visit for each snapshot. If filters are given, it visits only the caller's namespace. containerd uses a
+// filtered walk to find mounted layers, which cannot be shared between namespaces because each stores its own original
+// layers.
 func (s *Snapshotter) Walk(ctx context.Context, visit snapshots.WalkFunc, filters ...string) error {
 	namespace, hasNamespace := namespaces.Namespace(ctx)
 	if !hasNamespace || len(filters) == 0 {
@@ -237,8 +236,8 @@ func (s *Snapshotter) View(ctx context.Context, key, parent string, opts ...snap
 	return s.mountsOfNew(ctx, key)
 }
 
-// mountsOfNew is Mounts for a new snapshot, which may use only layers that the node's farm vouches for. Existing
-// containers are not affected.
+// mountsOfNew is like Mounts but first checks that the node's farm trusts the lower layers. Only new snapshots are
+// checked, so existing containers are unaffected.
 func (s *Snapshotter) mountsOfNew(ctx context.Context, key string) ([]mount.Mount, error) {
 	_, lower, err := s.directories(ctx, key)
 	if err != nil {
@@ -250,7 +249,7 @@ func (s *Snapshotter) mountsOfNew(ctx context.Context, key string) ([]mount.Moun
 	return s.Mounts(ctx, key)
 }
 
-// Mounts returns the mounts of a snapshot. It first mounts the unpacked layers below it that a reboot has unmounted.
+// Mounts returns a snapshot's mounts. It first remounts its unpacked lower layers if necessary, as after a reboot.
 func (s *Snapshotter) Mounts(ctx context.Context, key string) ([]mount.Mount, error) {
 	own, lower, err := s.directories(ctx, key)
 	if err != nil {
@@ -298,8 +297,7 @@ func (s *Snapshotter) mountLayers(dirs []string) error {
 	return nil
 }
 
-// directories returns the directory of a snapshot that is not committed, and those of its lower layers, the top one
-// first.
+// directories returns an uncommitted snapshot's own directory and its lower layer directories, topmost first.
 func (s *Snapshotter) directories(ctx context.Context, key string) (own string, lower []string, err error) {
 	err = s.metadata.WithTransaction(ctx, false, func(ctx context.Context) error {
 		snapshot, err := storage.GetSnapshot(ctx, key)
@@ -314,7 +312,7 @@ func (s *Snapshotter) directories(ctx context.Context, key string) (own string, 
 
 // Cleanup unmounts and deletes the snapshots that containerd has removed.
 func (s *Snapshotter) Cleanup(ctx context.Context) error {
-	// A write transaction keeps new snapshots from appearing meanwhile.
+	// Use a write transaction to block concurrent snapshot creation.
 	err := s.metadata.WithTransaction(ctx, true, func(ctx context.Context) error {
 		kept, err := storage.IDMap(ctx)
 		if err != nil {
@@ -323,14 +321,15 @@ func (s *Snapshotter) Cleanup(ctx context.Context) error {
 		all, err := os.ReadDir(filepath.Join(s.dir, "snapshots"))
 		for _, entry := range all {
 			if _, isKept := kept[entry.Name()]; !isKept && entry.IsDir() {
-				// The deletion would descend into any mount that remains, even one that an operator has made.
+				// Unmount recursively, because deletion would descend into any remaining mount, including manual
+				// mounts.
 				dir := filepath.Join(s.dir, "snapshots", entry.Name())
 				err = errors.Join(err, mount.UnmountRecursive(dir, unix.MNT_DETACH))
 			}
 		}
 		return err
 	})
-	if errdefs.IsNotFound(err) { // there has been no snapshot yet
+	if errdefs.IsNotFound(err) { // no snapshot has been created yet
 		return nil
 	}
 	if err != nil {

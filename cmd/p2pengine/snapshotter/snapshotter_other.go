@@ -10,19 +10,19 @@ import (
 
 var errNeedsLinux = errors.New("fast start needs Linux")
 
-// A Snapshotter exists only on Linux.
+// Snapshotter is a stub for platforms other than Linux.
 type Snapshotter struct{}
 
-// Open fails.
+// Open returns an error, because fast start requires Linux.
 func Open(context.Context, Config, Node, *slog.Logger) (*Snapshotter, error) {
 	return nil, errNeedsLinux
 }
 
-// Run fails.
+// Run always returns an error on this platform.
 func (*Snapshotter) Run(context.Context) error { return errNeedsLinux }
 
-// MountError returns an error.
+// MountError always returns an error on this platform.
 func (*Snapshotter) MountError() error { return errNeedsLinux }
 
-// Purge fails.
+// Purge always returns an error on this platform.
 func Purge(context.Context, Config) error { return errNeedsLinux }

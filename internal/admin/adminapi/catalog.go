@@ -16,9 +16,9 @@ const (
 	CatalogNonVoter = "non-voter" // a server that has a replica but no vote
 	CatalogAgent    = "agent"     // the node queries servers
 	CatalogNoQuorum = "no quorum"
-	CatalogLost     = "catalog lost"          // hosts remember a catalog with content, and no server has it
-	CatalogWaiting  = "waiting for a catalog" // NodeCatalog.Trouble says why
-	CatalogFailed   = "replica failed"        // this server's replica cannot start; NodeCatalog.Trouble says why
+	CatalogLost     = "catalog lost"          // hosts remember a non-empty catalog that no server has
+	CatalogWaiting  = "waiting for a catalog" // see NodeCatalog.Trouble for the reason
+	CatalogFailed   = "replica failed"        // this server's replica cannot start; see NodeCatalog.Trouble
 )
 
 // Usable reports whether the node can use the catalog.
@@ -26,16 +26,16 @@ func (c NodeCatalog) Usable() bool {
 	return c.State == CatalogVoter || c.State == CatalogNonVoter || c.State == CatalogAgent
 }
 
-// CatalogStatus describes the catalog and its voters as one node knows them.
+// CatalogStatus describes the catalog and its voters as seen by one node.
 type CatalogStatus struct {
 	Document
-	Self string `json:"self"` // id of the node
+	Self string `json:"self"` // ID of the responding node
 	NodeCatalog
 	Term uint64 `json:"term"`
-	// Tolerance is the number of further voters that can fail before the catalog has no quorum.
+	// Tolerance is the number of additional voter failures that the catalog can survive without losing quorum.
 	Tolerance int         `json:"tolerance"`
 	Voters    List[Voter] `json:"voters"`
-	// Degraded reports whether the operator should act, and Advice says how.
+	// Degraded reports whether the operator should act, and Advice explains how.
 	Degraded bool   `json:"degraded"`
 	Advice   string `json:"advice"`
 }
@@ -44,11 +44,11 @@ type CatalogStatus struct {
 type Voter struct {
 	Node    string `json:"node"`
 	Name    string `json:"name"`
-	Replica string `json:"replica"` // id of the replica; the node gets a new one when it loses its data
+	Replica string `json:"replica"` // replica ID; changes when the node loses its data
 	Zone    string `json:"zone"`
 	Leader  bool   `json:"leader"`
 	Alive   bool   `json:"alive"`
-	Trails  int64  `json:"trails"`  // log entries by which it lags behind the leader; -1 means unknown
+	Trails  int64  `json:"trails"`  // number of log entries behind the leader; -1 if unknown
 	Problem string `json:"problem"` // why it cannot write the catalog to its disk, or ""
 }
 
@@ -58,14 +58,14 @@ func (v Voter) Label() string { return cmp.Or(v.Name, v.Node) }
 // RestoreReport describes the content of a restored catalog, for the operator's review.
 type RestoreReport struct {
 	Document
-	Source     string       `json:"source"`               // where the content came from, in words
+	Source     string       `json:"source"`               // human-readable description of the source
 	LastChange time.Time    `json:"last_change,omitzero"` // later changes are lost
 	Manifests  int          `json:"manifests"`
 	Tags       int          `json:"tags"`
 	Users      List[string] `json:"users"`
 	Pins       List[string] `json:"pins"` // as name@digest
 	Catalog    NodeCatalog  `json:"catalog"`
-	// Damage says what was wrong with the source, if anything. At least Skipped of its log entries were unreadable.
+	// Damage describes any corruption in the source. Skipped is a lower bound on the number of unreadable log entries.
 	Damage  string `json:"damage,omitempty"`
 	Skipped uint64 `json:"skipped,omitempty"`
 }
@@ -105,10 +105,10 @@ type NodeGarbage struct {
 // A Restore selects the source from which the catalog is restored. The default is the newest replica on any reachable
 // server.
 type Restore struct {
-	Backup   io.Reader // the bytes of a backup, or nil
-	SetAside bool      // the catalog that servers had before their token changed
+	Backup   io.Reader // backup to restore, or nil
+	SetAside bool      // restore the catalog that the servers set aside when their token changed
 	Empty    bool      // start with an empty catalog
-	Force    bool      // replace a catalog that works and that users have written to
+	Force    bool      // replace even a working catalog that contains user data
 }
 
 // Values of the source parameter of /v1/catalog/restore.

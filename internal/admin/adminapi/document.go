@@ -45,7 +45,7 @@ type MemberList struct {
 type Version struct {
 	Document
 	Version  string `json:"version"`
-	Protocol int    `json:"protocol"` // version of the protocol between peers
+	Protocol int    `json:"protocol"` // peer protocol version
 	Go       string `json:"go"`       // version of the Go toolchain
 }
 
@@ -55,7 +55,7 @@ type Health struct {
 	Status string `json:"status"`
 }
 
-// VersionOf returns the version document of this program, with the given release.
+// VersionOf returns this program's version document for the given release.
 func VersionOf(release string) *Version {
 	return &Version{Document{SchemaVersion}, release, version.Protocol, runtime.Version()}
 }

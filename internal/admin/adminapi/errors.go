@@ -23,7 +23,7 @@ type ErrorResponse struct {
 
 // Errors of an adminserver.Backend that have their own error code in the API.
 var (
-	// ErrNoQuorum means that too few voters of the catalog can be reached.
+	// ErrNoQuorum means that too few catalog voters are reachable.
 	ErrNoQuorum = errors.New("the catalog has no quorum")
 	// ErrHasQuorum means that a restore was rejected because the catalog still works.
 	ErrHasQuorum = errors.New("the catalog has a quorum, so it was not replaced")
@@ -31,11 +31,11 @@ var (
 	ErrBadBackup = errors.New("invalid or incomplete catalog backup")
 	// ErrNoFarm means that this node has not joined a farm yet.
 	ErrNoFarm = errors.New("this node does not belong to a farm yet")
-	// ErrRefused means that the state of the farm or of this node does not allow the change. The message says why.
+	// ErrRefused means that the farm's or node's current state does not allow the change. The message gives the reason.
 	ErrRefused = imageapi.ErrRefused
-	// ErrNotServer means that only a server may do this.
+	// ErrNotServer means that the operation is only allowed on a server.
 	ErrNotServer = imageapi.ErrNotServer
-	// ErrInvalid means that the request is invalid. The message says why.
+	// ErrInvalid means that the request is invalid. The message gives the reason.
 	ErrInvalid = imageapi.ErrInvalid
 	// ErrNoAnswer means that a host that may have the image is unreachable.
 	ErrNoAnswer = imageapi.ErrNoAnswer

@@ -16,9 +16,9 @@ type FarmStatus struct {
 	Document
 	AskedAt time.Time `json:"asked_at"`
 	Self    string    `json:"self"` // id of the node that collected the status
-	// Summary says in one sentence that all is well, or what is wrong and what to do.
+	// Summary describes the farm's health in one sentence, with advice if there is a problem.
 	Summary string `json:"summary"`
-	// Degraded reports whether the operator should act. Warnings says why.
+	// Degraded reports whether the operator should act. Warnings lists the reasons.
 	Degraded bool               `json:"degraded"`
 	Ring     FarmRing           `json:"ring"`
 	Totals   Totals             `json:"totals"`
@@ -31,7 +31,8 @@ type FarmStatus struct {
 	// Pins omits the pins whose names the client may not see. HiddenPins counts them.
 	Pins       List[imageapi.Pin] `json:"pins"`
 	HiddenPins int                `json:"hidden_pins"`
-	// SentAway names some repositories of the pulls that Upstream.SentAway counts, if the client may see them.
+	// SentAway lists some of the repositories whose pulls were rejected (see Upstream.SentAway), if the client is
+	// allowed to see them.
 	SentAway []string `json:"sent_away,omitempty"`
 }
 
@@ -58,7 +59,7 @@ type MemberStatus struct {
 	Millis   int64       `json:"millis"`             // time until the member responded or the query was abandoned
 	Error    string      `json:"error"`              // why the query failed, or ""
 	Node     *NodeStatus `json:"node"`               // nil if the query failed
-	LastSeen time.Time   `json:"last_seen,omitzero"` // when the member responded, or when gossip lost it
+	LastSeen time.Time   `json:"last_seen,omitzero"` // when the member responded or was declared gone
 }
 
 // Savings compares what engines have pulled with what nodes have fetched from upstreams. Restarts do not reset it.
@@ -86,8 +87,8 @@ type Totals struct {
 	Served        Served `json:"served"`
 	UpstreamBytes int64  `json:"upstream_bytes"` // received from upstreams
 	UpstreamCalls int64  `json:"upstream_requests"`
-	// SavedBytes is the number of bytes that clients received minus UpstreamBytes. It is negative when the farm fetched
-	// more than clients requested.
+	// SavedBytes is the number of bytes served to clients minus UpstreamBytes. It is negative if the farm fetched more
+	// than clients requested.
 	SavedBytes int64  `json:"saved_bytes"`
 	Peers      Peers  `json:"peers"`
 	Swarms     Swarms `json:"swarms"` // a swarm with three members counts three times
@@ -112,14 +113,14 @@ type FarmCatalog struct {
 	States map[string]int `json:"states"` // number of members for each catalog state
 }
 
-// The default and the limits of the parameter timeout of /v1/status, which is how long members have to respond.
+// Default and limits for the timeout parameter of /v1/status, which sets how long members have to respond.
 const (
 	DefaultQueryTimeout = 2 * time.Second
 	MinQueryTimeout     = 10 * time.Millisecond
 	MaxQueryTimeout     = 30 * time.Second
 )
 
-// FarmTrust has the farm's CA and revocations, as the node that collected the status knows them.
+// FarmTrust holds the farm's CA and revocations, as seen by the node that collected the status.
 type FarmTrust struct {
 	CA            string       `json:"ca"`
 	Revoked       List[string] `json:"revoked"`

@@ -6,7 +6,7 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// The headers and the trailer of the response to an export. Messages are quoted with strconv.Quote.
+// Headers and trailer of an export response. Messages are quoted with strconv.Quote.
 const (
 	ImagesHeader  = "Pullonce-Images"
 	WarningHeader = "Pullonce-Warning"
@@ -15,7 +15,7 @@ const (
 	ExportComplete = "complete"
 )
 
-// OrdersResponse is the response to a report of p2pengine.
+// OrdersResponse is the response to a p2pengine status report.
 type OrdersResponse struct {
 	Document
 	p2pengineapi.Orders
@@ -27,8 +27,8 @@ type ImageResult struct {
 	imageapi.Result
 }
 
-// FarmResponse is the response of /v1/engine/farm. The snapshotter requests it before each container starts, when the
-// node's full status would be too slow.
+// FarmResponse is the response of /v1/engine/farm. The snapshotter requests it before each container starts, because
+// fetching the full node status would be too slow.
 type FarmResponse struct {
 	Document
 	Farm string `json:"farm"`
@@ -39,7 +39,7 @@ type FarmResponse struct {
 type PullList struct {
 	Document
 	Node  string           `json:"node"`
-	Pulls List[pulls.Pull] `json:"pulls"` // the latest first
+	Pulls List[pulls.Pull] `json:"pulls"` // newest first
 }
 
 // LayerHeader carries the p2pengineapi.Layer that describes the response body, as JSON.

@@ -19,10 +19,10 @@ type NodeStatus struct {
 	Started       time.Time `json:"started"`
 	UptimeSeconds int64     `json:"uptime_seconds"`
 	InPod         bool      `json:"in_pod,omitempty"` // the node runs in Kubernetes
-	// OnAnyNode says that Kubernetes may start this server on any node.
+	// OnAnyNode reports whether Kubernetes may schedule this server on any node.
 	OnAnyNode bool `json:"on_any_node,omitempty"`
-	// ClockOffset is how many seconds the node's clock is ahead of the clock of the node that collected the status. It
-	// is 0 in the node's own status.
+	// ClockOffset is how many seconds the node's clock is ahead of that of the node that collected the status. It is 0
+	// in the node's own status.
 	ClockOffset float64   `json:"clock_offset_seconds"`
 	Addresses   Addresses `json:"addresses"`
 
@@ -38,12 +38,12 @@ type NodeStatus struct {
 	// restarts.
 	LastEngineRequest time.Time             `json:"last_engine_request,omitzero"`
 	Engine            imageapi.EngineStatus `json:"engine,omitzero"`
-	// ProxyProblem says why Docker does not use the registry proxy that is set up on this host.
+	// ProxyProblem explains why Docker does not use the registry proxy that is set up on this host.
 	ProxyProblem string `json:"proxy_problem,omitempty"`
-	// NoUDP says that the node knows other members, but receives no gossip over UDP.
+	// NoUDP reports whether the node knows other members but receives no gossip over UDP.
 	NoUDP bool `json:"no_udp,omitempty"`
-	// PinCount is the number of pins that the node knows. NextPinEnd is the first of them to expire; zero if none
-	// expires.
+	// PinCount is the number of pins known to the node. NextPinEnd identifies the next pin to expire, or is zero if no
+	// pin expires.
 	PinCount   int               `json:"pin_count,omitempty"`
 	NextPinEnd imageapi.PinEnd   `json:"next_pin_end,omitzero"`
 	Unkept     []imageapi.Unkept `json:"unkept,omitempty"`
@@ -51,13 +51,13 @@ type NodeStatus struct {
 	Catalog *NodeCatalog `json:"catalog,omitempty"` // nil when the node uses no catalog
 	Hosted  *Hosted      `json:"hosted,omitempty"`
 
-	// Drain is the progress of a node that is taken out of service; nil while the node is in service.
+	// Drain is the node's drain progress, or nil while the node is in service.
 	Drain *Drain `json:"drain,omitempty"`
-	// RingDisagreements names peers whose ring has differed from the ring of this node for a long time.
+	// RingDisagreements lists the peers whose ring persistently differs from this node's.
 	RingDisagreements List[string] `json:"ring_disagreements"`
 	// Alarms describe problems that the operator should fix, in addition to Store.Alarm.
 	Alarms List[string] `json:"alarms"`
-	// WarningsSince maps each kind of warning that the node has about itself to its start time, accurate to a minute.
+	// WarningsSince holds the start times of the node's own warnings by kind, accurate to a minute.
 	WarningsSince map[string]time.Time `json:"warnings_since,omitempty"`
 }
 
@@ -69,7 +69,7 @@ type Addresses struct {
 	Gossip     string       `json:"gossip"`
 	Admin      string       `json:"admin"`
 	Containers string       `json:"containers,omitempty"`
-	// Seeds is the key join with which the node has started.
+	// Seeds is the value of the join setting at startup.
 	Seeds []string `json:"seeds,omitempty"`
 }
 
@@ -91,12 +91,12 @@ type Store struct {
 	Alarm        string `json:"alarm"`          // why new blobs are not cached, or ""
 	DiskBytes    int64  `json:"disk_bytes"`     // size of the file system; 0 means unknown
 	MinFreeBytes int64  `json:"min_free_bytes"` // cache.min_free
-	BudgetBytes  int64  `json:"budget_bytes"`   // size that the cache may have with the current free space
+	BudgetBytes  int64  `json:"budget_bytes"`   // effective cache limit, given the current free space
 	// OversizeBytes is the size of the last layer that was larger than MaxBytes; 0 if there was none in the last day.
 	OversizeBytes int64 `json:"oversize_bytes,omitempty"`
 }
 
-// IsLow reports whether less than cache.min_free of the disk is free.
+// IsLow reports whether free disk space is below cache.min_free.
 func (s Store) IsLow() bool {
 	return s.DiskBytes > 0 && s.FreeBytes >= 0 && s.FreeBytes < s.MinFreeBytes
 }
@@ -104,7 +104,7 @@ func (s Store) IsLow() bool {
 // LacksHostedSpace reports whether the node is a server whose disk is too full for pushes.
 func (n *NodeStatus) LacksHostedSpace() bool { return n.Hosted != nil && n.Hosted.NoSpace }
 
-// IsFull reports whether the node stores nothing new for lack of disk space.
+// IsFull reports whether the disk is too full to store new blobs.
 func (s Store) IsFull() bool { return s.IsLow() && (s.Alarm != "" || s.BudgetBytes == 0) }
 
 // Served counts what clients received, by the source of the bytes.
@@ -112,7 +112,7 @@ type Served struct {
 	Disk     Source  `json:"disk"`
 	Peer     Source  `json:"peer"`
 	Upstream Source  `json:"upstream"`
-	HitRatio float64 `json:"hit_ratio"` // the server fills it in; see WithHitRatio
+	HitRatio float64 `json:"hit_ratio"` // set by the server; see WithHitRatio
 }
 
 // Source counts what clients received from one source.
@@ -140,43 +140,43 @@ type Upstream struct {
 	Requests      int64                    `json:"requests"`
 	Upstreams     map[string]UpstreamStats `json:"upstreams"`           // by name, such as docker.io
 	NoEgress      bool                     `json:"no_egress,omitempty"` // the node has no access to the upstreams
-	// Builtin names the upstreams that the node mirrors by default. They appear in Upstreams after their first request.
+	// Builtin lists the upstreams that the node mirrors by default. They appear in Upstreams after their first request.
 	Builtin []string `json:"builtin,omitempty"`
-	// Aliases maps each upstream whose url names another host to that host, such as own.example to 10.0.0.5:5000.
-	// Well-known registries are left out.
+	// Aliases maps each upstream whose url points to a different host to that host, such as own.example to
+	// 10.0.0.5:5000. Well-known registries are omitted.
 	Aliases map[string]string `json:"aliases,omitempty"`
 	// ExplicitURL lists the upstreams whose url is set in the configuration.
 	ExplicitURL []string `json:"explicit_url,omitempty"`
-	// Unmirrored names some registries that engines requested in the last day but that the node does not mirror.
+	// Unmirrored lists some of the registries that engines requested in the last day but that the node does not mirror.
 	Unmirrored []string `json:"unmirrored,omitempty"`
-	// SentAway counts the recent pulls of private images that the node refused for lack of a valid login.
+	// SentAway counts recent pulls of private images that the node rejected because they had no valid credentials.
 	SentAway int `json:"sent_away,omitempty"`
 }
 
-// UpstreamStats describes the connection of a node to one upstream.
+// UpstreamStats describes a node's connection to one upstream.
 type UpstreamStats struct {
 	BytesReceived int64 `json:"bytes_received"`
 	Requests      int64 `json:"requests"`
 	RateLimit     int64 `json:"rate_limit"`     // number of pulls that the upstream allows; -1 means unknown
 	RateRemaining int64 `json:"rate_remaining"` // number of pulls left; -1 means unknown
-	// Problem says which requests failed recently, and how. It is "" if the latest ones got a response.
+	// Problem describes recent request failures. It is empty if the latest requests received a response.
 	Problem string `json:"problem,omitempty"`
 	// Responses counts the requests that got a response, with any status.
 	Responses int64 `json:"responses,omitempty"`
-	// Cause is what is to blame for Problem: one of the Cause constants, or "" if that is not known.
+	// Cause classifies Problem. It is one of the Cause constants, or empty if unknown.
 	Cause string `json:"cause,omitempty"`
-	// Repeated says that Problem is more than one unlucky request.
+	// Repeated reports whether Problem is recurring rather than isolated.
 	Repeated bool `json:"repeated,omitempty"`
-	// LoginProblem says why a credential of the farm does not work.
+	// LoginProblem explains why the farm's credentials for this upstream do not work.
 	LoginProblem string `json:"login_problem,omitempty"`
 }
 
-// The causes of a problem with an upstream.
+// Values of UpstreamStats.Cause.
 const (
-	CauseConnection  = "connection"  // the node gets no connection or no response
+	CauseConnection  = "connection"  // the connection fails or times out
 	CauseCertificate = "certificate" // the node does not trust a certificate
-	CauseAddress     = "address"     // the upstream refuses every request of the node with status 403
-	CauseOutage      = "outage"      // the upstream responds, but fails
+	CauseAddress     = "address"     // the upstream rejects all of the node's requests with status 403
+	CauseOutage      = "outage"      // the upstream responds with errors
 	CauseRateLimit   = "rate_limit"  // the upstream responds with status 429
 )
 
@@ -199,23 +199,23 @@ type Swarms struct {
 	Fetching int `json:"fetching"` // swarms of blobs that are not complete on this node
 }
 
-// NodeTrust describes a node's role, and what it knows of the farm's trust.
+// NodeTrust describes a node's role and its view of the farm's CA and revocations.
 type NodeTrust struct {
 	Server bool   `json:"server"`   // false for an agent
-	CA     string `json:"ca"`       // fingerprint of the farm's CA; "" before the first token
-	Token  string `json:"token_id"` // of the agent token that the node's certificate came from
-	// Waiting says why the node has no certificate yet; "" when it has one.
+	CA     string `json:"ca"`       // farm CA fingerprint; "" until the node has a token
+	Token  string `json:"token_id"` // ID of the agent token used to obtain the node's certificate
+	// Waiting explains why the node has no certificate yet; "" when it has one.
 	Waiting       string       `json:"waiting,omitempty"`
 	Revoked       List[string] `json:"revoked"`        // ids of revoked nodes, sorted
-	RevokedTokens List[string] `json:"revoked_tokens"` // ids of removed agent tokens, sorted
+	RevokedTokens List[string] `json:"revoked_tokens"` // IDs of revoked agent tokens, sorted
 }
 
-// NodeCatalog describes the catalog as one node knows it.
+// NodeCatalog describes the catalog as seen by one node.
 type NodeCatalog struct {
 	State   string `json:"state"`   // one of the Catalog states, such as CatalogVoter
-	ID      string `json:"id"`      // id of the catalog; "" when the node knows no catalog
-	Leader  string `json:"leader"`  // node id of the leader; "" when the node knows none
-	Commit  uint64 `json:"commit"`  // index of the last log entry that a majority of voters has
+	ID      string `json:"id"`      // catalog ID; "" if unknown
+	Leader  string `json:"leader"`  // leader's node ID; "" if unknown
+	Commit  uint64 `json:"commit"`  // index of the last log entry replicated to a majority of voters
 	Applied uint64 `json:"applied"` // index of the last log entry that this node has applied
 	Trouble string `json:"trouble"` // a problem that the operator should look into, or ""
 }
@@ -225,16 +225,16 @@ type Hosted struct {
 	Prefix      string `json:"prefix"` // first element of the repository names that clients can push to
 	Blobs       int    `json:"blobs"`
 	Bytes       int64  `json:"bytes"`
-	BelowCopies int    `json:"below_copies"` // the farm's blobs with too few replicas, including the next two
-	LastCopy    int    `json:"last_copy"`    // the farm's blobs that the loss of one more server would destroy
-	Lost        int    `json:"lost"`         // the farm's blobs that no live server has
+	BelowCopies int    `json:"below_copies"` // under-replicated blobs in the farm, including LastCopy and Lost
+	LastCopy    int    `json:"last_copy"`    // blobs in the farm that could be lost if one more server fails
+	Lost        int    `json:"lost"`         // blobs in the farm with no replica on a live server
 	Repairing   int    `json:"repairing"`    // replicas that are still to be fetched
-	// Open reports that the farm hosts content which every client may change, because there are no users.
+	// Open reports whether the farm has hosted content but no users, so that any client can modify the content.
 	Open bool `json:"open"`
-	// NoSpace says that this server takes no pushes, because less than hosted.min_free would be free even without a
-	// cache.
+	// NoSpace reports whether this server rejects pushes because free space would be below hosted.min_free even with an
+	// empty cache.
 	NoSpace bool `json:"no_space,omitempty"`
-	Uploads int  `json:"uploads"` // uploads that have started and not ended
+	Uploads int  `json:"uploads"` // uploads in progress
 	Copies  int  `json:"copies"`  // the number of replicas that each blob should have
 }
 

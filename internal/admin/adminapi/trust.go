@@ -17,7 +17,7 @@ type NewToken struct {
 	Document
 	Token   string    `json:"token"`
 	Server  bool      `json:"server"`
-	ID      string    `json:"id"`               // of an agent token, needed to revoke it
+	ID      string    `json:"id"`               // agent token ID, needed for revocation
 	Expires time.Time `json:"expires,omitzero"` // hosts cannot join with it after this time
 }
 
@@ -33,7 +33,7 @@ func (t NewToken) LogValue() slog.Value { return slog.StringValue(t.String()) }
 // Revocation is the result of revoking a node or a token.
 type Revocation struct {
 	Document
-	ID    string       `json:"id"`    // of the node or the token
+	ID    string       `json:"id"`    // node or token ID
 	Nodes List[string] `json:"nodes"` // names of the known members that are now locked out
 	// OpenToken is the id of the revoked node's agent token, if an attacker could still use it to join under a new id.
 	OpenToken string `json:"open_token"`
@@ -46,7 +46,7 @@ type UserList struct {
 	Users List[string] `json:"users"` // sorted
 }
 
-// Rights holds the policy that says what users may do with hosted repositories.
+// Rights holds the access policy for hosted repositories.
 type Rights struct {
 	Document
 	Rights string `json:"rights"` // YAML; "" when the farm has no access control

@@ -19,33 +19,33 @@ type Warning struct {
 
 // The kinds of warnings.
 const (
-	WarnJoin        = "join"        // this node has no certificate of its farm
+	WarnJoin        = "join"        // this node has no farm certificate
 	WarnBlocked     = "blocked"     // engines still run or have a blocked image
 	WarnOutdated    = "outdated"    // containers run an earlier version of a pinned tag
 	WarnUnreachable = "unreachable" // a member did not respond
-	WarnQuorum      = "quorum"      // too few voters run
-	WarnVersion     = "version"     // a member speaks another peer protocol
+	WarnQuorum      = "quorum"      // too few voters are running
+	WarnVersion     = "version"     // a member uses an incompatible peer protocol
 	WarnServers     = "servers"     // no server responds
 	WarnAlarm       = "alarm"       // a member reports a problem
-	WarnRing        = "ring"        // members use different rings, or gossip gets no UDP
+	WarnRing        = "ring"        // members use different rings, or receive no UDP gossip
 	WarnUpstream    = "upstream"    // requests to an upstream fail
 	WarnRestore     = "restore"     // hosts remember a catalog that no server has
 	WarnReplica     = "replica"     // a server's replica of the catalog cannot start
 	WarnCatalog     = "catalog"     // members cannot use the catalog, or it has a problem
 	WarnCopies      = "copies"      // hosted blobs have too few replicas
-	WarnAccess      = "access"      // every client may change hosted images
-	WarnTrust       = "trust"       // a member lacks a revocation
-	WarnClock       = "clock"       // the clock of a member is wrong
-	WarnNetwork     = "network"     // this node reaches no other member
+	WarnAccess      = "access"      // any client can modify hosted images
+	WarnTrust       = "trust"       // a member has not received a revocation
+	WarnClock       = "clock"       // a member's clock is skewed
+	WarnNetwork     = "network"     // this node cannot reach, or be reached by, other members
 	WarnDisk        = "disk"        // a member's disk is full, or so full that its cache is reduced
 	WarnCache       = "cache"       // a layer was larger than a member's cache
 	WarnQuota       = "quota"       // an upstream's pull quota is nearly used up
 	WarnBypass      = "bypass"      // only some hosts mirror a registry
 	WarnUnmirrored  = "unmirrored"  // clients request a registry that the farm does not mirror
 	WarnPlacement   = "placement"   // Kubernetes may start a server on any node
-	WarnPrivate     = "private"     // engines pull private images from the upstream, because they send no login
-	WarnEngine      = "engine"      // a member's engine does not use it
-	WarnTag         = "tag"         // an engine has another digest for a pinned tag
+	WarnPrivate     = "private"     // private pulls bypass the farm because they lack valid credentials
+	WarnEngine      = "engine"      // a member's engine bypasses the node or has another problem
+	WarnTag         = "tag"         // an engine has a different digest for a pinned tag
 	WarnPin         = "pin"         // a pin expires soon
 	WarnKept        = "kept"        // a server has no space for a pinned or running image
 )

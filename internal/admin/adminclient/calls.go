@@ -48,7 +48,7 @@ func (c *Client) Version(ctx context.Context, timeout time.Duration) (adminapi.V
 	return get[adminapi.Version](ctx, c, "/v1/version", timeout)
 }
 
-// CatalogStatus returns the state of the catalog as the node knows it.
+// CatalogStatus returns the node's view of the catalog.
 func (c *Client) CatalogStatus(ctx context.Context, timeout time.Duration) (adminapi.CatalogStatus, error) {
 	return get[adminapi.CatalogStatus](ctx, c, "/v1/catalog", timeout)
 }
@@ -82,7 +82,7 @@ func (c *Client) FarmCA(ctx context.Context, timeout time.Duration) (adminapi.Fa
 }
 
 // CreateToken returns the server token, or a new agent token. Hosts can join with an agent token until expires has
-// elapsed; 0 means forever.
+// elapsed; if expires is 0, the token never expires.
 func (c *Client) CreateToken(ctx context.Context, server bool, expires time.Duration) (adminapi.NewToken, error) {
 	query := url.Values{"server": {strconv.FormatBool(server)}}
 	if expires != 0 {
@@ -120,23 +120,21 @@ func (c *Client) SetUsers(ctx context.Context, htpasswd []byte) (adminapi.UserLi
 	return post[adminapi.UserList](ctx, c, "/v1/users", bytes.NewReader(htpasswd), int64(len(htpasswd)))
 }
 
-// RemoveUser removes a user, and returns the remaining ones.
+// RemoveUser removes a user and returns the remaining users.
 func (c *Client) RemoveUser(ctx context.Context, name string) (adminapi.UserList, error) {
 	return post[adminapi.UserList](ctx, c, "/v1/users/remove"+idQuery(name), nil, 0)
 }
 
-// Rights returns the policy that says what users may do.
+// Rights returns the access policy.
 func (c *Client) Rights(ctx context.Context, timeout time.Duration) (adminapi.Rights, error) {
 	return get[adminapi.Rights](ctx, c, "/v1/users/rights", timeout)
 }
 
-// SetRights replaces the policy that says what users may do. An empty document disables access control, so that no
-// login is required.
+// SetRights replaces the access policy. An empty document disables access control, so clients need no credentials.
 func (c *Client) SetRights(ctx context.Context, document []byte) (adminapi.Rights, error) {
 	return post[adminapi.Rights](ctx, c, "/v1/users/rights", bytes.NewReader(document), int64(len(document)))
 }
 
-// idQuery returns the query of a URL with the parameter id.
 func idQuery(id string) string { return "?" + url.Values{"id": {id}}.Encode() }
 
 // Hosts returns the hosts of the farm, including missing ones.
@@ -144,13 +142,13 @@ func (c *Client) Hosts(ctx context.Context, timeout time.Duration) (adminapi.Hos
 	return get[adminapi.HostList](ctx, c, "/v1/hosts", timeout)
 }
 
-// RemoveNode forgets a host that is gone for good, and returns the remaining hosts.
+// RemoveNode removes a permanently lost host and returns the remaining hosts.
 func (c *Client) RemoveNode(ctx context.Context, id string) (adminapi.HostList, error) {
 	return post[adminapi.HostList](ctx, c, "/v1/nodes/remove"+idQuery(id), nil, 0)
 }
 
-// DrainNode starts draining the node id, or with cancel returns it to service. An empty id means the node that c is
-// connected to. It does not wait for the drain: poll Drained until the host can be switched off.
+// DrainNode starts draining the given node, or returns it to service if cancel is set. An empty id selects the node
+// that c is connected to. DrainNode does not wait for completion; poll Drained before shutting down the host.
 func (c *Client) DrainNode(ctx context.Context, id string, cancel bool) (adminapi.NodeDrain, error) {
 	query := drainQuery(id)
 	query.Set("cancel", strconv.FormatBool(cancel))
@@ -162,7 +160,6 @@ func (c *Client) Drained(ctx context.Context, id string, timeout time.Duration) 
 	return get[adminapi.NodeDrain](ctx, c, "/v1/nodes/drain?"+drainQuery(id).Encode(), timeout)
 }
 
-// drainQuery returns the query of a URL with the parameter id, unless id is "".
 func drainQuery(id string) url.Values {
 	if id == "" {
 		return url.Values{}
@@ -175,7 +172,7 @@ func (c *Client) Probe(ctx context.Context) (adminapi.Probes, error) {
 	return get[adminapi.Probes](ctx, c, "/v1/doctor", 2*adminapi.ProbeTimeout)
 }
 
-// EngineOrders sends the report of p2pengine, and returns the node's orders for it. It blocks for up to
+// EngineOrders sends a p2pengine status report and returns the node's instructions. It blocks for up to
 // p2pengineapi.MaxWait.
 func (c *Client) EngineOrders(ctx context.Context, r p2pengineapi.Report) (p2pengineapi.Orders, error) {
 	response, err := postJSON[adminapi.OrdersResponse](ctx, c, "/v1/engine", r)

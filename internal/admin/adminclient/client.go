@@ -1,6 +1,7 @@
-// Package adminclient is the client of the admin API, used by p2pctl and p2pengine. It connects to a node's unix
-// socket, to its HTTP port for read-only requests, or to a server's TLS port with a deployer's login. A Client is safe
-// for concurrent use.
+// Package adminclient implements the admin API client used by p2pctl and p2pengine.
+//
+// Start with [Client], which is safe for concurrent use. [New] returns a client for a node's unix socket or, for
+// read-only requests, its HTTP port. [NewForDeployer] returns a client that authenticates to a server over TLS.
 package adminclient
 
 import (
@@ -25,10 +26,9 @@ import (
 )
 
 const (
-	// maxResponseBytes limits the size of a response. It is several times the status of a farm of
-	// 10,000 nodes.
+	// maxResponseBytes limits the size of a response. It is several times the size of a 10,000-node farm's status.
 	maxResponseBytes = 256 << 20
-	// responseSlack is added to the timeout of a request, because the node needs time of its own.
+	// responseSlack is added to request timeouts to allow for processing time on the node.
 	responseSlack = 3 * time.Second
 )
 
@@ -38,21 +38,21 @@ const (
 // without one. Methods return an *UnreachableError if no node responds, and an *adminapi.Error if the node rejects the
 // request.
 //
-// Because any user of a host can listen on a free port and impersonate the node, a Client only reads over plain HTTP,
-// and it verifies the owner of a unix socket. Set the exported fields before the first call.
+// Because any user of a host can listen on a free port and impersonate the node, a Client restricts plain HTTP to
+// read-only requests and verifies the owner of a unix socket. Set the exported fields before the first call.
 type Client struct {
 	// TrustedUsers holds the IDs of the users who may listen on the unix socket, in addition to root and the user of
 	// this process.
 	TrustedUsers []int
-	// UserAgent names the caller in the node's audit log.
+	// UserAgent identifies the caller in the node's audit log.
 	UserAgent string
 	// Dial opens the connections. The default uses net.Dialer, and checks the owner of a unix socket.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 
-	address string // as the caller gave it
+	address string // as passed to the constructor
 	base    string // prefix of all URLs
 	http    *http.Client
-	login   *Login // nil unless the connection has TLS
+	login   *Login // nil unless the connection uses TLS
 }
 
 // UnreachableError means that no node responds at an address.
@@ -106,7 +106,7 @@ func newClient(address string) (*Client, *http.Transport) {
 	return c, transport
 }
 
-// isOnlyHost reports whether u has a host, and no login, path or query.
+// isOnlyHost reports whether u has a host but no credentials, path, query or fragment.
 func isOnlyHost(u *url.URL) bool {
 	return u.Hostname() != "" &&
 		u.User == nil && strings.Trim(u.Path, "/") == "" && u.RawQuery == "" && u.Fragment == ""
@@ -132,7 +132,7 @@ func (c *Client) dialChecked(ctx context.Context, network, address string) (net.
 	return conn, nil
 }
 
-// ErrNeedsSocket means that a Client that uses plain HTTP was called for more than a read.
+// ErrNeedsSocket is returned for operations that are not allowed over plain HTTP.
 var ErrNeedsSocket = errors.New(
 	"this command needs the node's unix socket, because any user could impersonate a node over HTTP")
 
@@ -147,7 +147,6 @@ func (c *Client) RequireSocket() error {
 // Address returns the address that the Client was created with.
 func (c *Client) Address() string { return c.address }
 
-// documentPointer is a pointer to a document type T.
 type documentPointer[T any] interface {
 	*T
 	adminapi.Response
@@ -282,7 +281,8 @@ func (c *Client) decode(status int, body []byte, response adminapi.Response) err
 	return nil
 }
 
-// responseError returns an error that wraps the *adminapi.Error in body, or says that the server is not a node.
+// responseError returns the *adminapi.Error in body, possibly wrapped. If there is none, the error reports that the
+// server is not a node.
 func (c *Client) responseError(status int, body []byte) error {
 	var e adminapi.ErrorResponse
 	if err := json.Unmarshal(body, &e); err != nil || e.Error == nil || e.Error.Code == "" {
@@ -296,7 +296,7 @@ func (c *Client) responseError(status int, body []byte) error {
 }
 
 // unreachable converts the error of a failed request into an UnreachableError with a short message. waited is the
-// request's timeout, which the message names if it expired.
+// request's timeout, which the message includes if it expired.
 func (c *Client) unreachable(err error, waited time.Duration) *UnreachableError {
 	if u, ok := errors.AsType[*url.Error](err); ok {
 		err = u.Err
@@ -304,7 +304,7 @@ func (c *Client) unreachable(err error, waited time.Duration) *UnreachableError 
 	if errors.Is(err, context.DeadlineExceeded) {
 		err = fmt.Errorf("no response within %v: %w", waited, context.DeadlineExceeded)
 	} else if op, ok := errors.AsType[*net.OpError](err); ok && op.Op == "dial" {
-		err = op.Err // UnreachableError already names the address
+		err = op.Err // UnreachableError already includes the address
 	}
 	return &UnreachableError{Address: c.address, Err: err}
 }

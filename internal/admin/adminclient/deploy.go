@@ -13,15 +13,14 @@ import (
 	"time"
 )
 
-// connectTimeout limits the connection and the TLS handshake with one server, before the client tries the next.
+// connectTimeout limits the time to dial one server and complete the TLS handshake before trying the next.
 const connectTimeout = 10 * time.Second
 
-// A Login is the name and password of a user of the farm.
+// A Login holds a farm user's credentials.
 type Login struct{ User, Password string }
 
-// NewForDeployer returns a client for a user with the right to deploy. addresses is a comma-separated list of the
-// registries of one or more servers, each as https://host:port. The client trusts only the CAs in caPEM. It does not
-// connect yet.
+// NewForDeployer returns a client for a user with deploy permission. addresses is a comma-separated list of server
+// registry addresses, each as https://host:port. The client trusts only the CAs in caPEM. It does not connect yet.
 func NewForDeployer(addresses string, caPEM []byte, login Login) (*Client, error) {
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(caPEM) {
@@ -74,7 +73,7 @@ func (s *serverDialer) connect(ctx context.Context, network, address string) (ne
 	if err != nil {
 		return nil, err
 	}
-	name, _, _ := net.SplitHostPort(address) // NewForDeployer has checked it
+	name, _, _ := net.SplitHostPort(address) // validated by NewForDeployer
 	conn := tls.Client(raw, &tls.Config{ServerName: name, RootCAs: s.roots, MinVersion: tls.VersionTLS13})
 	if err := conn.HandshakeContext(ctx); err != nil {
 		_ = raw.Close()

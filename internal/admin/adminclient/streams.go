@@ -108,7 +108,7 @@ func (c *Client) BackUpCatalog(ctx context.Context, w io.Writer) (int64, error) 
 	return n, nil
 }
 
-// stallReader restarts, after each read, the timer that aborts a stalled backup.
+// stallReader resets a backup's stall timer after each read.
 type stallReader struct {
 	io.Reader
 	timer *time.Timer
@@ -120,8 +120,8 @@ func (r stallReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// OpenLayer requests a layer from the node, and returns as soon as its description has arrived. The caller verifies the
-// bytes and closes body.
+// OpenLayer requests a layer from the node, and returns as soon as its description has arrived. The caller must verify
+// the content and close body.
 func (c *Client) OpenLayer(
 	ctx context.Context, q p2pengineapi.LayerQuery,
 ) (layer p2pengineapi.Layer, body io.ReadCloser, err error) {

@@ -13,12 +13,12 @@ import (
 const (
 	// minTokenBytes is the shortest admin token that Config.Validate accepts.
 	minTokenBytes = 16
-	// freeFailures is the number of wrong tokens in a row that cause no delay. Each later check waits for checkDelay.
+	// freeFailures is the number of consecutive invalid tokens after which each check is delayed by checkDelay.
 	freeFailures = 3
 	checkDelay   = time.Second
-	// failureExpiry is how long after the last wrong token the delay ends.
+	// failureExpiry is how long checks continue to be delayed after the most recent invalid token.
 	failureExpiry = time.Minute
-	// maxWaiting is the number of requests that wait for their check. Further requests are rejected without a check.
+	// maxWaiting limits the queue of token checks. Additional requests are rejected immediately.
 	maxWaiting = 8
 )
 
@@ -27,14 +27,14 @@ const (
 type tokenCheck struct {
 	want    [sha256.Size]byte
 	waiting chan struct{}
-	onWrong func(r *http.Request, inARow int) // is called for each wrong token
+	onWrong func(r *http.Request, inARow int) // called for each invalid token
 
 	lock        chan struct{} // guards the fields below; a channel, so that a waiting request can give up
-	failures    int           // wrong tokens in a row
+	failures    int           // consecutive invalid tokens
 	lastFailure time.Time
 }
 
-// newTokenCheck returns a check for this admin token. It keeps only a hash of the token.
+// newTokenCheck returns a tokenCheck that stores only a hash of token.
 func newTokenCheck(token string, onWrong func(r *http.Request, inARow int)) *tokenCheck {
 	return &tokenCheck{
 		want: sha256.Sum256([]byte(token)), onWrong: onWrong,
@@ -42,8 +42,8 @@ func newTokenCheck(token string, onWrong func(r *http.Request, inARow int)) *tok
 	}
 }
 
-// check returns nil if r carries the admin token and comes from this host. After several wrong tokens, it delays every
-// check, even of the right token. It rejects a request with an *adminapi.Error of status 401, 403 or 429.
+// check returns nil if r carries the admin token and comes from this host. After repeated failures, it delays every
+// check, even if the token is valid. It rejects a request with an *adminapi.Error of status 401, 403 or 429.
 func (t *tokenCheck) check(w http.ResponseWriter, r *http.Request) error {
 	if !fromLoopback(r) {
 		return forbidden(
@@ -73,9 +73,8 @@ func (t *tokenCheck) check(w http.ResponseWriter, r *http.Request) error {
 	return err
 }
 
-// compare reports whether token is the admin token, and counts wrong ones. The count is reset by the right token, or
-// after failureExpiry without a wrong one. After freeFailures wrong tokens it first waits for checkDelay. The caller
-// must hold t.lock.
+// compare reports whether token is the admin token. After freeFailures consecutive failures, it first waits for
+// checkDelay. The count resets on success, or failureExpiry after the last failure. The caller must hold t.lock.
 func (t *tokenCheck) compare(ctx context.Context, token string) (bool, error) {
 	if time.Since(t.lastFailure) >= failureExpiry {
 		t.failures = 0
@@ -103,7 +102,6 @@ func unauthorized(w http.ResponseWriter, message string) error {
 	return newError(http.StatusUnauthorized, codeUnauthorized, message)
 }
 
-// fromLoopback reports whether r has come from a loopback address.
 func fromLoopback(r *http.Request) bool {
 	from, err := netip.ParseAddrPort(r.RemoteAddr)
 	return err == nil && normalize(from.Addr()).IsLoopback()

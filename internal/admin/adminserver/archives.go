@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-// Archives moves images between the farm and tar files in the OCI image layout. Its errors are those of Images.
+// Archives moves images between the farm and tar files in the OCI image layout. It returns the same errors as Images.
 type Archives interface {
 	// ExportImages prepares an archive of the images that q selects.
 	ExportImages(ctx context.Context, q imageapi.Export) (Archive, error)
@@ -27,8 +27,8 @@ type Archive interface {
 	Write(ctx context.Context, w io.Writer) error
 }
 
-// exportImages streams a tar archive of the requested images. Because the status is sent first, a trailer says whether
-// the archive is complete.
+// exportImages streams a tar archive of the requested images. Because the status is sent first, a trailer indicates
+// whether the archive is complete.
 func (h *Handler) exportImages(w http.ResponseWriter, r *http.Request) error {
 	clearWriteTimeout(w)
 	var q imageapi.Export
@@ -71,7 +71,7 @@ func (h *Handler) importImages(w http.ResponseWriter, r *http.Request) error {
 	}
 	options := imageapi.Import{Name: r.URL.Query().Get("name"), Partial: partial, Replace: replace}
 	conn := http.NewResponseController(w)
-	_ = conn.EnableFullDuplex() // test recorders lack it
+	_ = conn.EnableFullDuplex() // not supported by test recorders
 	result, err := h.node.ImportImages(r.Context(), options, r.Body)
 	response := &imageResponse{ImageResult: adminapi.ImageResult{Result: result}}
 	h.audit(r, response, err)

@@ -21,11 +21,11 @@ import (
 // maxAuditBytes is the size at which the audit log is rotated to a file with the suffix ".1".
 const maxAuditBytes = 16 << 20
 
-// An AuditLog is a file with one line of JSON for each change and backup through the API, and for wrong admin tokens.
-// Handlers may share it.
+// An AuditLog records changes, backups and invalid admin tokens in a file, one JSON object per line. Multiple Handlers
+// may share it.
 type AuditLog struct {
 	Path string
-	// Guard calls write, but may return before write does, so that a hung disk blocks no command. It may be nil.
+	// Guard calls write, but may return before write does, so that a hung disk does not block commands. It may be nil.
 	Guard func(write func() error) error
 
 	mu sync.Mutex // held during a write
@@ -36,13 +36,13 @@ type AuditLog struct {
 type auditRecord struct {
 	Time    time.Time         `json:"time"`
 	Client  string            `json:"client"`
-	UID     *int              `json:"uid,omitempty"` // of the caller on the unix socket
+	UID     *int              `json:"uid,omitempty"` // caller's user ID on the unix socket
 	Agent   string            `json:"user_agent,omitempty"`
-	User    string            `json:"user,omitempty"` // a deployer
+	User    string            `json:"user,omitempty"` // deployer's username
 	Path    string            `json:"path"`
 	Query   string            `json:"query,omitempty"`
 	Request *imageapi.Request `json:"request,omitempty"`
-	Images  []oci.Image       `json:"images,omitempty"` // of the result, with digests
+	Images  []oci.Image       `json:"images,omitempty"` // resulting images, with digests
 	Blocks  []imageapi.Block  `json:"blocks,omitempty"`
 	Error   string            `json:"error,omitempty"`
 }
@@ -88,8 +88,8 @@ func (h *Handler) audit(r *http.Request, response adminapi.Response, failure err
 	h.writeAudit(r, record)
 }
 
-// auditWrongToken records the 1st, 2nd, 4th, 8th and so on of consecutive wrong tokens, without any text from the
-// client. Otherwise any user could flood the log until older records are rotated out.
+// auditWrongToken records an invalid token only if inARow, the number of consecutive failures, is a power of two. It
+// omits client-supplied text. Otherwise any user could flood the log until older records are rotated out.
 func (h *Handler) auditWrongToken(r *http.Request, inARow int) {
 	if bits.OnesCount(uint(inARow)) == 1 {
 		h.writeAudit(r, auditRecord{Error: fmt.Sprintf("wrong admin token (consecutive failed attempts: %d)", inARow)})

@@ -10,7 +10,7 @@ import (
 )
 
 // Backend is the node that a Handler serves. Its methods must be safe for concurrent use and return soon after ctx is
-// done. The errors that their comments name are those of package adminapi.
+// done. The errors mentioned in their comments are defined in package adminapi.
 type Backend interface {
 	Farm
 	Catalog
@@ -24,7 +24,7 @@ type Backend interface {
 	Prober
 
 	// Ready returns nil when the node has joined its farm and, on a server, has the catalog and its replicas. The error
-	// says what is missing.
+	// describes what is missing.
 	Ready() error
 }
 
@@ -34,7 +34,7 @@ type Farm interface {
 	NodeStatus() adminapi.NodeStatus
 	// Members returns all members that this node knows, including itself.
 	Members() []member.Member
-	// MissingHosts reads the list of hosts.
+	// MissingHosts returns the registered hosts that are not running.
 	MissingHosts(ctx context.Context) adminapi.MissingHosts
 	// StatusOf queries another member for its status.
 	StatusOf(ctx context.Context, memberID string) (adminapi.NodeStatus, error)
@@ -52,21 +52,21 @@ type Farm interface {
 
 // Catalog gives access to the catalog and to the hosted content that it describes.
 type Catalog interface {
-	// CatalogStatus returns the state of the catalog as this node knows it, without querying other nodes. The Handler
-	// fills in Degraded and Advice.
+	// CatalogStatus returns this node's view of the catalog, without querying other nodes. The Handler fills in
+	// Degraded and Advice.
 	CatalogStatus() adminapi.CatalogStatus
-	// BackUpCatalog writes the whole catalog to w. It fails with ErrNoQuorum.
+	// BackUpCatalog writes the whole catalog to w. It may return ErrNoQuorum.
 	BackUpCatalog(ctx context.Context, w io.Writer) error
-	// RestoreCatalog replaces the farm's catalog with a new one, with this server as its first voter. It fails with
-	// ErrHasQuorum and ErrBadBackup. The Handler fills in RestoreReport.Catalog.
+	// RestoreCatalog replaces the farm's catalog with a new one, with this server as its first voter. It may return
+	// ErrHasQuorum or ErrBadBackup. The Handler fills in RestoreReport.Catalog.
 	RestoreCatalog(ctx context.Context, how adminapi.Restore) (adminapi.RestoreReport, error)
-	// CollectGarbage removes hosted blobs that no manifest refers to, on all members. With dryRun it only reports
-	// them. It fails with ErrNoQuorum.
+	// CollectGarbage removes hosted blobs that no manifest refers to, on all members. With dryRun it only reports them.
+	// It may return ErrNoQuorum.
 	CollectGarbage(ctx context.Context, dryRun bool) (adminapi.GarbageReport, error)
 }
 
-// Users manages the users of hosted repositories and their rights. Its methods fail with ErrNoQuorum, and with
-// ErrNotServer when the farm does not let this node read or change them.
+// Users manages the users of hosted repositories and their permissions. Its methods may return ErrNoQuorum, or
+// ErrNotServer if this node is not allowed to read or change users.
 type Users interface {
 	// Users returns the names of all users, sorted.
 	Users(ctx context.Context) ([]string, error)
@@ -77,9 +77,9 @@ type Users interface {
 	SetUsers(ctx context.Context, htpasswd []byte) error
 	// RemoveUser removes a user. It fails with ErrUnknownID when there is no such user.
 	RemoveUser(ctx context.Context, name string) error
-	// Rights returns the policy that says what users may do; nil when the farm has no access control.
+	// Rights returns the access policy, or nil if access control is disabled.
 	Rights(ctx context.Context) ([]byte, error)
-	// SetRights replaces that policy. A nil document disables access control. It fails with
-	// ErrInvalid.
+	// SetRights replaces the access policy. A nil document disables access control. It returns ErrInvalid if the
+	// document is invalid.
 	SetRights(ctx context.Context, document []byte) error
 }

@@ -40,8 +40,8 @@ func newAllowedHosts(cfg Config) allowedHosts {
 	return a
 }
 
-// allow reports whether the Host header names this listener: one of its host names, an address that it listens on, or a
-// loopback address. The port may differ.
+// allow reports whether the Host header identifies this listener: one of its host names, an address that it listens on,
+// or a loopback address. The port may differ.
 func (a allowedHosts) allow(host string) bool {
 	name := strings.ToLower(hostname(host))
 	if a.names[name] {
@@ -70,10 +70,10 @@ func hostname(host string) string {
 	return name
 }
 
-// normalize returns addr without a zone, and an IPv4 address that is mapped to IPv6 as IPv4.
+// normalize strips the zone from addr and converts an IPv4-mapped address to IPv4.
 func normalize(addr netip.Addr) netip.Addr { return addr.WithZone("").Unmap() }
 
-// setSecurityHeaders forbids browsers to cache or embed the response, or to run it as a page.
+// setSecurityHeaders prevents browsers from caching, embedding or executing the response.
 func setSecurityHeaders(h http.Header) {
 	h.Set("Cache-Control", "no-store")
 	h.Set("Content-Security-Policy", "default-src 'none'; frame-ancestors 'none'")

@@ -23,15 +23,14 @@ const (
 	maxRepoLinks = 1000
 )
 
-// catalogStatus returns the state of the catalog as this node knows it, with advice for the operator.
+// catalogStatus returns this node's view of the catalog, with advice for the operator.
 func (h *Handler) catalogStatus(context.Context, *http.Request) (adminapi.Response, error) {
 	s := h.node.CatalogStatus()
 	health.AssessCatalog(&s, h.node.NodeStatus())
 	return &s, nil
 }
 
-// restoreCatalog replaces the catalog from the source that the parameter source selects. With source=backup, the
-// request body is the backup.
+// restoreCatalog restores the catalog from the requested source. With source=backup, the request body is the backup.
 func (h *Handler) restoreCatalog(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	force, err := boolParam(r, "force")
 	if err != nil {

@@ -11,18 +11,18 @@ import (
 
 // Config configures a Handler. A node that listens on a unix socket and on HTTP needs a Handler for each.
 type Config struct {
-	// UnixSocket reports that the Handler serves a unix socket. Any process that can open the socket's file may then
-	// change the farm.
+	// UnixSocket specifies that the Handler serves a unix socket. Any process that can open the socket may then change
+	// the farm.
 	UnixSocket bool
-	// Socket is the path of the node's unix socket, which error messages name; "" when it is not known.
+	// Socket is the path of the node's unix socket, for use in error messages. It may be empty.
 	Socket string
 	// Token is the admin token, at least 16 bytes. Over HTTP, requests that change the farm must send it. If it is "",
 	// they are rejected.
 	Token string
-	// Deployers makes the Handler serve only users with the right to deploy, and only their commands. It needs TLS, and
-	// accepts any host name. Default nil: the Handler serves operators.
+	// Deployers, if non-nil, restricts the Handler to deployment commands from users with deploy permission. Such a
+	// Handler must be served over TLS and accepts any host name. If nil, the Handler serves operators.
 	Deployers Deployers
-	// Audit records changes, backups and wrong tokens; nil records none.
+	// Audit records changes, backups and invalid tokens. If nil, auditing is disabled.
 	Audit *AuditLog
 	// Profiles enables /debug/pprof. It is allowed on a unix socket only, because profiles cost CPU time and expose the
 	// process's internals.

@@ -15,18 +15,18 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Deployers authenticates users with the right to deploy, and finds the repositories that their requests affect.
+// Deployers authenticates users with deploy permission and finds the repositories that their requests affect.
 type Deployers interface {
-	// Deployer is access.Policy.Deployer. On an agent it fails with ErrNotServer.
+	// Deployer authenticates c; see access.Policy.Deployer. It returns ErrNotServer on an agent.
 	Deployer(ctx context.Context, c auth.Caller, confirm bool) (access.Deployer, error)
-	// Repositories returns the repositories that a command with the request q works on. It fails with ErrInvalid.
+	// Repositories returns the repositories that q affects, or ErrInvalid if q is invalid.
 	Repositories(q imageapi.Request) ([]oci.Repository, error)
 }
 
-// maxDeployBytes limits a deployer's request, which the audit log keeps.
+// maxDeployBytes limits the size of a deployer's request, because it is stored in the audit log.
 const maxDeployBytes = 64 << 10
 
-// errNoRight means that a deployer named a repository for which it has no rights.
+// errNoRight means that a deployer lacks permission for a requested repository.
 var errNoRight = errors.New("no permission to deploy")
 
 // deployerKey is the context key for the access.Deployer of a request.
@@ -37,8 +37,8 @@ func deployerOf(ctx context.Context) access.Deployer {
 	return d
 }
 
-// deployRoutes returns all endpoints of a Handler with Config.Deployers. A command belongs here only if it works on the
-// repositories in Request.Images alone, and its result names no others.
+// deployRoutes returns the endpoints served when Config.Deployers is set. Commands listed here must not affect or
+// reveal any repository outside Request.Images.
 func (h *Handler) deployRoutes() map[string]endpoint {
 	isChange := map[imageapi.Command]bool{
 		imageapi.Warm: true, imageapi.SetPin: true, imageapi.Unpin: true,
@@ -54,12 +54,12 @@ func (h *Handler) deployRoutes() map[string]endpoint {
 	return routes
 }
 
-// forDeployers wraps e so that it requires a deployer's login. With confirm, the login is checked against the leader's
-// current users and rights.
+// forDeployers wraps e to require a deployer's credentials. If confirm is set, they are checked against the leader's
+// current users and permissions.
 func (h *Handler) forDeployers(e endpoint, confirm bool) endpoint {
 	return endpoint{hasBody: e.hasBody, serve: func(w http.ResponseWriter, r *http.Request) error {
 		var caller auth.Caller
-		// A malformed credential counts as none.
+		// Treat malformed credentials as missing.
 		caller.Authorization, _ = auth.ParseCredential(r.Header.Get("Authorization"))
 		if from, err := netip.ParseAddrPort(r.RemoteAddr); err == nil {
 			caller.Address = from.Addr()
@@ -74,7 +74,7 @@ func (h *Handler) forDeployers(e endpoint, confirm bool) endpoint {
 	}}
 }
 
-// loginError converts an error of Deployers.Deployer into an API error. For status 401 it also sets the
+// loginError converts an error from Deployers.Deployer into an API error. For status 401 it also sets the
 // WWW-Authenticate header.
 func loginError(w http.ResponseWriter, err error) error {
 	if refusal, ok := errors.AsType[*auth.UnauthorizedError](err); ok {
@@ -90,7 +90,7 @@ func loginError(w http.ResponseWriter, err error) error {
 	return err
 }
 
-// checkDeployer returns an error unless the client of ctx is an operator, or may deploy all images in q.
+// checkDeployer returns an error unless the caller is an operator or is allowed to deploy all images in q.
 func (h *Handler) checkDeployer(ctx context.Context, q imageapi.Request) error {
 	if h.cfg.Deployers == nil {
 		return nil

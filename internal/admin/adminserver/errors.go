@@ -45,7 +45,7 @@ func badRequest(format string, args ...any) *adminapi.Error {
 	return newError(http.StatusBadRequest, codeBadRequest, fmt.Sprintf(format, args...))
 }
 
-// backendErrors holds the HTTP status and the code for each error of a Backend that clients can recognize.
+// backendErrors maps known Backend errors to HTTP statuses and API error codes.
 var backendErrors = []struct {
 	err    error
 	status int
@@ -60,11 +60,11 @@ var backendErrors = []struct {
 	{errNoRight, http.StatusForbidden, codeForbidden},
 	{adminapi.ErrRefused, http.StatusConflict, codeRefused},
 	{adminapi.ErrInvalid, http.StatusBadRequest, codeBadRequest},
-	{adminapi.ErrNoAnswer, http.StatusGatewayTimeout, codeTimeout}, // such an error also matches the next row
+	{adminapi.ErrNoAnswer, http.StatusGatewayTimeout, codeTimeout}, // must precede ErrNotFound, which also matches
 	{oci.ErrNotFound, http.StatusNotFound, codeUnknown},
 }
 
-// withoutKind removes from a message the words that only repeat its code.
+// withoutKind matches message prefixes that only repeat the error code.
 var withoutKind = regexp.MustCompile("^(" + adminapi.ErrRefused.Error() + "|" + adminapi.ErrUnknownID.Error() + "): ")
 
 // toError converts err into the API error that the client receives. An unknown error becomes status 500, and its
@@ -85,8 +85,8 @@ func toError(err error) *adminapi.Error {
 	return newError(http.StatusInternalServerError, codeInternal, "internal error; see the node's log for details")
 }
 
-// respondError sends err as a JSON error response. It does nothing when the client has disconnected. An error that
-// toError does not know is also logged.
+// respondError sends err as a JSON error response. It does nothing when the client has disconnected. Unrecognized
+// errors are also logged.
 func (h *Handler) respondError(w http.ResponseWriter, r *http.Request, err error) {
 	if r.Context().Err() != nil {
 		return

@@ -2,10 +2,10 @@
 //
 // Any node can report on the whole farm: it queries all members in parallel and has package health assess their
 // statuses, so every client shows the same warnings. Requests that change the farm are accepted on the unix socket, or
-// over HTTP with the admin token. A deployer's image commands are accepted over TLS with a login.
+// over HTTP with the admin token. A deployer's image commands are accepted over TLS with a username and password.
 //
-// The package knows nothing of a node's internals: package node implements Backend. A Handler is safe for concurrent
-// use.
+// [Handler] is safe for concurrent use. It accesses the node only through [Backend], which package node implements.
+// Start with [New] and the endpoint table in routes.go.
 package adminserver
 
 import (
@@ -26,7 +26,7 @@ import (
 
 const (
 	// Limits on concurrent requests.
-	maxFarmQueries = 4 // each for the farm's status, for pulls and for probes
+	maxFarmQueries = 4 // applies separately to status, pull and probe requests
 	maxBackups     = 2
 	maxArchives    = 4  // exports and imports
 	maxChanges     = 16 // all changes except restores and garbage collections
@@ -38,11 +38,11 @@ const (
 	writeTimeout = 30 * time.Second
 	// profileTimeout is how long a profile may take.
 	profileTimeout = 10 * time.Minute
-	// changeTimeout is how long a change of the farm may take.
+	// changeTimeout limits the duration of a request that changes the farm.
 	changeTimeout = 10 * time.Minute
 )
 
-// Handler serves the API of one node. New creates it.
+// Handler serves the API of one node. Use New to create one.
 type Handler struct {
 	cfg       Config
 	node      Backend
@@ -114,7 +114,7 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	if overPlainHTTP && !h.hosts.allow(r.Host) {
 		return newError(http.StatusMisdirectedRequest, codeWrongHost, "the Host header does not match this node")
 	}
-	// A hyperlink on another site may open the dashboard. That page has no data, and no other page can embed it.
+	// Allow other sites to link to the dashboard. The page itself contains no data and cannot be embedded.
 	if browser.IsCrossOrigin(r) && r.URL.Path != "/" {
 		return forbidden("cross-origin requests to this API are not allowed")
 	}
@@ -183,7 +183,7 @@ func (h *Handler) authorize(e endpoint, w http.ResponseWriter, r *http.Request) 
 
 // An endpoint serves one method on one path.
 type endpoint struct {
-	operatorOnly bool // it changes the farm or returns secrets
+	operatorOnly bool // changes the farm or returns secrets
 	hasBody      bool
 	anySize      bool // the body has no size limit and no timeout
 	serve        serveFunc
@@ -258,7 +258,8 @@ func (h *Handler) change(limited limiter, f call) endpoint {
 // A limiter wraps serveFuncs so that they share one limit on concurrent requests.
 type limiter func(serveFunc) serveFunc
 
-// limit returns a limiter that admits n concurrent requests, and rejects further ones with status 503 and message.
+// limit returns a limiter that admits n concurrent requests, and rejects additional requests with status 503 and
+// message.
 func limit(n int, message string) limiter {
 	slots := make(chan struct{}, n)
 	return func(serve serveFunc) serveFunc {
@@ -317,7 +318,6 @@ func writeJSON(w http.ResponseWriter, status int, v any) {
 	_, _ = w.Write(append(body, '\n')) // the client may have disconnected
 }
 
-// setWriteTimeout sets the deadline for writing the response to d from now.
 func setWriteTimeout(w http.ResponseWriter, d time.Duration) {
 	_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(d)) // test recorders have no deadlines
 }
@@ -326,14 +326,14 @@ func clearWriteTimeout(w http.ResponseWriter) {
 	_ = http.NewResponseController(w).SetWriteDeadline(time.Time{})
 }
 
-// discardBody closes the connection after the response, so that the server does not wait for the rest of the request
-// body.
+// discardBody marks the connection to be closed after the response, so that the server does not wait for the rest of
+// the request body.
 func discardBody(w http.ResponseWriter) {
 	w.Header().Set("Connection", "close")
 	_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(time.Second))
 }
 
-// maxConnections is the largest number of open connections of one server.
+// maxConnections limits the number of open connections per server.
 const maxConnections = 256
 
 // NewServer returns an HTTP/1.1 server for handler, with limits on headers, idle time and connections. The caller calls

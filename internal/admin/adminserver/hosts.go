@@ -37,7 +37,7 @@ func (h *Handler) hostList(ctx context.Context) *adminapi.HostList {
 	return list
 }
 
-// removeNode forgets the host in the parameter id, and returns the remaining hosts.
+// removeNode removes the host given by the id parameter and returns the remaining hosts.
 func (h *Handler) removeNode(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	id, err := nodeIDParam(r)
 	if err != nil {
@@ -51,13 +51,13 @@ func (h *Handler) removeNode(ctx context.Context, r *http.Request) (adminapi.Res
 
 // Maintenance takes nodes out of service.
 type Maintenance interface {
-	// DrainNode starts the drain of a node, or puts the node back into service with cancel. It returns the progress
-	// without waiting. An agent can drain only itself.
+	// DrainNode starts draining a node, or returns it to service if cancel is set. It returns the current progress
+	// without waiting. An agent can only drain itself.
 	DrainNode(ctx context.Context, id string, cancel bool) (adminapi.Drain, error)
 	// DrainProgress returns the progress of a node's drain.
 	DrainProgress(ctx context.Context, id string) (adminapi.Drain, error)
-	// RemoveNode forgets a host that is gone for good. The error is ErrRefused while the host runs, and ErrNotServer on
-	// an agent.
+	// RemoveNode removes a permanently lost host. It returns ErrRefused if the host is still running, and ErrNotServer
+	// on an agent.
 	RemoveNode(ctx context.Context, id string) error
 }
 
@@ -69,9 +69,7 @@ func (h *Handler) nodeOrSelf(r *http.Request) (string, error) {
 	return nodeIDParam(r)
 }
 
-// drainNode handles a request to drain a node, which takes it out of service before a shutdown. The query parameter id
-// selects the node, by default this one, and cancel returns it to service instead. The response has the current
-// progress, and does not wait for the drain to finish.
+// drainNode starts or cancels a drain and returns its progress without waiting. The id parameter defaults to this node.
 func (h *Handler) drainNode(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	id, err := h.nodeOrSelf(r)
 	if err != nil {
@@ -85,8 +83,7 @@ func (h *Handler) drainNode(ctx context.Context, r *http.Request) (adminapi.Resp
 	return &adminapi.NodeDrain{Node: id, Drain: d}, err
 }
 
-// drained returns the drain progress of the node in the parameter id, this one by default. The progress is empty for a
-// node in service.
+// drained returns a node's drain progress, which is empty if it is in service. The id parameter defaults to this node.
 func (h *Handler) drained(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	id, err := h.nodeOrSelf(r)
 	if err != nil {

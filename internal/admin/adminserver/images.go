@@ -11,10 +11,9 @@ import (
 
 // Images warms, pins, lists and removes images in the whole farm.
 type Images interface {
-	// RunImageCommand runs a command. It fails with ErrNoQuorum, oci.ErrNotFound, and the errors of package
-	// imageapi.
+	// RunImageCommand runs a command. It may return ErrNoQuorum, oci.ErrNotFound, or an error from package imageapi.
 	RunImageCommand(ctx context.Context, c imageapi.Command, q imageapi.Request) (imageapi.Result, error)
-	// EngineOrders records the report of p2pengine, and returns the orders for it. It blocks for up to
+	// EngineOrders records a p2pengine status report and returns instructions for p2pengine. It blocks for up to
 	// p2pengineapi.MaxWait.
 	EngineOrders(ctx context.Context, r p2pengineapi.Report) p2pengineapi.Orders
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// engineOrders passes the report of p2pengine to the node, and returns the node's orders for it.
+// engineOrders passes a p2pengine status report to the node and returns the node's instructions.
 func (h *Handler) engineOrders(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	var report p2pengineapi.Report
 	if err := readJSON(r, &report); err != nil {
@@ -21,15 +21,14 @@ func (h *Handler) engineOrders(ctx context.Context, r *http.Request) (adminapi.R
 	return &adminapi.OrdersResponse{Orders: h.node.EngineOrders(ctx, report)}, nil
 }
 
-// Layers serves the snapshotter of p2pengine. faststart.Sender describes the methods.
+// Layers serves the p2pengine snapshotter. See faststart.Sender for the methods.
 type Layers interface {
 	SendLayer(ctx context.Context, q p2pengineapi.LayerQuery, begin func(p2pengineapi.Layer) io.Writer) error
 	LayerMounted(q p2pengineapi.LayerQuery)
-	// Farm returns a name of the node's farm that changes with the tokens, or "" before the first token.
+	// Farm returns a farm identifier that changes when the tokens are replaced, or "" if the node has no token yet.
 	Farm() string
 }
 
-// layerQueryOf parses the query parameters of a snapshotter's request about a layer.
 func layerQueryOf(r *http.Request) (q p2pengineapi.LayerQuery, err error) {
 	q.Image = r.URL.Query().Get("image")
 	if q.Digest, err = oci.ParseDigest(r.URL.Query().Get("digest")); err != nil {
@@ -52,7 +51,7 @@ func (h *Handler) sendLayer(w http.ResponseWriter, r *http.Request) error {
 	began := false
 	err = h.node.SendLayer(r.Context(), q, func(layer p2pengineapi.Layer) io.Writer {
 		began, layer.Farm = true, h.node.Farm()
-		description, _ := json.Marshal(layer) // a plain value
+		description, _ := json.Marshal(layer) // cannot fail for this type
 		w.Header().Set(adminapi.LayerHeader, string(description))
 		w.Header().Set("Content-Type", "application/octet-stream")
 		if !q.HardLink {

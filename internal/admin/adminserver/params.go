@@ -41,10 +41,10 @@ func durationParam(r *http.Request, name string, preset, least, most time.Durati
 	return value, nil
 }
 
-// maxIDBytes is the longest id of a node.
+// maxIDBytes is the maximum length of a node ID.
 const maxIDBytes = 64
 
-// nodeIDParam checks and returns the query parameter id of a request about a node.
+// nodeIDParam returns the id query parameter, validated as a node ID.
 func nodeIDParam(r *http.Request) (string, error) {
 	id := r.URL.Query().Get("id")
 	if id == "" || len(id) > maxIDBytes || !utf8.ValidString(id) || strings.ContainsFunc(id, unicode.IsControl) {
@@ -53,8 +53,8 @@ func nodeIDParam(r *http.Request) (string, error) {
 	return id, nil
 }
 
-// maxBodyBytes limits the request bodies that are read into memory. It is enough for a list of users, and for a report
-// of p2pengine with the tags of as many pins as the plan can have.
+// maxBodyBytes limits the request bodies that are read into memory. It is enough for a user list, or for a p2pengine
+// report with the maximum number of pinned tags.
 const maxBodyBytes = 4 << 20
 
 // readSmallBody returns the body of r. A body longer than maxBodyBytes is an error.

@@ -19,17 +19,17 @@ import (
 const (
 	maxQueries     = 64 // concurrent status queries
 	maxPingBacks   = 3  // members that test their connection back to this node
-	maxPullQueries = 3  // other members whose pulls a status reads
+	maxPullQueries = 3  // other members queried for rejected pulls, per status request
 )
 
 // QueryFarm queries all members for their status, and returns the results with totals and warnings. It waits for at
 // most timeout. Missing hosts, and members that have not responded by then, are listed with an error. Pins of private
-// images are hidden. QueryFarm fails only if ctx ends.
+// images are hidden. QueryFarm fails only if ctx is done.
 func QueryFarm(ctx context.Context, farm Farm, timeout time.Duration) (*adminapi.FarmStatus, error) {
 	return queryFarm(ctx, farm, nil, timeout)
 }
 
-// queryFarm is QueryFarm. With private, which may be nil, it also names the repositories of pulls that were sent away.
+// queryFarm implements QueryFarm. If private is non-nil, it also lists the repositories of rejected private pulls.
 func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Duration) (*adminapi.FarmStatus, error) {
 	self := farm.NodeStatus()
 	s := &adminapi.FarmStatus{AskedAt: time.Now().UTC(), Self: self.ID}
@@ -62,8 +62,8 @@ func queryFarm(ctx context.Context, farm Farm, private Pulls, timeout time.Durat
 	return s, nil
 }
 
-// sentAwayRepositories returns the sorted repositories of the pulls that this node and a few other members have sent
-// away. A member's status has only their number, because every member and every local user can read it.
+// sentAwayRepositories returns the sorted repositories of private pulls rejected by this node and a few other members.
+// A member's status contains only a count, because any member or local user can read it.
 func sentAwayRepositories(ctx context.Context, private Pulls, s *adminapi.FarmStatus) []string {
 	var names []string
 	others := 0
@@ -193,11 +193,9 @@ func queryMember(ctx context.Context, farm Farm, m *adminapi.MemberStatus, timeo
 	}
 }
 
-// setStatus stores the status that the member returned.
 func setStatus(m *adminapi.MemberStatus, node adminapi.NodeStatus) {
 	node.Served = node.Served.WithHitRatio()
 	m.Answered, m.Node, m.LastSeen = true, &node, time.Now().UTC()
 }
 
-// timeoutError returns the message for a member that has not responded within timeout.
 func timeoutError(timeout time.Duration) string { return fmt.Sprintf("no response within %v", timeout) }

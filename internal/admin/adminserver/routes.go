@@ -15,8 +15,8 @@ func (h *Handler) routes() map[string]endpoint {
 	backups := limit(maxBackups, "too many concurrent backups; try again later")
 	archives := limit(maxArchives, "too many concurrent exports and imports; try again later")
 
-	// An archive contains private images or decides what a public name means, and the snapshotter's endpoints use this
-	// host's registry credentials. The admin token is not enough for either.
+	// Archives can contain private images or change what a public name resolves to, and the snapshotter endpoints use
+	// this host's registry credentials. The admin token is not sufficient for either.
 	socketOnly := func(serve serveFunc) endpoint { return endpoint{operatorOnly: true, serve: h.requireSocket(serve)} }
 	importImages := socketOnly(archives(h.importImages)).withBody()
 	importImages.anySize = true
@@ -47,7 +47,7 @@ func (h *Handler) routes() map[string]endpoint {
 		"POST /v1/nodes/drain":  h.change(h.changes, h.drainNode),
 		"POST /v1/nodes/remove": h.change(h.changes, h.removeNode),
 
-		// Only operators may read user names, because they help an attacker who guesses passwords.
+		// Only operators may read usernames, because knowing them makes password guessing easier.
 		"GET /v1/users":         {operatorOnly: true, serve: read(h.users).serve},
 		"GET /v1/users/rights":  {operatorOnly: true, serve: read(h.rights).serve},
 		"POST /v1/users":        h.change(h.changes, h.setUsers).withBody(),

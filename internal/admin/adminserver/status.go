@@ -74,7 +74,6 @@ func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
-// nodeStatus returns the status of this node alone.
 func (h *Handler) nodeStatus(context.Context, *http.Request) (adminapi.Response, error) {
 	s := h.node.NodeStatus()
 	s.Served = s.Served.WithHitRatio()
@@ -88,14 +87,13 @@ func (h *Handler) members(context.Context, *http.Request) (adminapi.Response, er
 	return &adminapi.MemberList{Self: self.ID, Members: members}, nil
 }
 
-// version returns the release of this node.
 func (h *Handler) version(context.Context, *http.Request) (adminapi.Response, error) {
 	return adminapi.VersionOf(h.cfg.Version), nil
 }
 
 // A Prober tests the connections of a node.
 type Prober interface {
-	// Probe tests the connections to all members and upstreams. A probe fails if it has no response when ctx ends.
+	// Probe tests the connections to all members and upstreams. A probe fails if ctx is done before a response arrives.
 	Probe(ctx context.Context) adminapi.Probes
 }
 
@@ -152,8 +150,8 @@ func (h *Handler) listPulls(w http.ResponseWriter, r *http.Request) error {
 	}).serve(w, r)
 }
 
-// mayKnowPrivateNames reports whether r has come over the unix socket or with the admin token. A
-// wrong token is an error.
+// mayKnowPrivateNames reports whether r arrived on the unix socket or carries the admin token. It returns an error if
+// the token is invalid.
 func (h *Handler) mayKnowPrivateNames(w http.ResponseWriter, r *http.Request) (bool, error) {
 	if h.cfg.UnixSocket || h.token == nil || r.Header.Get("Authorization") == "" {
 		return h.cfg.UnixSocket, nil

@@ -26,7 +26,7 @@ type Trust interface {
 	RevokeNode(ctx context.Context, id string) (missed int, err error)
 }
 
-// maxTokenLifetime keeps the time of expiry within what a token's id can hold.
+// maxTokenLifetime keeps the expiry time within the range that a token ID can encode.
 const maxTokenLifetime = 100 * 365 * 24 * time.Hour
 
 func (h *Handler) farmCA(context.Context, *http.Request) (adminapi.Response, error) {
@@ -79,8 +79,8 @@ func (h *Handler) revokeToken(ctx context.Context, r *http.Request) (adminapi.Re
 	return result, err
 }
 
-// revokeNode revokes the agent whose id is in the parameter id. The parameter force is for
-// an id that the farm has forgotten, and for an attacker who claims to be a server in gossip.
+// revokeNode revokes the agent given by the id parameter. The force parameter allows revoking an ID that is no longer
+// listed, or an attacker who claims to be a server in gossip.
 func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	id, err := nodeIDParam(r)
 	if err != nil {
@@ -120,8 +120,8 @@ func (h *Handler) revokeNode(ctx context.Context, r *http.Request) (adminapi.Res
 	return result, err
 }
 
-// findHost returns the host with the given ID. It also finds missing hosts, because a stolen host is usually switched
-// off.
+// findHost returns the host with the given ID. It also finds missing hosts, because a compromised host has usually been
+// shut down.
 func (h *Handler) findHost(ctx context.Context, id string) (member.Member, bool) {
 	for _, m := range h.hostList(ctx).Hosts {
 		if m.ID == id {

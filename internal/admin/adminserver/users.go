@@ -7,7 +7,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// users returns the names of all users. With the parameter node, it returns only those who have logged in through that
+// users returns the names of all users. If the node parameter is set, it returns only users who logged in through that
 // node in the last 30 days.
 func (h *Handler) users(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	if node := r.URL.Query().Get("node"); node != "" {
@@ -18,7 +18,6 @@ func (h *Handler) users(ctx context.Context, r *http.Request) (adminapi.Response
 	return &adminapi.UserList{Users: users}, err
 }
 
-// setUsers adds the users in the request's body, or changes their passwords, and returns all users.
 func (h *Handler) setUsers(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	lines, err := readSmallBody(r)
 	if err != nil {
@@ -30,7 +29,6 @@ func (h *Handler) setUsers(ctx context.Context, r *http.Request) (adminapi.Respo
 	return h.users(ctx, r)
 }
 
-// removeUser removes the user in the parameter id and returns the remaining ones.
 func (h *Handler) removeUser(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	name := r.URL.Query().Get("id")
 	if name == "" {
@@ -42,14 +40,12 @@ func (h *Handler) removeUser(ctx context.Context, r *http.Request) (adminapi.Res
 	return h.users(ctx, r)
 }
 
-// rights returns the policy that says what users may do.
 func (h *Handler) rights(ctx context.Context, _ *http.Request) (adminapi.Response, error) {
 	text, err := h.node.Rights(ctx)
 	return &adminapi.Rights{Rights: string(text)}, err
 }
 
-// setRights replaces the policy of user rights with the request body, and returns it. An empty body disables access
-// control.
+// setRights replaces the access policy with the request body, and returns it. An empty body disables access control.
 func (h *Handler) setRights(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	text, err := readSmallBody(r)
 	if err != nil {

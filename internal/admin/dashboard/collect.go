@@ -17,13 +17,13 @@ import (
 const (
 	statusLifetime = 5 * time.Second
 	listLifetime   = 10 * time.Second
-	swarmLifetime  = time.Second // while a host receives the image
+	swarmLifetime  = time.Second // while a host is downloading the image
 )
 
 // collectTimeout limits each step that collects data about images.
 const collectTimeout = 5 * time.Second
 
-// errNoImage is the same for a private image and for one that does not exist.
+// errNoImage deliberately does not distinguish private images from nonexistent images.
 var errNoImage = errors.New("the farm does not have this image, or viewing it requires the admin token")
 
 // A cached holds the latest result of a query.
@@ -47,7 +47,7 @@ func (c *cached[T]) get(query func() (T, time.Duration, error)) (T, time.Duratio
 	return c.value, time.Until(c.expires), c.err
 }
 
-// A cachedSwarm holds the layers of an image, and the progress of the hosts.
+// A cachedSwarm caches an image's layers and each host's download progress.
 type cachedSwarm struct{ layers, hosts cached[imageapi.Swarm] }
 
 // scaled lengthens a cache lifetime in proportion to the size of the farm, because each query calls all members.
@@ -60,7 +60,7 @@ func (d *Dashboard) farmStatus(ctx context.Context) (*adminapi.FarmStatus, time.
 	return d.status.get(func() (*adminapi.FarmStatus, time.Duration, error) {
 		s, err := adminserver.QueryFarm(ctx, d.parts.Farm, adminapi.DefaultQueryTimeout)
 		if err == nil {
-			// The list of images has the pins that a reader may see.
+			// Pins are sent with the image list instead, which is filtered per reader.
 			s.SchemaVersion, s.Pins = adminapi.SchemaVersion, nil
 		}
 		return s, d.scaled(statusLifetime), err
@@ -88,8 +88,8 @@ func (d *Dashboard) images(ctx context.Context, who reader) (imageapi.Listing, t
 	})
 }
 
-// onlyPublic returns the images and pins of l that an anonymous client can pull. It hides those that it
-// cannot check within collectTimeout; the next call continues with them.
+// onlyPublic returns the images and pins of l that an anonymous client can pull. Entries that cannot be checked within
+// collectTimeout stay hidden until a later call checks them.
 func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi.Listing {
 	ctx, cancel := context.WithTimeout(ctx, collectTimeout)
 	defer cancel()
@@ -105,7 +105,7 @@ func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi
 	}
 	images := slices.DeleteFunc(slices.Clone(l.Images), func(i imageapi.Image) bool { return isHidden(i.Name) })
 	pins := slices.DeleteFunc(slices.Clone(l.Pins), func(p imageapi.Pin) bool { return isHidden(p.Name) })
-	// Copy only the allowed fields, because any other one may name a private image.
+	// Copy only the allowed fields, because other fields could reveal a private image.
 	return imageapi.Listing{
 		Result:        imageapi.Result{Images: images, Pins: pins, Failed: l.Failed, Truncated: l.Truncated},
 		Hidden:        len(l.Images) - len(images),

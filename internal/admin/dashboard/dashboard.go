@@ -1,8 +1,8 @@
-// Package dashboard serves the web pages that show a farm, and the server-sent events that update them.
+// Package dashboard serves the farm's web UI and the server-sent events that update it.
 //
-// It collects data only while a client is connected, and all clients share that data. Package adminserver checks the
-// host name, the origin and the admin token of each request, and applies changes. The sources of the pages are in web,
-// and their bundle is in dist. A Dashboard is safe for concurrent use.
+// A [Dashboard] collects data only while a client is connected, shares it among all clients, and is safe for concurrent
+// use. Start with [Dashboard.Mount]. Package adminserver checks each request's host name, origin and admin token, and
+// applies changes. The UI sources are in web, and the bundle is in dist.
 package dashboard
 
 import (
@@ -27,7 +27,7 @@ var dist embed.FS
 const contentPolicy = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; " +
 	"base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 
-// maxStreams limits the clients of /v1/events, so that they cannot take all connections of the admin API.
+// maxStreams limits the clients of /v1/events, so that they cannot exhaust the admin API's connections.
 const maxStreams = 32
 
 // Images describes the images of the whole farm. rollout.Operator implements it.
@@ -37,7 +37,7 @@ type Images interface {
 	Watch(ctx context.Context, layers imageapi.Swarm) imageapi.Swarm
 }
 
-// Parts are the sources of a Dashboard.
+// Parts holds a Dashboard's data sources.
 type Parts struct {
 	Farm   adminserver.Farm
 	Images Images
@@ -73,11 +73,11 @@ func (d *Dashboard) Mount(api *adminserver.Handler) {
 	for _, name := range []string{"", "app.js", "app.css", "icon.svg", "licenses.txt"} {
 		api.Mount("/"+name, func(w http.ResponseWriter, r *http.Request, _ bool) error {
 			w.Header().Set("Content-Security-Policy", contentPolicy)
-			http.ServeFileFS(w, r, dist, path.Join("dist", name)) // the directory stands for index.html
+			http.ServeFileFS(w, r, dist, path.Join("dist", name)) // an empty name serves index.html
 			return nil
 		})
 	}
 }
 
-// Close ends all event streams, so that they do not delay a server's shutdown. It may be called twice.
+// Close terminates all event streams, so that they do not delay a server's shutdown. It may be called more than once.
 func (d *Dashboard) Close() { d.closing.Do(func() { close(d.closed) }) }

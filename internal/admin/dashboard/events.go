@@ -20,17 +20,16 @@ const writeTimeout = 30 * time.Second
 type reader int
 
 const (
-	remoteReader   reader = iota // none
-	localReader                  // those that it could pull
-	operatorReader               // all
+	remoteReader   reader = iota // no images
+	localReader                  // public images
+	operatorReader               // all images
 )
 
 // A topic returns the data of an event, and the time until the next one.
 type topic func(context.Context) (data any, next time.Duration, err error)
 
-// topics returns the server-sent events that the request r subscribes to, as a map from the event's name to the
-// function that produces its data: always "status", and "images" and "swarm" if the query string selects them. An
-// operator sees all image names. An invalid image name is an error with status 400.
+// topics returns the topics that r subscribes to, keyed by event name: always "status", plus "images" and "swarm" if
+// the query selects them. An operator sees all image names. An invalid image name results in status 400.
 func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, error) {
 	who := remoteReader
 	if operator {
@@ -57,8 +56,8 @@ func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, er
 	return topics, nil
 }
 
-// serveEvents sends server-sent events until the client disconnects or the Dashboard is closed.
-// The events name private images only if operator is set.
+// serveEvents sends server-sent events until the client disconnects or the Dashboard is closed. The events include
+// private images only if operator is set.
 func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator bool) error {
 	topics, err := d.topics(r, operator)
 	if err != nil {
@@ -79,7 +78,7 @@ func (d *Dashboard) serveEvents(w http.ResponseWriter, r *http.Request, operator
 	return nil
 }
 
-// stream writes the events of all topics to w. It returns when ctx ends, a write fails, or the Dashboard is closed.
+// stream writes the events of all topics to w. It returns when ctx is done, a write fails, or the Dashboard is closed.
 func (d *Dashboard) stream(ctx context.Context, w http.ResponseWriter, topics map[string]topic) {
 	// A query continues when its client disconnects, because other clients share its result.
 	queries, abort := context.WithCancel(context.WithoutCancel(ctx))

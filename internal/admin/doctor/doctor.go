@@ -1,7 +1,8 @@
-// Package doctor checks one host and its connections to the farm, and says what to do about each problem.
+// Package doctor diagnoses a host and its connections to the farm, and suggests a fix for each problem.
 //
-// The node probes members and upstreams, because only the node has the keys and the proxy settings. This package
-// evaluates the results, and checks the engines and the registry as a program of the host sees them.
+// Start with [Farm] and [Host], which produce a [Result] for each check. Farm evaluates probes of members and
+// upstreams; the node runs these probes because only it has the keys and proxy settings. Host checks the engines and
+// the registry as a local client sees them.
 package doctor
 
 import (
@@ -27,10 +28,10 @@ import (
 // A Level is the severity of a check's result.
 type Level string
 
-// The levels.
+// Levels, in order of increasing severity.
 const (
 	OK      Level = "ok"
-	Notice  Level = "notice" // a limit that may not matter on this host
+	Notice  Level = "notice" // a limitation that may not matter on this host
 	Warning Level = "warning"
 	Failed  Level = "failed"
 )
@@ -91,7 +92,7 @@ func MirrorOf(n adminapi.NodeStatus) (engineconfig.Mirror, error) {
 }
 
 // Host checks the engines, fast start, a test pull of image and the ports of the node n, which must run on this host.
-// It calls report as each check ends. An empty image skips the pull.
+// It calls report as each check completes. An empty image skips the pull.
 func Host(
 	ctx context.Context, n adminapi.NodeStatus, engines []engineconfig.Engine, image string, report func(...Result),
 ) {
@@ -143,8 +144,7 @@ func pull(ctx context.Context, image string) error {
 	}
 }
 
-// checkPorts connects to each TCP address. The result is OK, or names the first address that does
-// not accept the connection.
+// checkPorts dials each TCP address and reports the first failure, if any.
 func checkPorts(ctx context.Context, addresses ...string) Result {
 	for _, address := range addresses {
 		c, err := (&net.Dialer{Timeout: portTimeout}).DialContext(ctx, "tcp", address)

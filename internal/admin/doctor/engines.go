@@ -11,8 +11,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// checkEngines returns a result for each engine, followed by those for its registries. An engine without the mirror is
-// only a warning when another one has it, because the host may not use both.
+// checkEngines returns results for each engine and its registries. An engine that does not use the mirror causes only a
+// warning if another engine does, because the host may not need both.
 func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engineconfig.Mirror) (results []Result) {
 	if len(engines) == 0 {
 		return []Result{{
@@ -70,8 +70,8 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 
 const proxyCheck, farmCheck = "proxy", "farm"
 
-// checkUnreached returns a result for each upstream that the farm does not reach. A built-in one is only a notice,
-// unless the engine tries the node for it, or has outdated settings for it.
+// checkUnreached returns a result for each upstream that the farm cannot reach. A built-in upstream causes only a
+// notice, unless the engine uses the node as its mirror or has outdated settings for it.
 func checkUnreached(engine string, m engineconfig.Mirror, unreached []engineconfig.Unreached) (results []Result) {
 	for _, u := range unreached {
 		r := Result{farmCheck, Warning, u.Cause, "see p2pctl status, and run p2pctl doctor on a server"}
@@ -109,7 +109,7 @@ func checkProxy(ctx context.Context, docker engineconfig.Engine, m engineconfig.
 	return Result{proxyCheck, OK, "docker pulls through the proxy", ""}
 }
 
-// checkSetup says whether an engine needs p2pctl setup.
+// checkSetup reports whether an engine needs p2pctl setup.
 func checkSetup(engine string, m engineconfig.Mirror, routes []engineconfig.Route) Result {
 	hint := "run sudo p2pctl setup " + engine
 	if err := m.Verify(routes); err != nil {
@@ -128,9 +128,9 @@ func checkSetup(engine string, m engineconfig.Mirror, routes []engineconfig.Rout
 }
 
 // checkRegistries returns a result for each route, and for each registry in use that is not mirrored. A limited route
-// is a warning only with a sign that it matters: the operator has listed the registry, or images bypass the farm.
-// Other registries that bypass the farm for the same reason share one notice. An alias needs no route, because its
-// images are pulled by the node's address, unless the engine has images under the alias itself.
+// causes a warning only if the operator has configured the registry or its images bypass the farm. Other registries
+// that bypass the farm for the same reason share one notice. An alias needs no route, because its images are pulled by
+// the node's address, unless the engine has images under the alias itself.
 func checkRegistries(
 	engine string, m engineconfig.Mirror, routes []engineconfig.Route, inUse []string,
 ) (results []Result) {
@@ -171,7 +171,7 @@ func checkRegistries(
 	return results
 }
 
-// unmirroredHint says how to pull from a registry through the farm.
+// unmirroredHint explains how to pull from a registry through the farm.
 func unmirroredHint(engine string, m engineconfig.Mirror, registry string) string {
 	for _, name := range m.Upstreams {
 		if m.Aliases[name] == registry {

@@ -16,14 +16,14 @@ import (
 )
 
 const (
-	maxSkew  = 5 * time.Second // clocks with time synchronisation differ much less
-	maxNamed = 10              // members in one result
+	maxSkew  = 5 * time.Second // synchronised clocks differ by much less
+	maxNamed = 10              // members listed per result
 )
 
-// Farm returns the results of the checks that need the probes of the node n: members, clocks,
-// quorum, disk, upstreams, certificate and internet access. It does no I/O.
+// Farm evaluates the status and probes of node n. It checks members, clocks, quorum, disk space, upstreams, the
+// certificate and internet access, and does no I/O.
 func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []Result {
-	if n.Trust.Waiting != "" { // the checks of the farm would only show the consequences
+	if n.Trust.Waiting != "" { // the remaining checks would fail only because the node has not joined
 		return slices.Concat([]Result{checkCertificate(n.Trust), checkDisk(n, p.MinFreeBytes)},
 			checkUpstreams(n, p))
 	}
@@ -36,8 +36,8 @@ func Farm(n adminapi.NodeStatus, p adminapi.Probes, c adminapi.CatalogStatus) []
 		checkUpstreams(n, p), []Result{checkCertificate(n.Trust), checkInternet(n, p)})
 }
 
-// checkMembers returns one result for each kind of probe, which names the members that have failed
-// it. An unreachable member is reported once, and is excluded from the other results.
+// checkMembers returns one result for each kind of probe, listing the members that failed it. An unreachable member is
+// reported once, and is excluded from the other results.
 func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (results []Result) {
 	if len(members) == 0 {
 		return []Result{{"members", OK, "this node has not discovered any other members", ""}}
@@ -107,8 +107,8 @@ func checkQuorum(c adminapi.CatalogStatus) Result {
 	}
 }
 
-// checkDisk returns Warning when too little is free for the cache or for pushes. It returns Failed when the free space
-// is unknown, or the store has an alarm despite enough space.
+// checkDisk returns Warning when there is too little space for the cache or for pushes. It returns Failed when the free
+// space is unknown, or the store has an alarm despite enough space.
 func checkDisk(n adminapi.NodeStatus, minFree int64) Result {
 	s := n.Store
 	const broken = "check the disk that contains data_dir, and see journalctl -u p2pd"

@@ -30,7 +30,7 @@ func checkFastStart(
 		}
 		return append([]Result{judgeSnapshotter(status)}, checkIDMaps("/", status)...)
 	}
-	if status.FastStart || status.NoSnapshotter { // in a pod, or set up by hand
+	if status.FastStart || status.NoSnapshotter { // in a pod, or set up manually
 		return append([]Result{judgeSnapshotter(status)}, checkIDMaps("/", status)...)
 	}
 	for _, f := range capable {

@@ -95,7 +95,7 @@ func (s *assessment) explain() {
 	s.Summary = s.summary()
 }
 
-// dropConsequences removes the warnings about the farm while this node has not joined it, because it sees no farm then.
+// dropConsequences removes farm-related warnings if this node has not joined yet, because it cannot see the farm.
 func (s *assessment) dropConsequences() {
 	if !slices.ContainsFunc(s.Warnings, func(w adminapi.Warning) bool { return w.Kind == adminapi.WarnJoin }) {
 		return
@@ -109,7 +109,8 @@ func (s *assessment) dropConsequences() {
 	})
 }
 
-// NamePins adds the tags of s.Pins to the warnings, which have only short digests because anybody may read them.
+// NamePins adds the tags of s.Pins to the warnings, which otherwise contain only short digests because any client can
+// read them.
 func NamePins(s *adminapi.FarmStatus) {
 	var pairs []string
 	for _, pin := range s.Pins {
@@ -159,8 +160,8 @@ func (s *assessment) startOf(w adminapi.Warning) (first time.Time) {
 	return first
 }
 
-// summary returns one sentence about the most urgent warning. Without warnings, it names a node that is still joining,
-// or says that all is well.
+// summary returns one sentence about the most urgent warning. Without warnings, it reports a node that is still
+// joining, or that all is well.
 func (s *assessment) summary() string {
 	if len(s.Warnings) == 0 {
 		for n := range s.statuses() {

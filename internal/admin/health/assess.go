@@ -1,7 +1,10 @@
 // Package health assesses the health of a farm: it turns the statuses of the members into totals, warnings and advice.
 //
-// It does no I/O and keeps no state. Package adminserver collects the statuses, and docs/runbook.md has a section for
-// each kind of warning.
+// Start with [AssessFarm], which completes an [adminapi.FarmStatus]. [AssessCatalog] and [OwnWarnings] assess the
+// catalog and a single node.
+//
+// The package does no I/O and keeps no state. Package adminserver collects the statuses, and docs/runbook.md has a
+// section for each kind of warning.
 package health
 
 import (
@@ -95,8 +98,8 @@ func (s *assessment) notify(kind, memberID, text string) {
 }
 
 // checkMember adds the warnings about one member: that it did not respond, or the problems that it reports. Ring
-// disagreements count only if they last, because rings differ for a few seconds after each restart. A missing host
-// causes no warning in a farm where hosts come and go.
+// disagreements count only if they persist, because rings differ for a few seconds after each restart. A missing host
+// causes no warning if host churn is expected.
 func (s *assessment) checkMember(m adminapi.MemberStatus) {
 	if s.isExpectedLoss(m) {
 		return
@@ -208,8 +211,8 @@ func formatBytes(n int64) string {
 	return strings.Replace(humanize.IBytes(uint64(max(n, 0))), ".0 ", " ", 1)
 }
 
-// checkNetwork adds a warning if members are missing and this node reaches no other member. A catalog without a quorum
-// also counts as evidence of missing members. A refused connection proves that the network works.
+// checkNetwork adds a warning if members are missing and this node cannot reach any other member. A catalog without a
+// quorum also counts as evidence of missing members. A refused connection shows that the network works.
 func (s *assessment) checkNetwork() {
 	missing := s.Catalog != nil && s.Catalog.States[adminapi.CatalogNoQuorum] > 0
 	for _, m := range s.Members {
@@ -226,7 +229,7 @@ func (s *assessment) checkNetwork() {
 	}
 }
 
-// checkUDP warns about the members that receive no gossip over UDP, unless nobody else is there to send any.
+// checkUDP warns about members that receive no UDP gossip, provided that another member is running to send it.
 func (s *assessment) checkUDP() {
 	responding := slices.Collect(s.statuses())
 	for _, n := range responding {

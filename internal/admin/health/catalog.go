@@ -10,16 +10,16 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// startDelay is how long a node may search for its catalog after a start before that causes a warning.
+// startDelay is the grace period after startup during which waiting for the catalog causes no warning.
 const startDelay = time.Minute
 
 // manyServers is the number of servers above which a notice recommends agent tokens, because the leader sends each
 // write to every server, and every server has full control of the farm.
 const manyServers = 15
 
-// catalog returns a summary of the catalog that most members know, and for each catalog state, such as "voter", the
-// number of members that report it. It returns nil when no member reports one. When members name different leaders, it
-// trusts the member with the highest commit index.
+// catalog summarizes the catalog that most members report, and counts the members in each catalog state. It returns nil
+// if no member reports a state. If members disagree about the leader, it trusts the member with the highest commit
+// index.
 func (s *assessment) catalog() *adminapi.FarmCatalog {
 	c := &adminapi.FarmCatalog{States: map[string]int{}}
 	known := s.catalogIDs()
@@ -50,7 +50,7 @@ func (s *assessment) catalog() *adminapi.FarmCatalog {
 	return c
 }
 
-// catalogIDs returns the id of each catalog that members know, with the number of these members.
+// catalogIDs returns the number of members that report each catalog ID.
 func (s *assessment) catalogIDs() map[string]int {
 	known := map[string]int{}
 	for n := range s.statuses() {
@@ -61,14 +61,14 @@ func (s *assessment) catalogIDs() map[string]int {
 	return known
 }
 
-// checkCatalog adds a warning to s when members know different catalogs, cannot use the catalog, or report a problem
+// checkCatalog adds a warning to s when members report different catalogs, cannot use the catalog, or report a problem
 // with it. Members with the same problem share one warning.
 func (s *assessment) checkCatalog() {
 	hasFailed := s.checkReplicas()
 	for n := range s.statuses() {
 		if n.Catalog != nil && n.Catalog.State == adminapi.CatalogLost {
 			s.warn(adminapi.WarnRestore, "", n.Catalog.Trouble)
-			return // all other problems of the catalog follow from this one
+			return // any other catalog problem is a consequence
 		}
 	}
 	if known := s.catalogIDs(); len(known) > 1 {
@@ -107,16 +107,16 @@ func (s *assessment) checkReplicas() (hasFailed bool) {
 		}
 		kind := adminapi.WarnReplica
 		if n.Store.IsFull() {
-			kind = adminapi.WarnCatalog // which ranks after its cause, the disk
+			kind = adminapi.WarnCatalog // sorts after the disk warning, which is the cause
 		}
-		s.warn(kind, "", n.Catalog.Trouble) // the text names the server
+		s.warn(kind, "", n.Catalog.Trouble) // the text identifies the server
 		hasFailed = true
 	}
 	return hasFailed
 }
 
-// checkQuorum warns and returns true if servers are missing, and the others have no quorum without them. With no server
-// at all, checkHostList warns.
+// checkQuorum warns and returns true if missing servers have caused a loss of quorum. checkHostList handles the case
+// where no server responds.
 func (s *assessment) checkQuorum() bool {
 	var missing []string
 	stuck := 0
@@ -145,7 +145,7 @@ func (s *assessment) checkQuorum() bool {
 	return true
 }
 
-// catalogProblem says why the node cannot use the catalog, or what is wrong with it. It returns "" if there is no
+// catalogProblem explains why the node cannot use the catalog, or what is wrong with it. It returns "" if there is no
 // problem, or if the node has just started and is still searching for the catalog.
 func catalogProblem(n *adminapi.NodeStatus) string {
 	switch {
@@ -182,8 +182,8 @@ const (
 		"Pulls continue, and hosted tags remain available for the period set in hosted.stale_tags."
 )
 
-// catalogAdvice tells the operator how to fix the catalog, or returns "" if there is nothing to fix. silent names the
-// unreachable voters, and failing those that cannot write to their disks.
+// catalogAdvice tells the operator how to fix the catalog, or returns "" if there is nothing to fix. silent lists the
+// unreachable voters, and failing lists the voters that cannot write to their disks.
 func catalogAdvice(s *adminapi.CatalogStatus, silent, failing []string) string {
 	spare := "it cannot tolerate another voter failure"
 	if s.Tolerance > 0 {

@@ -26,7 +26,7 @@ func (s *assessment) checkClocks() {
 	slices.Sort(offsets)
 	median := offsets[len(offsets)/2]
 	if other := offsets[(len(offsets)-1)/2]; math.Abs(other) < math.Abs(median) {
-		median = other // of two members, trust the one that collected the status
+		median = other // break ties in favour of the node that collected the status
 	}
 	for n := range s.statuses() {
 		offset := time.Duration((n.ClockOffset - median) * float64(time.Second))

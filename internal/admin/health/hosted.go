@@ -8,7 +8,6 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// checkHosted adds the warnings about hosted content to s.
 func (s *assessment) checkHosted() {
 	h := s.Hosted
 	if h == nil {

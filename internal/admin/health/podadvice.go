@@ -41,8 +41,7 @@ var podWording = strings.NewReplacer(
 	"the configuration of all hosts", "the `config` section of the chart's values",
 )
 
-// Advise returns text as the operator of the node n should read it: in a pod, advice about systemd is replaced with
-// advice about kubectl.
+// Advise adapts text to the environment of node n. In a pod, it replaces systemd advice with kubectl advice.
 func Advise(n adminapi.NodeStatus, text string) string {
 	if !n.InPod {
 		return text
@@ -50,7 +49,7 @@ func Advise(n adminapi.NodeStatus, text string) string {
 	return podWording.Replace(text)
 }
 
-// adviseFor words the warnings and the summary for the operator of the node n.
+// adviseFor applies Advise to the warnings and the summary.
 func (s *assessment) adviseFor(n adminapi.NodeStatus) {
 	for i := range s.Warnings {
 		w := &s.Warnings[i]

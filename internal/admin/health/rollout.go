@@ -12,12 +12,12 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-// pinEndNotice is how long before a pin expires the notice about it appears.
+// pinEndNotice is how far in advance a pin's expiry is announced.
 const pinEndNotice = 24 * time.Hour
 
 // checkEngine adds at most one warning about the node's engine: that it bypasses the node, does not respond, cannot use
-// fast start, or does not follow a pin. Only a broken proxy degrades the farm, and a bypass while a tag is pinned. A
-// missed pin is normal until a deployment reaches the host.
+// fast start, or does not follow a pin. The farm is degraded only if the proxy is broken, or if the engine bypasses the
+// node while a tag is pinned. A missed pin is normal until a deployment reaches the host.
 func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 	e, since := n.Engine, silentSince(n)
 	isSilent := !since.IsZero() && s.AskedAt.Sub(since) > 24*time.Hour
@@ -45,12 +45,13 @@ func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 	}
 }
 
-// silentSince returns the time of the last request of an engine, or the node's first start if there was none.
+// silentSince returns the time of the last engine request, or the node's first start if there was none.
 func silentSince(n *adminapi.NodeStatus) time.Time {
 	return cmp.Or(n.LastEngineRequest, n.Savings.Since)
 }
 
-// checkKept adds a warning for the images that a server has no space for. Only a pinned one degrades the farm.
+// checkKept adds a warning for the images that a server has no space for. The farm is degraded only if one of them is
+// pinned.
 func (s *assessment) checkKept(n *adminapi.NodeStatus) {
 	if len(n.Unkept) == 0 {
 		return
@@ -68,7 +69,7 @@ func (s *assessment) checkKept(n *adminapi.NodeStatus) {
 			kind, firstOf(digests), n.Unkept[0].Reason))
 }
 
-// firstOf joins the first three texts with commas, and appends the number of remaining ones.
+// firstOf joins the first three texts with commas and appends a count of the rest.
 func firstOf(texts []string) string {
 	const most = 3
 	if len(texts) > most {
@@ -92,7 +93,6 @@ func (s *assessment) checkPinEnds() {
 	}
 }
 
-// formatTime returns t in UTC to the minute.
 func formatTime(t time.Time) string { return t.UTC().Format("2006-01-02 15:04 UTC") }
 
 // checkBlocked adds a warning for each blocked image that containers run, or that an engine would start by its tag.
@@ -120,7 +120,7 @@ func (s *assessment) checkBlocked() {
 	}
 }
 
-// checkOutdated adds a notice for each pin of which containers still run an earlier version.
+// checkOutdated adds a notice for each pinned tag whose earlier version is still running in containers.
 func (s *assessment) checkOutdated() {
 	all, outdated := map[string]int{}, map[string]int{} // hosts by digest
 	for n := range s.statuses() {

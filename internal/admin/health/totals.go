@@ -7,7 +7,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// totals returns the sums over all members that responded.
+// totals sums the statistics of the members that responded.
 func (s *assessment) totals() adminapi.Totals {
 	t := adminapi.Totals{Members: len(s.Members)}
 	for n := range s.statuses() {
@@ -41,8 +41,8 @@ func addSource(sum *adminapi.Source, s adminapi.Source) {
 	sum.Requests += s.Requests
 }
 
-// hosted combines the members' statistics about pushed images into totals for the farm. It adds up per-node counts,
-// such as blobs and bytes, and takes the maximum of farm-wide ones. It returns nil when no member reports any.
+// hosted aggregates the members' statistics for pushed images. It sums per-node counts and takes the maximum of
+// farm-wide counts. It returns nil if no member reports any.
 func (s *assessment) hosted() *adminapi.Hosted {
 	var sum *adminapi.Hosted
 	for n := range s.statuses() {

@@ -31,7 +31,8 @@ func (s *assessment) checkTrust() {
 	}
 }
 
-// checkPlacement adds a notice if a compromised Kubernetes node could attract a server, and so get the server token.
+// checkPlacement adds a notice if a server could be scheduled on any Kubernetes node, which would expose the server
+// token to a compromised node.
 func (s *assessment) checkPlacement() {
 	for n := range s.statuses() {
 		if n.OnAnyNode {

@@ -12,12 +12,12 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// An upstreamReport is what all members say about one upstream.
+// An upstreamReport aggregates all members' statistics for one upstream.
 type upstreamReport struct {
 	members, connected, serversFailed, serversConnected int
 
 	failed       []string               // IDs of members
-	worst        adminapi.UpstreamStats // of one of them
+	worst        adminapi.UpstreamStats // from one of the failed members
 	isRepeated   bool
 	loginProblem string
 }
@@ -37,7 +37,7 @@ func (r *upstreamReport) add(n *adminapi.NodeStatus, stats adminapi.UpstreamStat
 		r.isRepeated = r.isRepeated || stats.Repeated || len(r.failed) > 0
 		r.failed = append(r.failed, n.ID)
 		r.serversFailed += server
-	case stats.Requests > 0: // without a request the node cannot know
+	case stats.Requests > 0: // reachability is unknown until the first request
 		r.connected++
 		r.serversConnected += server
 	}
@@ -51,8 +51,9 @@ func concernsOneHost(stats adminapi.UpstreamStats) bool {
 	return false
 }
 
-// degrades reports whether the problem affects pulls. A host's own problem does not while other members reach the
-// upstream, because they fetch for it, unless no server does: only servers resolve tags.
+// degrades reports whether the problem has recurred and affects pulls. A host-specific problem is normally harmless as
+// long as other members can fetch for that host. It still affects pulls if the upstream rejects several hosts, or if no
+// server can reach the upstream, because only servers resolve tags.
 func (r *upstreamReport) degrades() bool {
 	noServerConnected := r.serversFailed > 0 && r.serversConnected == 0
 	refusesMany := r.worst.Cause == adminapi.CauseAddress && len(r.failed) > 1
@@ -60,7 +61,7 @@ func (r *upstreamReport) degrades() bool {
 	return hasNoWayOut && r.isRepeated
 }
 
-// upstreamAdvice replaces the usual advice for the causes that have nothing to do with the connection.
+// upstreamAdvice overrides the default advice for causes other than connection failures.
 var upstreamAdvice = map[string]string{
 	adminapi.CauseAddress: "find out why the upstream or a proxy rejects that host's IP address, " +
 		"or set `egress: no` on that host",
@@ -104,8 +105,8 @@ func (s *assessment) checkUpstreams() {
 	}
 }
 
-// checkCutOffHosts advises egress: no for the hosts that have never reached an upstream, while other hosts do.
-// Pulls work anyway, but each waits a few seconds for such a host.
+// checkCutOffHosts recommends "egress: no" for hosts that have never reached an upstream although other hosts can.
+// Pulls still work, but each waits a few seconds for such a host.
 func (s *assessment) checkCutOffHosts() {
 	reached := map[string]bool{}
 	for n := range s.statuses() {
@@ -131,7 +132,7 @@ func (s *assessment) checkCutOffHosts() {
 	}
 }
 
-// someHosts names the only host, or the number of hosts and the first of them.
+// someHosts formats hosts as a single name, or as a count with one example.
 func someHosts(hosts []string) string {
 	if len(hosts) == 1 {
 		return hosts[0]
@@ -147,7 +148,7 @@ const maxDifferences = 5
 // change the built-in list.
 func (s *assessment) checkUpstreamNames() {
 	var configured, builtin []string
-	mirrored := map[string][]string{} // by the member's ID
+	mirrored := map[string][]string{} // by member ID
 	for n := range s.statuses() {
 		isBuiltin := func(name string) bool { return slices.Contains(n.Upstream.Builtin, name) }
 		own := slices.DeleteFunc(slices.Collect(maps.Keys(n.Upstream.Upstreams)), isBuiltin)
@@ -186,8 +187,8 @@ func missingUpstreams(names []string, mirrored map[string][]string) (texts []str
 	return texts
 }
 
-// checkBypass adds one notice that names the registries which engines pull from directly. It offers no line to paste,
-// because any container can make a name appear, and the farm trusts its upstreams.
+// checkBypass adds one notice listing the requested registries that are not mirrored. It deliberately suggests no
+// configuration snippet, because any container can add a name to the list and the farm trusts its upstreams.
 func (s *assessment) checkBypass() {
 	var names []string
 	for n := range s.statuses() {
@@ -201,7 +202,7 @@ func (s *assessment) checkBypass() {
 		"clients have requested registries that are not mirrored: "+strings.Join(slices.Compact(names), ", "))
 }
 
-// checkSentAway adds one notice about the private pulls that nodes have refused. It does not degrade the farm, because
+// checkSentAway adds one notice about the private pulls that nodes have rejected. It does not degrade the farm, because
 // any client can cause it.
 func (s *assessment) checkSentAway() {
 	pulls, hosts := 0, []string{}

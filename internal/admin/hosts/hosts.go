@@ -1,15 +1,16 @@
-// Package hosts remembers which hosts belong to the farm, so that a missing one is noticed.
+// Package hosts tracks which hosts belong to the farm, so that missing hosts can be detected.
 //
-// Because gossip forgets a member after its hold-down, and all members after a power failure, the catalog's leader
-// copies gossip's members into the catalog, as the list of hosts. A host stays there until
+// Gossip forgets a member after its hold-down period, and all members after a power failure. The catalog leader
+// therefore records the members in a host list in the catalog. A host remains listed until
 //
 //   - it drains and stops, or is revoked,
 //   - a new host takes its name,
 //   - an operator removes it ([Keeper.Remove]), or
 //   - it has been missing for [Config.ForgetAfter].
 //
-// The list is only informational: it grants nothing, and a forgotten host that restarts is listed again. A Keeper is
-// safe for concurrent use.
+// The list is only informational: it grants no permissions, and a removed host is listed again if it restarts.
+//
+// A [Keeper] maintains the list and is safe for concurrent use. Start with [Keeper.Run] and [Keeper.Missing].
 package hosts
 
 import (
@@ -32,21 +33,20 @@ import (
 )
 
 const (
-	// settingPrefix and a host's ID are the key of its setting in the catalog.
+	// settingPrefix, followed by a host ID, forms the key of that host's catalog setting.
 	settingPrefix = "hosts/"
-	// checkInterval is the time between two comparisons of the list with gossip while no member changes.
+	// checkInterval is how often the list is reconciled with gossip when membership is stable.
 	checkInterval = 5 * time.Second
-	// checkIntervalPerHost replaces checkInterval in a large farm, so that the comparisons take the same share of a
-	// core at any size.
+	// checkIntervalPerHost scales the interval in large farms, so that CPU usage does not grow with the farm.
 	checkIntervalPerHost = 10 * time.Millisecond
-	// writesAtOnce lets Raft batch many hosts into one fsync when a large farm starts.
+	// writesAtOnce is the write concurrency. It lets Raft batch many hosts into one fsync when a large farm starts.
 	writesAtOnce = 32
 	// verdictTimeout is how long Remove waits for gossip to declare an unresponsive host gone. That takes
 	// longer in a larger farm, see gossip.LAN.
 	verdictTimeout = 3 * time.Minute
 )
 
-// Config says how long hosts are remembered. Start from Default.
+// Config specifies how long hosts are remembered. Start from Default.
 type Config struct {
 	// ForgetAfter is the time after which a missing host is forgotten. Default 72 hours.
 	ForgetAfter time.Duration
@@ -55,29 +55,29 @@ type Config struct {
 // Default returns the default configuration.
 func Default() Config { return Config{ForgetAfter: 72 * time.Hour} }
 
-// ExpectsChurn reports whether hosts come and go in this farm, in which case a missing one raises no alarm.
+// ExpectsChurn reports whether hosts are expected to be short-lived, in which case a missing host raises no alarm.
 func (c Config) ExpectsChurn() bool { return c.ForgetAfter < time.Hour }
 
-// Gossip is what a Keeper needs of package gossip.
+// Gossip is the subset of package gossip that a Keeper uses.
 type Gossip interface {
 	Members() []member.Member
-	// Remove takes a member that is gone out of the ring.
+	// Remove removes a member in state Gone from the ring.
 	Remove(id string)
 	// IsBlocked reports whether a node is revoked.
 	IsBlocked(member.Member) bool
 }
 
-// Settings are the settings of the catalog.
+// Settings provides access to the settings stored in the catalog.
 type Settings interface {
 	// Read returns the settings whose keys begin with prefix, from this server's own replica. It does not block.
 	Read(prefix string) ([]catalog.Setting, error)
 	// Write stores a setting, or deletes it when value is empty.
 	Write(ctx context.Context, key string, value []byte) error
-	// Leads reports whether this node is the leader of the catalog.
+	// Leads reports whether this node is the catalog leader.
 	Leads() bool
 }
 
-// Parts are what a Keeper uses of other packages.
+// Parts holds a Keeper's dependencies.
 type Parts struct {
 	Self     member.Member
 	Gossip   Gossip
@@ -88,7 +88,7 @@ type Parts struct {
 	Reachable func(context.Context, member.Member) bool
 }
 
-// A Keeper reads the list of hosts. On the leader of the catalog it also keeps the list up to date.
+// A Keeper reads the host list. On the catalog leader, it also keeps the list up to date.
 type Keeper struct {
 	cfg     Config
 	parts   Parts
@@ -106,7 +106,8 @@ func (k *Keeper) MembersChanged() {
 	chans.Notify(k.changed)
 }
 
-// Run keeps the list up to date whenever this node leads the catalog, until ctx ends. On an agent it returns at once.
+// Run keeps the list up to date whenever this node leads the catalog, until ctx is done. On an agent it returns
+// immediately.
 func (k *Keeper) Run(ctx context.Context) error {
 	if !k.parts.Self.Server {
 		return nil
@@ -190,7 +191,7 @@ func (k *Keeper) read() (list, error) {
 	return hosts, nil
 }
 
-// Errors of Remove.
+// Errors returned by Remove.
 var (
 	// ErrAlive means that the host is still running.
 	ErrAlive = errors.New("the host is running")
@@ -220,8 +221,8 @@ func (k *Keeper) Remove(ctx context.Context, id string) error {
 	return nil
 }
 
-// awaitGone returns ErrAlive for a running host. For one that has just died, it waits until gossip has noticed, because
-// the leader would otherwise list the host again.
+// awaitGone returns ErrAlive for a running host. If the host has just failed, it waits for gossip to detect the
+// failure, because the leader would otherwise list the host again.
 func (k *Keeper) awaitGone(ctx context.Context, id string) error {
 	deadline := time.Now().Add(verdictTimeout)
 	for m := k.member(id); m.Alive(); m = k.member(id) {

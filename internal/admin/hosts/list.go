@@ -23,7 +23,7 @@ func (k *Keeper) updated(stored list, members []member.Member, now time.Time) li
 	for id, h := range stored {
 		hosts[id] = proto.CloneOf(h)
 		if h.MissingSince == 0 {
-			hosts[id].MissingSince = now.Unix() // unless gossip knows better
+			hosts[id].MissingSince = now.Unix() // overwritten below if gossip knows the host
 		}
 	}
 	for _, m := range members {
@@ -33,7 +33,7 @@ func (k *Keeper) updated(stored list, members []member.Member, now time.Time) li
 			hosts[m.ID] = entryOf(m, stored[m.ID], now)
 		}
 	}
-	newest := make(map[string]time.Time) // by name: when the newest live host joined
+	newest := make(map[string]time.Time) // latest join time of a live host, by name
 	for _, h := range hosts {
 		if joined := time.Unix(h.Joined, 0); h.MissingSince == 0 && joined.After(newest[h.Name]) {
 			newest[h.Name] = joined

@@ -16,12 +16,12 @@ import (
 	hostspb "github.com/pullonce/pullonce/proto/hosts"
 )
 
-// maxQueried is how many servers Missing queries concurrently, so that one that hangs does not delay it.
+// maxQueried is how many servers Missing queries concurrently, so that an unresponsive server does not delay it.
 const maxQueried = 3
 
 var errNoServer = errors.New("no server is running")
 
-// Register adds the calls of this package to the gRPC server of the peer listener.
+// Register registers the Hosts service with the peer gRPC server.
 func (k *Keeper) Register(s grpc.ServiceRegistrar) { hostspb.RegisterHostsServer(s, service{k: k}) }
 
 type service struct {

@@ -2,7 +2,9 @@
 //
 // The history consists of the traffic that the farm has saved, the time of the last request from an engine, and the
 // start time of each warning. The first two are stored in a file and survive restarts. Package health decides what
-// causes a warning. A Monitor is safe for concurrent use.
+// causes a warning.
+//
+// A [Monitor] is safe for concurrent use. Start with [Monitor.Status] and [Monitor.Run].
 package monitor
 
 import (
@@ -25,8 +27,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/dirguard"
 )
 
-// interval is the time between two updates of the history file. A crash loses the counts of one
-// interval.
+// interval is how often the history file is written. A crash loses up to one interval of counts.
 const interval = time.Minute
 
 // A clock that is within smallSkew of the leader's is compared again after skewInterval.
@@ -50,15 +51,15 @@ type Monitor struct {
 	log   *slog.Logger
 	skew  atomic.Int64 // the last result of ClockSkew
 
-	// Only Run uses these.
+	// These fields are used only by Run.
 	saved           []byte    // the content of the file
 	measured        time.Time // when skew was measured
 	measuredAgainst string    // ID of the leader at that time
 
 	mu      sync.Mutex
 	history history
-	counted adminapi.Traffic     // the part of this process's counters that history has
-	since   map[string]time.Time // by kind of warning
+	counted adminapi.Traffic     // portion of this process's counters already added to history
+	since   map[string]time.Time // start time of each kind of warning
 }
 
 // New returns a Monitor with the history in file. When the file is missing or damaged, counting restarts from zero.
@@ -78,7 +79,7 @@ func New(file string, parts Parts, log *slog.Logger) *Monitor {
 	return m
 }
 
-// Run updates and stores the history once per interval, and a last time when ctx ends. It always returns nil.
+// Run updates and saves the history periodically, and once more when ctx is done. It always returns nil.
 func (m *Monitor) Run(ctx context.Context) error {
 	for {
 		select {
@@ -92,7 +93,7 @@ func (m *Monitor) Run(ctx context.Context) error {
 	}
 }
 
-// measureSkew compares this host's clock with the leader's. While they agree, it calls the leader only once in
+// measureSkew compares this host's clock with the leader's. While they agree, it calls the leader only once per
 // skewInterval.
 func (m *Monitor) measureSkew(ctx context.Context) {
 	var leader string
@@ -100,7 +101,7 @@ func (m *Monitor) measureSkew(ctx context.Context) {
 		leader = c.Leader
 	}
 	elapsed := time.Since(m.measured)
-	stepped := time.Since(m.measured.Round(0)) - elapsed // the wall clock against the monotonic clock
+	stepped := time.Since(m.measured.Round(0)) - elapsed // wall clock adjustment since the last measurement
 	agrees := (time.Duration(m.skew.Load()) + stepped).Abs() < smallSkew
 	if agrees && leader == m.measuredAgainst && elapsed < skewInterval {
 		return

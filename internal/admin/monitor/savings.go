@@ -12,7 +12,7 @@ const (
 	maxBytes  = 1 << 48 // per counter of one member
 )
 
-// history is the content of the file.
+// history is the state persisted in the history file.
 type history struct {
 	Day               string                      `json:"day"` // the date, in UTC, that all Today fields refer to
 	Own               adminapi.Savings            `json:"own"`
@@ -41,9 +41,8 @@ func add(a, b adminapi.Traffic) adminapi.Traffic {
 	return a
 }
 
-// FarmSavings returns the savings of the whole farm. It remembers each member's last report in s,
-// so that the sum does not drop when a host is down or removed. It forgets revoked nodes, which may
-// have lied.
+// FarmSavings returns the savings of the whole farm. It remembers each member's last report in s, so that the sum does
+// not drop when a host is down or removed. It discards reports from revoked nodes, which cannot be trusted.
 func (m *Monitor) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 	m.mu.Lock()
 	defer m.mu.Unlock()

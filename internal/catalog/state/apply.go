@@ -8,9 +8,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// apply stores the manifest and makes its tags point to it. A manifest that is stored again also
-// keeps the blobs that it listed before. The error is a *MissingError when the repository lacks a blob or manifest that
-// this one lists.
+// apply stores the manifest and points its tags to it. An existing manifest retains its previous blob references. It
+// returns a *MissingError if a referenced blob or manifest is not in the repository.
 func (p PutManifest) apply(s *state) error {
 	if missing := s.missing(p.Repository, p.Blobs); len(missing) > 0 {
 		return &MissingError{p.Repository, missing}
@@ -20,11 +19,11 @@ func (p PutManifest) apply(s *state) error {
 		Subject: p.Subject, Blobs: slices.Concat(p.Blobs, p.Optional), Index: s.index,
 	}
 	if old, ok := s.manifests.get(manifestKey(p.Repository, p.Descriptor.Digest)); ok {
-		// A digest always lists the same blobs. A client that omits some is trying to get them deleted, perhaps without
-		// the permission.
+		// A given manifest always references the same blobs. Merge the lists so that a client cannot get blobs deleted
+		// without permission by omitting them.
 		m.Blobs = slices.Compact(slices.SortedFunc(slices.Values(append(m.Blobs, old.Blobs...)), compare))
 		both := p
-		// A snapshot with such a manifest would be unreadable.
+		// An oversized manifest would make snapshots unreadable.
 		if both.Blobs, both.Optional = m.Blobs, nil; both.size() > maxCommandBytes {
 			return fmt.Errorf("%w: the manifest references %d blobs", oci.ErrTooLarge, len(m.Blobs))
 		}
@@ -36,7 +35,6 @@ func (p PutManifest) apply(s *state) error {
 	return nil
 }
 
-// apply deletes the manifest and its tags. The error is oci.ErrNotFound when the manifest is not there.
 func (d DeleteManifest) apply(s *state) error {
 	if !s.removeManifest(d.Repository, d.Digest) {
 		return notFound("manifest %s in %s", d.Digest, d.Repository)
@@ -108,7 +106,7 @@ func (s *state) interned(m *Manifest) *Manifest {
 	return &own
 }
 
-// commonType returns text. For the media types of manifests the result shares memory with all other uses of that type.
+// commonType interns text if it is a known manifest media type.
 func commonType(text string) string {
 	if i := slices.Index(oci.ManifestTypes(), text); i >= 0 {
 		return oci.ManifestTypes()[i]
@@ -132,7 +130,7 @@ func (s *state) removeManifest(repository string, d oci.Digest) bool {
 	return true
 }
 
-// removeReferences undoes the changes that putManifest made to the counts of blobs and to the referrers for m.
+// removeReferences reverts the blob use counts and the referrer entry that putManifest added for m.
 func (s *state) removeReferences(m *Manifest) {
 	for _, d := range m.Blobs {
 		s.countUse(m.Repository, d, -1)
@@ -142,7 +140,6 @@ func (s *state) removeReferences(m *Manifest) {
 	}
 }
 
-// apply makes the tag point to the manifest. The error is oci.ErrNotFound when the repository lacks the manifest.
 func (p PutTag) apply(s *state) error {
 	if _, ok := s.manifests.get(manifestKey(p.Repository, p.Digest)); !ok {
 		return notFound("manifest %s in %s", p.Digest, p.Repository)
@@ -151,7 +148,6 @@ func (p PutTag) apply(s *state) error {
 	return nil
 }
 
-// apply deletes the tag. The error is oci.ErrNotFound when the tag is not there.
 func (d DeleteTag) apply(s *state) error {
 	if !s.removeTag(d.Repository, d.Tag) {
 		return notFound("tag %s in %s", d.Tag, d.Repository)
@@ -262,13 +258,11 @@ func (s *state) setRepoLink(l repoLinkItem) {
 	s.repoLinks.put(l)
 }
 
-// apply stores the pin and replaces an older one of the same name.
 func (p PutPin) apply(s *state) error {
 	s.putPin(pinItem{p.Name, s.digest(p.Digest), toNanos(p.Until)})
 	return nil
 }
 
-// apply deletes the pin. The error is oci.ErrNotFound when there is none.
 func (u Unpin) apply(s *state) error {
 	if !s.removePin(u.Name) {
 		return notFound("pin of %s", u.Name)
@@ -295,14 +289,11 @@ func (s *state) removePin(name string) bool {
 	return ok
 }
 
-// apply stores the setting, or deletes it when the value is empty.
 func (c SetSetting) apply(s *state) error {
 	s.putSetting(c.Key, c.Value)
 	return nil
 }
 
-// apply stores the setting, or deletes it when the value is empty. The error is ErrChanged when the setting's index is
-// not c.IfIndex.
 func (c SwapSetting) apply(s *state) error {
 	if now, _ := s.settings.get(settingItem{key: c.Key}); now.index != c.IfIndex {
 		return fmt.Errorf("setting %s: expected index %d, found %d: %w", c.Key, c.IfIndex, now.index, ErrChanged)

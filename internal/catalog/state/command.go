@@ -13,7 +13,7 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// maxCommandBytes is the limit for an encoded command: enough for a manifest that lists ten thousand blobs.
+// maxCommandBytes is the maximum size of an encoded command. It allows for a manifest with 10,000 blobs.
 const maxCommandBytes = 1 << 20
 
 // A Command is one entry of the log.
@@ -25,7 +25,7 @@ type Command struct {
 
 // An Action is a change to the catalog, such as PutTag.
 type Action interface {
-	// check returns an error when the catalog cannot store the names, digests or sizes.
+	// check validates the action's names, digests and sizes.
 	check() error
 	// fill stores the action in its field of c.
 	fill(c *catalogpb.Command)
@@ -33,8 +33,8 @@ type Action interface {
 	apply(s *state) error
 }
 
-// Check returns nil when the catalog can store the command. The error is ErrCommandInvalid, oci.ErrTooLarge or
-// oci.ErrTagInvalid. Whether the state allows the command is decided when it is applied.
+// Check validates the command, returning ErrCommandInvalid, oci.ErrTooLarge or oci.ErrTagInvalid on failure. Conditions
+// that depend on the catalog's state are checked when the command is applied.
 func (c Command) Check() error {
 	if c.Do == nil {
 		return fmt.Errorf("%w: no action specified", ErrCommandInvalid)
@@ -51,7 +51,7 @@ func (c Command) Marshal() []byte {
 	return marshal(p)
 }
 
-// UnmarshalCommand decodes and checks a command. The error is oci.ErrUnsupported for a command from a later release,
+// UnmarshalCommand decodes and checks a command. It returns oci.ErrUnsupported for a command from a later release,
 // oci.ErrTooLarge for an oversized one, and otherwise ErrCommandInvalid or the parse error of a tag or digest.
 func UnmarshalCommand(raw []byte) (Command, error) {
 	if len(raw) > maxCommandBytes {
@@ -109,28 +109,28 @@ func actionOf(p *catalogpb.Command) (Action, error) {
 	return nil, fmt.Errorf("%w: no action specified", ErrCommandInvalid)
 }
 
-// The actions. Repositories are named by their path, without the prefix of hosted names.
+// Action implementations. Repositories are identified by their path, without the hosted name prefix.
 type (
-	// PutManifest adds a manifest to a repository and makes tags point to it. The result is a *MissingError when the
-	// repository lacks a blob or manifest that this one lists.
+	// PutManifest adds a manifest to a repository and points tags to it. It fails with a *MissingError if a referenced
+	// blob or manifest is not in the repository.
 	PutManifest struct {
 		Repository  string
 		Descriptor  oci.Descriptor    // URLs are not stored
 		Annotations map[string]string // stored only with a subject, for the list of referrers
-		Subject     oci.Digest        // zero for none; the repository may lack it
+		Subject     oci.Digest        // optional; need not exist in the repository
 		Blobs       []oci.Digest      // config and layers, or other manifests
-		Optional    []oci.Digest      // layers that clients can also get from a URL; the repository may lack them
+		Optional    []oci.Digest      // layers also available from a URL; need not exist in the repository
 		Tags        []string
 	}
-	// PutTag makes a tag point to a manifest of the repository. The result is oci.ErrNotFound without that manifest.
+	// PutTag points a tag to a manifest. It fails with oci.ErrNotFound if the manifest is not in the repository.
 	PutTag struct {
 		Repository, Tag string
 		Digest          oci.Digest
 	}
-	// DeleteTag deletes a tag. The result is oci.ErrNotFound when there is none.
+	// DeleteTag deletes a tag. It fails with oci.ErrNotFound if the tag does not exist.
 	DeleteTag struct{ Repository, Tag string }
-	// DeleteManifest deletes a manifest and its tags. Its blobs stay linked. The result is oci.ErrNotFound when there
-	// is no such manifest.
+	// DeleteManifest deletes a manifest and its tags, leaving its blobs linked. It fails with oci.ErrNotFound if the
+	// manifest does not exist.
 	DeleteManifest struct {
 		Repository string
 		Digest     oci.Digest
@@ -141,39 +141,38 @@ type (
 		Digest     oci.Digest
 		Size       int64
 	}
-	// RemoveRepoLink removes a blob from a repository. The result is oci.ErrNotFound if there is no such repository
-	// link.
+	// RemoveRepoLink removes a blob from a repository. It fails with oci.ErrNotFound if the blob is not linked.
 	RemoveRepoLink struct {
 		Repository string
 		Digest     oci.Digest
-		IfUnused   bool   // ErrInUse when a manifest of the repository lists the blob
-		IfIndex    uint64 // ErrChanged when the repository link has another index; 0 accepts any
+		IfUnused   bool   // fail with ErrInUse if a manifest in the repository references the blob
+		IfIndex    uint64 // if nonzero, fail with ErrChanged unless the link has this index
 	}
-	// PutPin pins a name to a digest and replaces an older pin of the name.
+	// PutPin pins a name to a digest, replacing any existing pin.
 	PutPin struct {
 		Name   string
 		Digest oci.Digest
-		Until  time.Time // zero: until it is lifted
+		Until  time.Time // zero means no expiry
 	}
-	// Unpin deletes a pin. The result is oci.ErrNotFound when there is none.
+	// Unpin deletes a pin. It fails with oci.ErrNotFound if the pin does not exist.
 	Unpin struct{ Name string }
 	// SetSetting stores a value under a key. An empty value deletes the setting.
 	SetSetting struct {
 		Key   string
 		Value []byte
 	}
-	// SwapSetting stores a value under a key, or deletes the setting when the value is empty. The result is ErrChanged
-	// unless the setting still has the index IfIndex. Result.Index is the setting's new index.
+	// SwapSetting is a compare-and-swap version of SetSetting. It fails with ErrChanged unless the setting's index
+	// equals IfIndex. Result.Index is the setting's new index.
 	SwapSetting struct {
 		Key     string
 		Value   []byte
-		IfIndex uint64 // from Catalog.SettingAt; 0: the setting must not exist
+		IfIndex uint64 // from Catalog.SettingAt, or 0 if the setting must not exist
 	}
 	// Expire only carries the leader's clock, so that pins expire while there are no other writes.
 	Expire struct{}
 )
 
-// Limits of single fields of a command.
+// Size limits for command fields.
 const (
 	maxNameBytes    = 512
 	maxSettingBytes = 64 << 10
@@ -213,7 +212,7 @@ func (p PutManifest) check() error {
 	return nil
 }
 
-// size returns an upper estimate of the encoded command's length in bytes.
+// size returns an upper bound on the encoded command's length in bytes.
 func (p PutManifest) size() int {
 	size := 1024 + len(p.Descriptor.MediaType) + len(p.Descriptor.ArtifactType)
 	for _, d := range slices.Concat(p.Blobs, p.Optional) {
@@ -228,7 +227,6 @@ func (p PutManifest) size() int {
 	return size
 }
 
-// check returns an error for an invalid tag or name, and for the zero digest.
 func (p PutTag) check() error {
 	if err := oci.CheckTag(p.Tag); err != nil {
 		return err
@@ -236,7 +234,6 @@ func (p PutTag) check() error {
 	return checkContent(p.Repository, p.Digest)
 }
 
-// check returns an error for an invalid tag or name.
 func (d DeleteTag) check() error {
 	if err := oci.CheckTag(d.Tag); err != nil {
 		return err
@@ -246,7 +243,6 @@ func (d DeleteTag) check() error {
 
 func (d DeleteManifest) check() error { return checkContent(d.Repository, d.Digest) }
 
-// check returns ErrCommandInvalid for a negative size, an invalid name, and the zero digest.
 func (l AddRepoLink) check() error {
 	if l.Size < 0 {
 		return fmt.Errorf("%w: the blob size is negative", ErrCommandInvalid)
@@ -377,7 +373,6 @@ func (Expire) fill(c *catalogpb.Command) {
 	c.Do = &catalogpb.Command_Expire{Expire: &catalogpb.Expire{}}
 }
 
-// readPutManifest decodes a PutManifest action.
 func readPutManifest(p *catalogpb.PutManifest) (Action, error) {
 	m, err := readManifest(p.GetManifest())
 	if err != nil {
@@ -399,7 +394,6 @@ func (m *Manifest) message() *catalogpb.Manifest {
 	}
 }
 
-// readManifest decodes what Manifest.message encoded.
 func readManifest(p *catalogpb.Manifest) (*Manifest, error) {
 	m := &Manifest{Repository: p.GetRepository(), Annotations: p.GetAnnotations(), Index: p.GetIndex()}
 	m.Descriptor = oci.Descriptor{MediaType: p.GetMediaType(), Size: p.GetSize(), ArtifactType: p.GetArtifactType()}
@@ -416,13 +410,13 @@ func readManifest(p *catalogpb.Manifest) (*Manifest, error) {
 	return m, nil
 }
 
-// readDigest parses a digest. An empty text gives the zero Digest.
+// readDigest parses a digest. It returns the zero Digest for an empty string.
 func readDigest(text string) (d oci.Digest, err error) {
 	err = d.UnmarshalText([]byte(text))
 	return d, err
 }
 
-// toNanos converts a time to nanoseconds since 1970, and the zero time to 0.
+// toNanos returns t in Unix nanoseconds, or 0 for the zero time.
 func toNanos(t time.Time) int64 {
 	if t.IsZero() {
 		return 0
@@ -430,7 +424,7 @@ func toNanos(t time.Time) int64 {
 	return t.UnixNano()
 }
 
-// fromNanos converts what toNanos returned to a time in UTC.
+// fromNanos is the inverse of toNanos. The result is in UTC.
 func fromNanos(n int64) time.Time {
 	if n == 0 {
 		return time.Time{}

@@ -1,11 +1,10 @@
-// Package state defines the catalog's content and the commands that change it. It is deterministic: with no clock,
-// network or goroutine, the same commands produce the same state on every voter. Package catalog orders the commands
-// with raft.
+// Package state defines the catalog's content and the commands that change it. It is deterministic: it uses no clock,
+// network or goroutines, so the same commands produce the same state on every replica. Package catalog orders the
+// commands with Raft.
 //
-// The state is a set of copy-on-write trees. Each command creates a new state that shares most nodes with the old one.
-// A View is one such state. Because it is immutable, reading it or writing it to a snapshot blocks nobody.
+// A Machine applies each Command in the log to a set of copy-on-write trees. A View is an immutable version of those
+// trees, so reads and snapshots never block writes. A Reader encodes queries and decodes their results, and View.Query
+// executes them. Start with the actions in command.go, then read Machine.ApplyBatch.
 //
-// Machine applies the log. Reader encodes queries and decodes their results, and View.Query executes them.
-//
-// A Machine has one writer, which is raft. Any number of goroutines may call its View method and share a View.
+// Raft is a Machine's only writer. Machine.View and the Views it returns are safe for concurrent use.
 package state

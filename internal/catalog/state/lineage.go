@@ -32,14 +32,14 @@ func isByUser(do Action) bool {
 	return true
 }
 
-// Replaced returns the IDs of the catalogs that an operator has replaced by this one or by its predecessors.
+// Replaced returns the IDs of the catalogs that this catalog or its predecessors replaced.
 func (v View) Replaced() []string { return strings.Fields(string(v.Setting(replacedSetting))) }
 
-// Attachment returns the bytes that BackupOf has added.
+// Attachment returns the attachment passed to BackupOf.
 func (v View) Attachment() []byte { return v.s.attachment }
 
-// BackupOf returns a copy of v for a backup of the catalog with that ID. A catalog that is restored from it replaces
-// that catalog. attachment is other state of the farm that belongs in a backup, or nil.
+// BackupOf returns a copy of v to use as a backup of the catalog with the given ID. A catalog restored from the backup
+// replaces the original. attachment holds any additional farm state to back up, and may be nil.
 func (v View) BackupOf(catalog string, attachment []byte) View {
 	next := v.replacing([]string{catalog})
 	next.attachment = attachment
@@ -59,7 +59,7 @@ func (v View) Replacing(catalogs []string, settings ...Setting) View {
 	return View{next}
 }
 
-// replacing returns a copy of the state with more IDs in Replaced. The caller may change its settings.
+// replacing returns a copy of the state with catalogs added to Replaced. The caller may modify its settings.
 func (v View) replacing(catalogs []string) *state {
 	next := *v.s
 	next.settings = copyTree(v.s.settings)
@@ -69,8 +69,8 @@ func (v View) replacing(catalogs []string) *state {
 	return &next
 }
 
-// Covers reports whether an operator has replaced the catalog with the ID old by the farm's current one, which then
-// decides which hosted blobs of the old one are garbage. It returns catalog.ErrNoQuorum if no leader responds.
+// Covers reports whether the current catalog has replaced the catalog with ID old, and therefore controls garbage
+// collection of its hosted blobs. It returns catalog.ErrNoQuorum if no leader responds.
 func (query Reader) Covers(ctx context.Context, old string) (bool, error) {
 	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_REPLACED, Name: old}, false)
 	return res.GetFound(), err

@@ -15,7 +15,7 @@ import (
 // A Machine applies the commands of raft's log to the state. It implements raft.FSM. Readers use the last published
 // state, which is immutable, and therefore never block.
 type Machine struct {
-	changing sync.Mutex            // one change at a time
+	changing sync.Mutex            // serializes changes
 	current  atomic.Pointer[state] // sealed
 	stuck    atomic.Pointer[stuckError]
 }

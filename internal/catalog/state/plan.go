@@ -20,21 +20,21 @@ const WarmKeys = "warm/"
 // name.
 const KeepKeys = "keep/"
 
-// BlockKeys is the key prefix of the settings that list the images that all nodes refuse. It is followed by a digest.
-// Every member may read these settings.
+// BlockKeys is the key prefix of the settings that list blocked images. It is followed by a digest. Every member may
+// read these settings.
 const BlockKeys = "block/"
 
 // RunningKeys is the key prefix of the settings that list the images of running containers. It is followed by
 // "REPOSITORY@DIGEST", a space and a platform. Nodes write these settings automatically.
 const RunningKeys = "running/"
 
-// A Plan is the part of the catalog that every node follows.
+// A Plan is the part of the catalog that every node watches and acts on.
 type Plan struct {
-	Hash   []byte // equal for equal plans
+	Hash   []byte // hash of the plan's content
 	Pins   []Pin
-	Warms  []Setting // all with WarmKeys
-	Blocks []Setting // all with BlockKeys
-	// Imports are the paths of the repositories that keep imported images, sorted.
+	Warms  []Setting // settings with the prefix WarmKeys
+	Blocks []Setting // settings with the prefix BlockKeys
+	// Imports lists the sorted paths of the repositories that hold imported images.
 	Imports []string
 }
 

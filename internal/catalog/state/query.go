@@ -112,7 +112,6 @@ func querySettings(v View, q *catalogpb.Query, res *catalogpb.QueryResult) {
 	}
 }
 
-// writeTags encodes tags for readTags.
 func writeTags(tags ...Tag) []*catalogpb.Tag {
 	wire := make([]*catalogpb.Tag, 0, len(tags))
 	for _, t := range tags {
@@ -121,7 +120,6 @@ func writeTags(tags ...Tag) []*catalogpb.Tag {
 	return wire
 }
 
-// readTags decodes what writeTags encoded.
 func readTags(wire []*catalogpb.Tag) ([]Tag, error) {
 	tags := make([]Tag, 0, len(wire))
 	for _, p := range wire {

@@ -51,8 +51,8 @@ func (query Reader) Repositories(ctx context.Context, after string, n int, stale
 	return res.GetNames(), err
 }
 
-// Manifest returns a manifest of a repository.
-// The error is oci.ErrNotFound when the repository does not have the manifest, or catalog.ErrNoQuorum.
+// Manifest returns a manifest of a repository. It returns oci.ErrNotFound if the repository does not have the manifest,
+// and catalog.ErrNoQuorum if the catalog is unavailable.
 func (query Reader) Manifest(ctx context.Context, repository string, d oci.Digest, stale bool) (*Manifest, error) {
 	res, err := query(ctx,
 		&catalogpb.Query{Kind: catalogpb.Query_KIND_MANIFEST, Repository: repository, Digest: d.String()}, stale)
@@ -75,8 +75,7 @@ func (query Reader) RepoLink(ctx context.Context, repository string, d oci.Diges
 	}, res.GetFound(), err
 }
 
-// Referrers returns the manifests of a repository whose subject is d. An artifact type other than "" selects the
-// manifests of that type.
+// Referrers returns the manifests in a repository whose subject is d, filtered by artifactType if it is not empty.
 func (query Reader) Referrers(
 	ctx context.Context, repository string, d oci.Digest, artifactType string, stale bool,
 ) ([]*Manifest, error) {
@@ -94,7 +93,7 @@ func (query Reader) Referrers(
 	return found, err
 }
 
-// Pin returns the pin of a name, and whether there is one.
+// Pin returns the pin for name and reports whether it exists.
 func (query Reader) Pin(ctx context.Context, name string, stale bool) (Pin, bool, error) {
 	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_PIN, Name: name}, stale)
 	if err != nil || !res.GetFound() {
@@ -110,7 +109,7 @@ func (query Reader) Holds(ctx context.Context, d oci.Digest, stale bool) (bool, 
 	return res.GetFound(), err
 }
 
-// page returns n as the size of a page, between 0 and 1,000.
+// page clamps n to a valid page size.
 func page(n int) uint32 { return uint32(max(0, min(n, maxPage))) }
 
 // maxScan is how many repository links are scanned for one page of Unused.
@@ -126,7 +125,7 @@ type RepoLinkCursor struct {
 type UnusedRepoLink struct {
 	Repository string
 	RepoBlob
-	Names int // repository links to the digest, including this one, plus manifests with it
+	Names int // number of references to the digest as a link or manifest, including this link
 }
 
 // HoldsAll reports for each of at most 1,000 digests whether any repository has it, as a blob or as a manifest. With
@@ -177,7 +176,7 @@ func (query Reader) Unused(
 	return repoLinks, &RepoLinkCursor{res.GetNext().GetRepository(), d}, err
 }
 
-// Limits of lists of settings.
+// Size limits for listing settings.
 const (
 	maxSettingsPage  = 1 << 20 // bytes in one query result; the last setting may exceed it
 	maxSettingsBytes = 64 << 20

@@ -17,11 +17,11 @@ var (
 	ErrCommandInvalid = errors.New("invalid command")
 	// ErrInUse means that a manifest of the repository lists the blob.
 	ErrInUse = errors.New("in use")
-	// ErrChanged means that the repository link or setting has changed since the index that the command names.
+	// ErrChanged means that the repository link or setting has changed since the command's IfIndex.
 	ErrChanged = errors.New("modified concurrently")
 )
 
-// A MissingError names the blobs that a manifest lists and its repository does not have.
+// A MissingError lists the blobs that a manifest references but its repository does not contain.
 type MissingError struct {
 	Repository string
 	Blobs      []oci.Digest
@@ -33,7 +33,7 @@ func (e *MissingError) Error() string {
 
 // A Result is the outcome of one command. It is the same on every voter.
 type Result struct {
-	Index uint64 // of the command in the log
+	Index uint64 // the command's log index
 	Err   error  // why the command was rejected; nil if it was applied
 }
 
@@ -49,8 +49,8 @@ func (r Result) Marshal() []byte {
 	return marshal(p)
 }
 
-// UnmarshalResult decodes what Result.Marshal encoded. Result.Err matches the same conditions with errors.Is and has
-// the same text.
+// UnmarshalResult decodes the output of Result.Marshal. Result.Err keeps its message and still matches the sentinel
+// errors that callers test with errors.Is.
 func UnmarshalResult(raw []byte) (Result, error) {
 	p := &catalogpb.Result{}
 	if err := proto.Unmarshal(raw, p); err != nil {
@@ -108,9 +108,9 @@ func errorOf(p *catalogpb.Result) (refused, err error) {
 	return &refusedError{failures()[p.GetFailure()], p.GetText()}, nil
 }
 
-// A refusedError is the error of a Result from another node. It has the condition and the text of the original error.
+// A refusedError is a Result.Err received from another node. It preserves the original message and sentinel error.
 type refusedError struct {
-	condition error // nil for a condition that callers do not test for
+	condition error // sentinel error, or nil if callers do not test for it
 	text      string
 }
 

@@ -60,7 +60,6 @@ type recordWriter struct {
 	err error
 }
 
-// newRecordWriter returns a recordWriter that writes to w through a buffer.
 func newRecordWriter(w io.Writer) *recordWriter {
 	return &recordWriter{w: bufio.NewWriterSize(w, 64<<10), sum: sha256.New()}
 }
@@ -96,7 +95,7 @@ func (s *state) records(yield func(*catalogpb.Record) bool) {
 		s.attachmentRecords(yield)
 }
 
-// attachmentRecords yields the attachment in parts that fit into a record. It returns false when yield did.
+// attachmentRecords yields the attachment in record-sized chunks. It returns false if yield returns false.
 func (s *state) attachmentRecords(yield func(*catalogpb.Record) bool) bool {
 	for part := range slices.Chunk(s.attachment, maxCommandBytes) {
 		if !yield(&catalogpb.Record{Record: &catalogpb.Record_Attachment{Attachment: part}}) {
@@ -106,7 +105,7 @@ func (s *state) attachmentRecords(yield func(*catalogpb.Record) bool) bool {
 	return true
 }
 
-// each yields the records of all items that have one. It returns false when yield did.
+// each yields each item's record, skipping nil records. It returns false if yield returns false.
 func (t tree[T]) each(yield func(*catalogpb.Record) bool, record func(T) *catalogpb.Record) bool {
 	for item := range t.all() {
 		if r := record(item); r != nil && !yield(r) {
@@ -118,7 +117,7 @@ func (t tree[T]) each(yield func(*catalogpb.Record) bool, record func(T) *catalo
 
 // record returns the snapshot record of a repository link, or nil for an item that only counts manifests.
 func (l repoLinkItem) record() *catalogpb.Record {
-	if l.index == 0 { // load counts it again from the manifests
+	if l.index == 0 { // load rebuilds the count from the manifests
 		return nil
 	}
 	return &catalogpb.Record{Record: &catalogpb.Record_RepoLink{RepoLink: &catalogpb.RepoLink{
@@ -148,14 +147,14 @@ func (c settingItem) record() *catalogpb.Record {
 	}
 }
 
-// maxRecordBytes is the limit for one record: the content of the largest command and some bytes around it.
+// maxRecordBytes is the maximum record size: the largest command plus encoding overhead.
 const maxRecordBytes = maxCommandBytes + 4096
 
-// ErrSnapshotInvalid means that the bytes are not a snapshot of a catalog, or that they are damaged.
+// ErrSnapshotInvalid means that the data is corrupt or is not a catalog snapshot.
 var ErrSnapshotInvalid = errors.New("invalid catalog snapshot")
 
-// ReadSnapshot reads a snapshot that View.WriteTo wrote, up to the end of r. The error is ErrSnapshotInvalid for a
-// damaged snapshot, oci.ErrUnsupported for one of a later release, or r's own error.
+// ReadSnapshot reads a snapshot written by View.WriteTo, consuming r until EOF. It returns ErrSnapshotInvalid if the
+// snapshot is corrupt, oci.ErrUnsupported if it requires a newer release, or any error from r.
 func ReadSnapshot(r io.Reader) (View, error) {
 	in := &recordReader{r: bufio.NewReaderSize(r, 64<<10), sum: sha256.New()}
 	if err := in.magic(); err != nil {
@@ -179,8 +178,8 @@ type recordReader struct {
 	buf []byte
 }
 
-// magic reads the first bytes. The error is ErrSnapshotInvalid when they are not those of a snapshot, and
-// oci.ErrUnsupported for the format of a later release.
+// magic verifies the file signature. It returns ErrSnapshotInvalid on a mismatch, and oci.ErrUnsupported for an unknown
+// format version.
 func (in *recordReader) magic() error {
 	magic := make([]byte, len(snapshotMagic))
 	if err := in.read(magic); err != nil {
@@ -196,7 +195,7 @@ func (in *recordReader) magic() error {
 	return nil
 }
 
-// state reads all records of a snapshot and returns the state that they describe. The error is ErrSnapshotInvalid if a
+// state reads all records of a snapshot and returns the state that they describe. It returns ErrSnapshotInvalid if a
 // record is damaged, missing or duplicated, and oci.ErrUnsupported for a record from a later release.
 func (in *recordReader) state() (*state, error) {
 	s := newState()
@@ -219,8 +218,8 @@ func (in *recordReader) state() (*state, error) {
 	}
 }
 
-// record returns the next record of a snapshot, or nil after the last one. The error is ErrSnapshotInvalid for a
-// damaged record and oci.ErrUnsupported for one of a later release.
+// record returns the next record, or nil after the last one. It returns ErrSnapshotInvalid if the record is corrupt,
+// and oci.ErrUnsupported if it requires a newer release.
 func (in *recordReader) record() (*catalogpb.Record, error) {
 	size, err := binary.ReadUvarint(in)
 	if err != nil {
@@ -249,7 +248,7 @@ func (in *recordReader) record() (*catalogpb.Record, error) {
 	return r, nil
 }
 
-// end checks the checksum and that nothing follows it. The error is ErrSnapshotInvalid.
+// end returns ErrSnapshotInvalid unless the checksum matches and is followed by EOF.
 func (in *recordReader) end() error {
 	want := in.sum.Sum(nil)
 	got := make([]byte, len(want))
@@ -265,8 +264,7 @@ func (in *recordReader) end() error {
 	return nil
 }
 
-// read fills p and adds it to the checksum. The error is ErrSnapshotInvalid when the snapshot ends early, or the error
-// of the reader.
+// read fills p and adds it to the checksum. It returns ErrSnapshotInvalid if the snapshot is truncated.
 func (in *recordReader) read(p []byte) error {
 	if _, err := io.ReadFull(in.r, p); err != nil {
 		return short(err)
@@ -284,7 +282,7 @@ func (in *recordReader) ReadByte() (byte, error) {
 	return b, err
 }
 
-// short returns ErrSnapshotInvalid when err says that the snapshot ends early, and otherwise err with some context.
+// short converts EOF errors to ErrSnapshotInvalid and wraps other errors.
 func short(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return fmt.Errorf("%w: unexpected end of file", ErrSnapshotInvalid)
@@ -294,7 +292,7 @@ func short(err error) error {
 
 var errDuplicate = errors.New("duplicate record")
 
-// beginLoad makes s, which is new, ready for load.
+// beginLoad prepares a new state for calls to load.
 func (s *state) beginLoad() { s.loading = make(map[oci.Digest]*holdItem) }
 
 // endLoad builds the indexes that load left out. Call it once, after the last record of a snapshot.
@@ -307,8 +305,8 @@ func (s *state) endLoad() {
 	}
 }
 
-// holdLoaded replaces hold between beginLoad and endLoad: it adds by to the number of times that repositories have d,
-// and returns the state's own copy of d.
+// holdLoaded takes the place of the hold method between beginLoad and endLoad. It adjusts the reference count of d and
+// returns the state's own copy of d.
 func (s *state) holdLoaded(d oci.Digest, by int) oci.Digest {
 	h := s.loading[d]
 	if h == nil {
@@ -342,7 +340,6 @@ func (s *state) load(r *catalogpb.Record) error {
 	return errors.New("empty record")
 }
 
-// loadRepoLink validates the snapshot record of a repository link, and adds it to s.
 func (s *state) loadRepoLink(p *catalogpb.RepoLink) error {
 	d, err := readDigest(p.GetDigest())
 	if err != nil {
@@ -364,7 +361,6 @@ func (s *state) loadRepoLink(p *catalogpb.RepoLink) error {
 	return nil
 }
 
-// loadManifest validates the snapshot record of a manifest, and adds it to s.
 func (s *state) loadManifest(p *catalogpb.Manifest) error {
 	m, err := readManifest(p)
 	if err != nil {
@@ -381,7 +377,6 @@ func (s *state) loadManifest(p *catalogpb.Manifest) error {
 	return nil
 }
 
-// loadTag validates the snapshot record of a tag, and adds it to s.
 func (s *state) loadTag(p *catalogpb.Tag) error {
 	d, err := readDigest(p.GetDigest())
 	if err != nil {
@@ -401,7 +396,6 @@ func (s *state) loadTag(p *catalogpb.Tag) error {
 	return nil
 }
 
-// loadPin validates the snapshot record of a pin, and adds it to s.
 func (s *state) loadPin(p *catalogpb.Pin) error {
 	d, err := readDigest(p.GetDigest())
 	if err != nil {
@@ -414,7 +408,6 @@ func (s *state) loadPin(p *catalogpb.Pin) error {
 	return checkNames(p.GetName(), d)
 }
 
-// loadSetting validates the snapshot record of a setting, and adds it to s.
 func (s *state) loadSetting(p *catalogpb.Setting) error {
 	c := SetSetting{p.GetKey(), p.GetValue()}
 	if err := c.check(); err != nil {

@@ -14,18 +14,17 @@ import (
 type Manifest struct {
 	Repository  string
 	Descriptor  oci.Descriptor
-	Annotations map[string]string // only of a manifest with a subject
+	Annotations map[string]string // set only if the manifest has a subject
 	Subject     oci.Digest        // zero for none
-	Blobs       []oci.Digest      // what it lists: config and layers, or other manifests
-	Index       uint64            // of the command that put it
+	Blobs       []oci.Digest      // referenced config and layers, or child manifests
+	Index       uint64            // log index of the command that stored it
 }
 
-// A state is the content of the catalog after one command. After seal, copies of it can be changed without affecting
-// it.
+// A state is the catalog's content after one command. After seal, copies of it can be changed without affecting it.
 type state struct {
-	index uint64 // of the last command
-	// clock is the leader's time at the last command, in nanoseconds since 1970. It goes back if a new leader's clock
-	// is slow.
+	index uint64 // log index of the last command
+	// clock is the leader's time at the last command, in Unix nanoseconds. It can move backward if a new leader's clock
+	// is behind.
 	clock int64
 
 	written    bool   // see View.Written
@@ -145,12 +144,11 @@ func (s *state) hold(d oci.Digest, by int) oci.Digest {
 	return h.digest
 }
 
-// manifestKey returns an item that compares equal to the manifest with that digest, for searches.
+// manifestKey returns a lookup key for the manifests tree.
 func manifestKey(repository string, d oci.Digest) manifestItem {
 	return manifestItem{Manifest: &Manifest{Repository: repository, Descriptor: oci.Descriptor{Digest: d}}}
 }
 
-// notFound returns an error with that text that matches oci.ErrNotFound.
 func notFound(format string, args ...any) error {
 	return fmt.Errorf("%s: %w", fmt.Sprintf(format, args...), oci.ErrNotFound)
 }
@@ -164,7 +162,7 @@ type (
 	}
 	manifestItem struct {
 		*Manifest
-		tagged int // tags of the repository that name it
+		tagged int // number of tags that point to the manifest
 	}
 	// A repoLinkItem exists while the blob is linked to the repository or a manifest lists it.
 	repoLinkItem struct {
@@ -173,7 +171,7 @@ type (
 		size       int64
 		index      uint64 // 0 while the blob is not linked
 		time       int64
-		uses       int // manifests of the repository that list it
+		uses       int // number of manifests in the repository that reference the blob
 	}
 	// A holdItem counts the repositories that have a digest as a blob, and those that have it as a manifest.
 	holdItem struct {
@@ -192,7 +190,7 @@ type (
 	settingItem struct {
 		key   string
 		value []byte
-		index uint64 // of the last command that changed it, never 0
+		index uint64 // log index of the last change; never 0
 	}
 	// An expiryItem is the time at which a pin expires.
 	expiryItem struct {
@@ -219,7 +217,7 @@ func compareTags(a, b string) int {
 	return cmp.Or(cmp.Compare(len(a), len(b)), strings.Compare(a, b))
 }
 
-// folded returns a letter in lower case, and other bytes unchanged.
+// folded converts an ASCII letter to lower case.
 func folded(c byte) byte {
 	if 'A' <= c && c <= 'Z' {
 		return c + 'a' - 'A'
@@ -261,7 +259,6 @@ func (a expiryItem) less(b expiryItem) bool {
 	return a.pin < b.pin
 }
 
-// before reports whether a sorts before b.
 func before(a, b oci.Digest) bool { return a.String() < b.String() }
 
 // compare orders digests by their text, for package slices.
@@ -279,8 +276,9 @@ type tree[T any] struct {
 	own   bool // no other tree shares items
 }
 
-// A bTree is a *btree.BTreeG. The interface keeps builds fast, because Go compiles the methods of a generic type again
-// in every package that can reach the type through fields or methods. So no method of tree may name it or call newTree.
+// A bTree is a *btree.BTreeG. The interface keeps builds fast, because Go recompiles a generic type's methods in every
+// package that can reach the type through fields or methods. For this reason, methods of tree must not refer to
+// btree.BTreeG or call newTree.
 type bTree[T any] interface {
 	Get(key T) (T, bool)
 	Has(key T) bool
@@ -292,13 +290,12 @@ type bTree[T any] interface {
 	Delete(key T) (T, bool)
 }
 
-// newTree returns an empty tree whose items are sorted by less.
 func newTree[T any](less func(a, b T) bool) tree[T] {
 	clone := func(items bTree[T]) bTree[T] { return items.(*btree.BTreeG[T]).Clone() }
 	return tree[T]{btree.NewG(treeDegree, less), less, clone, true}
 }
 
-// seal makes the next change copy the nodes that it changes, because other trees may share them from now on.
+// seal marks the tree as shared, so that subsequent changes are copy-on-write.
 func (t *tree[T]) seal() { t.own = false }
 
 // put adds item, or replaces the one that is equal to it.
@@ -306,7 +303,7 @@ func (t *tree[T]) put(item T) {
 	t.writable().ReplaceOrInsert(item)
 }
 
-// remove deletes the item that is equal to key. It returns that item, and false when there was none.
+// remove deletes and returns the item equal to key, and reports whether it existed.
 func (t *tree[T]) remove(key T) (T, bool) {
 	if !t.items.Has(key) {
 		var none T
@@ -324,7 +321,7 @@ func copyTree[T any](t tree[T]) tree[T] {
 	return own
 }
 
-// writable returns the items for a change. After seal it first copies them, in constant time.
+// writable returns a B-tree that is safe to modify. A sealed tree is first cloned, in constant time.
 func (t *tree[T]) writable() bTree[T] {
 	if !t.own {
 		t.items, t.own = t.clone(t.items), true
@@ -336,7 +333,7 @@ func (t tree[T]) get(key T) (T, bool) { return t.items.Get(key) }
 
 func (t tree[T]) len() int { return t.items.Len() }
 
-// from yields the items from key on in order.
+// from yields the items greater than or equal to key, in order.
 func (t tree[T]) from(key T) func(yield func(T) bool) {
 	return func(yield func(T) bool) { t.items.AscendGreaterOrEqual(key, yield) }
 }

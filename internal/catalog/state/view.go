@@ -8,8 +8,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A View is the content of the catalog after one command. It is immutable, so all pages of a list from one View are
-// consistent. Repositories are named by their path, without the prefix of hosted names.
+// A View is the catalog's content at one log index. It is immutable, so paginated results from one View are consistent.
+// Repositories are identified by their path, without the hosted name prefix.
 type View struct{ s *state }
 
 // NewView returns the content of a new, empty catalog.
@@ -24,22 +24,22 @@ func NewView() View {
 type Tag struct {
 	Name   string
 	Digest oci.Digest
-	Index  uint64 // of the command that set it
+	Index  uint64 // log index of the command that set the tag
 }
 
 // A RepoLink is a repository link: the record that a repository has a blob.
 type RepoLink struct {
 	Size  int64
-	Index uint64 // of the command that made it
+	Index uint64 // log index of the command that added or refreshed the link
 	Since time.Time
 	Used  bool // a manifest of the repository lists the blob
 }
 
-// A Pin holds a name at one digest.
+// A Pin binds a name to a fixed digest.
 type Pin struct {
 	Name   string
 	Digest oci.Digest
-	Until  time.Time // zero: until it is lifted
+	Until  time.Time // zero means no expiry
 }
 
 // Index returns the log index of the last command in the view.
@@ -132,8 +132,8 @@ func (l repoLinkItem) repoLink() RepoLink {
 	return RepoLink{l.size, l.index, fromNanos(l.time), l.uses > 0}
 }
 
-// Referrers returns the manifests of a repository whose subject is the given digest, sorted by digest. An artifact type
-// other than "" selects the manifests of that type.
+// Referrers returns the manifests in a repository that have the given subject, sorted by digest and filtered by
+// artifactType if it is not empty.
 func (v View) Referrers(repository string, subject oci.Digest, artifactType string) []*Manifest {
 	var found []*Manifest
 	for r := range v.s.referrers.from(referrerItem{repository: repository, subject: subject}) {
@@ -182,7 +182,7 @@ func (p pinItem) pin() Pin { return Pin{p.name, p.digest, fromNanos(p.until)} }
 type Setting struct {
 	Key   string
 	Value []byte
-	Index uint64 // of the command that set it, for SwapSetting.IfIndex
+	Index uint64 // log index of the last change, for SwapSetting.IfIndex
 }
 
 // Setting returns the value of a setting, or nil when there is none. Callers must not change the value.

@@ -1,11 +1,11 @@
-// Package dockerproxy is the HTTPS proxy of dockerd. It hands pulls from mirrored registries to the node, together with
-// the user's own token, which Docker never sends to a mirror (ADR 41).
+// Package dockerproxy implements an HTTPS proxy for dockerd. It forwards pulls from mirrored registries to the node
+// along with the user's token, which Docker never sends to a mirror (ADR 41).
 //
-// The proxy opens TLS only for the names in its Config, and tunnels every other connection. It passes on only the
-// node's successes and asks the registry for all else, so a pull does not depend on the node. It knows nothing of the
-// farm, and keeps no credential. Package engineconfig writes its files.
+// The proxy terminates TLS only for the hosts in its [Config] and tunnels all other connections. If the node cannot
+// serve a request and has not blocked the image, the proxy falls back to the registry, so pulls do not depend on the
+// node. It keeps no farm state or credentials. Package engineconfig writes its files.
 //
-// A Proxy is safe for concurrent use.
+// Start with [Proxy], which is safe for concurrent use. Request routing is in router.go.
 package dockerproxy
 
 import (
@@ -29,7 +29,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Dir is the directory with the proxy's files. The other constants are names in it.
+// Dir is the proxy's configuration directory. The other paths are relative to it.
 const (
 	Dir        = "/etc/p2pd-proxy"
 	ConfigFile = "proxy.json"
@@ -42,21 +42,21 @@ const (
 type Config struct {
 	// Node is the host:port of the node's registry.
 	Node string `json:"node"`
-	// HostedPrefix is the name of the farm's own registry, which exists only at the node.
+	// HostedPrefix is the name of the farm's own registry, which only the node serves.
 	HostedPrefix string `json:"hosted_prefix"`
-	// CertsDir has a directory with dockerd's certificates for each registry that needs some.
+	// CertsDir contains dockerd's custom certificates, in one subdirectory per registry.
 	CertsDir string `json:"certs_dir"`
 	// Registries are the upstreams whose pulls go to the node, by their name in image references.
 	Registries map[string]Registry `json:"registries"`
 }
 
-// A Registry has the settings for the proxy's own connections to an upstream.
+// A Registry holds the settings for the proxy's own connections to an upstream.
 type Registry struct {
-	// CA has PEM certificates that are trusted in addition to the system's.
+	// CA holds PEM certificates that are trusted in addition to the system roots.
 	CA string `json:"ca,omitempty"`
 }
 
-// ReadConfig reads ConfigFile in dir. After an error, the result has no registries and the default hosted prefix.
+// ReadConfig reads ConfigFile in dir. On error, the result has no registries and the default hosted prefix.
 func ReadConfig(dir string) (Config, error) {
 	var c Config
 	path := filepath.Join(dir, ConfigFile)
@@ -83,7 +83,7 @@ func Address(registry string) string {
 
 func hostOf(address string) string { return (&url.URL{Host: address}).Hostname() }
 
-// Hosts returns the sorted host names for which the proxy opens TLS.
+// Hosts returns the sorted host names for which the proxy terminates TLS.
 func (c Config) Hosts() []string {
 	hosts := []string{c.HostedPrefix}
 	for name := range c.Registries {
@@ -93,8 +93,8 @@ func (c Config) Hosts() []string {
 	return slices.Compact(hosts)
 }
 
-// NewCertificate returns a self-signed certificate for c.Hosts and its key, both as PEM. The certificate is no CA, so
-// trusting it trusts no other name. It never expires, because nothing would renew it.
+// NewCertificate returns a self-signed certificate for c.Hosts and its key, both as PEM. The certificate is not a CA,
+// so it cannot be used to impersonate other hosts. It never expires, because nothing would renew it.
 func (c Config) NewCertificate() (certificate, key []byte, err error) {
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {

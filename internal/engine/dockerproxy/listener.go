@@ -14,8 +14,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// A userListener admits only the connections of one user of this host, and counts the open ones. Every other user
-// could otherwise use the company's proxy with dockerd's password.
+// A userListener accepts connections from a single local user and counts open connections. Without this restriction,
+// any user could access the corporate proxy with dockerd's credentials.
 type userListener struct {
 	*net.TCPListener
 	user       uint32
@@ -24,7 +24,7 @@ type userListener struct {
 	open       atomic.Int64
 }
 
-// Accept returns the next connection whose other end belongs to the user. In doubt, it refuses a connection.
+// Accept returns the next connection from the allowed user. It rejects connections whose owner cannot be determined.
 func (l *userListener) Accept() (net.Conn, error) {
 	for {
 		conn, err := l.AcceptTCP()
@@ -46,7 +46,7 @@ func (l *userListener) Accept() (net.Conn, error) {
 	}
 }
 
-// waitUntilIdle returns when no connection is open, or when ctx ends.
+// waitUntilIdle blocks until all connections are closed or ctx is done.
 func (l *userListener) waitUntilIdle(ctx context.Context) {
 	for l.open.Load() > 0 {
 		if sleep.For(ctx, 100*time.Millisecond) != nil {

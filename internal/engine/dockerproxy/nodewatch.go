@@ -14,12 +14,12 @@ import (
 const (
 	// suspectAfter is how long a request waits for the node before the proxy checks whether the node is frozen.
 	suspectAfter = time.Second
-	// frozenAfter is how long the node may take for its own /v2/, which needs no disk, no peer and no upstream.
+	// frozenAfter is the timeout for the node's /v2/ endpoint, which does not depend on the disk, peers or upstreams.
 	frozenAfter = 5 * time.Second
 )
 
-// A nodeWatch tells a frozen node from a slow request. Pins, blocks and outages depend on the node, so nothing but its
-// silence leaves it out.
+// A nodeWatch distinguishes a frozen node from a slow request. Only an unresponsive node is bypassed, because pins,
+// blocks and pulls during upstream outages depend on the node.
 type nodeWatch struct {
 	address   string
 	log       *slog.Logger
@@ -27,13 +27,13 @@ type nodeWatch struct {
 	isFrozen  atomic.Bool
 }
 
-// expect starts a check unless the caller gets its response soon, and calls done.
+// expect schedules a health check, which runs unless done is called within suspectAfter.
 func (w *nodeWatch) expect() (done func() bool) {
 	return time.AfterFunc(suspectAfter, func() { chans.Notify(w.suspected) }).Stop
 }
 
-// run checks the node whenever it is suspected, until ctx ends. A frozen node always has a request waiting, so its
-// return is noticed at once.
+// run performs requested health checks until ctx is done. While the node is frozen, a check is always in flight, so
+// recovery is detected immediately.
 func (w *nodeWatch) run(ctx context.Context) {
 	for {
 		select {
@@ -52,7 +52,7 @@ func (w *nodeWatch) run(ctx context.Context) {
 	}
 }
 
-// isSilent reports whether GET /v2/ times out. A node that refuses the connection delays no pull.
+// isSilent reports whether GET /v2/ times out. A refused connection does not count, because it does not delay pulls.
 func (w *nodeWatch) isSilent(ctx context.Context) bool {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+w.address+"/v2/", http.NoBody)
 	if err != nil {

@@ -35,8 +35,8 @@ type diagResponse struct {
 	User, Inode         uint32
 }
 
-// socketOwner returns the user of the established TCP socket on this host with these IPv4 addresses. It needs no
-// privileges.
+// socketOwner returns the ID of the user who owns the established TCP socket on this host with these IPv4 addresses. It
+// needs no privileges.
 func socketOwner(local, remote netip.AddrPort) (user uint32, err error) {
 	if !local.Addr().Is4() || !remote.Addr().Is4() {
 		return 0, errors.New("not an IPv4 connection")
@@ -67,7 +67,7 @@ func queryKernel(request diagRequest) (response diagResponse, err error) {
 		return response, err
 	}
 	defer func() { _ = unix.Close(socket) }()
-	message, _ := binary.Append(nil, binary.NativeEndian, request) // it has a fixed size
+	message, _ := binary.Append(nil, binary.NativeEndian, request) // cannot fail for a fixed-size value
 	if _, err := unix.Write(socket, message); err != nil {
 		return response, err
 	}

@@ -19,14 +19,15 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// A Proxy serves the connections of dockerd. New creates one.
+// A Proxy serves connections from dockerd. Use New to create one.
 type Proxy struct {
-	// MaxReloadWait limits how long a reload waits. A container that logs through the proxy never lets it become idle.
+	// MaxReloadWait limits how long a reload waits for connections to close. The proxy may never become idle, for
+	// example if a container sends its logs through it.
 	MaxReloadWait time.Duration
 
 	hostedPrefix string
-	tls          *tls.Config        // nil: the proxy's files are bad
-	routers      map[string]*router // by the host:port of a CONNECT
+	tls          *tls.Config        // nil if the configuration or certificate failed to load
+	routers      map[string]*router // keyed by CONNECT target (host:port)
 	node         *nodeWatch
 	hosted       http.Handler
 	plain        http.Handler // for requests that dockerd sends without TLS
@@ -35,10 +36,10 @@ type Proxy struct {
 	log          *slog.Logger
 }
 
-// New returns a Proxy with the files in dir. parent has the proxy settings that dockerd had before.
+// New returns a Proxy configured from the files in dir. parent holds dockerd's original proxy settings.
 //
-// New cannot fail, because dockerd reaches no registry without its proxy. If the files are bad, it logs the error, and
-// the Proxy tunnels all connections.
+// New never fails, because dockerd cannot reach any registry without its proxy. If the files cannot be loaded, New logs
+// the error, and the Proxy tunnels all connections except those to the hosted registry, which it rejects.
 func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 	cfg, configErr := ReadConfig(dir)
 	certificate, certificateErr := cfg.ReadCertificate(dir)
@@ -64,10 +65,11 @@ func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 	return p
 }
 
-// Serve serves the connections that the user with the ID user makes to l, until ctx ends. l must be on IPv4 loopback.
+// Serve accepts connections on l from the given user ID until ctx is done. l must listen on IPv4 loopback.
 //
-// After a value on reload, Serve returns as soon as it has no connection. It serves new ones until then, so the caller
-// can restart the process without interrupting a transfer. After Proxy.MaxReloadWait it closes the remaining ones.
+// After a signal on reload, Serve continues to accept connections but returns as soon as it is idle, so that the caller
+// can restart the process without interrupting a transfer. Connections that are still open after Proxy.MaxReloadWait
+// are closed.
 func (p *Proxy) Serve(ctx context.Context, l *net.TCPListener, user uint32, reload <-chan os.Signal) error {
 	listener := &userListener{TCPListener: l, user: user, log: p.log, logRefusal: rate.Sometimes{Interval: time.Minute}}
 	var tasks sync.WaitGroup
@@ -104,7 +106,6 @@ func (p *Proxy) newServer(ctx context.Context, handler http.Handler) *http.Serve
 	}
 }
 
-// serveProxyRequest decides where a request of dockerd goes.
 func (p *Proxy) serveProxyRequest(w http.ResponseWriter, r *http.Request) {
 	target := strings.ToLower(r.URL.Host)
 	isHosted := strings.TrimSuffix(hostOf(target), ".") == p.hostedPrefix
@@ -124,7 +125,7 @@ func (p *Proxy) serveProxyRequest(w http.ResponseWriter, r *http.Request) {
 	}
 	defer func() { _ = client.Close() }()
 	defer context.AfterFunc(r.Context(), func() { _ = client.Close() })()
-	// A build runs git with dockerd's proxy, but without its CAs. One host can serve both git and images.
+	// Builds run git with dockerd's proxy but without its CAs, and the same host may serve both git and images.
 	isGit := strings.HasPrefix(r.UserAgent(), "git/")
 	switch {
 	case isHosted && p.hosted == nil:
@@ -141,13 +142,13 @@ func (p *Proxy) serveProxyRequest(w http.ResponseWriter, r *http.Request) {
 
 const established = "HTTP/1.1 200 OK\r\n\r\n"
 
-// refuse responds to a CONNECT with an error. The reason is the status text, because dockerd shows only that.
+// refuse responds to a CONNECT with an error. It sends reason as the status text, the only part that dockerd displays.
 func refuse(client net.Conn, status int, reason string) {
 	reason = strings.Join(strings.Fields(reason), " ")
 	_, _ = fmt.Fprintf(client, "HTTP/1.1 %d %s\r\nConnection: close\r\nContent-Length: 0\r\n\r\n", status, reason)
 }
 
-// intercept accepts a CONNECT, opens TLS, and serves the requests inside until the connection ends.
+// intercept accepts a CONNECT, terminates TLS, and serves requests until the connection closes.
 func (p *Proxy) intercept(ctx context.Context, client net.Conn, handler http.Handler) {
 	if _, err := client.Write([]byte(established)); err != nil {
 		return

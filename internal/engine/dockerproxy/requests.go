@@ -15,7 +15,7 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/timing"
 )
 
-// ProbeHeader marks a test pull of p2pctl. dockerd passes on the headers of its clients that begin with X-Meta-.
+// ProbeHeader marks a test pull by p2pctl. dockerd forwards client headers that start with X-Meta-.
 const ProbeHeader = "X-Meta-Pullonce-Probe"
 
 // newTransport returns a transport that does not change requests or responses.
@@ -28,12 +28,12 @@ func newTransport() *http.Transport {
 	}
 }
 
-// forward returns a handler that sends each request to address, or else to the host in the request's URL.
+// forward returns a handler that sends each request to address, or to the URL's host if address is empty.
 func (p *Proxy) forward(scheme, address string, transport http.RoundTripper) http.Handler {
 	reverse := &httputil.ReverseProxy{
 		Rewrite: func(r *httputil.ProxyRequest) {
 			r.Out.URL.Scheme, r.Out.URL.Host = scheme, cmp.Or(address, r.In.URL.Host)
-			r.Out.URL.RawQuery = r.In.URL.RawQuery // the URL of an upload may be signed
+			r.Out.URL.RawQuery = r.In.URL.RawQuery // upload URLs may be signed
 		},
 		Transport:     transport,
 		FlushInterval: -1,
@@ -51,7 +51,7 @@ func (p *Proxy) forward(scheme, address string, transport http.RoundTripper) htt
 	})
 }
 
-// writeError reports that a request got no response, in the format of a registry, so that Docker shows the cause.
+// writeError reports a failed round trip in the registry error format, so that Docker displays the cause.
 func (p *Proxy) writeError(w http.ResponseWriter, r *http.Request, err error) {
 	if !errors.Is(err, context.Canceled) {
 		p.log.Warn("request failed", slog.String("host", r.Host), slog.Any("error", err))
@@ -66,7 +66,7 @@ func (p *Proxy) writeError(w http.ResponseWriter, r *http.Request, err error) {
 // newHosted returns the handler for the farm's own registry. The node recognizes its requests by their Host header.
 func (p *Proxy) newHosted(node string) http.Handler {
 	transport := newTransport()
-	transport.DisableKeepAlives = true // an upload cannot be repeated when an idle connection was closed
+	transport.DisableKeepAlives = true // an upload cannot be retried if an idle connection was closed
 	forward := p.forward("http", node, transport)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if !strings.HasPrefix(r.URL.Path, "/v2/") {
@@ -78,7 +78,7 @@ func (p *Proxy) newHosted(node string) http.Handler {
 	})
 }
 
-// bufferPool has larger buffers than ReverseProxy's own, which saves system calls.
+// bufferPool provides larger buffers than the ReverseProxy default, to reduce system calls.
 type bufferPool struct{ pool sync.Pool }
 
 const bufferBytes = 256 << 10

@@ -24,14 +24,14 @@ import (
 
 // A router sends each request for one mirrored registry to the node or to the registry.
 type router struct {
-	name       string // of the registry, such as docker.io
-	certsDir   string // with dockerd's CAs for it
+	name       string // registry name, such as docker.io
+	certsDir   string // dockerd's CA directory for the registry
 	node       *nodeWatch
 	toNode     http.RoundTripper
 	toRegistry http.RoundTripper
 	log        *slog.Logger
 
-	lackedCA    atomic.Bool // the proxy could not verify the registry's last certificate
+	lackedCA    atomic.Bool // the registry's last certificate had an unknown CA
 	fallbacks   atomic.Int64
 	logFallback rate.Sometimes
 }
@@ -54,10 +54,10 @@ func (p *Proxy) newRouter(cfg Config, name string) *router {
 	}
 }
 
-// RoundTrip returns the node's response to a pull if that is a success, or the refusal of a blocked image. Otherwise it
-// asks the registry, so every challenge that dockerd sees is the registry's own.
+// RoundTrip sends pulls to the node, and returns its response if it succeeds or rejects a blocked image. Otherwise it
+// uses the registry, so that all authentication challenges come from the registry.
 func (t *router) RoundTrip(r *http.Request) (*http.Response, error) {
-	if r.Header.Get(ProbeHeader) != "" { // it must not wait for the registry
+	if r.Header.Get(ProbeHeader) != "" { // probes must not wait for the registry
 		return t.toNode.RoundTrip(t.forNode(r))
 	}
 	if !isPull(r) {
@@ -104,7 +104,7 @@ func (t *router) askRegistry(r *http.Request) (*http.Response, error) {
 }
 
 // mustTunnel reports whether dockerd has to verify the registry itself, because the operator may have given it a new CA
-// since the setup. The proxy cannot read these files, as they may belong to root alone.
+// since the setup. The proxy cannot read these files, as they may be readable only by root.
 func (t *router) mustTunnel(ctx context.Context) bool {
 	if !t.lackedCA.Load() {
 		return false

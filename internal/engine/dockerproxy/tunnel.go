@@ -28,8 +28,8 @@ func newDirectDialer() *net.Dialer { return &net.Dialer{Timeout: timing.DockerDi
 func (p *Proxy) tunnel(ctx context.Context, client net.Conn, target string) {
 	server, err := p.dialer.dial(ctx, "tcp", target)
 	if errors.Is(err, syscall.ECONNREFUSED) || os.IsTimeout(err) {
-		// Without a proxy, these errors make the containerd store try an insecure registry on port 80. Behind a proxy,
-		// it does that only for an error with the words "TLS handshake timeout".
+		// Without a proxy, these errors make the containerd image store retry an insecure registry on port 80. Behind a
+		// proxy, it does so only if the error contains "TLS handshake timeout".
 		err = fmt.Errorf("TLS handshake timeout or refusal: %w", err)
 	}
 	if err != nil {
@@ -47,7 +47,7 @@ func (p *Proxy) tunnel(ctx context.Context, client net.Conn, target string) {
 	upload.Wait()
 }
 
-// A dialer makes connections as dockerd did before it had this proxy.
+// A dialer connects using dockerd's original proxy settings.
 type dialer struct {
 	// parentFor returns the proxy for a URL, or nil if it is reached directly.
 	parentFor func(*url.URL) (*url.URL, error)
@@ -110,7 +110,7 @@ func connect(conn net.Conn, user *url.Userinfo, address string) error {
 	if err := request.Write(conn); err != nil {
 		return err
 	}
-	// The buffer takes no bytes of the tunnel, because a TLS server waits for its client.
+	// The buffered reader cannot consume tunnel data, because a TLS server waits for the client to send first.
 	response, err := http.ReadResponse(bufio.NewReader(conn), request) //nolint:bodyclose // the body is the tunnel
 	if err != nil {
 		return err

@@ -18,7 +18,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
-// Content is the text of a file. The zero value stands for a missing file.
+// Content is the text of a file. The zero value represents a missing file.
 type Content struct {
 	Text   string `json:"text"`
 	Exists bool   `json:"exists"`
@@ -26,8 +26,8 @@ type Content struct {
 
 // A Change creates, replaces or deletes one file.
 type Change struct {
-	// Root is the directory that Path must not leave. Set it where a part of Path comes from the node. "": the
-	// directory of Path.
+	// Root is the directory that Path must not escape. Set it if part of Path comes from the node. It defaults to
+	// Path's directory.
 	Root   string  `json:"root,omitempty"`
 	Path   string  `json:"path"`
 	Before Content `json:"before"`
@@ -40,7 +40,7 @@ var (
 	pemBody       = regexp.MustCompile(`(?m)^[A-Za-z0-9+/]+=*\n`)
 )
 
-// Diff returns the change as a unified diff, without logins and without the bytes of a PEM file.
+// Diff returns the change as a unified diff, with credentials and PEM data redacted.
 func (c Change) Diff() string {
 	hide := func(text string) []byte {
 		if strings.HasPrefix(text, "-----BEGIN ") {
@@ -71,7 +71,7 @@ func edit(path string, f func(text string) (string, error)) (Change, error) {
 	return Change{Path: path, Before: before, After: Content{text, true}}, inFile(path, err)
 }
 
-// inFile adds a path to err. It returns nil for nil.
+// inFile prefixes err with path. It returns nil if err is nil.
 func inFile(path string, err error) error {
 	if err == nil {
 		return nil
@@ -79,7 +79,7 @@ func inFile(path string, err error) error {
 	return fmt.Errorf("%s: %w", path, err)
 }
 
-// reversed returns the changes that undo changes, last one first.
+// reversed returns the inverse of each change, in reverse order.
 func reversed(changes []Change) (back []Change) {
 	for _, c := range slices.Backward(changes) {
 		c.Before, c.After = c.After, c.Before
@@ -88,7 +88,7 @@ func reversed(changes []Change) (back []Change) {
 	return back
 }
 
-// writeAll writes changes in order until one fails, and returns the written ones.
+// writeAll writes changes in order, stops at the first error, and returns the changes that were written.
 func writeAll(changes []Change) (written []Change, err error) {
 	for _, c := range changes {
 		if c.Before == c.After {
@@ -139,7 +139,7 @@ func remove(dir, name string) error {
 	return syncParents(dir, name)
 }
 
-// replace atomically writes a file below dir. It keeps the mode and the owner of an existing one.
+// replace atomically writes a file under dir, preserving the mode and owner of an existing file.
 func replace(dir, name, text string) error {
 	if err := atomicfile.MkdirAll(dir, 0o755); err != nil {
 		return err
@@ -159,7 +159,7 @@ func replace(dir, name, text string) error {
 		}
 	}
 	mode := fs.FileMode(0o644)
-	// The original files in a record may have passwords, and so may the headers that a hosts.toml repeats.
+	// Undo records and headers copied into a hosts.toml may contain passwords.
 	if name == recordFile || name == fastStartRecord || strings.Contains(text, "header]") {
 		mode = 0o600
 	}

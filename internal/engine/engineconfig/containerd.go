@@ -14,7 +14,7 @@ import (
 	"github.com/BurntSushi/toml"
 )
 
-const emptyContainerdConfig = "version = 2" // stands for a missing config.toml
+const emptyContainerdConfig = "version = 2" // equivalent to a missing config.toml
 
 // containerdConfig is the part of config.toml that decides where mirrors are configured.
 type containerdConfig struct {
@@ -48,8 +48,8 @@ func (c containerdConfig) hostsDirKey() toml.Key {
 	return toml.Key{"plugins", c.plugin(), "registry", "config_path"}
 }
 
-// importThatConfigures returns a file that config.toml in dir imports, and that configures one of the plugins, or "".
-// Such a file may replace all settings of the plugin.
+// importThatConfigures returns a file imported by dir/config.toml that configures one of the plugins, or "". Such a
+// file may override all of the plugin's settings.
 func (c containerdConfig) importThatConfigures(dir string, plugins ...string) (string, error) {
 	for _, pattern := range c.Imports {
 		if !filepath.IsAbs(pattern) {
@@ -131,7 +131,7 @@ func checkDefaultConfigPath(ctx context.Context, e Engine) error {
 }
 
 // undoContainerd returns the changes that remove the node from all hosts.toml files. They also unset the config_path
-// that setup has set, unless other files need it by now.
+// that setup added, unless other files now depend on it.
 func undoContainerd(e Engine, r record) ([]Change, error) {
 	path, ownDir := filepath.Join(e.Dir, "config.toml"), filepath.Join(e.Dir, "certs.d")
 	var c containerdConfig
@@ -147,7 +147,7 @@ func undoContainerd(e Engine, r record) ([]Change, error) {
 	files, _ := filepath.Glob(filepath.Join(ownDir, "*", "*"))
 	for _, file := range files {
 		isDeleted := slices.ContainsFunc(changes, func(c Change) bool { return c.Path == file && !c.After.Exists })
-		// A file that is older than the setup has not needed config_path.
+		// Files that predate setup did not depend on config_path.
 		if !isDeleted && !r.Originals[file].Exists {
 			return changes, nil
 		}
@@ -158,8 +158,8 @@ func undoContainerd(e Engine, r record) ([]Change, error) {
 	return append(changes, config...), err
 }
 
-// withConfigPath returns the text of a config.toml with an empty config_path set to dir, and the
-// config_path that then applies.
+// withConfigPath sets config_path to dir if it is empty. It returns the edited config.toml and the effective
+// config_path.
 func withConfigPath(text, dir string) (edited, hostsDir string, err error) {
 	var c containerdConfig
 	if _, err := toml.Decode(text, &c); err != nil || c.hostsDir() != "" {
@@ -207,7 +207,7 @@ func activeConfigPath(ctx context.Context, e Engine) (path string, hasCRI bool, 
 	return c.hostsDir(), status != nil, nil
 }
 
-// checkContainerd returns nil if containerd runs and m is the first host of each upstream in its config_path.
+// checkContainerd returns nil if containerd is running and m is the first host of each upstream in its config_path.
 func checkContainerd(ctx context.Context, e Engine, m Mirror) error {
 	path, _, err := activeConfigPath(ctx, e)
 	if err != nil {

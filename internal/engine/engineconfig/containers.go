@@ -10,14 +10,14 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// containersLine opens the node to containers. Written as a full path, the key is valid in any file, even one that has
-// a section "registry".
+// containersLine makes the node reachable from containers. The dotted key is valid even if the file already has a
+// "registry" section.
 const containersLine = "registry.container_port: 5020 # p2pctl setup --containers\n"
 
-// containerPortKey matches a line that turns the port for containers on.
+// containerPortKey matches a line that enables the container port.
 var containerPortKey = regexp.MustCompile(`(?m)^[^#\n]*container_port"?: *"?[1-9]`)
 
-// PlanContainers returns the change of the node's configuration file that opens the node to the containers of its host.
+// PlanContainers returns the configuration change that makes the node reachable from local containers.
 func PlanContainers(path string) (Change, error) {
 	c, err := edit(path, func(text string) (string, error) {
 		text = strings.Replace(text, containersLine, "", 1)

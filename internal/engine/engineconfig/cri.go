@@ -14,7 +14,7 @@ import (
 	cri "k8s.io/cri-api/pkg/apis/runtime/v1"
 )
 
-// maxCRIResponse limits a response in bytes, as the kubelet does.
+// maxCRIResponse is the maximum response size in bytes. It matches the kubelet's limit.
 const maxCRIResponse = 16 << 20
 
 // criStatus returns the status of the runtime with its active configuration, or nil if the engine rejects the call.
@@ -43,7 +43,6 @@ func (e Engine) probeCRI(ctx context.Context, m Mirror, registry string) error {
 	})
 }
 
-// criImages returns the names of the engine's images.
 func criImages(ctx context.Context, e Engine) (names []string, _ error) {
 	err := callSocket(ctx, e.Socket, func(ctx context.Context, conn *grpc.ClientConn) error {
 		list, err := cri.NewImageServiceClient(conn).ListImages(ctx, &cri.ListImagesRequest{})
@@ -72,7 +71,7 @@ func criImageDirs(ctx context.Context, socket string) (dirs []string, _ error) {
 func callSocket(ctx context.Context, socket string, call func(context.Context, *grpc.ClientConn) error) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	// gRPC would reduce the error of its own dial to text.
+	// Dial here, because gRPC would flatten a dial error to a string.
 	raw, err := new(net.Dialer).DialContext(ctx, "unix", socket)
 	if err != nil {
 		return err
@@ -96,9 +95,9 @@ func callSocket(ctx context.Context, socket string, call func(context.Context, *
 		return nil
 	case ctx.Err() != nil:
 		return ctx.Err()
-	case status.Code(err) == codes.DeadlineExceeded: // the server has noticed it first
+	case status.Code(err) == codes.DeadlineExceeded: // the server detected the timeout first
 		return context.DeadlineExceeded
-	case len(trailer) > 0: // the error is the server's own
+	case len(trailer) > 0: // the error came from the server
 		return nil
 	}
 	return fmt.Errorf("call %s: %s", socket, status.Convert(err).Message())

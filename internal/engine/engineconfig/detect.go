@@ -22,8 +22,8 @@ func HasEngineSocket(host fs.FS) bool {
 }
 
 // LacksMirror reports whether an engine is running on a host although no engine's default configuration mentions the
-// node's port. It needs no access to the engine, and can therefore be wrong: a flag or a file elsewhere can name the
-// mirror too. host is the host's root directory.
+// node's port. It does not query the engine, so it misses mirrors configured by a flag or a file elsewhere. host is the
+// host's root directory.
 func LacksMirror(host fs.FS, port string) bool {
 	if !HasEngineSocket(host) || !daemonFilesLackMirror(host, port) {
 		return false
@@ -31,8 +31,8 @@ func LacksMirror(host fs.FS, port string) bool {
 	return !slices.ContainsFunc(Engines(), func(e Engine) bool { return mayName(host, e.Dir[1:], ":"+port) })
 }
 
-// ProxyProblem says why Docker's pulls do not get through the registry proxy that setup has turned on, or returns "".
-// host is the host's root directory.
+// ProxyProblem explains why Docker's pulls do not go through the registry proxy that setup enabled. It returns "" if it
+// finds no problem. host is the host's root directory.
 func ProxyProblem(host fs.FS) string {
 	if _, err := fs.Stat(host, proxyDropInPath[1:]); err != nil {
 		return ""
@@ -46,8 +46,7 @@ func ProxyProblem(host fs.FS) string {
 	return ""
 }
 
-// HostsDirEnv names the variable with which the chart tells its containers the directory of containerd's hosts.toml
-// files.
+// HostsDirEnv is the environment variable that the Helm chart sets to containerd's hosts.toml directory.
 const HostsDirEnv = "P2PCTL_HOSTS_DIR"
 
 // WasOverwritten reports whether setup has configured an engine whose files now lack the node's port: Docker's
@@ -85,8 +84,8 @@ func lacksDockerMirror(host fs.FS, path, port string) bool {
 	})
 }
 
-// WasOverwrittenInPod is WasOverwritten for a directory of hosts.toml files that the chart has set up. It also notices
-// that the files are gone, because the chart always writes one for Docker Hub.
+// WasOverwrittenInPod is like WasOverwritten for a hosts.toml directory set up by the Helm chart. It also detects
+// deleted files, because the chart always writes a file for Docker Hub.
 func WasOverwrittenInPod(hostsDir fs.FS, port string, registries []string) bool {
 	_, err := fs.Stat(hostsDir, filepath.Join(oci.DockerHub, hostsFile))
 	return errors.Is(err, fs.ErrNotExist) || anyHostsFileLacks(hostsDir, ".", port, registries)

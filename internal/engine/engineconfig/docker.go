@@ -74,7 +74,7 @@ func undoDocker(e Engine, r record) ([]Change, error) {
 
 func dockerHostsDir(e Engine) string { return filepath.Join(e.Dir, "certs.d") }
 
-// hosts returns dockerd's hosts.toml files. Docker 29.1 is the first release that knows the capability "referrers".
+// hosts returns dockerd's hosts.toml files. Docker 29.1 is the first release that supports the "referrers" capability.
 func (i dockerInfo) hosts(e Engine) hostsTree {
 	return hostsTree{configPath: dockerHostsDir(e), referrers: i.isAtLeast(29, 1)}
 }
@@ -93,7 +93,7 @@ func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 		Insecure []string `json:"insecure-registries"`
 	}
 	file, _ := read(filepath.Join(e.Dir, daemonFile))
-	_ = decodeDaemonJSON(file.Text, &config) // planDocker reports a file that is not valid
+	_ = decodeDaemonJSON(file.Text, &config) // planDocker reports invalid files
 
 	own, _ := read(i.hosts(e).path(registry))
 	hasDefault := exists(filepath.Join(dockerHostsDir(e), defaultDir, hostsFile))
@@ -105,7 +105,7 @@ func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 		return "this Docker installation supports mirrors only for Docker Hub; " + proxyAdvice
 	case !isFromSetup(own.Text, m):
 		return ""
-	case e.isProxied(i, registry) && !hasDefault: // with a mirror, Docker tries each request without its login first
+	case e.isProxied(i, registry) && !hasDefault: // with a mirror, Docker first tries each request anonymously
 		return "this registry is configured to use the registry proxy"
 	case registry == oci.DockerHub && !own.Exists && !hasDefault:
 		return "the mirror for Docker Hub is configured through the registry-mirrors setting"
@@ -115,7 +115,7 @@ func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 	return ""
 }
 
-// dockerRoute returns the route that dockerd should have for a registry. Unless that is NotAtAll, a probe tests it.
+// dockerRoute returns dockerd's expected route to a registry. Routes other than NotAtAll are later verified by a probe.
 func dockerRoute(e Engine, info dockerInfo, m Mirror, registry string) Route {
 	public := Route{Registry: registry, Reach: PublicOnly, Reason: "Docker does not send credentials to mirrors"}
 	if !info.isSnap() {
@@ -156,20 +156,20 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 		return s
 	}
 	p := prober{expect: expect, probe: probeDocker, settings: settings}
-	if info.isSnap() { // its client has a private /tmp, and so cannot read the login of a test pull
+	if info.isSnap() { // the snap's client has a private /tmp, so it cannot read the probe's credentials
 		p.probe = func(context.Context, Mirror, string) error { return nil }
 		return p, info.checkSnap(m)
 	}
 	return p, nil
 }
 
-// companyProxy returns the proxy that the operator has given dockerd.
+// companyProxy returns the proxy that the operator configured for dockerd.
 func (e Engine) companyProxy(ctx context.Context, info dockerInfo) httpproxy.Config {
 	if info.HTTPSProxy == "" {
 		return httpproxy.Config{}
 	}
 	settings, _, _ := e.takeProxySettings(ctx)
-	if settings.HTTPS == "" && info.HTTPSProxy != proxyURL { // dockerd has it from a flag, or runs without systemd
+	if settings.HTTPS == "" && info.HTTPSProxy != proxyURL { // set by a flag, or dockerd runs without systemd
 		settings.HTTPS, settings.NoProxy = info.HTTPSProxy, info.NoProxy
 	}
 	return settings.config()
@@ -181,7 +181,7 @@ func probeDocker(ctx context.Context, m Mirror, registry string) error {
 	if registry == oci.DockerHub {
 		server = "https://index.docker.io/v1/"
 	}
-	// Without a token of its own, the classic store gives up when a token service refuses the name.
+	// Supply a dummy token. Otherwise the classic image store gives up if the token service rejects the name.
 	logins := fmt.Sprintf(`{"auths": {%q: {"registrytoken": "pullonce-probe"}}, "HttpHeaders": {%q: "1"}}`,
 		server, dockerproxy.ProbeHeader)
 	return probe(ctx, m, registry, func(ctx context.Context, image string, begin func()) error {
@@ -220,7 +220,7 @@ func withDockerMirrors(text string, mirrors []string) (string, error) {
 
 // dockerInfo is what the running dockerd reports about itself.
 type dockerInfo struct {
-	ServerErrors       []string // old clients exit with 0 in spite of them
+	ServerErrors       []string // old clients exit with status 0 despite these errors
 	ServerVersion      string
 	OperatingSystem    string
 	DockerRootDir      string
@@ -228,7 +228,7 @@ type dockerInfo struct {
 	ContainersRunning  int
 	Driver             string
 	DriverStatus       [][2]string
-	HTTPSProxy         string // without its password
+	HTTPSProxy         string // password redacted
 	NoProxy            string
 	LiveRestoreEnabled bool
 	Swarm              struct{ LocalNodeState string }
@@ -239,7 +239,6 @@ type dockerInfo struct {
 	}
 }
 
-// queryDocker runs docker info and returns the result.
 func queryDocker(ctx context.Context) (info dockerInfo, err error) {
 	if dockerIsPodman() {
 		return info, errPodmanWrapper
@@ -268,7 +267,7 @@ func checkDocker(ctx context.Context, e Engine, m Mirror) error {
 	return info.check(e, m)
 }
 
-// CheckDockerInfo is Check for a caller that has dockerd's response to GET /info.
+// CheckDockerInfo is like Check, but uses dockerd's response to GET /info instead of querying it.
 func (e Engine) CheckDockerInfo(response []byte, m Mirror) error {
 	var info dockerInfo
 	if err := json.Unmarshal(response, &info); err != nil {

@@ -14,7 +14,7 @@ import (
 )
 
 // An ExistingMirror is a mirror in an engine's configuration that the farm would bypass, because the node has no
-// explicit url for the registry.
+// explicit url setting for the registry.
 type ExistingMirror struct {
 	Registry string
 	URL      string // without credentials

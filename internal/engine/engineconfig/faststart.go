@@ -32,8 +32,7 @@ const (
 	dropInText = "# Written by p2pctl setup --fast-start.\n[Unit]\nWants=p2pengine.service\n"
 
 	containerdSocket = "/run/containerd/containerd.sock"
-	// ownContainerdSocket belongs to the containerd that dockerd starts when it finds none. dockerd writes its
-	// configuration.
+	// ownContainerdSocket is the socket of the containerd that dockerd starts and configures if none is running.
 	ownContainerdSocket = "/run/docker/containerd/containerd.sock"
 )
 
@@ -42,22 +41,22 @@ const (
 //go:embed p2pengine.service
 var unitText string
 
-// A FastStart makes Docker or containerd use the snapshotter of p2pengine, and undoes that. It has an undo record of
-// its own, and comes on top of the mirror: it is undone before the mirror.
+// A FastStart enables or disables the p2pengine snapshotter in Docker or containerd. It keeps a separate undo record.
+// Fast start depends on the mirror setup, so it must be undone before the mirror is removed.
 type FastStart struct {
 	Engine Engine // its Reload restarts p2pengine and the engine
 	Root   string // the host's root directory, for all files outside of Engine.Dir
-	// OriginalLayers is the flag for p2pengine. The zero value leaves the unit's flag as it is.
+	// OriginalLayers sets p2pengine's --original-layers flag. The zero value leaves the flag unchanged.
 	OriginalLayers OriginalLayers
 }
 
-// FastStart returns the fast start of e. It reports false for an engine that has no snapshotters, or whose files are
-// out of reach.
+// FastStart returns the FastStart for e. It reports false if the engine does not support snapshotters or its files are
+// inaccessible.
 func (e Engine) FastStart() (FastStart, bool) {
 	if e.restart == "" {
 		return FastStart{}, false
 	}
-	// The same command serves both directions: containerd starts p2pengine first, if it has the drop-in.
+	// This command works for both setup and undo: if the drop-in exists, starting containerd starts p2pengine first.
 	e.Reload = "systemctl daemon-reload && systemctl stop p2pengine && systemctl reset-failed " +
 		e.Name + " && " + e.restart +
 		" && if systemctl --quiet is-enabled p2pengine; then systemctl start p2pengine; fi"
@@ -75,7 +74,7 @@ func (f FastStart) IsSetUp() bool {
 	return err == nil
 }
 
-// CheckSupport returns nil if the kernel and the running engine can do fast start, and otherwise the reason.
+// CheckSupport returns an error if the kernel or the running engine does not support fast start.
 func (f FastStart) CheckSupport(ctx context.Context) error {
 	if err := f.checkKernel(); err != nil {
 		return err
@@ -101,8 +100,8 @@ func (f FastStart) CheckSupport(ctx context.Context) error {
 	return nil
 }
 
-// checkKernel finds the usual reasons why a kernel cannot mount unpacked layers. Only the trial mount of p2pengine
-// finds all.
+// checkKernel checks for common reasons why a kernel cannot mount unpacked layers. Only p2pengine's test mount is
+// conclusive.
 func (f FastStart) checkKernel() error {
 	raw, err := os.ReadFile(f.path("/proc/sys/kernel/osrelease"))
 	release := strings.TrimSpace(string(raw))
@@ -119,8 +118,8 @@ func (f FastStart) checkKernel() error {
 
 var versionPattern = regexp.MustCompile(`(\d+)\.(\d+)`)
 
-// checkVersion returns an error if the first version number in text is older than major.minor. A text without one
-// passes.
+// checkVersion returns an error if the first version number in text is older than major.minor. It returns nil if text
+// contains no version.
 func checkVersion(program, text string, major, minor int) error {
 	found := versionPattern.FindStringSubmatch(text)
 	if found == nil {
@@ -142,7 +141,7 @@ func ping(ctx context.Context, socket string) error {
 	})
 }
 
-// Plan returns the changes that turn fast start on; none if the files are already up to date. It writes nothing.
+// Plan returns the changes that enable fast start, or none if the files are already up to date. It writes nothing.
 func (f FastStart) Plan() ([]Change, error) {
 	configPath, flags := f.path(containerdConfigPath), criFlags
 	edits := map[string]func(string) (string, error){}
@@ -163,7 +162,7 @@ func (f FastStart) Plan() ([]Change, error) {
 				"the file already exists: if another engine uses fast start, undo that setup first; " +
 					"otherwise, move your settings to a systemd drop-in and remove the file")
 		}
-		// The unit of an older release stays: a newer text is not worth a restart of the engine.
+		// Keep a unit written by an older release, because updating it is not worth an engine restart.
 		return f.withOriginalLayers(cmp.Or(text, strings.Replace(unitText, "ENGINE_FLAGS", flags, 1))), nil
 	}
 
@@ -206,8 +205,8 @@ func (f FastStart) Check(ctx context.Context) error {
 	return f.checkCRI(ctx)
 }
 
-// Apply writes the changes of Plan, restarts p2pengine and the engine, and waits until Check succeeds. After a failure
-// it restores the files, and restarts them again. Without changes, it only checks.
+// Apply writes the changes from Plan, restarts p2pengine and the engine, and waits for Check to succeed. On failure, it
+// restores the files and restarts both services again. If there are no changes, it only runs Check.
 func (f FastStart) Apply(ctx context.Context, changes []Change) error {
 	if len(changes) == 0 {
 		return f.Check(ctx)
@@ -259,8 +258,8 @@ func (f FastStart) PlanUndo() (changes []Change, err error) {
 	return changes, nil
 }
 
-// Undo deletes the containers and layers of fast start, writes the changes of PlanUndo, and restarts p2pengine and the
-// engine. It fails while a container uses the snapshotter. If the deletion fails, fast start is still turned off.
+// Undo deletes the snapshotter's containers and layers, writes the changes from PlanUndo, and restarts p2pengine and
+// the engine. It fails while a container uses the snapshotter. If the deletion fails, fast start is still turned off.
 func (f FastStart) Undo(ctx context.Context, changes []Change) error {
 	mounts, err := read(f.path("/proc/self/mounts"))
 	if err != nil {
@@ -291,7 +290,7 @@ func (f FastStart) Undo(ctx context.Context, changes []Change) error {
 	return f.removeEmptyStore()
 }
 
-// purge lets containerd and the running snapshotter delete all snapshots, so that both forget them.
+// purge deletes all snapshots through containerd and the running snapshotter, so that both update their metadata.
 func (f FastStart) purge(ctx context.Context) error {
 	args := []string{"--purge"}
 	if f.isDocker() {
@@ -303,15 +302,15 @@ func (f FastStart) purge(ctx context.Context) error {
 	return nil
 }
 
-// removeEmptyStore removes the few files of a snapshotter without snapshots. Nothing here is recursive, so no mount or
-// symlink can lead to other files. SnapshotterDir itself stays, because it can be a mount point.
+// removeEmptyStore removes the files left by an empty snapshotter. It does not recurse, so it cannot follow a mount or
+// symlink to other files. It keeps SnapshotterDir, which may be a mount point.
 func (f FastStart) removeEmptyStore() error {
 	dir := f.path(SnapshotterDir)
 	if err := syscall.Rmdir(filepath.Join(dir, "snapshots")); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return fmt.Errorf("fast start is off, but %s/snapshots could not be removed: %w", SnapshotterDir, err)
 	}
 	for _, name := range []string{"metadata.db", "farm", "purged", "incoming"} {
-		_ = os.Remove(filepath.Join(dir, name)) // they take a few kB
+		_ = os.Remove(filepath.Join(dir, name)) // leftovers take only a few kB
 	}
 	return nil
 }

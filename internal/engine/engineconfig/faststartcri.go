@@ -10,21 +10,20 @@ import (
 	"strings"
 )
 
-// criFlags are the flags of p2pengine when the engine is containerd. In Kubernetes, its node is a pod with the user of
-// the image.
+// criFlags are p2pengine's flags for containerd. In Kubernetes, the node runs in a pod as the image's user.
 const criFlags = "--engine-socket=" + containerdSocket + " --node-user=65532"
 
-// snapshotterDirPrefix and the name of a snapshotter are its directory, unless containerd's configuration has another.
+// snapshotterDirPrefix, followed by a snapshotter's name, is the default name of its directory.
 const snapshotterDirPrefix = "io.containerd.snapshotter.v1."
 
-// IsOtherSnapshotter reports whether dir, the image file system that CRI names, is that of a snapshotter other than
+// IsOtherSnapshotter reports whether dir, the image file system reported by CRI, belongs to a snapshotter other than
 // p2pengine's. containerd 2 does not report the name of its default snapshotter.
 func IsOtherSnapshotter(dir string) bool {
 	name, hasName := strings.CutPrefix(filepath.Base(dir), snapshotterDirPrefix)
 	return hasName && name != Snapshotter
 }
 
-// CanMapIDs reports whether the kernel of the host at root has id-mapped mounts for overlayfs and EROFS.
+// CanMapIDs reports whether the kernel of the host at root supports id-mapped mounts for overlayfs and EROFS.
 func CanMapIDs(root string) bool {
 	release, _ := os.ReadFile(filepath.Join(root, "/proc/sys/kernel/osrelease")) // CheckSupport reports the error
 	return checkVersion("Linux", string(release), 5, 19) == nil
@@ -44,7 +43,7 @@ func (f FastStart) checkCRI(ctx context.Context) error {
 	return errors.New("containerd's CRI plugin is not using the snapshotter " + Snapshotter)
 }
 
-// releaseCRI prepares the CRI plugin for the loss of the snapshotter.
+// releaseCRI prepares the CRI plugin for the removal of the snapshotter.
 //
 // It fails while pods exist, because containerd cannot delete a container whose snapshotter is gone. It removes the
 // images that lack original layers: no other snapshotter could unpack them, and the kubelet would not pull them again.
@@ -65,8 +64,8 @@ func (f FastStart) releaseCRI(ctx context.Context) error {
 	return err
 }
 
-// checkImagesAreComplete returns an error if the snapshotter could not unpack an image that the node has. The kubelet
-// would not pull it again.
+// checkImagesAreComplete returns an error if the snapshotter would be unable to unpack an existing image, because the
+// kubelet would not pull that image again.
 func (f FastStart) checkImagesAreComplete(ctx context.Context) error {
 	incomplete, err := f.incompleteImages(ctx)
 	if err != nil || len(incomplete) == 0 {
@@ -87,7 +86,7 @@ func (f FastStart) incompleteImages(ctx context.Context) (names []string, err er
 	return names, err
 }
 
-// ctr runs containerd's client in the namespace of CRI.
+// ctr runs containerd's client in the CRI namespace.
 func (f FastStart) ctr(ctx context.Context, args ...string) (string, error) {
 	out, err := output(ctx, append([]string{"ctr", "--address", f.Engine.Socket, "--namespace", "k8s.io"}, args...)...)
 	return strings.TrimSpace(string(out)), err

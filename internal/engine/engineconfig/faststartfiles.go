@@ -48,7 +48,7 @@ func withStorageDriver(text string) (string, error) {
 }
 
 // withoutStorageDriver returns the text of a daemon.json with the image store that original selects. If the operator
-// has since chosen another driver, that one is kept.
+// has since chosen another driver, it is kept.
 func withoutStorageDriver(text, original string) (string, error) {
 	now, err := parseDockerStorage(text)
 	if err != nil || now.Driver != Snapshotter {
@@ -77,8 +77,8 @@ func withoutStorageDriver(text, original string) (string, error) {
 	return withJSONValue(text, "features", now.Features)
 }
 
-// withProxyPlugin returns the text of a config.toml that knows the snapshotter. The kubelet reads the free space at its
-// root.
+// withProxyPlugin registers the snapshotter in the text of a config.toml. The kubelet measures free space at the
+// exported root.
 func withProxyPlugin(text string) (string, error) {
 	return withValues(text, toml.Key{"proxy_plugins", Snapshotter}, table{
 		"type": "snapshot", "address": SnapshotterSocket, "exports": table{"root": SnapshotterDir},
@@ -105,7 +105,7 @@ func withoutSnapshotter(text, original string) (string, error) {
 	return text, err
 }
 
-// criTables returns the paths of the CRI plugin's tables for runtime handlers and for the settings of images.
+// criTables returns the paths of the CRI plugin's runtime handler and image settings tables.
 func (c containerdConfig) criTables() (handlers, images toml.Key) {
 	if c.Version > 2 {
 		handlers = toml.Key{"plugins", "io.containerd.cri.v1.runtime", "containerd", "runtimes"}
@@ -115,7 +115,7 @@ func (c containerdConfig) criTables() (handlers, images toml.Key) {
 }
 
 // withoutDefaultSnapshotter undoes withDefaultSnapshotter, which was applied to original. If the operator has since
-// chosen another snapshotter, that one is kept.
+// chosen another snapshotter, it is kept.
 func withoutDefaultSnapshotter(text, original string) (string, error) {
 	var c containerdConfig
 	var now, before table
@@ -124,7 +124,7 @@ func withoutDefaultSnapshotter(text, original string) (string, error) {
 		return "", err
 	}
 	handlers, images := c.criTables()
-	// The handler that setup has listed must stay if the operator has changed it, or has added another one.
+	// Keep the handler that setup added if the operator has modified it or added another.
 	if reflect.DeepEqual(lookup(now, handlers...), builtinHandlers()) && lookup(before, handlers...) == nil {
 		runc := slices.Concat(handlers, toml.Key{"runc"})
 		if text, err = withoutSections(text, func(s section) bool { return slices.Equal(s.header, runc) }); err != nil {
@@ -168,7 +168,7 @@ func withDefaultSnapshotter(text, dir string, mapsIDs bool) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	// containerd 2 ignores these settings in a file of version 2 that lists no handler.
+	// containerd 2 ignores these settings in a version 2 file that lists no handlers.
 	if c.Version == 2 && lookup(all, handlers...) == nil {
 		return withValues(text, handlers, builtinHandlers())
 	}
@@ -177,15 +177,15 @@ func withDefaultSnapshotter(text, dir string, mapsIDs bool) (string, error) {
 
 func builtinHandlers() table { return table{"runc": table{"runtime_type": runcType}} }
 
-// checkFastStart returns an error if a change of the default snapshotter would break the config.toml in dir, whose
-// values are all.
+// checkFastStart returns an error if changing the default snapshotter would break the config.toml in dir. all is the
+// decoded file.
 func (c containerdConfig) checkFastStart(all table, dir string) error {
 	if c.Version < 2 {
 		return errors.New("fast start needs version 2 or later of the containerd configuration format")
 	}
 	handlersPath, imagePath := c.criTables()
 	images, _ := lookup(all, imagePath...).(table)
-	// Each snapshotter unpacks an image for itself, and the kubelet does not pull an image again that the node has.
+	// Each snapshotter unpacks images separately, and the kubelet does not pull an image that is already present.
 	if discards, _ := images["discard_unpacked_layers"].(bool); discards {
 		return errors.New("switching snapshotters requires the original layers: " +
 			"set discard_unpacked_layers = false, restart containerd, and remove the existing images")

@@ -16,14 +16,14 @@ const (
 	hostsFile  = "hosts.toml"
 	defaultDir = "_default" // holds the settings of registries without a directory of their own
 
-	// copyHeader begins a hostsFile that repeats the settings which it hides from the engine.
+	// copyHeader marks a generated hostsFile that contains a copy of the settings it shadows.
 	copyHeader = "# p2pctl setup writes and deletes this whole file. To keep changes of your own, remove this line.\n"
 )
 
-// A hostsTree is the hosts.toml files of containerd or Docker.
+// A hostsTree represents the hosts.toml files of containerd or Docker.
 type hostsTree struct {
 	configPath string // one directory, or a colon-separated list
-	// referrers says that the engine needs the capability of that name. Older engines ignore a file that has it.
+	// referrers reports whether the engine needs the "referrers" capability. Older engines ignore files that list it.
 	referrers bool
 }
 
@@ -41,7 +41,7 @@ func (h hostsTree) dirs(registry string) (dirs []string) {
 	return dirs
 }
 
-// path returns the file that setup writes for a registry. No other directory goes before that file's.
+// path returns the file that setup writes for a registry. Its directory takes precedence over all others.
 func (h hostsTree) path(registry string) string {
 	if first := h.dirs(registry)[0]; exists(first) {
 		return filepath.Join(first, hostsFile)
@@ -97,15 +97,15 @@ func (h hostsTree) planHost(registry string, m Mirror) (Change, error) {
 	return c, err
 }
 
-// isFromSetup reports whether the text of a hosts.toml has no settings of the operator.
+// isFromSetup reports whether a hosts.toml contains only settings written by setup.
 func isFromSetup(text string, m Mirror) bool {
 	rest, err := withoutHosts(text, m.hasURL)
 	isOnlyNode := err == nil && strings.TrimSpace(rest) == ""
 	return isOnlyNode || strings.HasPrefix(text, copyHeader)
 }
 
-// hiddenSettings returns, as the text of a hosts.toml, what the engine would use for a registry without the file that
-// setup writes. current is the text of that file.
+// hiddenSettings returns the registry settings that the generated hosts.toml shadows, in hosts.toml format. current is
+// the generated file's text.
 func (h hostsTree) hiddenSettings(registry, current string, m Mirror) (string, error) {
 	own := filepath.Dir(h.path(registry))
 	isCopy := strings.HasPrefix(current, copyHeader)
@@ -113,7 +113,7 @@ func (h hostsTree) hiddenSettings(registry, current string, m Mirror) (string, e
 		return settings, nil
 	}
 	if exists(own) && !isCopy {
-		return "", nil // the directory has hidden the others before
+		return "", nil // this directory already shadowed the others
 	}
 	for _, dir := range h.dirs(registry) {
 		if dir == own || !exists(dir) {
@@ -135,8 +135,8 @@ func (h hostsTree) hiddenSettings(registry, current string, m Mirror) (string, e
 	return "", nil
 }
 
-// certificateSettings returns the keys of a hosts.toml that name the certificates in dir. Engines find these files by
-// their extensions, but only while there is no hosts.toml.
+// certificateSettings returns hosts.toml settings that list the certificates in dir. Engines find these files by their
+// extensions, but only while there is no hosts.toml.
 func certificateSettings(dir string) string {
 	var settings struct {
 		CA     []string   `toml:"ca,omitempty"`
@@ -157,8 +157,8 @@ func certificateSettings(dir string) string {
 
 var quotedText = regexp.MustCompile(`"[^"\n]+"|'[^'\n]+'`)
 
-// withAbsolutePaths returns the text of the hosts.toml in dir for use in another directory. A string counts as a
-// relative path if it names a file.
+// withAbsolutePaths makes the paths in a hosts.toml from dir absolute, so that it can be used elsewhere. Any string
+// that refers to an existing file in dir is treated as a relative path.
 func withAbsolutePaths(text, dir string) string {
 	return quotedText.ReplaceAllStringFunc(text, func(quoted string) string {
 		path := filepath.Join(dir, quoted[1:len(quoted)-1])
@@ -192,8 +192,7 @@ func (h hostsTree) withHost(text string, m Mirror) (string, error) {
 	return h.withReferrers(text, urls[0])
 }
 
-// withReferrers returns the text of a hosts.toml in which a host has the capability "referrers" if the engine needs it,
-// and lacks it otherwise.
+// withReferrers adds or removes a host's "referrers" capability in a hosts.toml, according to h.referrers.
 func (h hostsTree) withReferrers(text, url string) (string, error) {
 	var all table
 	_, _ = toml.Decode(text, &all) // withHost has checked the syntax
@@ -232,7 +231,6 @@ func (h hostsTree) check(m Mirror, registries ...string) error {
 	return nil
 }
 
-// files returns the paths of all hosts.toml files.
 func (h hostsTree) files() (paths []string) {
 	for _, root := range h.roots() {
 		found, _ := filepath.Glob(filepath.Join(root, "*", hostsFile))
@@ -243,7 +241,7 @@ func (h hostsTree) files() (paths []string) {
 
 // undoHosts returns the changes that remove the node from hosts.toml files.
 func (r record) undoHosts(paths []string) ([]Change, error) {
-	// An entry with a path is the operator's route to hosted names. A later setup would not restore it.
+	// Keep entries with a path. The operator added them for hosted images, and a later setup would not restore them.
 	isMirror := func(url string) bool {
 		return r.isNode(url) && !strings.Contains(strings.TrimSuffix(url, "/"), "/v2/")
 	}

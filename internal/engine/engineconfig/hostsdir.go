@@ -17,8 +17,8 @@ import (
 const probeRegistry = "pullonce-check.invalid"
 
 // HostsDir returns an Engine for containerd that changes only the first directory of configPath, for use in a pod. The
-// directories must have the same paths for containerd and for this process. With a socket, Check also tests that
-// containerd reads the first one.
+// directories must have the same paths for containerd and for this process. If socket is set, Check also tests that
+// containerd reads the first directory.
 func HostsDir(configPath, socket string) Engine {
 	tree := hostsTree{configPath: configPath}
 	return Engine{
@@ -48,7 +48,7 @@ func (h hostsTree) fileProber(m Mirror) prober {
 	return prober{
 		expect: func(registry string) Route {
 			r := h.route(Route{Registry: registry, Reach: ThroughFarm, Reason: "according to its hosts.toml"}, m)
-			r.NeedsSetup = r.Reach == NotAtAll // a pod does not see all files that setup has copied settings from
+			r.NeedsSetup = r.Reach == NotAtAll // a pod cannot see all the files that setup copied from
 			return r
 		},
 		probe:    func(_ context.Context, m Mirror, registry string) error { return h.check(m, registry) },

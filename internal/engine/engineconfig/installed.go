@@ -25,7 +25,7 @@ var (
 	execsPodman      = regexp.MustCompile(`(?m)^exec \S*\bpodman\b`)
 )
 
-// dockerIsPodman reports whether the docker command is a link to Podman, or the script of the package podman-docker.
+// dockerIsPodman reports whether the docker command is a link to Podman, or the podman-docker wrapper script.
 func dockerIsPodman() bool {
 	path, err := exec.LookPath("docker")
 	if err != nil {
@@ -48,7 +48,8 @@ const snapDaemonFile = "/var/snap/docker/current/config/daemon.json"
 
 var errSnap = errors.New("only Docker Hub mirroring is supported when Docker is installed as a snap")
 
-// isSnap reports whether dockerd runs in a snap. Even with another data-root, it then reports the snap's base system.
+// isSnap reports whether dockerd runs in a snap. If data-root was changed, the reported operating system still
+// identifies the snap.
 func (i dockerInfo) isSnap() bool {
 	return strings.HasPrefix(i.DockerRootDir, "/var/snap/") || strings.HasPrefix(i.OperatingSystem, "Ubuntu Core")
 }

@@ -18,17 +18,17 @@ import (
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
-// defaultTokenFile is where the package expects the token.
+// defaultTokenFile is where the system package expects the token.
 const defaultTokenFile = "/etc/p2pd/token"
 
-// A Join is the change of the node's files that makes this host a member of a farm.
+// A Join describes the file changes that add this host to a farm.
 type Join struct {
-	Config    Change // of p2pd.yaml
+	Config    Change // change to p2pd.yaml
 	TokenFile string
 	DataDir   string // "" for the default
 }
 
-// PlanJoin returns the change that sets the key join in the node's configuration file to seeds. It keeps all other
+// PlanJoin returns the change that sets the join key in the node's configuration file to seeds. It keeps all other
 // lines, and adds trust.token_file if that is missing. It sets catalog.expect unless expect is 0.
 func PlanJoin(path string, seeds []string, expect int) (j Join, err error) {
 	j.Config, err = edit(path, func(text string) (string, error) {
@@ -62,7 +62,7 @@ func PlanJoin(path string, seeds []string, expect int) (j Join, err error) {
 	return j, err
 }
 
-// withSeeds returns the valid YAML in text with another value of the key join.
+// withSeeds sets the join key in text, which must be valid YAML.
 func withSeeds(text string, seeds []string) (string, error) {
 	var quoted []string
 	for _, seed := range seeds {
@@ -88,7 +88,7 @@ func withSeeds(text string, seeds []string) (string, error) {
 	return edited, nil
 }
 
-// withExpect returns the valid YAML in text with another value of the key catalog.expect.
+// withExpect sets catalog.expect in text, which must be valid YAML.
 func withExpect(text, value string) (string, error) {
 	edited := text + "catalog.expect: " + value + "\n"
 	if old := findExpect(text); old.Value != "" {
@@ -117,13 +117,13 @@ func findExpect(text string) yaml.Node {
 }
 
 var (
-	// joinKey matches the key join with the lines of its value, and the comments between them.
+	// joinKey matches the join key and its value, including embedded comments.
 	joinKey     = regexp.MustCompile(`(?m)^"?join"?:.*(\n(\s*#.*\n)*([ \t]+[^\s#]|- |\]).*)*`)
 	yamlComment = regexp.MustCompile(`#.*`)
 )
 
-// Apply writes the token and the configuration, and starts p2pd with them, now and at each boot. It restarts the node
-// only if one of the two files has changed, or if isOutdated says that the node does not use them.
+// Apply writes the token and configuration, then enables and starts p2pd. It restarts a running node only if either
+// file changed, or if isOutdated indicates that the node has not loaded them.
 func (j Join) Apply(ctx context.Context, token string, isOutdated bool) error {
 	action := "start"
 	if old, _ := read(j.TokenFile); isOutdated || strings.TrimSpace(old.Text) != token {
@@ -145,7 +145,7 @@ func (j Join) Apply(ctx context.Context, token string, isOutdated bool) error {
 	return err
 }
 
-// writeToken atomically replaces a file that only root and the package's user can read.
+// writeToken atomically writes the token to a file that only root and the p2pd group can read.
 func writeToken(path, token string) error {
 	service, err := user.LookupGroup("p2pd")
 	if err != nil {
@@ -195,7 +195,7 @@ func ServiceEnvironment(ctx context.Context) ([]string, error) {
 	return list, err
 }
 
-// EnableP2pengine starts the service p2pengine, now and at each boot.
+// EnableP2pengine enables and starts the p2pengine service.
 func EnableP2pengine(ctx context.Context) error {
 	_, err := output(ctx, "systemctl", "enable", "--now", "p2pengine")
 	return err

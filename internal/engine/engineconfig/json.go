@@ -65,7 +65,7 @@ func withJSONValue(text, key string, value any) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	for _, m := range slices.Backward(members) { // of repeated keys, dockerd uses the last
+	for _, m := range slices.Backward(members) { // if a key is repeated, dockerd uses the last
 		if strings.EqualFold(m.key, key) {
 			return text[:m.value] + string(encoded) + text[m.end:], nil
 		}

@@ -19,7 +19,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Reach says which of an engine's pulls from a registry use the farm.
+// A Reach describes which of an engine's pulls from a registry use the farm.
 type Reach string
 
 // The values of Reach.
@@ -47,10 +47,10 @@ type Route struct {
 	Registry string `json:"registry"`
 	Reach    Reach  `json:"reach"`
 	Reason   string `json:"reason,omitempty"`
-	// NeedsSetup says that the engine's configuration is missing or out of date. Otherwise Reach is the best that setup
-	// can do.
+	// NeedsSetup indicates that the engine's configuration is missing or out of date. Otherwise Reach is the best that
+	// setup can do.
 	NeedsSetup bool `json:"needs_setup,omitempty"`
-	// Unchecked says why the way from the farm to the registry is not proven, if it was tried.
+	// Unchecked explains why the farm's connection to the registry could not be verified, if a check was attempted.
 	Unchecked string `json:"unchecked,omitempty"`
 }
 
@@ -66,8 +66,8 @@ func (r Route) Summary() string {
 	return text
 }
 
-// GroupBypassed returns routes for display. Those that bypass the farm for the same reason become one, with a name such
-// as "ghcr.io and 10 more".
+// GroupBypassed merges routes that bypass the farm for the same reason, for display. A merged route has a name such as
+// "ghcr.io and 10 more".
 func GroupBypassed(routes []Route) (grouped []Route) {
 	count := map[string]int{} // by summary
 	for _, r := range routes {
@@ -88,19 +88,19 @@ func GroupBypassed(routes []Route) (grouped []Route) {
 
 // A prober tests the routes of a running engine.
 type prober struct {
-	// expect returns the route that follows from the kind of engine and from its settings.
+	// expect returns the expected route, given the engine's type and settings.
 	expect func(registry string) Route
 	// probe returns nil if the engine's pulls from registry reach the node, and ErrInactive if they do not.
 	probe func(ctx context.Context, m Mirror, registry string) error
 	// settings returns how the engine connects to a registry without the node.
 	settings func(registry string) registrySettings
-	// advice is added to the reason when they do not.
+	// advice is appended to the route's reason if probe returns ErrInactive.
 	advice string
 }
 
-// Routes returns how the running engine pulls from each upstream of m. It probes all of them at once, except those
-// that the engine is known not to mirror. A probe that times out is repeated for e.Wait. An error means that the
-// engine or the node did not respond.
+// Routes returns how the running engine pulls from each upstream of m. It probes them concurrently, except those that
+// the engine is known not to mirror. A probe that times out is retried for up to e.Wait. An error means that the engine
+// or the node did not respond.
 func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 	p, err := e.inspect(ctx, e, m)
 	if err != nil {
@@ -128,7 +128,7 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 	return routes, probes.Wait()
 }
 
-// repeatProbe calls probe again for as long as it times out, but at most for e.Wait.
+// repeatProbe calls probe, retrying after timeouts for up to e.Wait.
 func (e Engine) repeatProbe(probe func() error) error {
 	for deadline := time.Now().Add(e.Wait); ; {
 		if err := probe(); !errors.Is(err, errProbeTimeout) || time.Now().After(deadline) {
@@ -158,8 +158,8 @@ var errProbeTimeout = fmt.Errorf("the node received no request from the test pul
 // A pullFunc makes an engine pull an image, and calls begin when the engine starts to do so.
 type pullFunc func(ctx context.Context, image string, begin func()) error
 
-// probe pulls an image of registry that cannot exist. It returns nil as soon as the request has reached the node, and
-// ErrInactive if the pull ends or times out before that.
+// probe pulls a nonexistent image from registry. It returns nil as soon as the request has reached the node, and
+// ErrInactive if the pull finishes or times out first.
 func probe(ctx context.Context, m Mirror, registry string, pull pullFunc) error {
 	path := oci.ProbePrefix + strings.ToLower(rand.Text())
 	pulling, stop := context.WithTimeout(ctx, callTimeout)
@@ -192,7 +192,7 @@ func probe(ctx context.Context, m Mirror, registry string, pull pullFunc) error 
 	}
 }
 
-// hasSeen asks the node whether an engine has requested the repository of a probe.
+// hasSeen asks the node whether an engine has requested a probe's repository.
 func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -211,9 +211,9 @@ func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error
 	return response.StatusCode == http.StatusOK, nil
 }
 
-// pullByClient runs an engine's command line client, with logins in place of the operator's own. command returns the
-// arguments, given the path of the file with these logins. Docker and Podman both print a line just before they pull an
-// image without a tag, so the first output calls begin.
+// pullByClient runs an engine's CLI with the credentials in logins instead of the operator's. command returns the
+// command line, given the path of the credentials file. begin is called on the first output, because Docker and Podman
+// both print a line just before pulling an untagged image.
 func pullByClient(ctx context.Context, logins string, begin func(), command func(file string) []string) error {
 	dir, err := os.MkdirTemp("", "pullonce-probe")
 	if err != nil {
@@ -234,7 +234,7 @@ func pullByClient(ctx context.Context, logins string, begin func(), command func
 	return nil
 }
 
-// A watchedOutput collects the output of a program, and reports its beginning.
+// A watchedOutput collects a program's output and calls onFirst on the first write.
 type watchedOutput struct {
 	text    bytes.Buffer
 	onFirst func()

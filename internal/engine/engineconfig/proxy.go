@@ -39,7 +39,7 @@ EnvironmentFile=-` + dockerdEnvPath + `
 # The node may not read daemon.json, so this tells it whether settings there override the proxy.
 ExecStartPre=-/bin/sh -c 'grep -Ec "(https|no)-proxy. *:" /etc/docker/daemon.json >/` + overridesPath + "'\n"
 
-	// These files are relative to the host's root directory. p2pd-proxy.socket writes the second one.
+	// These paths are relative to the host's root directory. p2pd-proxy.socket writes stoppedPath.
 	overridesPath = "run/pullonce-proxy-overrides"
 	stoppedPath   = "run/pullonce-proxy-stopped"
 
@@ -48,32 +48,35 @@ ExecStartPre=-/bin/sh -c 'grep -Ec "(https|no)-proxy. *:" /etc/docker/daemon.jso
 	proxyConfigPath = dockerproxy.Dir + "/" + dockerproxy.ConfigFile
 	certificatePath = dockerproxy.Dir + "/" + dockerproxy.CertificateFile
 	keyPath         = dockerproxy.Dir + "/" + dockerproxy.KeyFile
-	// movedProxiesPath keeps the key "proxies" of daemon.json, which would override dockerd's environment.
+	// movedProxiesPath stores the "proxies" value removed from daemon.json, where it would override dockerd's
+	// environment.
 	movedProxiesPath = dockerproxy.Dir + "/daemon-proxies.json"
 
-	// stopUnusedProxy ends each restart, because a failed setup restores the files and repeats the command.
+	// stopUnusedProxy is appended to every restart command, because a failed setup reruns the command after restoring
+	// the files.
 	stopUnusedProxy = " && { test -e " + proxyDropInPath + " || systemctl stop p2pd-proxy.socket p2pd-proxy.service; }"
 	restartDocker   = "systemctl daemon-reload && systemctl reset-failed docker && systemctl restart docker"
 	restartProxy    = "systemctl restart p2pd-proxy.service"
 )
 
-// UsesProxy reports whether setup has made the registry proxy the HTTPS proxy of this host's dockerd.
+// UsesProxy reports whether setup has configured dockerd to use the registry proxy.
 func UsesProxy() bool {
 	_, err := os.Stat(proxyDropInPath)
 	return err == nil
 }
 
-// A ProxyPlan turns Docker's registry proxy on or off. The proxy comes on top of the mirror, and is undone before it.
+// A ProxyPlan enables or disables Docker's registry proxy. The proxy depends on the mirror setup, so it must be
+// disabled before the mirror is removed.
 type ProxyPlan struct {
 	Changes []Change
-	// RestartsDocker is false if only the proxy has to restart, or nothing.
+	// RestartsDocker reports whether applying the plan restarts Docker.
 	RestartsDocker bool
-	// Effects has what an operator must know beforehand, one sentence each.
+	// Effects lists what an operator must know beforehand, one sentence each.
 	Effects []string
 
 	settings   proxySettings
 	config     dockerproxy.Config
-	hostsFiles []Change // those of Changes that belong to the mirror
+	hostsFiles []Change // the subset of Changes that belongs to the mirror setup
 }
 
 // After returns an Engine whose Plan assumes that plan has been applied.
@@ -112,7 +115,7 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 			config.Registries[name], addresses = registry, append(addresses, dockerproxy.Address(name))
 		}
 	}
-	encoded, _ := json.MarshalIndent(config, "", "  ") // it has only strings
+	encoded, _ := json.MarshalIndent(config, "", "  ") // encoding strings cannot fail
 	files := map[string]string{
 		proxyConfigPath: string(encoded) + "\n",
 		proxyEnvPath:    settings.forProxy().file(),
@@ -126,7 +129,7 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 		}
 		files[certificatePath], files[keyPath] = string(certificate), string(key)
 	}
-	// In this order the drop-in comes last, so dockerd can start whenever setup is interrupted.
+	// The drop-in sorts last, so dockerd can still start if setup is interrupted at any point.
 	for _, path := range slices.Sorted(maps.Keys(files)) {
 		c, err := edit(path, func(string) (string, error) { return files[path], nil })
 		if err != nil {
@@ -145,7 +148,7 @@ func (e Engine) PlanProxy(ctx context.Context, m Mirror) (plan ProxyPlan, err er
 	return plan, nil
 }
 
-// checkProxyUnits returns an error unless Docker runs, and no other user can pose as the node or as the proxy.
+// checkProxyUnits verifies that Docker is running and that no other user can impersonate the node or the proxy.
 func checkProxyUnits(ctx context.Context) error {
 	if !isActive(ctx, "p2pd-ports.service") {
 		return errors.New("the proxy needs p2pd-ports.service, which prevents other users " +
@@ -200,7 +203,7 @@ func (e Engine) takeProxySettings(ctx context.Context) (proxySettings, []Change,
 }
 
 // proxiedRegistry returns the settings with which the proxy can connect to a registry as dockerd does. If there are
-// none, the proxy must tunnel that registry, and the error says why.
+// none, the proxy must tunnel that registry, and the error explains why.
 func (e Engine) proxiedRegistry(
 	ctx context.Context, info dockerInfo, m Mirror, name string,
 ) (registry dockerproxy.Registry, err error) {
@@ -239,7 +242,7 @@ func (e Engine) proxiedRegistry(
 	return registry, nil
 }
 
-// tlsSettings are the keys about TLS for one host in a hosts.toml.
+// tlsSettings holds the TLS settings for one host in a hosts.toml.
 type tlsSettings struct {
 	CA         any // a path, or a list of paths
 	Client     any
@@ -255,7 +258,7 @@ func readTLSSettings(path string) ([]tlsSettings, error) {
 	return append(slices.Collect(maps.Values(server.Host)), server), err
 }
 
-// authorities returns the paths in s.CA. Relative ones are below dir.
+// authorities returns the paths in s.CA, resolving relative paths against dir.
 func (s tlsSettings) authorities(dir string) (paths []string) {
 	values, isList := s.CA.([]any)
 	if !isList {
@@ -282,7 +285,7 @@ func (i dockerInfo) isListedInsecure(registry string) bool {
 	return isListed && !index.Secure
 }
 
-// hasInsecureAddress reports whether a registry resolves to an address in a network of insecure-registries.
+// hasInsecureAddress reports whether a registry resolves to an address in a network listed in insecure-registries.
 func (i dockerInfo) hasInsecureAddress(ctx context.Context, registry string) bool {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
@@ -293,7 +296,7 @@ func (i dockerInfo) hasInsecureAddress(ctx context.Context, registry string) boo
 	})
 }
 
-// restartEffects says what a restart of dockerd does to its containers.
+// restartEffects describes how restarting dockerd affects its containers.
 func (i dockerInfo) restartEffects() []string {
 	const restarts = "Docker will restart."
 	switch {
@@ -310,14 +313,14 @@ func (i dockerInfo) restartEffects() []string {
 		"daemon.json, and run systemctl reload docker."}
 }
 
-// forProxy returns e for changes of the proxy's files, which have an undo record of their own.
+// forProxy returns a copy of e for changing the proxy's files, which have a separate undo record.
 func (e Engine) forProxy(reload string) Engine {
 	e.Dir, e.Reload, e.beforeUndo = dockerproxy.Dir, reload+stopUnusedProxy, nil
 	return e
 }
 
-// ApplyProxy writes the changes of PlanProxy, restarts what has to read them, and waits until a pull reaches the node
-// through the proxy. After a failure, or when ctx ends, it restores the files and restarts again.
+// ApplyProxy writes the changes from PlanProxy, restarts the affected services, and waits until a pull reaches the node
+// through the proxy. On failure or cancellation, it restores the files and restarts the services again.
 func (e Engine) ApplyProxy(ctx context.Context, m Mirror, plan ProxyPlan) error {
 	if err := makeProxyDir(); err != nil {
 		return err
@@ -335,8 +338,8 @@ func (e Engine) ApplyProxy(ctx context.Context, m Mirror, plan ProxyPlan) error 
 	})
 }
 
-// makeProxyDir creates the directory for the proxy's key and for the password of the company's proxy. Only root and
-// the proxy can read it.
+// makeProxyDir creates the directory for the proxy's key and the corporate proxy's password. Only root and the proxy
+// can read it.
 func makeProxyDir() error {
 	group, err := user.LookupGroup(proxyUser)
 	if err != nil {
@@ -358,7 +361,7 @@ func removeEmptyProxyDir() {
 	_ = os.Remove(dockerproxy.Dir)
 }
 
-// PlanProxyUndo returns the plan that gives dockerd its earlier proxy settings back. It needs neither the node nor a
+// PlanProxyUndo returns the plan that restores dockerd's original proxy settings. It needs neither the node nor a
 // running dockerd.
 func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
 	moved, err := read(movedProxiesPath)
@@ -367,7 +370,7 @@ func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
 	}
 	if moved.Exists {
 		c, err := edit(filepath.Join(e.Dir, daemonFile), func(text string) (string, error) {
-			if strings.Contains(text, `"proxies"`) { // the operator has written newer ones
+			if strings.Contains(text, `"proxies"`) { // keep the operator's newer settings
 				return text, nil
 			}
 			return withJSONValue(text, "proxies", json.RawMessage(moved.Text))
@@ -387,7 +390,7 @@ func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
 		plan.Changes = append(plan.Changes, Change{Path: path, Before: file})
 	}
 	plan.Changes = slices.DeleteFunc(plan.Changes, func(c Change) bool { return c.Before == c.After })
-	info, _ := queryDocker(ctx) // without it, the advice is poorer, and no hosts.toml returns
+	info, _ := queryDocker(ctx) // on error, advice is less accurate and no hosts.toml is restored
 	if plan.RestartsDocker = UsesProxy() || info.HTTPSProxy == proxyURL; plan.RestartsDocker {
 		plan.Effects = info.restartEffects()
 	}
@@ -396,9 +399,9 @@ func (e Engine) PlanProxyUndo(ctx context.Context) (plan ProxyPlan, err error) {
 	return plan, nil
 }
 
-// planHostsFiles returns the changes that give the registries of the proxy a hosts.toml again.
+// planHostsFiles returns the changes that restore hosts.toml files for the proxied registries.
 func (e Engine) planHostsFiles(info dockerInfo) (changes []Change) {
-	config, _ := dockerproxy.ReadConfig(dockerproxy.Dir) // a damaged one has no registries
+	config, _ := dockerproxy.ReadConfig(dockerproxy.Dir) // a corrupt file yields no registries
 	m := Mirror{Address: config.Node, Builtin: slices.Sorted(maps.Keys(config.Registries))}
 	if m.Validate() != nil {
 		return nil
@@ -411,7 +414,7 @@ func (e Engine) planHostsFiles(info dockerInfo) (changes []Change) {
 	return changes
 }
 
-// UndoProxy writes the changes of PlanProxyUndo, restarts dockerd if it runs, and stops the proxy.
+// UndoProxy writes the changes from PlanProxyUndo, restarts dockerd if it is running, and stops the proxy.
 func (e Engine) UndoProxy(ctx context.Context, plan ProxyPlan) error {
 	defer removeEmptyProxyDir()
 	if len(plan.hostsFiles) > 0 {

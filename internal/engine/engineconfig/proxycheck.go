@@ -18,8 +18,8 @@ import (
 	"github.com/pullonce/pullonce/internal/engine/dockerproxy"
 )
 
-// probeProxy returns nil if a pull of dockerd reaches the node through the proxy. It pulls a hosted name, which needs
-// no internet and has no mirror.
+// probeProxy verifies that dockerd's pulls reach the node through the proxy. It uses a hosted image name, which needs
+// no internet access and has no mirror.
 func (e Engine) probeProxy(ctx context.Context, m Mirror) error {
 	info, err := queryDocker(ctx)
 	if err != nil {
@@ -28,7 +28,7 @@ func (e Engine) probeProxy(ctx context.Context, m Mirror) error {
 	if info.HTTPSProxy != proxyURL {
 		return fmt.Errorf("docker info reports the HTTPS proxy %q instead of %s", info.HTTPSProxy, proxyURL)
 	}
-	if !isActive(ctx, "p2pd-proxy.socket") { // whoever responds to the probe then is not the proxy
+	if !isActive(ctx, "p2pd-proxy.socket") { // another process could be listening on the proxy's port
 		return errors.New("p2pd-proxy.socket is not active")
 	}
 	if err := e.repeatProbe(func() error { return probeDocker(ctx, m, m.HostedPrefix) }); err != nil {
@@ -51,7 +51,7 @@ func (e Engine) CheckProxy(ctx context.Context, m Mirror) error {
 	return err
 }
 
-// isProxied reports whether the proxy hands dockerd's pulls from a registry to the node.
+// isProxied reports whether the proxy forwards dockerd's pulls from a registry to the node.
 func (e Engine) isProxied(info dockerInfo, registry string) bool {
 	if e.plannedProxy != nil {
 		_, isListed := e.plannedProxy.Registries[registry]
@@ -65,8 +65,8 @@ func (e Engine) isProxied(info dockerInfo, registry string) bool {
 	return isListed
 }
 
-// proxyRoutes returns dockerRoute for a dockerd that has the proxy. A registry that the proxy only tunnels keeps the
-// route of its mirror.
+// proxyRoutes returns the equivalent of dockerRoute for a dockerd that uses the proxy. Registries that are only
+// tunnelled keep their mirror route.
 func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func(registry string) Route {
 	works := e.probeProxy(ctx, m) == nil
 	return func(registry string) Route {
@@ -83,8 +83,8 @@ func (e Engine) proxyRoutes(ctx context.Context, info dockerInfo, m Mirror) func
 	}
 }
 
-// checkEgress returns an error if the proxy cannot reach a registry that dockerd's earlier settings reach. The proxy
-// has another user, whom a firewall or the mode of a CA file can stop.
+// checkEgress returns an error if the proxy cannot reach a registry that is reachable with dockerd's original settings.
+// The proxy runs as a different user, so firewall rules or CA file permissions may block it.
 func checkEgress(ctx context.Context, m Mirror, earlier proxySettings) error {
 	config, err := dockerproxy.ReadConfig(dockerproxy.Dir)
 	if err != nil {
@@ -109,7 +109,8 @@ func checkEgress(ctx context.Context, m Mirror, earlier proxySettings) error {
 	return checks.Wait()
 }
 
-// getUnverified sends a GET request to target. It sends nothing secret, and so accepts any certificate.
+// getUnverified sends a GET request to target. It skips certificate verification, because the request contains no
+// secrets.
 func getUnverified(
 	ctx context.Context, proxy httpproxy.Config, target string, timeout time.Duration,
 ) (*http.Response, error) {
@@ -139,7 +140,7 @@ func pingRegistry(ctx context.Context, proxy httpproxy.Config, target string, ti
 	return errors.New(strings.TrimSpace(string(cause)))
 }
 
-// DockerProxiesHostedNames reports whether dockerd has a company's proxy, and would send the hosted prefix there.
+// DockerProxiesHostedNames reports whether dockerd would send requests for hosted images to a corporate proxy.
 func DockerProxiesHostedNames(ctx context.Context, m Mirror) bool {
 	info, err := queryDocker(ctx)
 	hasProxy := err == nil && info.HTTPSProxy != ""

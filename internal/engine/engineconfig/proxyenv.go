@@ -15,10 +15,9 @@ import (
 	"golang.org/x/net/http/httpproxy"
 )
 
-// An environment holds the variables of a process by name.
 type environment map[string]string
 
-// proxySettings are the settings of dockerd for its connections, apart from those that setup adds.
+// proxySettings holds dockerd's proxy and CA settings, excluding any added by setup.
 type proxySettings struct {
 	HTTP     string `json:"http-proxy"`
 	HTTPS    string `json:"https-proxy"`
@@ -45,7 +44,7 @@ func (s proxySettings) config() httpproxy.Config {
 	return httpproxy.Config{HTTPProxy: s.HTTP, HTTPSProxy: s.HTTPS, NoProxy: s.NoProxy}
 }
 
-// forProxy returns the environment in which the registry proxy connects as dockerd did.
+// forProxy returns an environment that gives the registry proxy dockerd's original settings.
 func (s proxySettings) forProxy() environment {
 	env := environment{"SSL_CERT_FILE": s.certFile, "SSL_CERT_DIR": s.certDirs}
 	env.setBothCases("HTTP_PROXY", s.HTTP)
@@ -64,13 +63,13 @@ func (s proxySettings) forDockerd(addresses []string, trustedDir string) environ
 	env.setBothCases("HTTPS_PROXY", proxyURL)
 	env.setBothCases("NO_PROXY", strings.Join(kept, ","))
 	if s.HTTP != "" {
-		// The removed entries of NO_PROXY apply to plain HTTP too, and only the registry proxy still has them.
+		// The removed NO_PROXY entries also apply to plain HTTP, and now only the registry proxy has them.
 		env.setBothCases("HTTP_PROXY", proxyURL)
 	}
 	return env
 }
 
-// isExempt reports whether dockerd connects to an address directly when it has this NO_PROXY.
+// isExempt reports whether the NO_PROXY value noProxy makes dockerd connect to address directly.
 func isExempt(address, noProxy string) bool {
 	config := httpproxy.Config{HTTPSProxy: proxyURL, NoProxy: noProxy}
 	proxy, _ := config.ProxyFunc()(&url.URL{Scheme: "https", Host: address})
@@ -121,7 +120,7 @@ func (env environment) addLines(text string) {
 }
 
 // addUnit adds the variables of a unit, from the output of systemctl show for Environment and EnvironmentFiles. It
-// leaves out the file at skip.
+// ignores the file at skip.
 func (env environment) addUnit(properties, skip string) error {
 	var files []string
 	for line := range strings.Lines(properties) {
@@ -149,8 +148,8 @@ func (env environment) addUnit(properties, skip string) error {
 	return nil
 }
 
-// unitEnvironment returns the environment that systemd would give a service without the file at skip. The running
-// dockerd cannot tell, because that file may already hide the operator's settings.
+// unitEnvironment returns the environment that systemd would give a service without the file at skip. Querying dockerd
+// would not work, because that file may already override the operator's settings.
 func unitEnvironment(ctx context.Context, name, skip string) (environment, error) {
 	defaults, err := output(ctx, "systemctl", "show-environment")
 	if err != nil {

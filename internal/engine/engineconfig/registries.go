@@ -19,7 +19,7 @@ const dropInHeader = `# Written by p2pctl setup. Each entry replaces the entry w
 # Run p2pctl setup again after you have changed such an entry.
 `
 
-// whyUnmirrored returns the reason why Podman and CRI-O cannot have the node as a mirror of a registry, or "".
+// whyUnmirrored explains why Podman and CRI-O cannot use the node as a mirror for registry, or returns "".
 func whyUnmirrored(e Engine, registry string) string {
 	switch {
 	case strings.Contains(registry, ":"):
@@ -89,7 +89,7 @@ func planRegistries(_ context.Context, e Engine, m Mirror) ([]Change, error) {
 func withMirror(own table, registry string, m Mirror) (table, error) {
 	entry := table{"location": registry}
 	maps.Copy(entry, own)
-	// A mirror must not bypass an operator who has blocked the registry, or has redirected it to another one.
+	// The mirror must not circumvent a block or redirect configured by the operator.
 	if blocked, _ := entry["blocked"].(bool); blocked || entry["location"] != registry {
 		return nil, fmt.Errorf("the registry configuration blocks or redirects %s: add the mirrors manually", registry)
 	}
@@ -134,7 +134,7 @@ func undoRegistries(e Engine, r record) ([]Change, error) {
 			return s.header.String() == "registry.mirror" && r.isNode(locationOf(s.values))
 		})
 		var all table
-		_, _ = toml.Decode(text, &all) // err has the syntax error
+		_, _ = toml.Decode(text, &all) // withoutSections reports syntax errors
 		if slices.ContainsFunc(tables(all["registry"]), hasNode) {
 			return "", errByHand
 		}
@@ -143,7 +143,7 @@ func undoRegistries(e Engine, r record) ([]Change, error) {
 	return slices.Concat(own, signatures, others), err
 }
 
-// entryFor returns the entry for a registry: the one with its name, or else the longest wildcard that matches, or nil.
+// entryFor returns the entry that matches name exactly, or else the longest matching wildcard entry, or the zero value.
 func entryFor[T any](entries map[string]T, name string) T {
 	entry, found := entries[name]
 	for !found && name != "" {
@@ -186,9 +186,9 @@ func checkPodman(ctx context.Context, e Engine, m Mirror) error {
 	return e.CheckPodmanRegistries(out, m)
 }
 
-// CheckPodmanRegistries is Check for a caller that has the field "registries" of Podman's info.
+// CheckPodmanRegistries is like Check, but uses the given "registries" field of Podman's info response.
 func (e Engine) CheckPodmanRegistries(response []byte, m Mirror) error {
-	var registries map[string]json.RawMessage // the key "search" has another type
+	var registries map[string]json.RawMessage // the "search" value has a different type
 	if err := json.Unmarshal(response, &registries); err != nil {
 		return err
 	}
@@ -202,13 +202,12 @@ func (e Engine) CheckPodmanRegistries(response []byte, m Mirror) error {
 	return nil
 }
 
-// checkCRIO returns nil if CRI-O is running. It does not report its mirrors.
+// checkCRIO returns nil if CRI-O is running. CRI-O does not report its mirrors.
 func checkCRIO(ctx context.Context, e Engine, _ Mirror) error {
 	_, err := criStatus(ctx, e.Socket)
 	return err
 }
 
-// inspectRegistries returns the prober of Podman or CRI-O.
 func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) {
 	if err := e.Check(ctx, Mirror{}); err != nil { // without upstreams, it only tests that the engine responds
 		return prober{}, err
@@ -237,8 +236,8 @@ func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) 
 	return p, err
 }
 
-// mirrorURLs returns the mirrors in an entry of registries.conf, except the node. A path follows /v2/, as in the key
-// url of an upstream.
+// mirrorURLs returns the mirrors in an entry of registries.conf, except the node. Any path is placed after /v2/, as in
+// an upstream's url setting.
 func mirrorURLs(entry table, m Mirror) (urls []string) {
 	for _, mirror := range mirrorsOf(entry) {
 		location := locationOf(mirror)

@@ -8,7 +8,7 @@ import (
 
 const (
 	reservationUnit = "/usr/lib/systemd/system/p2pd-ports.service"
-	// reservationMarker is the condition of that unit (ADR 24).
+	// reservationMarker must exist for reservationUnit to start (ADR 24).
 	reservationMarker = "/var/lib/p2pd-ports.enabled"
 )
 
@@ -19,12 +19,12 @@ func HasNeverReserved() bool {
 	return exists(reservationUnit) && !exists(reservationMarker) && mask != os.DevNull
 }
 
-// ReservePorts keeps other users off the registry's ports, now and at each boot.
+// ReservePorts prevents other users from binding the registry's ports, now and after each boot.
 func ReservePorts(ctx context.Context) error {
 	if err := os.WriteFile(reservationMarker, nil, 0o644); err != nil {
 		return fmt.Errorf("reserve the registry's ports: %w", err)
 	}
-	// systemd does not run while a machine image is built.
+	// Ignore errors, because systemd is not running during a machine image build.
 	_, _ = output(ctx, "systemctl", "start", "p2pd-ports.service")
 	return nil
 }

@@ -1,10 +1,13 @@
-// Package engineconfig makes a container engine pull through the node on its host or use fast start, and undoes that.
-// For engines inside containers, it opens a port in the configuration of the node.
+// Package engineconfig configures container engines to pull through the local node or use fast start, and reverts those
+// changes. It can also configure the node to accept pulls from engines inside containers.
 //
-// Because engines silently ignore a bad configuration, a change succeeds only when a pull reaches the node;
-// otherwise the files are restored. A change never breaks a pull that worked: it carries over the settings that the
-// engine has for a registry, or skips that registry. Undo removes only the entries that belong to Pullonce, and so
-// keeps later edits. Only one process may change an engine at a time.
+// An [Engine] represents a container engine, a [Mirror] the node, and a [Change] an edit to one file. Start with
+// [Engine.Plan] and [Engine.Apply]. [FastStart] and [ProxyPlan] build on the mirror setup.
+//
+// Because engines silently ignore invalid settings, a change succeeds only if a test pull reaches the node; otherwise
+// the files are restored. To keep existing pulls working, setup either preserves the engine's settings for a registry
+// or skips that registry. Undo removes only Pullonce's entries, so later edits survive. Only one process may change an
+// engine at a time.
 package engineconfig
 
 import (
@@ -32,17 +35,18 @@ type Mirror struct {
 	// Builtin are the upstreams that the node mirrors only by default. Because the host may never use them, Plan skips
 	// those that conflict with the engine's settings, and Check does not require them.
 	Builtin []string
-	// Aliases maps the upstreams that are only a name for another registry to the host of that registry.
+	// Aliases maps each upstream that is an alias for another registry to that registry's host.
 	Aliases map[string]string
 	// ExplicitURL lists the upstreams for which the operator has set a url.
 	ExplicitURL []string
 	// HostedPrefix is the registry name of the farm's own images, such as farm.internal, or "".
 	HostedPrefix string
-	// NotRunning says that the node has not started yet, so that no pull can test the mirror.
+	// NotRunning indicates that the node has not started yet, so test pulls are not possible.
 	NotRunning bool
-	// NeedsPeers says that the node depends on hosts that may start later: it has no egress, or has not joined yet.
+	// NeedsPeers indicates that the node depends on hosts that may start later: it has no egress, or has not joined
+	// yet.
 	NeedsPeers bool
-	// OwnProblem returns why this node itself does not reach an upstream, or "". It may be nil.
+	// OwnProblem returns the reason this node cannot reach an upstream directly, or "". It may be nil.
 	OwnProblem func(registry string) string
 
 	skipsDockerHub bool // see Skip
@@ -57,7 +61,7 @@ func (m Mirror) requires(upstream string) bool { return slices.Contains(m.Upstre
 
 func (m Mirror) url() string { return "http://" + m.Address }
 
-// isAt reports whether host:port is the node. A node on 127.0.0.1 or ::1 listens on both, and so is localhost too.
+// isAt reports whether host:port is the node. A node on 127.0.0.1 or ::1 listens on both, so localhost also matches.
 func (m Mirror) isAt(address string) bool {
 	if host, port, _ := net.SplitHostPort(address); strings.EqualFold(host, "localhost") {
 		address = net.JoinHostPort("127.0.0.1", port)
@@ -98,13 +102,13 @@ func (m Mirror) Validate() error {
 // ErrInactive means that the engine responds but does not use the mirror.
 var ErrInactive = errors.New("the mirror is not in the engine's active configuration")
 
-// An Engine is a container engine of this host.
+// An Engine is a container engine on this host.
 type Engine struct {
-	Name   string        // also the name of its program
-	Dir    string        // directory of its configuration
-	Reload string        // shell command that makes it read its configuration; "": none is needed
-	Socket string        // path of its CRI socket
-	Wait   time.Duration // how long it may take to report a change
+	Name   string        // engine and executable name
+	Dir    string        // configuration directory
+	Reload string        // shell command that reloads the configuration; "" if not needed
+	Socket string        // CRI socket path
+	Wait   time.Duration // how long to wait for a change to take effect
 	// HasCustomReload indicates that the operator specified Reload, so it is never replaced by a restart.
 	HasCustomReload bool
 
@@ -115,13 +119,13 @@ type Engine struct {
 	images   func(context.Context, Engine) (names []string, err error) // may be nil
 	// queryDocker is only set for Docker.
 	queryDocker func(context.Context) (dockerInfo, error)
-	// plannedProxy is the configuration that Docker's registry proxy is about to get, or nil. See After.
+	// plannedProxy is the pending registry proxy configuration, or nil. See After.
 	plannedProxy *dockerproxy.Config
 	// beforeUndo runs before Undo writes a file that needs a reload. It may be nil.
 	beforeUndo func(context.Context, Engine, Change) error
-	// restart is the shell command that makes it read its snapshotters. "": it cannot do fast start.
+	// restart is the shell command that applies snapshotter changes, or "" if fast start is unsupported.
 	restart string
-	record  string // name of the undo record; "": recordFile
+	record  string // undo record file name; defaults to recordFile
 }
 
 // Engines returns all engines that can be set up, with their default paths.
@@ -153,8 +157,7 @@ func Engines() []Engine {
 	}
 }
 
-// Plan returns the changes that make the engine use m; none if the files are already up to date. It
-// writes nothing.
+// Plan returns the changes that make the engine use m, or none if the files are already up to date. It writes nothing.
 func (e Engine) Plan(ctx context.Context, m Mirror) ([]Change, error) {
 	if err := m.Validate(); err != nil {
 		return nil, err
@@ -163,12 +166,13 @@ func (e Engine) Plan(ctx context.Context, m Mirror) ([]Change, error) {
 	return slices.DeleteFunc(changes, func(c Change) bool { return c.Before == c.After }), err
 }
 
-// Check returns nil if the configuration of the running engine has m, and ErrInactive if it does not. Another error
-// means that the engine did not respond. Check proves less than Routes, but needs neither a pull nor the node.
+// Check returns nil if the running engine is configured to use m, and ErrInactive if it is not. Any other error means
+// that the engine did not respond. Check is less thorough than Routes, but needs neither a test pull nor a running
+// node.
 func (e Engine) Check(ctx context.Context, m Mirror) error { return e.check(ctx, e, m) }
 
-// Apply writes the changes of Plan, reloads the engine if necessary, waits until the engine uses m, and returns its
-// Routes. After a failure, or when ctx ends, it restores the files and reloads the engine again.
+// Apply writes the changes from Plan, reloads the engine if necessary, waits until the engine uses m, and returns its
+// Routes. On failure or cancellation, it restores the files and reloads the engine again.
 func (e Engine) Apply(ctx context.Context, m Mirror, changes []Change) (routes []Route, err error) {
 	err = e.apply(ctx, changes, func(ctx context.Context) (err error) {
 		if routes, err = e.Routes(ctx, m); err != nil {
@@ -199,13 +203,13 @@ func (e Engine) ImageRegistries(ctx context.Context) (registries []string, err e
 	return slices.Compact(registries), err
 }
 
-// clientImages returns the names of Docker's or Podman's images.
 func clientImages(ctx context.Context, e Engine) ([]string, error) {
 	out, err := output(ctx, e.Name, "images", "--format", "{{.Repository}}")
 	return strings.Fields(string(out)), err
 }
 
-// apply is Apply for any changes. check returns nil when the engine uses them. mirrors are recorded for Undo.
+// apply implements Apply for arbitrary changes. check must return nil once they have taken effect. mirrors are recorded
+// for Undo.
 func (e Engine) apply(
 	ctx context.Context, changes []Change, check func(context.Context) error, mirrors ...string,
 ) error {
@@ -213,7 +217,7 @@ func (e Engine) apply(
 	if err != nil {
 		return err
 	}
-	// The record goes first, so that Undo also works after a crash.
+	// Write the record first, so that Undo also works after a crash.
 	written, err := writeAll(append([]Change{record}, changes...))
 	reloaded := false
 	if err == nil {
@@ -271,7 +275,7 @@ func (e Engine) reloadUntil(ctx context.Context, check func(context.Context) err
 // callTimeout limits each call to an engine, and each reload.
 const callTimeout = 2 * time.Minute
 
-// output runs a program and returns its stdout. When the program fails or exceeds callTimeout, the error has its
+// output runs a program and returns its stdout. When the program fails or exceeds callTimeout, the error includes its
 // stderr.
 func output(ctx context.Context, args ...string) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)

@@ -17,13 +17,13 @@ func signaturesFileOf(e Engine) string {
 	return filepath.Join(e.Dir, "registries.d", "zz-pullonce.yaml")
 }
 
-// signatureSettings is a file of registries.d. It says where the signatures of a registry or repository are.
+// signatureSettings represents a file in registries.d, which specifies where image signatures are stored.
 type signatureSettings struct {
 	Docker map[string]table `yaml:"docker"`
 }
 
-// planSignatures returns the change that repeats the operator's entries in registries.d under the node's name. Podman
-// and CRI-O look them up by the mirror's name for an image, and otherwise reject signed images as unsigned.
+// planSignatures returns the change that duplicates the operator's entries in registries.d under the node's name.
+// Podman and CRI-O look them up by the mirror's name for an image, and otherwise reject signed images as unsigned.
 func planSignatures(e Engine, m Mirror, registries []string) (Change, error) {
 	own := signaturesFileOf(e)
 	paths, _ := filepath.Glob(filepath.Join(filepath.Dir(own), "*.yaml"))
@@ -61,8 +61,8 @@ func planSignatures(e Engine, m Mirror, registries []string) (Change, error) {
 	return c, err
 }
 
-// needsLookaside reports whether policy.json demands GPG signatures for images of a registry. These are stored outside
-// the registry under the image's path, and a mirror changes that path.
+// needsLookaside reports whether policy.json requires GPG signatures for images from a registry. These are stored
+// outside the registry under the image's path, and a mirror changes that path.
 func needsLookaside(e Engine, registry string) bool {
 	type requirement struct{ Type string }
 	var policy struct {

@@ -2,7 +2,7 @@ package engineconfig
 
 import "errors"
 
-// The snapshotter of p2pengine, as the configuration of containerd names it.
+// Name and paths of the p2pengine snapshotter in containerd's configuration.
 const (
 	// Snapshotter is the name of the proxy plugin, and of Docker's storage driver.
 	Snapshotter = "pullonce"
@@ -13,15 +13,15 @@ const (
 	SnapshotterDir = "/var/lib/p2pengine"
 )
 
-// OriginalLayers says whether the snapshotter also gives the engine the original of each layer that it mounts. The zero
-// value skips them under CRI, and keeps them for all other clients of containerd. A pointer to it implements
+// OriginalLayers controls whether the snapshotter also gives the engine the original of each layer that it mounts. The
+// zero value skips them under CRI, and keeps them for all other clients of containerd. *OriginalLayers implements
 // pflag.Value.
 type OriginalLayers string
 
 // The values of OriginalLayers.
 const (
-	KeepOriginals OriginalLayers = "keep" // a pull waits for them, so that save and push work
-	SkipOriginals OriginalLayers = "skip" // they are never fetched
+	KeepOriginals OriginalLayers = "keep" // pulls wait for the originals, so that save and push work
+	SkipOriginals OriginalLayers = "skip" // the originals are never fetched
 )
 
 // Set parses the value of a flag.
@@ -36,5 +36,5 @@ func (o *OriginalLayers) Set(text string) error {
 
 func (o *OriginalLayers) String() string { return string(*o) }
 
-// Type returns the placeholder for the help of a flag.
+// Type returns the placeholder shown in the flag's help text.
 func (*OriginalLayers) Type() string { return "keep|skip" }

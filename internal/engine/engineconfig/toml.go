@@ -24,7 +24,7 @@ func lookup(t table, path ...string) any {
 	return value
 }
 
-// assign sets the value at a path of keys, and creates the tables on the way.
+// assign sets the value at a path of keys, creating intermediate tables as needed.
 func assign(t table, path []string, value any) {
 	for _, key := range path[:len(path)-1] {
 		inner, isTable := t[key].(table)
@@ -39,8 +39,7 @@ func assign(t table, path []string, value any) {
 
 var anyHeader = regexp.MustCompile(`(?m)^([ \t]*)\[.*\n`)
 
-// withValue returns the text of a TOML file with one value set. It edits the text, so that comments and all other lines
-// stay.
+// withValue returns the text of a TOML file with one value set. It preserves comments and all other lines.
 func withValue(text string, path toml.Key, value any) (string, error) {
 	want := table{}
 	if _, err := toml.Decode(text, &want); err != nil || reflect.DeepEqual(lookup(want, path...), value) {
@@ -54,7 +53,7 @@ func withValue(text string, path toml.Key, value any) (string, error) {
 	}
 	line := strings.TrimSpace(string(encoded))
 
-	// Other tables have keys of the same name. The parser decides which place is the right one.
+	// The same key may appear in other tables, so try each position and parse the result to verify it.
 	var candidates []string
 	oldLine := regexp.MustCompile(regexp.QuoteMeta(key) + `\s*=\s*("[^"]*"|'[^']*'|\w+|\[[^]]*\])`)
 	for _, at := range oldLine.FindAllStringIndex(text, -1) {
@@ -73,10 +72,10 @@ func withValue(text string, path toml.Key, value any) (string, error) {
 	return "", fmt.Errorf("cannot edit this file automatically: first set %s in the %s table", line, parent)
 }
 
-// withValues is withValue for all values of a table at path, and of the tables in it.
+// withValues calls withValue for each entry in values, recursing into nested tables.
 func withValues(text string, path toml.Key, values table) (_ string, err error) {
 	var inner []string
-	for _, key := range slices.Backward(slices.Sorted(maps.Keys(values))) { // a new line becomes the first of its table
+	for _, key := range slices.Backward(slices.Sorted(maps.Keys(values))) { // new lines go at the top of the table
 		if _, isTable := values[key].(table); isTable {
 			inner = append(inner, key)
 		} else if text, err = withValue(text, append(slices.Clone(path), key), values[key]); err != nil {
@@ -91,8 +90,8 @@ func withValues(text string, path toml.Key, values table) (_ string, err error) 
 	return text, nil
 }
 
-// withOriginalValue returns the text of a TOML file in which a key has the value that it has in original. If original
-// lacks the key, its line is removed, and so is the header that withValue has added for it.
+// withOriginalValue restores a key in a TOML file to its value in original. If original lacks the key, it removes the
+// line and any header that withValue added for it.
 func withOriginalValue(text, original string, path toml.Key) (string, error) {
 	var before table
 	if _, err := toml.Decode(original, &before); err != nil {
@@ -115,8 +114,8 @@ func withOriginalValue(text, original string, path toml.Key) (string, error) {
 	})
 }
 
-// A section is a header of a TOML file and the lines up to the next one. The lines before the first header are a
-// section too.
+// A section is a TOML table header and the lines up to the next header. The lines before the first header also form a
+// section.
 type section struct {
 	text   string
 	header toml.Key
@@ -127,12 +126,12 @@ type section struct {
 // its text is valid by itself.
 func sections(text string) (all []section) {
 	start := 0
-	for _, at := range anyHeader.FindAllStringIndex(text+"\n", -1) { // the last line may lack its end
+	for _, at := range anyHeader.FindAllStringIndex(text+"\n", -1) { // the last line may lack a newline
 		if s, err := parseSection(text[start:at[0]]); err == nil {
 			all, start = append(all, s), at[0]
 		}
 	}
-	last, _ := parseSection(text[start:]) // an invalid rest has no header, and so it stays
+	last, _ := parseSection(text[start:]) // an invalid remainder has no header, so it is preserved
 	return append(all, last)
 }
 

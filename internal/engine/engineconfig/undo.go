@@ -20,7 +20,7 @@ var errByHand = errors.New("cannot edit this file automatically: remove the mirr
 type record struct {
 	// Mirrors are the addresses that the node had at each setup.
 	Mirrors []string `json:"mirrors,omitempty"`
-	// Originals has each changed file as it was before the first setup. Undo takes replaced values from it.
+	// Originals holds each changed file's content from before the first setup. Undo uses it to restore replaced values.
 	Originals map[string]Content `json:"originals"`
 }
 
@@ -50,7 +50,7 @@ func (e Engine) planRecord(changes []Change, mirrors ...string) (Change, error) 
 			r.Originals[c.Path] = c.Before
 		}
 		if filepath.Base(c.Path) == hostsFile && c.After == r.Originals[c.Path] {
-			delete(r.Originals, c.Path) // the file is the operator's again
+			delete(r.Originals, c.Path) // the file is back to its original content
 		}
 	}
 	raw, err := json.MarshalIndent(r, "", "  ")
@@ -86,8 +86,8 @@ func (r record) revert(remove func(text string) (string, error), paths ...string
 	return changes, nil
 }
 
-// removeMirrors is revert for a function that removes the node from a list of mirrors. It skips files without the
-// node's port, so that a syntax error in one of them cannot prevent the undo.
+// removeMirrors is like revert, for a remove function that removes the node from a list of mirrors. It skips files
+// without the node's port, so that a syntax error in one of them cannot prevent the undo.
 func (r record) removeMirrors(remove func(text string) (string, error), paths ...string) ([]Change, error) {
 	return r.revert(func(text string) (string, error) {
 		for _, address := range r.Mirrors {
@@ -100,8 +100,8 @@ func (r record) removeMirrors(remove func(text string) (string, error), paths ..
 }
 
 // PlanUndo returns the changes that remove the node from the engine's files, and keep all other settings. That includes
-// entries for the node that were written by hand, because any user can listen on its port once the node is gone.
-// Without an earlier Apply there are no changes. PlanUndo fails while fast start or the proxy is set up.
+// entries for the node that were added manually, because any user can listen on its port once the node is gone. Without
+// an earlier Apply there are no changes. PlanUndo fails while fast start or the proxy is set up.
 func (e Engine) PlanUndo() ([]Change, error) {
 	if f, ok := e.FastStart(); ok && f.IsSetUp() {
 		return nil, fmt.Errorf("%s is still using fast start: run p2pctl setup %[1]s --fast-start --undo first", e.Name)
@@ -116,8 +116,8 @@ func (e Engine) PlanUndo() ([]Change, error) {
 	return e.planUndo(e, r)
 }
 
-// Undo writes the changes of PlanUndo, deletes the record, and reloads the engine if necessary. When the reload fails,
-// Undo fails too, but the files are restored.
+// Undo writes the changes from PlanUndo, deletes the record, and reloads the engine if necessary. If the reload fails,
+// Undo returns an error, but the files are still restored.
 func (e Engine) Undo(ctx context.Context, changes []Change) error {
 	var notReloaded error
 	for _, c := range changes {

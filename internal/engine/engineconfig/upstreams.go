@@ -22,30 +22,30 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// An Unreached is an upstream to which the farm has no proven connection.
+// An Unreached describes an upstream that failed the farm's connectivity check.
 type Unreached struct {
 	Registry string
 	Cause    string
-	// Fix names the setting that the node needs, if the engine reaches the registry with a setting of its own.
-	// Otherwise it is "", and the mirror does no harm.
+	// Fix describes the setting that the node needs, if the engine reaches the registry using custom settings.
+	// Otherwise it is empty, and adding the mirror is harmless.
 	Fix string
-	// IsMirrored says that the engine's pulls reach the node already. It is only set together with Fix.
+	// IsMirrored indicates that the engine's pulls already reach the node. It is only set together with Fix.
 	IsMirrored bool
-	// NeedsSetup says that the engine's settings for the registry are out of date, which can fail its pulls. It is
-	// only set together with Fix.
+	// NeedsSetup indicates that the engine's settings for the registry are out of date, which can cause pulls to fail.
+	// It is only set together with Fix.
 	NeedsSetup bool
 }
 
-// CheckUpstreams makes the farm send a request to each registry for which the engine would use m, and returns those
-// that it does not reach. It tests a built-in upstream only if the engine has its own settings for it. withProxy says
-// that Docker is about to get the registry proxy.
+// CheckUpstreams makes the farm send a request to each registry for which the engine would use m, and returns the
+// unreachable registries. It tests a built-in upstream only if the engine has its own settings for it. withProxy
+// indicates that Docker's registry proxy is about to be enabled.
 func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([]Unreached, error) {
 	if m.NotRunning {
 		return nil, nil
 	}
 	p, err := e.inspect(ctx, e, m)
 	if err != nil {
-		return nil, ctx.Err() // a dry run needs no engine, and Routes reports one that does not respond
+		return nil, ctx.Err() // a dry run needs no engine, and Routes reports an unresponsive engine
 	}
 	found := make([]Unreached, len(m.all()))
 	var checks sync.WaitGroup
@@ -68,7 +68,7 @@ func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Un
 		return Unreached{}
 	}
 	cause := ""
-	if fix != "" && m.OwnProblem != nil { // other hosts would fetch for it, but each pull would wait for this one
+	if fix != "" && m.OwnProblem != nil { // peers could fetch instead, but each pull would wait for this host
 		cause = m.OwnProblem(registry)
 	}
 	if cause == "" {
@@ -85,12 +85,12 @@ func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Un
 	}
 }
 
-// checkPath returns the path of a manifest with a random name, which no cache has.
+// checkPath returns a random manifest path, to guarantee a cache miss.
 func checkPath() string {
 	return "/v2/" + oci.CheckPrefix + strings.ToLower(rand.Text()) + "/manifests/latest"
 }
 
-// askFarm returns nil if a registry responds to the farm.
+// askFarm returns nil if the farm can reach registry.
 func (m Mirror) askFarm(ctx context.Context, registry string) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
@@ -135,13 +135,13 @@ func (m Mirror) Skip(registry string) Mirror {
 // registrySettings are the settings with which an engine connects to one registry.
 type registrySettings struct {
 	proxy   httpproxy.Config
-	mirrors []string // URLs, without that of the node
+	mirrors []string // mirror URLs, excluding the node
 	// caFile returns the path of the CA for a host:port, or "".
 	caFile func(host string) string
 }
 
-// fix returns the instruction that gives the node these settings. It returns "" if there are none, or if they do not
-// lead to the registry either.
+// fix returns instructions for applying these settings to the node. It returns "" if there are no custom settings, or
+// if the registry is unreachable even with them.
 func (s registrySettings) fix(ctx context.Context, registry string) string {
 	own := "https://" + dockerproxy.Address(registry)
 	for _, address := range append(slices.Clone(s.mirrors), own) {
@@ -182,7 +182,7 @@ func (s registrySettings) fix(ctx context.Context, registry string) string {
 	return ""
 }
 
-// proxyEnvironment returns the line of a systemd unit that sets a proxy for a URL scheme, without its login.
+// proxyEnvironment returns the line of a systemd unit that sets a proxy for a URL scheme, with credentials redacted.
 func proxyEnvironment(scheme string, proxy url.URL, noProxy string) string {
 	if proxy.User != nil {
 		proxy.User = url.UserPassword("USER", "PASSWORD")
@@ -194,11 +194,11 @@ func proxyEnvironment(scheme string, proxy url.URL, noProxy string) string {
 	return strings.ReplaceAll(line, "%", "%%")
 }
 
-// settings returns the mirrors and CAs that the hosts.toml files and certificates in h give a registry.
+// settings returns the mirrors and CAs configured for a registry in h.
 func (h hostsTree) settings(m Mirror, registry string, proxy httpproxy.Config) registrySettings {
 	dirs := h.dirs(registry)
 	dir := dirs[max(slices.IndexFunc(dirs, exists), 0)]
-	file, _ := read(filepath.Join(dir, hostsFile)) // Plan reports a file that is not valid
+	file, _ := read(filepath.Join(dir, hostsFile)) // Plan reports invalid files
 	mirrors, _ := hosts(file.Text)
 	var top struct{ Server string }
 	_ = toml.Unmarshal([]byte(file.Text), &top)

@@ -1,11 +1,11 @@
-// Package erofs writes images of the read-only file system EROFS, with LZ4 compression and hard links.
+// Package erofs writes EROFS read-only file system images, with LZ4 compression and hard links.
 //
-// A Writer stores the content of files as it arrives. The caller builds a tree of inodes meanwhile, and Finish writes
-// that tree after the content. The output is deterministic. The images use only features that Linux 5.15 has: extended
-// inodes, inline data, inline extended attributes, and big physical clusters with full indexes. The format is that of
-// fs/erofs/erofs_fs.h in Linux.
+// Start with [NewWriter]. A [Writer] stores file content as it arrives, while the caller builds an [Inode] tree.
+// [Writer.Finish] then appends that tree. The output is deterministic and uses only features available in Linux 5.15:
+// extended inodes, inline data, inline extended attributes, and big physical clusters with full indexes. The format is
+// defined in the kernel's fs/erofs/erofs_fs.h.
 //
-// A Writer is not safe for concurrent use. The package does not validate file names, so the caller must.
+// A Writer is not safe for concurrent use. The caller must validate file names.
 package erofs
 
 import (
@@ -32,8 +32,7 @@ const (
 const (
 	blockBits = 12
 	blockSize = 1 << blockBits
-	// extentSize is how much of a file is compressed in one piece. The kernel decompresses that much to read a single
-	// page.
+	// extentSize is the unit of compression. The kernel decompresses a whole extent to read a single page.
 	extentSize      = 128 << 10
 	blocksPerExtent = extentSize / blockSize
 )
@@ -48,22 +47,23 @@ type Inode struct {
 	Mode     uint16 // type and permissions
 	UID, GID uint32
 	ModTime  time.Time
-	// Names begin with user., trusted. or security. and have at most 255 bytes; values at most 65,535.
+	// Xattrs holds the extended attributes. Names must begin with "user.", "trusted." or "security.". Names are limited
+	// to 255 bytes, and values to 65,535.
 	Xattrs       map[string]string
-	Major, Minor uint32            // of a device; below 2^12 and 2^20
-	Content      Content           // of a regular file or a symlink
-	Children     map[string]*Inode // of a directory, without . and ..
+	Major, Minor uint32            // device numbers; below 2^12 and 2^20 respectively
+	Content      Content           // regular file data or symlink target
+	Children     map[string]*Inode // directory entries, excluding . and ..
 }
 
 // Content records where a Writer has stored the bytes of a file. The zero Content is empty.
 type Content struct {
 	size       int64
 	scratchAt  int64   // the offset in the scratch file, if size is below blockSize
-	firstBlock uint32  // otherwise
+	firstBlock uint32  // the first data block, for larger files
 	extents    []uint8 // the number of blocks that each extent takes; nil if none is compressed
 }
 
-// A File is where a Writer writes, from offset 0. *os.File implements it.
+// A File receives a Writer's output, starting at offset 0. *os.File implements it.
 type File interface {
 	io.Writer
 	io.ReaderAt
@@ -80,8 +80,8 @@ type Writer struct {
 	raw, compressed, zeros []byte
 }
 
-// NewWriter returns a Writer into the empty file image. The empty file scratch holds small files until Finish. Both
-// together take at most maxBytes; the methods return ErrTooLarge beyond that.
+// NewWriter returns a Writer that writes to image and buffers small files in scratch until Finish. Both files must be
+// empty. The Writer's methods return ErrTooLarge if the combined size would exceed maxBytes.
 func NewWriter(image, scratch File, maxBytes int64) *Writer {
 	const bufferSize = 1 << 20
 	w := &Writer{
@@ -91,7 +91,7 @@ func NewWriter(image, scratch File, maxBytes int64) *Writer {
 		raw:      make([]byte, extentSize), compressed: make([]byte, lz4.CompressBlockBound(extentSize)),
 		zeros: make([]byte, blockSize),
 	}
-	_, _ = w.imageBuf.Write(w.zeros) // for the superblock; it fits into the buffer
+	_, _ = w.imageBuf.Write(w.zeros) // reserve the superblock; buffered, so it cannot fail
 	w.imageSize = blockSize
 	return w
 }
@@ -119,7 +119,7 @@ func (w *Writer) WriteContent(r io.Reader, size int64) (Content, error) {
 	return c, nil
 }
 
-// writeSmall buffers a small file in the scratch file until Finish stores it beside its inode.
+// writeSmall buffers a small file in the scratch file, so that Finish can store it inline.
 func (w *Writer) writeSmall(r io.Reader, size int64) (Content, error) {
 	c := Content{size: size, scratchAt: w.scratchSize}
 	if _, err := io.ReadFull(r, w.raw[:size]); err != nil {
@@ -132,7 +132,7 @@ func (w *Writer) writeSmall(r io.Reader, size int64) (Content, error) {
 	return c, err
 }
 
-// writeExtent writes raw compressed if that saves a block, and otherwise as it is. It returns the number of blocks.
+// writeExtent writes raw, compressing it if that saves at least one block. It returns the number of blocks written.
 func (w *Writer) writeExtent(raw []byte) (blocks int64, err error) {
 	n, err := w.compressor.CompressBlock(raw, w.compressed)
 	if err != nil {
@@ -146,7 +146,7 @@ func (w *Writer) writeExtent(raw []byte) (blocks int64, err error) {
 	return blocks, w.write(w.zeros[:blocks*blockSize-int64(n)], w.compressed[:n])
 }
 
-// writeBlocks writes data, and fills its last block with zeros.
+// writeBlocks writes data, zero-padded to a block boundary.
 func (w *Writer) writeBlocks(data []byte) error {
 	size := int64(len(data))
 	return w.write(data, w.zeros[:alignUp(size, blockSize)-size])

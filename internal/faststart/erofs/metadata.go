@@ -23,7 +23,7 @@ const (
 // A placedInode is an Inode with its place in the image.
 type placedInode struct {
 	*Inode
-	parent     *placedInode // of a directory
+	parent     *placedInode // used only for directories
 	hardLinks  uint32
 	size       int64
 	layout     uint16
@@ -118,7 +118,7 @@ func (t tree) place() error {
 	return nil
 }
 
-// writeRemainingBlocks writes the directories and small files that do not fit beside their inodes.
+// writeRemainingBlocks writes the directories and small files that cannot be stored inline.
 func (w *Writer) writeRemainingBlocks(t tree) error {
 	for _, i := range t.order {
 		hasBlocks := i.Content.size >= blockSize
@@ -207,7 +207,7 @@ const xattrHeaderSize = 12
 // xattrPrefixes maps the namespaces of extended attributes to their numbers on disk.
 var xattrPrefixes = map[string]byte{"user": 1, "trusted": 4, "security": 6}
 
-// encodeXattrs returns a struct erofs_xattr_ibody_header and its entries, or nothing without attributes.
+// encodeXattrs returns a struct erofs_xattr_ibody_header and its entries, or nil if xattrs is empty.
 func encodeXattrs(xattrs map[string]string) ([]byte, error) {
 	if len(xattrs) == 0 {
 		return nil, nil
@@ -229,8 +229,8 @@ func encodeXattrs(xattrs map[string]string) ([]byte, error) {
 // direntTypes has the values of enum erofs_ftype.
 var direntTypes = map[uint16]byte{TypeRegular: 1, TypeDir: 2, TypeChar: 3, TypeBlock: 4, TypeFIFO: 5, TypeSymlink: 7}
 
-// directory returns the data of a directory. Each block has some struct erofs_dirent and then their names. The kernel
-// does a binary search, so all names are sorted.
+// directory encodes a directory. Each block holds an array of struct erofs_dirent followed by the names. Entries are
+// sorted, because the kernel uses binary search.
 func (t tree) directory(dir *placedInode) []byte {
 	entries := map[string]*placedInode{".": dir, "..": dir.parent}
 	for name, child := range dir.Children {
@@ -266,9 +266,9 @@ func (c Content) blocks() (sum uint32) {
 
 // The types of struct z_erofs_lcluster_index.
 const (
-	clusterPlain   = 0 // an extent of one block begins, and is not compressed
-	clusterHead    = 1 // a compressed extent begins
-	clusterNonHead = 2 // the extent continues
+	clusterPlain   = 0 // an uncompressed one-block extent
+	clusterHead    = 1 // start of a compressed extent
+	clusterNonHead = 2 // continuation of an extent
 )
 
 // index returns a struct z_erofs_map_header, and a struct z_erofs_lcluster_index for each block of the uncompressed

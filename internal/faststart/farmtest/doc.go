@@ -1,2 +1,2 @@
-// Package farmtest tests how servers unpack layers for other hosts, with whole farms in virtual time.
+// Package farmtest tests server-side layer unpacking by running complete farms in virtual time.
 package farmtest

@@ -27,7 +27,7 @@ var ErrRefused = errors.New("the layer cannot be unpacked for fast start")
 const (
 	baseBytes = 256 << 20
 	maxRatio  = 100
-	// maxZstdWindow limits the memory of the decoder. It is the default limit of the program zstd.
+	// maxZstdWindow limits the decoder's memory. It matches the default limit of the zstd command.
 	maxZstdWindow = 128 << 20
 )
 
@@ -44,7 +44,7 @@ func Convert(ctx context.Context, w *erofs.Writer, r io.Reader, size int64) (p2p
 	diffID := sha256.New()
 	archive := &limitedReader{stop: ctx.Err, r: io.TeeReader(stream, diffID), left: limit}
 	entries := tar.NewReader(archive)
-	// The holes of sparse files are not in the archive.
+	// Limit file content separately, because holes in sparse files take no space in the archive.
 	content := &limitedReader{stop: ctx.Err, r: entries, left: limit}
 
 	t := newTree(w)
@@ -89,7 +89,7 @@ func decompress(r *bufio.Reader) (io.ReadCloser, error) {
 var errBomb = fmt.Errorf("the decompressed layer exceeds the size limit (%d MiB plus %d times its compressed size)",
 	baseBytes>>20, maxRatio)
 
-// A limitedReader fails after a number of bytes, and when stop returns an error.
+// A limitedReader fails once its byte limit is exceeded or stop returns an error.
 type limitedReader struct {
 	r    io.Reader
 	left int64
@@ -108,7 +108,7 @@ func (l *limitedReader) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// isDiskError reports whether a file operation has failed, which says nothing about the layer.
+// isDiskError reports whether err comes from a file operation rather than from the layer's content.
 func isDiskError(err error) bool {
 	_, ok := errors.AsType[*fs.PathError](err)
 	return ok

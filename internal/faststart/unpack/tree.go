@@ -17,16 +17,16 @@ import (
 // These limits bound the memory for one layer. An entry takes up to 1.3 kB.
 const (
 	maxEntries       = 500_000
-	maxTextBytes     = 64 << 20 // of all names and extended attributes
+	maxTextBytes     = 64 << 20 // total size of names and extended attributes
 	maxXattrs        = 100_000
-	maxImplicitBytes = 64 << 10 // of the paths in Layer.ImplicitDirs
+	maxImplicitBytes = 64 << 10 // total size of the paths in Layer.ImplicitDirs
 )
 
-// The limits of Linux.
+// Limits imposed by Linux.
 const (
 	maxNameBytes   = 255
 	maxTargetBytes = 4095
-	maxPathBytes   = 3800 // an engine prepends its own directory, and has 4,095 bytes for both
+	maxPathBytes   = 3800 // leaves room for the engine's directory prefix within 4,095 bytes
 	maxMajor       = 1<<12 - 1
 	maxMinor       = 1<<20 - 1
 )
@@ -41,9 +41,9 @@ const (
 
 const setgid = 0o2000
 
-// A tree holds the files of a layer in memory, as containerd would create them in an upper directory of overlayfs. It
-// follows one rule: where containerd would fail, or its result would depend on the host, the layer is refused. No file
-// name from the layer is ever used on disk.
+// A tree holds a layer's files in memory, as containerd would create them in an overlayfs upper directory. The layer is
+// rejected if containerd would fail or its result would depend on the host. File names from the layer are never used on
+// disk.
 type tree struct {
 	writer       *erofs.Writer
 	root         *erofs.Inode
@@ -86,8 +86,7 @@ func (t *tree) addAll(archive *tar.Reader, content io.Reader) error {
 	}
 }
 
-// add applies one entry of the archive to the tree, as containerd would. It returns an error if the layer must be
-// refused.
+// add applies one tar entry to the tree, as containerd would. It returns an error if the layer must be rejected.
 func (t *tree) add(h *tar.Header, content io.Reader) error {
 	names, err := splitPath(h.Name)
 	if err != nil || len(names) == 0 { // containerd ignores an entry for the root
@@ -121,7 +120,7 @@ func (t *tree) add(h *tar.Header, content io.Reader) error {
 	return t.setAttributes(inode, h)
 }
 
-// splitPath returns the names in a path of an archive, and none for the root.
+// splitPath splits an archive path into its components. The root has none.
 func splitPath(text string) ([]string, error) {
 	if len(text) > maxPathBytes {
 		return nil, errors.New("the path is too long")
@@ -166,7 +165,7 @@ func (t *tree) makeParents(names []string, modified time.Time) (*erofs.Inode, er
 	return dir, nil
 }
 
-// addWhiteout translates a whiteout of the OCI specification into one of overlayfs.
+// addWhiteout converts an OCI whiteout to an overlayfs whiteout.
 func (t *tree) addWhiteout(dir *erofs.Inode, name string, h *tar.Header) error {
 	t.whiteouts = true
 	if name == opaqueName {
@@ -184,7 +183,7 @@ func (t *tree) addWhiteout(dir *erofs.Inode, name string, h *tar.Header) error {
 	return setOwner(dir.Children[name], h)
 }
 
-// newInode returns the inode for an entry, without its attributes. For a hard link, that is an existing one.
+// newInode returns an entry's inode without setting its attributes. For a hard link, it returns the target's inode.
 func (t *tree) newInode(h *tar.Header, content io.Reader) (inode *erofs.Inode, err error) {
 	inode = &erofs.Inode{}
 	switch h.Typeflag {
@@ -231,8 +230,8 @@ func (t *tree) hardLinkTarget(text string) (*erofs.Inode, error) {
 	return inode, nil
 }
 
-// setAttributes does what containerd does after it has created a file, even for a hard link: chown, setxattr, chmod and
-// utimes.
+// setAttributes emulates the chown, setxattr, chmod and utimes calls that containerd makes after creating a file or
+// hard link.
 func (t *tree) setAttributes(inode *erofs.Inode, h *tar.Header) error {
 	if err := setOwner(inode, h); err != nil {
 		return err
@@ -271,7 +270,7 @@ func (t *tree) setXattr(inode *erofs.Inode, name, value string) {
 }
 
 // keepsXattr reports whether containerd would set the extended attribute on a file of type kind. Trusted attributes are
-// skipped, so that no layer can control overlayfs. An error means that the layer must be refused.
+// skipped, so that layers cannot control overlayfs. An error means that the layer must be rejected.
 func keepsXattr(kind uint16, name, value string) (bool, error) {
 	prefix, rest, _ := strings.Cut(name, ".")
 	switch {

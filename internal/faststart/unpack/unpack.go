@@ -1,11 +1,11 @@
-// Package unpack turns layers into file system images that hosts can mount, once for the farm (ADR 37).
+// Package unpack converts layers into mountable file system images, once per farm (ADR 37).
 //
-// Each layer has one responsible server. A node queries that server for the unpacked form of the layer, and the server
-// responds immediately. If no server has the unpacked form, the responsible one creates it for the next host. The
-// result is a cached blob and a record that describes it. If either is evicted, the next query recreates both. Package
-// registryapi decides who may read a layer.
+// Start with [Unpacker.Find], which queries the server responsible for a layer. The server responds without waiting for
+// a conversion. If no server has the unpacked layer, the responsible server creates it in the background with
+// [Convert]. The result is a cached blob and a record that describes it. If either is evicted, the next query recreates
+// both. Callers must check that the client may read the layer.
 //
-// An Unpacker is safe for concurrent use.
+// An [Unpacker] is safe for concurrent use.
 package unpack
 
 import (
@@ -30,12 +30,11 @@ import (
 
 const (
 	// queryTimeout limits a query to one server. A pull waits for the response.
-	queryTimeout = 2 * time.Second
-	// manifestTimeout limits the read of a manifest that was pushed.
+	queryTimeout    = 2 * time.Second
 	manifestTimeout = 10 * time.Second
 	// maxServersTried is how many servers a node tries in sequence.
 	maxServersTried = 2
-	// maxQueued limits the layers that wait on one node. A layer that does not fit is queued by a later query.
+	// maxQueued limits the layers queued on one node. Excess layers are dropped until a later query requeues them.
 	maxQueued = 1024
 )
 
@@ -45,14 +44,14 @@ type Parts struct {
 	Store *blobstore.Store
 	// TempDir holds an image while it is written.
 	TempDir string
-	// Members returns a new slice of the members for which keep returns true. This node is a member too.
+	// Members returns a new slice of the members, including this node, for which keep returns true.
 	Members func(keep func(*member.Member) bool) []member.Member
 	// Lost returns the IDs of the members that are not responding.
 	Lost func() []string
 	Conn func(address string) (grpc.ClientConnInterface, error)
 	// Manifest returns a manifest of a repository.
 	Manifest func(ctx context.Context, repo oci.Repository, d oci.Digest) (mediaType string, raw []byte, err error)
-	// Fetch blocks until the store has a blob of a repository.
+	// Fetch downloads a blob from repo and blocks until it is in the store.
 	Fetch func(ctx context.Context, repo oci.Repository, blob oci.Descriptor) error
 	// Announce tells the farm that the store has a new blob.
 	Announce func(oci.Digest)
@@ -82,7 +81,7 @@ func New(parts Parts, log *slog.Logger) *Unpacker {
 	}
 }
 
-// Run unpacks layers until ctx ends, and returns nil.
+// Run unpacks layers until ctx is done, and returns nil.
 func (u *Unpacker) Run(ctx context.Context) error {
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
@@ -106,8 +105,8 @@ func (u *Unpacker) isWanted() bool {
 	return len(u.parts.Members(func(m *member.Member) bool { return m.FastStart && m.Alive() })) > 0
 }
 
-// Pushed has the servers unpack the layers of a pushed image, if any host uses fast start. It does not block. image
-// must have a digest.
+// Pushed asks the servers to unpack a pushed image's layers, if any host uses fast start. It does not block. image must
+// have a digest.
 func (u *Unpacker) Pushed(image oci.Image) {
 	if !u.isWanted() {
 		return
@@ -131,8 +130,8 @@ func (u *Unpacker) expectManifest(ctx context.Context, image oci.Image) {
 	}
 }
 
-// Expect has the servers unpack layers ahead of demand, if any host uses fast start. It skips blobs that are not
-// layers, and does not block.
+// Expect asks the servers to unpack layers in advance, if any host uses fast start. It skips blobs that are not layers,
+// and does not block.
 func (u *Unpacker) Expect(repo oci.Repository, blobs []oci.Descriptor) {
 	if !u.isWanted() {
 		return
@@ -148,8 +147,9 @@ func (u *Unpacker) Expect(repo oci.Repository, blobs []oci.Descriptor) {
 	}
 }
 
-// Find returns the unpacked form of a layer of size bytes. The caller has checked that repo has the layer. Find never
-// waits for unpacking: it returns oci.ErrNotFound if there is no unpacked form yet.
+// Find returns the unpacked form of a layer of size bytes. The caller must have checked that repo has the layer. Find
+// never waits for unpacking: it returns oci.ErrNotFound if there is no unpacked form yet, and oci.ErrUnavailable if the
+// query fails.
 func (u *Unpacker) Find(
 	ctx context.Context, repo oci.Repository, layer oci.Digest, size int64,
 ) (p2pengineapi.Layer, error) {
@@ -182,14 +182,14 @@ func (u *Unpacker) find(ctx context.Context, s source) (reply *unpackpb.FindRepl
 	return reply, err
 }
 
-// serversFor returns the working servers, the responsible one first (rendezvous hashing). The ring is unsuitable,
-// because it changes with every agent that autoscaling adds.
+// serversFor returns the available servers in rendezvous hash order, so the responsible server is first. It avoids the
+// ring, which changes whenever autoscaling adds an agent.
 func (u *Unpacker) serversFor(layer oci.Digest) []member.Member {
 	lost := u.parts.Lost()
 	servers := u.parts.Members(func(m *member.Member) bool {
 		return m.Server && m.Alive() && !slices.Contains(lost, m.ID)
 	})
-	// A slow server is better than none.
+	// Use impaired servers only as a last resort.
 	if healthy := slices.DeleteFunc(slices.Clone(servers), func(m member.Member) bool {
 		return m.Impaired
 	}); len(healthy) > 0 {
@@ -216,7 +216,7 @@ func (u *Unpacker) query(
 	return unpackpb.NewUnpackClient(conn).Find(ctx, q)
 }
 
-// Register adds the call of this package to the gRPC server of the peer listener.
+// Register registers the Unpack service with the peer listener's gRPC server.
 func (u *Unpacker) Register(s grpc.ServiceRegistrar) { unpackpb.RegisterUnpackServer(s, service{u: u}) }
 
 type service struct {

@@ -23,16 +23,16 @@ import (
 )
 
 const (
-	// recordKind names the records that map a layer to a FindReply. Change it when a bug in Convert invalidates old
+	// recordKind identifies the records that map a layer to a FindReply. Change it if a bug in Convert invalidates old
 	// results.
 	recordKind = "unpacked-1"
-	// refusalLifetime is how long a server remembers that it refused a layer. Refusals expire because the size limit
-	// depends on the free space.
+	// refusalLifetime is how long a server remembers that it rejected a layer. Rejections expire because the size limit
+	// depends on free space.
 	refusalLifetime = time.Hour
 
-	// maxFetches is how many layers a server fetches at once. It converts one at a time, so unpacking takes one core.
+	// maxFetches limits concurrent layer fetches. Layers are converted one at a time, so unpacking uses one core.
 	maxFetches = 4
-	// The fetch is retried because a server has no credential for a private layer, and can get it only once the
+	// Fetches are retried because a server without credentials for a private layer can obtain the layer only after the
 	// requesting host starts its own download.
 	fetchTries, fetchPause = 4, 3 * time.Second
 	fetchTimeout           = time.Hour
@@ -55,7 +55,7 @@ type worker struct {
 	results *prometheus.CounterVec
 	queue   chan source
 	core    chan struct{} // a semaphore for Convert
-	// unreadable has the first refused layer of each repository. Only that one is logged.
+	// unreadable records the first layer in each repository to which access was denied. Later denials are not logged.
 	unreadable *lru.Cache[oci.Repository, *source]
 
 	mu     sync.Mutex
@@ -125,7 +125,7 @@ func (w *worker) enqueue(s source) {
 	}
 }
 
-// run unpacks queued layers until ctx ends and all work has stopped.
+// run unpacks queued layers until ctx is done and all work has stopped.
 func (w *worker) run(ctx context.Context) {
 	var tasks sync.WaitGroup
 	for range maxFetches {
@@ -166,7 +166,7 @@ func (w *worker) process(ctx context.Context, s source) {
 		err = errors.Join(err, w.record(s.digest, &unpackpb.FindReply{}, time.Now().Add(refusalLifetime)))
 		w.results.WithLabelValues(resultRefused).Inc()
 		w.log.Info("layer not unpacked", name, slog.Any("error", err))
-	case oci.IsRejection(err): // it is tried again, because the next host may bring a token
+	case oci.IsRejection(err): // not recorded, because the next host may supply a token
 		w.results.WithLabelValues(resultFailed).Inc()
 		if first := w.unreadable.GetOrSet(s.repo, &s); first == &s {
 			w.log.Info("fast start is unavailable for this private repository until a server has credentials for it",
@@ -214,7 +214,7 @@ func (w *worker) unpack(ctx context.Context, s source) (*unpackpb.FindReply, err
 	}
 	defer func() { _ = scratch.Close() }()
 
-	// Hosts cannot check the result, so a damaged disk must not change it.
+	// Hosts cannot verify the conversion, so hash the input to detect disk corruption.
 	hash := s.digest.New()
 	input := io.TeeReader(io.NewSectionReader(original.File(), 0, original.Size()), hash)
 	layer, err := Convert(ctx, erofs.NewWriter(image, scratch, w.parts.Store.Capacity()/cacheShare), input,
@@ -235,7 +235,7 @@ func (w *worker) unpack(ctx context.Context, s source) (*unpackpb.FindReply, err
 	}, err
 }
 
-// fetch gets a layer into the store, and opens it.
+// fetch downloads a layer into the store and opens it.
 func (w *worker) fetch(ctx context.Context, s source) (*blobstore.Blob, error) {
 	ctx, cancel := context.WithTimeout(ctx, fetchTimeout)
 	defer cancel()
@@ -247,8 +247,7 @@ func (w *worker) fetch(ctx context.Context, s source) (*blobstore.Blob, error) {
 	}, backoff.WithMaxTries(fetchTries), backoff.WithBackOff(backoff.NewConstantBackOff(fetchPause)))
 }
 
-// A tempFile is an unlinked file, so that a crash leaves nothing behind. Its writes respect the cache's minimum of free
-// disk space.
+// A tempFile is an unlinked file, so that a crash leaves nothing behind. Writes respect the cache's free space limit.
 type tempFile struct {
 	*os.File
 	store *blobstore.Store

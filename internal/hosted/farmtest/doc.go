@@ -1,2 +1,3 @@
-// Package farmtest tests pushes, their replicas and users, with whole farms in virtual time.
+// Package farmtest tests pushes, replication and user accounts on complete farms in virtual time. It contains only
+// tests.
 package farmtest

@@ -11,40 +11,38 @@ import (
 )
 
 const (
-	// minRate is the lowest accepted rate of an upload, in bytes per slowWindow.
+	// minRate is the minimum upload rate, in bytes per minute.
 	minRate = 1 << 20
-	// The rate of an upload is measured over slowWindow. The upload ends after slowWindows windows in a row below the
-	// minimum.
+	// The upload rate is measured over slowWindow. A request fails after slowWindows consecutive windows below minRate.
 	slowWindow  = time.Minute
 	slowWindows = 3
-	// deadlineStep is the shortest time between two changes of the read deadline, so that small reads do not each set
-	// it.
+	// deadlineStep is the minimum interval between read deadline updates. It avoids an update for every small read.
 	deadlineStep = time.Second
-	// silentAfter is the time without a byte after which a client may have lost its connection.
+	// silentAfter is the idle time after which a client may have lost its connection.
 	silentAfter = 2 * time.Second
 )
 
-// Reasons for which a request body is not read to its end.
+// Errors that abort reading a request body.
 var (
 	errTooSlow     = errors.New("the client is sending data too slowly")
 	errUploadTaken = errors.New("another request has taken over the upload")
 )
 
-// requestBody reads the body of a push. Read fails when the client sends nothing for a while, or too little for
-// minutes. Only the time spent waiting for the client counts.
+// requestBody wraps a push request's body to enforce an idle timeout and a minimum rate. Only time spent waiting for
+// the client counts toward these limits.
 type requestBody struct {
 	source  io.Reader
 	control *http.ResponseController
-	timeout time.Duration // longest time without a byte
+	timeout time.Duration // idle timeout
 
 	windowWait      time.Duration // time spent waiting for the client in this window
 	windowBytes     int64         // bytes received in this window
-	slowWindowCount int           // windows in a row below the minimum
+	slowWindowCount int           // consecutive windows below minRate
 	ended           bool          // the whole body was read
 
 	mu           sync.Mutex
-	deadlineSet  time.Time // time of the last change of the deadline
-	waitingSince time.Time // start of the current wait for the client; zero: none
+	deadlineSet  time.Time // when the deadline was last updated
+	waitingSince time.Time // start of the pending read, or zero if there is none
 	interrupted  bool
 }
 
@@ -56,8 +54,8 @@ func (h *Handler) body(w http.ResponseWriter, r *http.Request) *requestBody {
 	}
 }
 
-// Read reads the next bytes from the client. It returns errTooSlow for a silent or slow client, and errUploadTaken
-// after interrupt.
+// Read implements io.Reader. It returns errTooSlow if the client is idle or too slow, and errUploadTaken after
+// interrupt is called.
 func (b *requestBody) Read(p []byte) (int, error) {
 	if b.ended {
 		return 0, io.EOF
@@ -96,7 +94,6 @@ func (b *requestBody) extendDeadline(now time.Time) error {
 	return nil
 }
 
-// endWait records that Read no longer waits for the client.
 func (b *requestBody) endWait() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -110,9 +107,9 @@ func (b *requestBody) isSilent() bool {
 	return !b.waitingSince.IsZero() && time.Since(b.waitingSince) >= silentAfter
 }
 
-// end marks the body as complete and removes the read deadline. It returns false when interrupt was called before. The
-// caller must then close the connection: the server keeps reading to detect that the client disconnects, and mistakes
-// the expired deadline of interrupt for that.
+// end marks the body as complete and clears the read deadline. It returns false if interrupt has been called. The
+// caller must then close the connection, because the HTTP server's background read would mistake the expired deadline
+// for a client disconnect.
 func (b *requestBody) end() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -124,9 +121,8 @@ func (b *requestBody) end() bool {
 	return true
 }
 
-// interrupt makes the current and all further reads fail with errUploadTaken. It does nothing after the end of the
-// body: the connection may already serve the next request of its client, which a deadline would cancel. Other
-// goroutines may call it.
+// interrupt makes pending and future reads fail with errUploadTaken. It may be called concurrently with Read. It does
+// nothing once the body is complete, because the deadline could cancel the next request on the connection.
 func (b *requestBody) interrupt() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -137,8 +133,8 @@ func (b *requestBody) interrupt() {
 	_ = b.control.SetReadDeadline(time.Unix(1, 0))
 }
 
-// readError converts an error of the connection into the one that Read returns: errUploadTaken when another request has
-// interrupted this one, errTooSlow when the deadline has expired, or else err with a prefix.
+// readError maps a connection error to errUploadTaken after an interrupt, or to errTooSlow after a timeout. It wraps
+// other errors.
 func (b *requestBody) readError(err error) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -151,8 +147,8 @@ func (b *requestBody) readError(err error) error {
 	return fmt.Errorf("read request: %w", err)
 }
 
-// tooSlow adds n bytes, which took the time waited to arrive, to the current time window. It returns true when the rate
-// was below minRate in slowWindows windows in a row.
+// tooSlow records a read of n bytes and its duration. It reports whether the rate has been below minRate for
+// slowWindows consecutive windows.
 func (b *requestBody) tooSlow(n int64, waited time.Duration) bool {
 	b.windowBytes += n
 	b.windowWait += waited

@@ -18,7 +18,7 @@ import (
 // retryBusy is the Retry-After for an upload that another request is using.
 const retryBusy = time.Second
 
-// errNoCommit is the cause when commitTimeout ends a call.
+// errNoCommit is the cancellation cause when commitTimeout expires.
 var errNoCommit = fmt.Errorf("replication timed out: %w", oci.ErrUnavailable)
 
 // pushFailures lists the errors that get a different response for a push than for a pull. The cause is the client or
@@ -74,8 +74,8 @@ var (
 	}
 )
 
-// pushFailure adds the *wire.Error for the client to an error of a push. It returns err unchanged when pulls
-// have the same response; wire.ErrorFor then converts it.
+// pushFailure maps a push error to the *wire.Error that the client receives. Errors that produce the same response for
+// pulls are returned unchanged, for wire.ErrorFor to convert.
 func pushFailure(err error) error {
 	if _, ok := errors.AsType[*wire.Error](err); ok || errors.Is(err, oci.ErrNoQuorum) {
 		return err
@@ -102,7 +102,7 @@ func pushFailure(err error) error {
 	return err
 }
 
-// missingText names the first ten of the missing blobs and manifests.
+// missingText returns a message listing up to ten missing digests.
 func missingText(digests []oci.Digest) string {
 	shown := oci.Strings(digests[:min(len(digests), 10)])
 	return fmt.Sprintf("%d blobs or manifests are missing: %s", len(digests), strings.Join(shown, ", "))

@@ -1,9 +1,12 @@
-// Package pushapi serves the part of the Registry API that only hosted repositories have: logins, pushes, deletions
-// and lists. A Handler attaches to the mirror as its registryapi.Hosting; manifests and blobs are read there.
+// Package pushapi serves the Registry API endpoints specific to hosted repositories: login, push, deletion and listing.
+// Manifest and blob pulls are served by the mirror.
 //
-// Only hosted names can be pushed, so that a push cannot replace an upstream's image. A client that sends too slowly is
-// disconnected and can resume its upload. Errors get a Retry-After, because a push has no other registry to fall back
-// to. An agent relays pushes to a server.
+// Handler implements registryapi.Hosting. It checks permissions with Access and stores content in a Registry or, on an
+// agent, forwards pushes to a server through a Relay. Start with Handler.Push and Handler.Read.
+//
+// Only hosted repositories accept pushes, so a push cannot replace an upstream image. Slow clients are disconnected and
+// can resume their uploads. Temporary errors include a Retry-After header, because a push cannot fall back to another
+// registry.
 //
 // A Handler is safe for concurrent use.
 package pushapi
@@ -19,14 +22,14 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// commitTimeout limits the time for replicating a push after its last byte has arrived. A large blob takes long on a
-// slow link, and unresponsive nodes are skipped much earlier.
+// commitTimeout limits replication time after a push has been received. It is generous to allow for large blobs on slow
+// links; unresponsive nodes are skipped much sooner.
 const commitTimeout = time.Hour
 
 // Access decides what clients may do with hosted repositories; *access.Policy implements it.
 type Access interface {
 	registryapi.Authorizer
-	// Login is that of registryapi.Hosting.
+	// Login verifies the caller's credentials; see registryapi.Hosting.
 	Login(ctx context.Context, c auth.Caller) error
 	// Everywhere reports whether the caller may perform the action on all hosted repositories.
 	Everywhere(ctx context.Context, c auth.Caller, action auth.Action) bool
@@ -41,7 +44,7 @@ type Handler struct {
 	uploadLocks uploadLocks
 }
 
-// New returns a Handler with the timeouts of cfg. servers is nil on a server, which handles pushes itself.
+// New returns a Handler that uses the timeouts in cfg. servers must be nil on a server, which handles pushes itself.
 func New(cfg registryapi.Config, registry Registry, access Access, servers Relay) *Handler {
 	return &Handler{Access: access, cfg: cfg, registry: registry, servers: servers}
 }
@@ -72,18 +75,18 @@ func (h *Handler) isHosted(q wire.Request) bool { return q.Repo.Upstream == h.re
 // usesFarmName reports whether r was sent to the farm's own host name.
 func usesFarmName(r *http.Request) bool { return auth.CallerOf(r.Context()).OwnName }
 
-// withFirstByteTimeout returns the context for calls that must end before the response starts.
+// withFirstByteTimeout returns a context for calls that must complete before the response starts.
 func (h *Handler) withFirstByteTimeout(r *http.Request) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(r.Context(), h.cfg.FirstByteTimeout, wire.ErrNoFirstByte)
 }
 
-// allow returns nil when the client of ctx may perform the action on the hosted repository path. Otherwise it returns
-// the error of Access, or the cause of ctx when that has ended.
+// allow returns nil if the caller in ctx may perform action on the hosted repository at path. Otherwise it returns the
+// authorization error or, if ctx is done, its cause.
 func (h *Handler) allow(ctx context.Context, path string, action auth.Action) error {
 	return h.confirm(ctx, path, action, time.Time{})
 }
 
-// confirm is allow for a server that is about to make a change: see auth.Request.ConfirmAt.
+// confirm is like allow, but rechecks permissions just before a server makes a change; see auth.Request.ConfirmAt.
 func (h *Handler) confirm(ctx context.Context, path string, action auth.Action, at time.Time) error {
 	repo := oci.Repository{Upstream: h.registry.Prefix(), Path: path}
 	err := h.Allow(ctx, auth.Request{Caller: auth.CallerOf(ctx), Repository: repo, Action: action, ConfirmAt: at})
@@ -93,7 +96,6 @@ func (h *Handler) confirm(ctx context.Context, path string, action auth.Action, 
 	return nil
 }
 
-// everywhere reports whether the client of ctx may perform the action on all hosted repositories.
 func (h *Handler) everywhere(ctx context.Context, action auth.Action) bool {
 	return h.Everywhere(ctx, auth.CallerOf(ctx), action)
 }

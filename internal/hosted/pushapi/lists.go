@@ -18,8 +18,8 @@ import (
 // maxPage is the largest number of names in one page of a list.
 const maxPage = 10_000
 
-// repositoryList handles GET of the repository list (_catalog) with a page of the hosted repositories that the client
-// may list.
+// repositoryList handles GET /v2/_catalog. It responds with one page of the hosted repositories that the client may
+// list.
 func (h *Handler) repositoryList(w http.ResponseWriter, r *http.Request, q wire.Request) error {
 	n, err := wire.PageSize(q.Query.N)
 	if err != nil {
@@ -94,8 +94,7 @@ func trimPrefix(last, prefix string) string {
 	return last
 }
 
-// tags handles GET of the tags of a hosted repository with a page of at most n tags. If the client requests n=0,
-// the list is empty.
+// tags serves one page of a hosted repository's tag list. If the client requests n=0, the list is empty.
 func (h *Handler) tags(w http.ResponseWriter, r *http.Request, q wire.Request) error {
 	n, err := wire.PageSize(q.Query.N)
 	if err != nil {
@@ -112,14 +111,14 @@ func (h *Handler) tags(w http.ResponseWriter, r *http.Request, q wire.Request) e
 		return wire.ContextError(ctx, err)
 	}
 	if none || tags == nil {
-		tags = []string{} // an empty list in JSON, too
+		tags = []string{} // encode as [] rather than null
 	}
 	setLinkHeaderAfter(w.Header(), r.URL.Path, q.Query, pageOf(n), tags, more)
 	return wire.WriteJSON(w, "application/json", wire.TagList(q.Name, tags))
 }
 
-// referrers handles GET of the referrers of a digest in a hosted repository, with an OCI index. As the
-// specification requires, the index is empty when there are none, and also for an unknown digest or repository.
+// referrers serves the referrers API for a hosted repository. As the OCI distribution specification requires, it
+// responds with an empty index if there are no referrers, even for an unknown digest or repository.
 func (h *Handler) referrers(w http.ResponseWriter, r *http.Request, q wire.Request) error {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
@@ -137,7 +136,7 @@ func (h *Handler) referrers(w http.ResponseWriter, r *http.Request, q wire.Reque
 	return wire.WriteJSON(w, oci.MediaTypeOCIIndex, body)
 }
 
-// pageOf returns the page size for a client that requests n names. 0 means that the client gave no number.
+// pageOf returns the page size for a request for n names, where 0 means unspecified.
 func pageOf(n int) int { return min(cmp.Or(n, maxPage), maxPage) }
 
 // setLinkHeaderAfter sets the Link header for the next page of a list, which starts after the last name in page. It

@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// putManifest handles PUT of a manifest: it stores the manifest and sets its tag, if any. With a
-// digest in the path, the query may name tags to set.
+// putManifest handles a manifest PUT by storing the manifest and setting its tag, if any. A push by digest may specify
+// tags in the query string.
 func (h *Handler) putManifest(w http.ResponseWriter, r *http.Request, p push) error {
 	if r.ContentLength > oci.MaxManifestBytes {
 		return fmt.Errorf("manifest of %d bytes: %w", r.ContentLength, oci.ErrTooLarge)
@@ -38,7 +38,7 @@ func (h *Handler) putManifest(w http.ResponseWriter, r *http.Request, p push) er
 	}
 	ctx, cancel := h.committing(r)
 	defer cancel()
-	// A client can send a manifest so slowly that its login or permission has been revoked in the meantime.
+	// The client's credentials or permissions may have been revoked while it was sending the manifest.
 	if err := h.confirm(ctx, p.Repo.Path, auth.Write, time.Now()); err != nil {
 		return err
 	}

@@ -16,7 +16,7 @@ import (
 // Push implements registryapi.Hosting.
 func (h *Handler) Push(w http.ResponseWriter, r *http.Request, q wire.Push) error {
 	b := h.body(w, r)
-	if !b.ended { // for a body that nobody reads; a Read sets its own
+	if !b.ended { // in case the body is never read; Read sets its own deadline
 		_ = b.control.SetReadDeadline(time.Now().Add(h.cfg.ReadHeaderTimeout))
 	}
 	err := h.dispatchPush(w, r, q, b)
@@ -30,8 +30,8 @@ func (h *Handler) Push(w http.ResponseWriter, r *http.Request, q wire.Push) erro
 	return pushFailure(err)
 }
 
-// dispatchPush checks that the repository is hosted and that the client may change it, and calls
-// the handler of the endpoint. When it returns an error, nothing of the response has been sent.
+// dispatchPush checks that the repository is hosted and that the client may modify it, and then calls the endpoint's
+// handler. If it returns an error, no response has been written.
 func (h *Handler) dispatchPush(w http.ResponseWriter, r *http.Request, parsed wire.Push, b *requestBody) error {
 	q := parsed.Request
 	p, queryErr := parsePushQuery(r.URL.RawQuery)
@@ -68,19 +68,18 @@ func (h *Handler) dispatchPush(w http.ResponseWriter, r *http.Request, parsed wi
 	return handle(w, r, push{Request: q, pushQuery: p, names: parsed.Names, body: b})
 }
 
-// A push is a parsed request that changes something.
+// A push is a parsed request that modifies a repository.
 type push struct {
 	wire.Request
 	pushQuery
-	names oci.Names // for the parameter from
+	names oci.Names // resolves the "from" query parameter
 	body  *requestBody
 }
 
-// A pushHandler handles one method of one endpoint. When it returns an error, nothing of the response has been sent.
+// A pushHandler handles one method of an endpoint. If it returns an error, no response has been written.
 type pushHandler func(w http.ResponseWriter, r *http.Request, p push) error
 
-// pushHandler returns the function that handles the method for the endpoint of q. It returns nil when the endpoint does
-// not have that method.
+// pushHandler returns the handler for q's endpoint and the given method, or nil if the method is not allowed.
 func (h *Handler) pushHandler(method string, q wire.Request) pushHandler {
 	started := q.UploadID != ""
 	switch {
@@ -101,7 +100,7 @@ func (h *Handler) pushHandler(method string, q wire.Request) pushHandler {
 	return nil
 }
 
-// allowed returns the HTTP methods of the endpoint of q, separated by commas, for the Allow header.
+// allowed returns the Allow header value for q's endpoint.
 func allowed(q wire.Request) string {
 	switch {
 	case q.Kind == wire.KindUpload && q.UploadID == "":
@@ -124,8 +123,7 @@ func (h *Handler) notHosted() error {
 	}
 }
 
-// committing returns a context that ends after commitTimeout, for a call that stores
-// something on several nodes.
+// committing returns a context for a replicated write. It expires after commitTimeout.
 func (h *Handler) committing(r *http.Request) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(r.Context(), commitTimeout, errNoCommit)
 }
@@ -178,5 +176,5 @@ func (h *Handler) blobCreated(w http.ResponseWriter, q wire.Request, d oci.Diges
 	return h.respond(w, http.StatusCreated, q.Location("/blobs/"+d.String()))
 }
 
-// rangeSoFar returns the Range header for an upload of which offset bytes have arrived.
+// rangeSoFar returns the Range header value for an upload that has received offset bytes.
 func rangeSoFar(offset int64) string { return "0-" + strconv.FormatInt(max(0, offset-1), 10) }

@@ -7,7 +7,7 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// maxTags is the number of tags that one PUT of a manifest may set. The specification recommends at least 10.
+// maxTags is the maximum number of tags per manifest PUT. The specification recommends allowing at least 10.
 const maxTags = 100
 
 // A pushQuery holds the query parameters that only pushes use.

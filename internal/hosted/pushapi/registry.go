@@ -7,10 +7,10 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// A Registry stores the hosted repositories; *hosted.Registry implements it and documents its errors. Its
-// methods must be safe for concurrent use and return soon after ctx ends.
+// A Registry stores the hosted repositories; *hosted.Registry implements it and documents its errors. Its methods must
+// be safe for concurrent use and return soon after ctx is done.
 type Registry interface {
-	// Prefix returns the upstream name that all hosted repositories have, such as "farm.internal".
+	// Prefix returns the upstream name shared by all hosted repositories, such as "farm.internal".
 	Prefix() string
 	Uploader
 	Writer
@@ -20,14 +20,14 @@ type Registry interface {
 // An Uploader receives blobs.
 type Uploader interface {
 	StartUpload(ctx context.Context, repo oci.Repository, algorithm string) (hosted.Upload, error)
-	// OpenUpload opens an upload again. The Handler calls it only after it has closed that upload.
+	// OpenUpload reopens an upload. The Handler always closes an upload before reopening it.
 	OpenUpload(ctx context.Context, repo oci.Repository, id string) (hosted.Upload, error)
-	// Mount adds a blob of repository from to repo and reports whether it could. The zero from stands for all
-	// repositories; the Handler uses it only for clients that may read all of them.
+	// Mount links blob d from another repository into repo and reports whether it succeeded. If from is zero, any
+	// repository may be the source; the Handler allows this only for clients that can read all repositories.
 	Mount(ctx context.Context, repo, from oci.Repository, d oci.Digest) (bool, error)
 }
 
-// A Writer changes what is in a repository.
+// A Writer modifies repository content.
 type Writer interface {
 	PutManifest(ctx context.Context, repo oci.Repository, m hosted.PushedManifest) error
 	DeleteTag(ctx context.Context, repo oci.Repository, tag string) error

@@ -12,16 +12,16 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// A Relay forwards a request to the server with that ID, or to any server; *relay.Client implements it.
+// A Relay forwards a request to the server with the given ID, or to any server; *relay.Client implements it.
 type Relay interface {
 	Pass(r *http.Request, server string) (*relay.Response, error)
 }
 
-// serverMark separates the server's ID from the server's upload ID, in the upload ID that an agent gives to the client.
+// serverMark separates the server ID from the original upload ID in the upload IDs that agents return to clients.
 const serverMark = "_"
 
-// relayRead relays a HEAD of a hosted blob, or a request for an upload's state, from this agent to a server. It sends
-// the server's response to the client. If relaying fails, it leaves the HEAD of a blob to the mirror.
+// relayRead forwards a blob HEAD or upload status request to a server and relays the response. If a blob HEAD cannot be
+// forwarded, it is left for the mirror to handle.
 func (h *Handler) relayRead(w http.ResponseWriter, r *http.Request, q wire.Request) (handled bool, err error) {
 	ctx, cancel := h.withFirstByteTimeout(r)
 	defer cancel()
@@ -37,8 +37,7 @@ func (h *Handler) relayRead(w http.ResponseWriter, r *http.Request, q wire.Reque
 	return true, pushFailure(err)
 }
 
-// relay relays a request of a push from this agent to a server, and the server's response to the client. All requests
-// of one upload go to the same server.
+// relay forwards a push request to a server and relays the response. All requests for an upload go to the same server.
 func (h *Handler) relay(w http.ResponseWriter, r *http.Request, p push) error {
 	server, upload, _ := strings.Cut(p.UploadID, serverMark)
 	if p.UploadID != "" && upload == "" {
@@ -72,13 +71,13 @@ func (h *Handler) relay(w http.ResponseWriter, r *http.Request, p push) error {
 	}
 	h.extendWriteDeadline(w)
 	w.WriteHeader(reply.Status)
-	_, _ = w.Write(reply.Body) // the client may have gone
+	_, _ = w.Write(reply.Body) // the client may have disconnected
 	wire.DrainBody(w, r)
 	return nil
 }
 
-// relayedURL returns the URL of r with the full names of its repositories, because the server does not know the agent's
-// own addresses. upload replaces the ID of the upload.
+// relayedURL returns r's URL with fully qualified repository names, because the server does not know the agent's
+// addresses. The upload ID is replaced with upload.
 func (h *Handler) relayedURL(r *http.Request, p push, upload string) *url.URL {
 	query := r.URL.Query()
 	query.Del("ns")

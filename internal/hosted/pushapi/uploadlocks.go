@@ -68,9 +68,9 @@ func (t *uploadLocks) setUpload(mine *uploadLock, u hosted.Upload) (closed func(
 	}
 }
 
-// offset returns the number of bytes received by an upload while another request writes to it. It returns false when no
-// request does, or when that request receives nothing at the moment: the caller is then probably the same client on a
-// new connection. It may wait until the other request has opened the upload, or until ctx ends.
+// offset returns the current size of an upload that another request is writing to. It returns false if there is no
+// writer, or if the writer is idle, in which case the same client has probably reconnected. It may block until the
+// writer has opened the upload or ctx is done.
 func (t *uploadLocks) offset(ctx context.Context, key uploadKey) (int64, bool) {
 	t.mu.Lock()
 	held := t.locks[key]

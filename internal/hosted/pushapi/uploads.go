@@ -14,9 +14,9 @@ import (
 	"github.com/pullonce/pullonce/registryapi/wire"
 )
 
-// startUpload handles POST to the uploads of a repository. With the parameter mount it mounts a blob of another
-// repository. With digest it receives the whole blob in this request. Otherwise, or when the blob cannot be mounted, it
-// starts an upload that later requests continue.
+// startUpload handles a POST to the uploads endpoint. The "mount" parameter requests a cross-repository mount, and
+// "digest" indicates a single-request upload. Without either, or if the blob cannot be mounted, it starts an upload
+// session.
 func (h *Handler) startUpload(w http.ResponseWriter, r *http.Request, p push) error {
 	if !p.mount.IsZero() {
 		mounted, err := h.mount(r, p)
@@ -102,8 +102,8 @@ func (h *Handler) mayMount(r *http.Request, from oci.Repository) (bool, error) {
 func (h *Handler) commit(r *http.Request, u hosted.Upload, p push) error {
 	ctx, cancel := h.committing(r)
 	defer cancel()
-	// The rights may have changed during the upload. A token only has to be valid at the start of the request, or a
-	// large blob could never be pushed.
+	// Permissions may have changed during the upload. A token only needs to be valid at the start of the request;
+	// otherwise a large blob could never be pushed.
 	if err := h.confirm(ctx, p.Repo.Path, auth.Write, auth.CallerOf(ctx).Arrived); err != nil {
 		return err
 	}
@@ -116,8 +116,8 @@ func (h *Handler) commit(r *http.Request, u hosted.Upload, p push) error {
 	return nil
 }
 
-// withUpload opens the upload of p, calls f with it, and closes it. No other request uses the
-// upload meanwhile: withUpload first interrupts one that does. It returns the error of f.
+// withUpload calls f with exclusive access to p's upload and returns its error. It first interrupts any other request
+// that is using the upload.
 func (h *Handler) withUpload(r *http.Request, p push, f func(u hosted.Upload) error) error {
 	key := uploadKey{p.Repo, p.UploadID}
 	ctx, cancel := h.withFirstByteTimeout(r)
@@ -149,9 +149,8 @@ func (h *Handler) appendUpload(w http.ResponseWriter, r *http.Request, p push) e
 	})
 }
 
-// finishUpload handles PUT of an upload: it appends the body, if any, and turns the upload into a
-// blob. When the digest does not match, the upload is deleted, because nobody knows which of its
-// bytes are wrong. After other errors it can be continued.
+// finishUpload handles an upload's final PUT by appending the body, if any, and committing the blob. A digest mismatch
+// deletes the upload, because the corrupt data cannot be located. After other errors, the upload can be resumed.
 func (h *Handler) finishUpload(w http.ResponseWriter, r *http.Request, p push) error {
 	if p.digest.IsZero() {
 		return wire.BadRequest(wire.CodeDigestInvalid, "the digest is missing", "digest")
@@ -170,9 +169,8 @@ func (h *Handler) finishUpload(w http.ResponseWriter, r *http.Request, p push) e
 	})
 }
 
-// appendBody appends the body of a request to u. A Content-Range must begin where the upload ends;
-// otherwise appendBody reads nothing and returns status 416. After an error, the bytes that have
-// arrived stay in the upload.
+// appendBody appends the request body to u. If Content-Range is set and does not start at the current offset, it reads
+// nothing and returns a 416 error. Data received before an error is kept.
 func (h *Handler) appendBody(w http.ResponseWriter, r *http.Request, p push, u hosted.Upload) error {
 	source := io.Reader(p.body)
 	length := int64(-1)
@@ -207,9 +205,8 @@ func (h *Handler) appendBody(w http.ResponseWriter, r *http.Request, p push, u h
 	return nil
 }
 
-// parseContentRange parses "first-last", the form of the OCI specification, or "bytes first-last/size", the form of RFC
-// 9110. It returns the position of the first byte and the number of bytes. ok is false for any other text, and when
-// the range ends beyond an int64.
+// parseContentRange parses a range in OCI format ("first-last") or RFC 9110 format ("bytes first-last/size") and
+// returns its offset and length. ok is false if the range is malformed or overflows an int64.
 func parseContentRange(text string) (first, n int64, ok bool) {
 	text, _, _ = strings.Cut(strings.TrimPrefix(text, "bytes "), "/")
 	a, b, found := strings.Cut(text, "-")
@@ -221,8 +218,8 @@ func parseContentRange(text string) (first, n int64, ok bool) {
 	return first, last - first + 1, true
 }
 
-// uploadStatus handles GET of an upload with the number of bytes that have arrived. If another
-// request holds this upload but has received nothing for a while, uploadStatus interrupts it.
+// uploadStatus responds with the number of bytes that an upload has received. If an idle request holds the upload,
+// uploadStatus interrupts it.
 func (h *Handler) uploadStatus(w http.ResponseWriter, r *http.Request, q wire.Request) error {
 	if offset, ok := h.uploadLocks.offset(r.Context(), uploadKey{q.Repo, q.UploadID}); ok {
 		return h.respondUploadState(w, q, http.StatusNoContent, q.UploadID, offset)
@@ -237,7 +234,7 @@ func (h *Handler) uploadStatus(w http.ResponseWriter, r *http.Request, q wire.Re
 	return nil
 }
 
-// cancelUpload handles DELETE of an upload: it removes the upload and its bytes.
+// cancelUpload handles DELETE by discarding an upload and its data.
 func (h *Handler) cancelUpload(w http.ResponseWriter, r *http.Request, p push) error {
 	return h.withUpload(r, p, func(u hosted.Upload) error {
 		if err := u.Cancel(); err != nil {
@@ -247,14 +244,13 @@ func (h *Handler) cancelUpload(w http.ResponseWriter, r *http.Request, p push) e
 	})
 }
 
-// respondUploadState sends a status with the headers that say where the upload id continues. offset is the number of
-// bytes that have arrived. It always returns nil.
+// respondUploadState sends status with the headers from uploadHeader. It always returns nil.
 func (h *Handler) respondUploadState(w http.ResponseWriter, q wire.Request, status int, id string, offset int64) error {
 	uploadHeader(w.Header(), q, id, offset)
 	return h.respond(w, status, "")
 }
 
-// uploadHeader sets the headers that say where an upload continues.
+// uploadHeader sets the headers that a client needs to resume an upload at offset.
 func uploadHeader(header http.Header, q wire.Request, id string, offset int64) {
 	header.Set("Location", q.Location(wire.UploadsSuffix+"/"+id))
 	header.Set("Range", rangeSoFar(offset))

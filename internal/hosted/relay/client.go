@@ -1,9 +1,9 @@
-// Package relay lets an agent forward the requests of a push to a server.
+// Package relay forwards push requests from agents to servers.
 //
-// One gRPC stream carries one HTTP request to the server's registry, with the client's login, and the response back.
-// The server checks the login as if the client had called it. Package registryapi decides which requests are relayed.
+// Each gRPC stream carries one HTTP request, including the client's credentials, and its response. The server
+// authenticates the request as if the client had sent it directly. Package pushapi decides which requests to relay.
 //
-// A Client is safe for concurrent use.
+// Start with Client.Pass for the agent side and Register for the server side. A Client is safe for concurrent use.
 package relay
 
 import (
@@ -27,16 +27,17 @@ import (
 	relaypb "github.com/pullonce/pullonce/proto/relay"
 )
 
-// partBytes is the largest part of a body in one message.
+// partBytes is the maximum number of body bytes per message.
 const partBytes = 256 << 10
 
-// maxRepeatedBytes is the largest body that is kept for another server. Nearly all manifests are smaller.
+// maxRepeatedBytes is the largest body that is buffered for a retry on another server. Nearly all manifests are
+// smaller.
 const maxRepeatedBytes = 64 << 10
 
 var (
 	// ErrNoServer means that no server responded. The request may still have taken effect.
 	ErrNoServer = errors.New("no server is responding")
-	// ErrServerGone means that the server which a request needs is no longer a live member of the farm.
+	// ErrServerGone means that the requested server is no longer a live member of the farm.
 	ErrServerGone = errors.New("the server is no longer available")
 )
 
@@ -51,9 +52,10 @@ type Network interface {
 type Parts struct {
 	// Zone is this node's zone, whose servers are preferred.
 	Zone string
-	// Members returns the live members. Their role is only a hint: the connection sends nothing to an agent.
+	// Members returns the live members. Their roles are only hints; the connection itself ensures that no request is
+	// sent to an agent.
 	Members func() []member.Member
-	// Conn returns a connection to the peer address of a node. Both ends must use the codec of package bulk.
+	// Conn returns a connection to the peer address of a node. Both ends must use the bulk codec.
 	Conn    func(address string) (grpc.ClientConnInterface, error)
 	Network Network
 }
@@ -66,21 +68,22 @@ type Client struct {
 	full    atomic.Value // a string: the ID of the server that last had no space
 }
 
-// NewClient returns a Client. It starts nothing.
+// NewClient returns a Client. It starts no goroutines.
 func NewClient(parts Parts) *Client { return &Client{parts: parts} }
 
 // A Response is a server's HTTP response.
 type Response struct {
-	Server string // its ID
+	Server string // the server's node ID
 	Status int
 	Header http.Header
 	Body   []byte
 }
 
-// Pass sends r to the server with that ID, or to any server if it is "". An error of r.Body is returned unchanged.
+// Pass sends r to the server with the given ID, or to any server if the ID is empty. Errors from r.Body are returned
+// unchanged.
 //
-// Pass fails over to another server only if repeating the request is harmless, because the first server may have
-// executed it. A repeated PUT of a manifest, for example, could undo a later push.
+// Pass fails over to another server only if the request is safe to repeat, because the first server may have executed
+// it. For example, repeating a manifest PUT could undo a later push.
 func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 	servers := c.candidates(server)
 	if server != "" && len(servers) == 0 {
@@ -107,7 +110,7 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 			r.Body = io.NopCloser(bytes.NewReader(body))
 		}
 		response, err = c.passTo(r, m)
-		isFull := err == nil && response.Status == http.StatusInsufficientStorage // it has changed nothing
+		isFull := err == nil && response.Status == http.StatusInsufficientStorage // the request had no effect
 		if err == nil && !isFull && response.Status != http.StatusServiceUnavailable {
 			c.last.Store(m.ID)
 			break
@@ -124,8 +127,8 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 	return response, err
 }
 
-// candidates returns the live servers in the order in which to try them, or, if only is set, just the server with that
-// ID.
+// candidates returns the live servers in the order in which to try them, or, if only is set, just the server with the
+// given ID.
 func (c *Client) candidates(only string) []member.Member {
 	var servers []member.Member
 	for _, m := range c.parts.Members() {
@@ -154,7 +157,7 @@ func (c *Client) candidates(only string) []member.Member {
 	return servers
 }
 
-// A bodyError is an error in reading the client's body, which is not the server's fault.
+// A bodyError distinguishes a failure to read the client's body from a server failure.
 type bodyError struct{ error }
 
 // passTo sends r to one server.

@@ -19,8 +19,8 @@ import (
 	relaypb "github.com/pullonce/pullonce/proto/relay"
 )
 
-// Register lets agents call handler over a gRPC server, which must use the codec of package bulk. Because an agent can
-// send any request and responses are buffered in memory, handler must reject requests that are not part of a push.
+// Register lets agents call handler over a gRPC server, which must use the bulk codec. Because an agent can send any
+// request and responses are buffered in memory, handler must reject requests that are not part of a push.
 func Register(s grpc.ServiceRegistrar, handler http.Handler) {
 	relaypb.RegisterRelayServer(s, &service{handler: handler})
 }
@@ -58,15 +58,15 @@ func (s *service) Pass(stream grpc.ClientStreamingServer[relaypb.PassRequest, re
 	})
 }
 
-// A body reads the body of a request from a stream. It is a pipe, because a handler needs read deadlines and a stream
-// has none.
+// A body reads a request body from a gRPC stream. It uses a pipe because handlers need read deadlines, which streams do
+// not support.
 type body struct {
 	net.Conn
 	isComplete atomic.Bool
 }
 
-// newBody starts a goroutine that copies the stream into the body. It ends when the stream's handler has closed the
-// body and returned.
+// newBody returns a body that a goroutine fills from stream. To ensure that the goroutine exits, the stream's handler
+// must close the body before returning.
 func newBody(stream grpc.ServerStream) *body {
 	reader, writer := net.Pipe()
 	b := &body{Conn: reader}
@@ -124,5 +124,5 @@ func (w *responseWriter) WriteHeader(status int) { w.status = status }
 // Write implements http.ResponseWriter.
 func (w *responseWriter) Write(p []byte) (int, error) { return w.body.Write(p) }
 
-// SetReadDeadline is for http.ResponseController.
+// SetReadDeadline supports http.ResponseController.
 func (w *responseWriter) SetReadDeadline(t time.Time) error { return w.request.SetReadDeadline(t) }

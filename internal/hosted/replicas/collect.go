@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// maxAssumed bounds the digests that a dry run sends along, so that they fit into a message. Beyond it a dry run
-	// counts too few blobs.
+	// maxAssumed limits the digests in a dry-run request so that they fit in one message. Above this limit, a dry run
+	// undercounts blobs.
 	maxAssumed = 20_000
 	// collectTimeout limits a collection on another server, so that an unresponsive server cannot block all
 	// collections.
@@ -30,17 +30,17 @@ type Collected struct {
 	Node  string
 	Blobs int64
 	Bytes int64
-	Young int64 // blobs without a repository link that stay because they were used recently
+	Young int64 // unlinked blobs retained because of recent use
 	Kept  int64 // blobs with a repository link
 	Err   error // why the collection ended early, or nil
 }
 
-// Collect makes all servers that gossip considers alive delete the hosted blobs that have no repository link. The
-// result is sorted by node ID.
+// Collect deletes hosted blobs that have no repository link from all servers that gossip considers alive. The result is
+// sorted by node ID.
 //
-// Blobs that were pushed within Config.Grace stay, and so do all blobs in the first Config.Grace after a server's
-// start. Blobs that were only read within Config.Grace become cached ones. With dryRun nothing changes, and the digests
-// in unlinked are treated as having no repository link.
+// Blobs pushed within Config.Grace are retained, as are all blobs on a server that started within Config.Grace. Blobs
+// that were only read in that period are demoted to cached blobs. If dryRun is true, nothing is changed, and the
+// digests in unlinked are treated as having no repository link.
 func (r *Replicator) Collect(ctx context.Context, dryRun bool, unlinked []oci.Digest) []Collected {
 	servers := filter(r.roster.servers(), func(s *server) bool { return s.isSelf || s.Alive() })
 	all := make([]Collected, len(servers))
@@ -102,17 +102,18 @@ func (r *Replicator) collect(ctx context.Context, dryRun bool, unlinked []oci.Di
 	return c.result
 }
 
-// A collection is one run of the garbage collection on this server.
+// A collection is one garbage collection run on this server.
 type collection struct {
 	r       *Replicator
-	catalog string // its ID at the start
+	catalog string // catalog ID at the start of the run
 	dryRun  bool
 	assumed map[oci.Digest]bool // blobs treated as having no repository link
 	sizes   map[oci.Digest]int64
 	result  Collected
 }
 
-// removeUnlinked deletes those of the given blobs that have no repository link, and counts them in the result.
+// removeUnlinked deletes each blob in digests that has no repository link and was not recently used, and updates
+// c.result.
 func (c *collection) removeUnlinked(ctx context.Context, digests []oci.Digest) error {
 	unusedSince := time.Now().Add(-c.r.cfg.Grace) // before the query: a push may add a repository link right after it
 	hasRepoLink, err := c.r.catalog.HaveRepoLinks(ctx, digests)

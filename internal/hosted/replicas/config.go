@@ -15,16 +15,16 @@ type Config struct {
 	// MinCopies is the number of servers that must have a blob before a push or a drain succeeds. Default 2.
 	MinCopies int
 
-	// CheckEvery is the time between two checks of the replicas. It grows in farms with many servers or blobs. Default
-	// 2 s.
+	// CheckEvery is the interval between replica checks. It is longer in farms with many servers or blobs. Default 2 s.
 	CheckEvery time.Duration
-	// RepairDelay is how long a missing server keeps its place, so that a restart moves no blobs. Default 10 min.
+	// RepairDelay is how long blobs remain assigned to an unavailable server, so that a restart does not cause
+	// rebalancing. Default 10 min.
 	RepairDelay time.Duration
 	// RepairRate limits the bytes per second at which this server fetches missing replicas; 0 means no limit. Default
 	// 64 MiB.
 	RepairRate int64
-	// Grace is how long a blob without a repository link stays after its last use. A push must take less time from its
-	// first blob to its manifest. Default 1 h.
+	// Grace is how long an unlinked blob is kept after its last use. It must exceed the duration of a push, from the
+	// first blob to the manifest. Default 1 h.
 	Grace time.Duration
 }
 

@@ -1,14 +1,12 @@
-// Package replicas keeps every hosted blob on several servers.
+// Package replicas replicates hosted blobs across servers. Each server runs one Replicator; agents do not use this
+// package. Start with Replicator.Replicate for pushes and planner for repairs.
 //
-// Rendezvous hashing over the servers of the catalog selects the servers that a blob belongs on. A push sends the blob
-// to them and waits until enough have it on disk (Replicate).
+// Rendezvous hashing assigns each blob to a subset of the catalog's servers. Replicate sends a blob to these servers
+// and waits until enough of them have it on disk. Servers verify the digest of every blob they receive.
 //
-// Each server repairs only itself. Its replica of the catalog lists all blobs that must exist, and it queries the other
-// servers for their inventories. From these lists it plans which blobs to fetch and which of its replicas to demote to
-// cached blobs; see planner for the rules. A server counts as alive only if it responds, because gossip, which supplies
-// addresses, zones and drain states, is too slow to detect a crash.
+// Each server repairs only its own replicas. It compares the blobs listed in the catalog with every server's inventory
+// to decide which blobs to fetch and which to demote to cached blobs. Gossip supplies addresses, zones and drain states
+// but is slow to detect crashes, so a server counts as alive only if it responds.
 //
-// Collect removes blobs that have no repository link. Agents do not use this package.
-//
-// A server hashes every blob that it receives. A Replicator is safe for concurrent use.
+// Replicator.Collect removes blobs that have no repository link. A Replicator is safe for concurrent use.
 package replicas

@@ -11,18 +11,18 @@ import (
 )
 
 const (
-	// maxForwarded is the number of uploads that are forwarded at the same time. Further ones are sent after their last
-	// byte.
+	// maxForwarded limits the number of uploads forwarded concurrently. Additional uploads are replicated once they are
+	// complete.
 	maxForwarded = 8
 	// maxClientPause is how long a forwarded upload waits for its client's next byte.
 	maxClientPause = time.Minute
 )
 
-// Forward starts streaming an upload to the other servers while its client is still sending, so that Replicate has
-// little left to do. It returns at once, and the forwarding outlives ctx.
+// Forward starts streaming an upload to the other servers while it is still being received, so that Replicate completes
+// sooner. It returns immediately, and canceling ctx does not stop the transfer.
 //
-// It does nothing if there are more servers than Config.Copies, because the placement then depends on the digest, which
-// arrives last.
+// Forward does nothing if more than Config.Copies servers accept pushes, because placement then depends on the digest,
+// which is not yet known.
 func (r *Replicator) Forward(ctx context.Context, upload string) {
 	usable := filter(r.roster.servers(), (*server).takesPushes)
 	if len(usable) > r.cfg.Copies {
@@ -56,7 +56,7 @@ func (s uploadSource) Read(ctx context.Context, buf []byte) (int, error) {
 	return s.Follower.Read(ctx, buf)
 }
 
-// forwardedUploads are the uploads that are on their way to other servers.
+// forwardedUploads tracks the uploads being streamed to other servers.
 type forwardedUploads struct {
 	running sync.WaitGroup
 
@@ -100,7 +100,7 @@ func (u *forwardedUploads) start(
 	})
 }
 
-// wait blocks while an upload is on its way to a server, or until ctx ends.
+// wait blocks until any transfer of the upload to server has finished or ctx is done.
 func (u *forwardedUploads) wait(ctx context.Context, id, server string) {
 	u.mu.Lock()
 	upload := u.byID[id]
@@ -114,7 +114,7 @@ func (u *forwardedUploads) wait(ctx context.Context, id, server string) {
 	}
 }
 
-// close ends all transfers and waits for them. Afterwards start does nothing.
+// close cancels all transfers and waits for them to exit. Subsequent calls to start do nothing.
 func (u *forwardedUploads) close() {
 	u.mu.Lock()
 	u.closed = true

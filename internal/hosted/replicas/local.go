@@ -27,9 +27,9 @@ type localBlobs struct {
 	stripes      [64]stripe
 }
 
-// A stripe holds the last uses of a part of all digests.
+// A stripe holds the last-use times for a subset of digests.
 type stripe struct {
-	mu      iolock.Mutex // held while the disk is changed, on purpose
+	mu      iolock.Mutex // intentionally held during disk I/O
 	lastUse map[oci.Digest]time.Time
 	pruneAt int // length of lastUse at which old entries are removed
 }
@@ -47,9 +47,9 @@ func newLocalBlobs(store *blobstore.Store, grace time.Duration, changed func(oci
 	return l
 }
 
-// inventory returns the list of the hosted blobs. It costs nothing while they do not change.
+// inventory lists the hosted blobs. The result is cached until they change.
 func (l *localBlobs) inventory() inventory {
-	version := l.firstVersion + l.store.HostedChanges() // read first: a later change leads to another version
+	version := l.firstVersion + l.store.HostedChanges() // read first, so a concurrent change invalidates the cache
 	if cached := l.cached.Load(); cached != nil && cached.version == version {
 		return *cached
 	}
@@ -63,7 +63,7 @@ func (l *localBlobs) inventory() inventory {
 	return latest
 }
 
-// lock locks and returns the stripe of d. The caller unlocks it.
+// lock locks and returns the stripe of d. The caller must unlock it.
 func (l *localBlobs) lock(d oci.Digest) *stripe {
 	s := &l.stripes[keyOf(d)%uint64(len(l.stripes))]
 	s.mu.Lock()
@@ -82,7 +82,7 @@ func (s *stripe) use(d oci.Digest, grace time.Duration) {
 	}
 }
 
-// markUsed records a use of d, which may still be on its way. It waits for a removal of d that has begun.
+// markUsed records a use of d, which need not be stored yet. It waits for any removal of d in progress.
 func (l *localBlobs) markUsed(d oci.Digest) {
 	s := l.lock(d)
 	defer s.mu.Unlock()
@@ -96,11 +96,11 @@ func (l *localBlobs) usedAfter(d oci.Digest, t time.Time) bool {
 	return l.started.After(t) || s.lastUse[d].After(t)
 }
 
-// keep marks blob d as hosted and as used now. It fails with oci.ErrNotFound when this server lacks the whole blob.
+// keep marks blob d as hosted and records a use. It returns oci.ErrNotFound unless this server has the complete blob.
 func (l *localBlobs) keep(d oci.Digest) error {
 	s := l.lock(d)
 	defer s.mu.Unlock()
-	blob, err := l.store.Open(d) // Stat would not notice that somebody has removed the file
+	blob, err := l.store.Open(d) // Stat would not detect an externally deleted file
 	if err != nil {
 		return err
 	}

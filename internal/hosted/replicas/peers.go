@@ -22,10 +22,9 @@ import (
 )
 
 const (
-	// maxDigests is the number of digests in one query to a server or to the catalog.
+	// maxDigests is the maximum number of digests per query to a server or the catalog.
 	maxDigests = 1000
-	// maxSending is the number of large blobs that this server sends at the same time. It bounds the memory of the
-	// receivers.
+	// maxSending limits how many large blobs this server sends concurrently, which bounds the receivers' memory use.
 	maxSending = 16
 
 	listTimeout   = 5 * time.Second  // for each message of an inventory
@@ -49,7 +48,7 @@ type call struct {
 	cancel context.CancelCauseFunc
 }
 
-// within runs step, and cancels the call when that takes too long.
+// within runs step and cancels the call if step exceeds timeout.
 func (c call) within(timeout time.Duration, step func() error) error {
 	timer := time.AfterFunc(timeout, func() { c.cancel(errStalled) })
 	defer timer.Stop()
@@ -110,8 +109,7 @@ func (p *peers) list(ctx context.Context, from member.Member, known inventory) (
 	return latest, err
 }
 
-// keep reports for each of at most maxDigests blobs whether a server has it. The server marks those as hosted and as
-// used now.
+// keep asks a server to mark up to maxDigests blobs as hosted and recently used, and reports which of them it has.
 func (p *peers) keep(ctx context.Context, on member.Member, digests []oci.Digest) ([]bool, error) {
 	var reply *replicaspb.KeepReply
 	err := p.do(ctx, on, func(ctx context.Context, c call) error {
@@ -127,7 +125,7 @@ func (p *peers) keep(ctx context.Context, on member.Member, digests []oci.Digest
 	return reply.GetKept(), err
 }
 
-// keepOne is keep for one blob. It fails with oci.ErrNotFound when the server lacks the blob.
+// keepOne is like keep for a single blob. It returns oci.ErrNotFound if the server does not have the blob.
 func (p *peers) keepOne(ctx context.Context, on member.Member, d oci.Digest) error {
 	return p.retryAfterRestart(ctx, on, func() error {
 		kept, err := p.keep(ctx, on, []oci.Digest{d})
@@ -205,5 +203,5 @@ func (p *peers) fetch(
 	if err != nil {
 		return 0, err
 	}
-	return size, local.keep(d) // the server may have sent another blob
+	return size, local.keep(d) // verify that the server sent the requested blob
 }

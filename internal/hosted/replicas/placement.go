@@ -8,13 +8,13 @@ import (
 	"github.com/pullonce/pullonce/ring"
 )
 
-// A key stands for a digest in placement and in inventories. All servers must compute the same one.
+// A key is a hash of a digest, used for placement and inventories. It must be the same on all servers.
 type key = uint64
 
 func keyOf(d oci.Digest) key { return key(ring.KeyOf(d.String())) }
 
-// rank returns the servers in order of preference for a blob. It uses rendezvous hashing, but puts one server of each
-// zone before any zone's second one.
+// rank returns the servers in order of preference for a blob. It uses rendezvous hashing, but selects one server from
+// every zone before repeating a zone.
 func rank(blob key, servers []*server) []*server {
 	type ranked struct {
 		*server
@@ -38,7 +38,7 @@ func rank(blob key, servers []*server) []*server {
 	return out
 }
 
-// place returns the n servers that a blob belongs on, in any order. The caller must not change the result.
+// place returns up to n servers assigned to a blob, in no particular order. The caller must not modify the result.
 func place(blob key, servers []*server, n int) []*server {
 	if len(servers) <= n {
 		return servers
@@ -46,7 +46,6 @@ func place(blob key, servers []*server, n int) []*server {
 	return rank(blob, servers)[:n]
 }
 
-// filter returns the servers for which keep returns true.
 func filter(servers []*server, keep func(*server) bool) []*server {
 	var out []*server
 	for _, s := range servers {

@@ -14,12 +14,12 @@ import (
 )
 
 const (
-	// serversPerCheck is the number of servers above which checks become rarer than Config.CheckEvery.
+	// serversPerCheck is the server count above which the check interval grows beyond Config.CheckEvery.
 	serversPerCheck = 5
 	// restFactor is the ratio of the pause between plans to the time that planning took. It bounds CPU use with many
 	// blobs.
 	restFactor = 50
-	// maxRest caps that pause, because planning also takes long when the host has stalled.
+	// maxRest caps the pause between plans, because a stalled host inflates the measured planning time.
 	maxRest = time.Minute
 	// lostAfter is how long a missing server can delay Ready, when no other server has one of the blobs.
 	lostAfter = 30 * time.Second
@@ -28,9 +28,9 @@ const (
 // A plan lists the work for this server and counts the farm's blobs that are at risk. It is immutable.
 type plan struct {
 	basis   string // fingerprint of all inputs of the plan
-	fetch   []task // from one of the task's servers; blobs with the fewest replicas first
+	fetch   []task // blobs to fetch, ordered by fewest replicas first
 	release []task // demote to a cached blob once all of the task's servers have confirmed their replicas
-	// notReady says why this server is not ready even after it has fetched all blobs of the plan, or is nil.
+	// notReady, if not nil, is the reason this server will not be ready even after fetching all planned blobs.
 	notReady error
 
 	belowCopies, lastCopy, misplaced int
@@ -45,27 +45,27 @@ type task struct {
 
 func (p *plan) hasWork() bool { return len(p.fetch)+len(p.release) > 0 }
 
-// A planner decides about each blob of the catalog, from the inventories of all servers. This server fetches a blob
-// when
+// A planner uses all servers' inventories to decide which blobs to fetch or release. This server fetches a blob if:
 //
-//   - the blob belongs on it. A missing server keeps its place for Config.RepairDelay, so a restart moves nothing; or
-//   - the blob is about to be lost, and would belong on it without the missing servers; or
-//   - this server is not ready yet, and the blob has too few replicas. A new server thus takes the place of a missing
-//     one, and the next server may be replaced as soon as it is ready.
+//   - The blob is assigned to it. An unavailable server keeps its assignments for Config.RepairDelay, so a restart
+//     does not cause rebalancing.
+//   - The blob is at risk of being lost and would be assigned to this server if unavailable servers were excluded.
+//   - The blob is under-replicated and this server is not ready yet. This lets a new server replace an unavailable
+//     one, so that the next server can be replaced as soon as the new server is ready.
 //
-// This server releases a blob when the blob belongs on other servers, and all of them have it.
+// This server releases a blob that is assigned to other servers once all of them have it.
 type planner struct {
 	cfg     Config
 	isReady bool
 	self    *server   // nil when the catalog does not list this server
-	all     []*server // of the catalog
-	placed  []*server // those that blobs belong on
-	usable  []*server // those that can take blobs now
-	wanted  int       // replicas of each blob
+	all     []*server // all servers in the catalog
+	placed  []*server // servers eligible for placement
+	usable  []*server // servers that can currently accept blobs
+	wanted  int       // target number of replicas per blob
 }
 
-// newPlanner returns a planner for the servers of the catalog. expected are further missing servers that keep their
-// place.
+// newPlanner returns a planner for the catalog's servers. expected lists unavailable servers that the catalog has
+// dropped but that keep their blob assignments.
 func newPlanner(cfg Config, servers, expected []*server, isReady bool) *planner {
 	p := &planner{cfg: cfg, isReady: isReady, all: servers, usable: filter(servers, (*server).isUsable)}
 	staying := filter(servers, func(s *server) bool { return !s.isLeaving() })
@@ -80,7 +80,7 @@ func newPlanner(cfg Config, servers, expected []*server, isReady bool) *planner 
 	return p
 }
 
-// basis returns a fingerprint that changes whenever the plan for the catalog at that index could.
+// basis returns a fingerprint of the planner's inputs at the given catalog index.
 func (p *planner) basis(index uint64) string {
 	text := fmt.Appendln(nil, index, p.isReady, len(p.placed), p.mayReturn())
 	for _, s := range p.all {
@@ -89,7 +89,7 @@ func (p *planner) basis(index uint64) string {
 	return string(text)
 }
 
-// mayReturn reports whether a server has been missing for such a short time that it may only be slow.
+// mayReturn reports whether any server became unavailable less than lostAfter ago, in which case it may just be slow.
 func (p *planner) mayReturn() bool {
 	return slices.ContainsFunc(p.all, func(s *server) bool {
 		return !s.isLive() && time.Since(s.missingSince) < lostAfter
@@ -150,8 +150,7 @@ func (p *planner) planBlob(out *plan, d oci.Digest) {
 	}
 }
 
-// mustStandIn reports whether this server must fetch a blob that belongs on other servers, given its number of live
-// replicas.
+// mustStandIn reports whether this server must fetch a blob assigned to other servers, given its live replica count.
 func (p *planner) mustStandIn(blob key, replicas int) bool {
 	if replicas >= p.cfg.Copies {
 		return false
@@ -163,7 +162,7 @@ func (p *planner) mustStandIn(blob key, replicas int) bool {
 	return isInDanger && slices.Contains(place(blob, p.usable, p.cfg.Copies), p.self)
 }
 
-// makePlans surveys the servers periodically until ctx ends, and makes a new plan when anything has changed.
+// makePlans surveys the servers periodically until ctx is done, and makes a new plan when anything has changed.
 func (r *Replicator) makePlans(ctx context.Context) error {
 	var start catalogStart
 	for {
@@ -190,7 +189,7 @@ func (r *Replicator) makePlans(ctx context.Context) error {
 
 // A catalogStart is the log index that this server's replica of a catalog must reach before the server can be ready.
 type catalogStart struct {
-	catalog string // its ID; "" while the index is not known
+	catalog string // catalog ID, or "" until the index is known
 	index   uint64
 }
 

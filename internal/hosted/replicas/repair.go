@@ -18,16 +18,17 @@ import (
 )
 
 const (
-	// copiesAtOnce is the number of blobs that a repair or a drain copies at the same time.
+	// copiesAtOnce is the number of blobs copied concurrently during a repair or drain.
 	copiesAtOnce = 4
-	// planLife is how long repairs follow a plan when there is a newer one, which may have more urgent blobs.
+	// planLife is how long a repair runs before switching to a newer plan, which may have more urgent work.
 	planLife = 5 * time.Second
-	// maxRepairPause bounds the pause after repairs that have failed, for example on a full disk.
+	// maxRepairPause is the maximum backoff after a failed repair, for example on a full disk.
 	maxRepairPause = time.Minute
 )
 
-// Ready returns nil once this server has all the replicas that it needs and that any live server can supply, after
-// which the next server may be replaced. A ready server stays ready. The error says what the server is waiting for.
+// Ready returns nil once this server has every replica that it needs and that a live server can supply. The next server
+// may then be replaced. Until then, the error describes what the server is waiting for. Once ready, a server remains
+// ready.
 func (r *Replicator) Ready() error {
 	if r.ready.Load() {
 		return nil
@@ -42,7 +43,7 @@ func (r *Replicator) Ready() error {
 	return fmt.Errorf("this server is still fetching %d hosted blobs", len(p.fetch))
 }
 
-// RepairError returns why the last repairs on this server have failed, or nil.
+// RepairError returns the error from the last repair attempt, or nil if it succeeded or nothing remains to fetch.
 func (r *Replicator) RepairError() error {
 	if err := r.repairErr.Load(); err != nil && len(r.plan.Load().fetch) > 0 {
 		return *err
@@ -50,7 +51,7 @@ func (r *Replicator) RepairError() error {
 	return nil
 }
 
-// followPlans executes the latest plan whenever makePlans signals it, until ctx ends. It backs off after failed
+// followPlans executes the latest plan whenever makePlans signals it, until ctx is done. It backs off after failed
 // repairs.
 func (r *Replicator) followPlans(ctx context.Context) {
 	pauses := backoff.ExponentialBackOff{
@@ -139,10 +140,10 @@ func (r *Replicator) releaseAll(ctx context.Context, p *plan) error {
 	return nil
 }
 
-// release turns blobs into cached ones after the servers that they belong on have confirmed their replicas.
+// release demotes hosted blobs to cached blobs after their assigned servers have confirmed their replicas.
 //
-// Two servers may disagree about the placement, and each may rely on the other. A confirmation counts as a use, and a
-// blob that was used meanwhile stays, so they never both release it.
+// Two servers that disagree about placement may each rely on the other's replica. They cannot both release the blob,
+// because a confirmation counts as a use and a blob used during the call is retained.
 func (r *Replicator) release(ctx context.Context, tasks []task) error {
 	began := time.Now()
 	byServer := make(map[*server][]oci.Digest)
@@ -174,9 +175,10 @@ func (r *Replicator) release(ctx context.Context, tasks []task) error {
 	return nil
 }
 
-// HandOver copies this server's hosted blobs to the servers that they would belong on without it, at full speed. It
-// returns nil when other live servers that are not draining have Config.MinCopies replicas of each. It never waits for
-// a missing server. After an error it may be called again, and skips what was already sent.
+// HandOver copies this server's hosted blobs, without rate limiting, to the servers that will be responsible for them
+// after it leaves. It returns nil once each blob has Config.MinCopies replicas on other live servers that are not
+// draining. It does not wait for unavailable servers. A failed call can be retried, and skips blobs already
+// transferred.
 func (r *Replicator) HandOver(ctx context.Context) error {
 	needed := r.neededBlobs()
 	if len(needed) == 0 {

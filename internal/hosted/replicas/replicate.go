@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// checkFirstBytes is the blob size from which a server is first queried whether it already has the blob. Sending a
-	// smaller blob is cheaper than the query.
+	// checkFirstBytes is the minimum blob size for checking whether a server already has a blob before sending it. For
+	// smaller blobs, sending is cheaper than checking.
 	checkFirstBytes = 256 << 10
 	// minPatience is the minimum time that a push with enough replicas waits for the remaining ones.
 	minPatience = 3 * time.Second
@@ -28,12 +28,12 @@ var ErrTooFew = errors.New("too few servers have a replica of the content")
 // meanwhile.
 func (r *Replicator) MarkUsed(d oci.Digest) { r.local.markUsed(d) }
 
-// Replicate copies blob d to the servers that it belongs on. It fails over to the next server on an error. Replicate
-// fails with ErrTooFew unless Config.MinCopies servers have the blob on disk, or all servers of a smaller farm. No
-// collection removes these replicas for Config.Grace, which gives the caller time to add a repository link.
+// Replicate copies blob d to its assigned servers, failing over to the next server on error. It returns ErrTooFew
+// unless the blob is on disk on Config.MinCopies servers, or on all servers in a smaller farm. The replicas are
+// protected from garbage collection for Config.Grace, which gives the caller time to add a repository link.
 //
-// When this server lacks the blob, Replicate only confirms the replicas that exist. upload is the ID that Forward was
-// called with, or "".
+// If this server does not have the blob, Replicate only confirms existing replicas. upload is the ID passed to Forward,
+// or "".
 func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string) error {
 	if r.local.keep(d) == nil {
 		r.local.changed(d)
@@ -41,11 +41,11 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string)
 	servers := r.roster.servers()
 	required := min(r.cfg.MinCopies, len(servers))
 	if !slices.ContainsFunc(servers, func(s *server) bool { return s.isSelf }) {
-		// This server is joining, and may still have the list from when the farm was founded.
+		// This server is still joining, so its server list may date from when the farm was bootstrapped.
 		servers = append(servers, &server{Member: member.Member{ID: r.cfg.Node}, isSelf: true})
 		required = r.cfg.MinCopies
 	}
-	// A server that seems to be missing may be back, so it is still tried when the others are not enough.
+	// A server that appears unavailable may have recovered, so try it as a last resort.
 	spare := filter(servers, func(s *server) bool { return !s.takesPushes() })
 	candidates := append(rank(keyOf(d), filter(servers, (*server).takesPushes)), spare...)
 	if err := r.spread(ctx, d, upload, candidates, required); err != nil {
@@ -54,9 +54,9 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string)
 	return nil
 }
 
-// spread delivers blob d to the first Config.Copies candidates that accept it. Once the required number have it, the
-// rest get as much time again as has passed; a server that is slower fetches the blob later by itself. It returns
-// ErrTooFew if fewer than required store the blob.
+// spread delivers blob d to the first Config.Copies candidates that accept it, and returns ErrTooFew if fewer than
+// required store it. Once the required number have stored it, the remaining servers get as much extra time as has
+// already elapsed, but at least minPatience. Slower servers fetch the blob later.
 func (r *Replicator) spread(
 	ctx context.Context, d oci.Digest, upload string, candidates []*server, required int,
 ) error {

@@ -18,13 +18,13 @@ import (
 	replicaspb "github.com/pullonce/pullonce/proto/replicas"
 )
 
-// A Catalog knows the servers, and the blobs that must exist. Only the methods with a context may block.
+// A Catalog lists the servers and the blobs to replicate. Only methods that take a context may block.
 type Catalog interface {
 	// ID identifies the catalog.
 	ID() string
 	// Servers returns the IDs of the servers that keep replicas.
 	Servers() []string
-	// Local returns the content of this server's replica of the catalog. It may lack the latest writes.
+	// Local returns the content of this server's catalog replica. It may lack the latest writes.
 	Local() Content
 	// Index returns the log index of the latest write.
 	Index(ctx context.Context) (uint64, error)
@@ -48,7 +48,7 @@ type Parts struct {
 	Catalog Catalog
 	// Member returns what gossip knows about a node, which may be this one.
 	Member func(id string) (member.Member, bool)
-	// Conn returns a connection to the peer address of a node. Both ends must use the codec of package bulk.
+	// Conn returns a connection to the peer address of a node. Both ends must use the bulk codec.
 	Conn func(address string) (grpc.ClientConnInterface, error)
 	// Reachable probes a node. It waits for the connection to a node that has just restarted.
 	Reachable func(context.Context, member.Member) bool
@@ -56,8 +56,8 @@ type Parts struct {
 	Changed func(oci.Digest)
 }
 
-// A Replicator keeps the replicas of hosted blobs on one server. Register serves the calls of other servers, and Run
-// repairs in the background.
+// A Replicator manages one server's hosted blob replicas. Call Register to serve RPCs from other servers, and Run to
+// perform repairs.
 type Replicator struct {
 	cfg     Config
 	catalog Catalog
@@ -65,12 +65,12 @@ type Replicator struct {
 	peers   *peers
 	roster  *roster
 	uploads *forwardedUploads
-	pace    *rate.Limiter // of repairs
+	pace    *rate.Limiter // limits repair bandwidth
 	log     *slog.Logger
 
 	collecting chan struct{}        // holds a value while a collection runs
-	plan       atomic.Pointer[plan] // the latest one
-	planned    chan struct{}        // holds a value while the latest plan is not started
+	plan       atomic.Pointer[plan] // the latest plan
+	planned    chan struct{}        // signals followPlans
 	ready      atomic.Bool
 	repairErr  atomic.Pointer[error] // the result of the last repairs
 
@@ -94,7 +94,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 		self: cfg.Node, ids: parts.Catalog.Servers, member: parts.Member, local: r.local, peers: r.peers,
 		dropped: make(map[string]*server),
 	}
-	if parts.Store.Usage().Hosted == 0 { // this server is new, and takes the place of the next one that goes
+	if parts.Store.Usage().Hosted == 0 { // a new server replaces the next server to leave
 		r.roster.lastJoin = time.Now()
 	}
 	if cfg.RepairRate > 0 {
@@ -104,13 +104,13 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 	return r, nil
 }
 
-// Register adds the Replicator to a gRPC server, which must use the codec of package bulk.
+// Register adds the Replicator to a gRPC server, which must use the bulk codec.
 func (r *Replicator) Register(s grpc.ServiceRegistrar) {
 	replicaspb.RegisterReplicasServer(s, &service{r: r})
 }
 
-// Run checks and repairs the replicas on this server until ctx ends. It returns the error of ctx when all its work has
-// stopped.
+// Run checks and repairs this server's replicas until ctx is done. It waits for background work to stop and returns the
+// context's error.
 func (r *Replicator) Run(ctx context.Context) error {
 	defer r.uploads.close()
 	var repairs sync.WaitGroup
@@ -119,17 +119,17 @@ func (r *Replicator) Run(ctx context.Context) error {
 	return r.makePlans(ctx)
 }
 
-// Stats describe the replicas as this server sees them. Totals count from its start.
+// Stats holds this server's view of replication. Counters are cumulative since the server started.
 type Stats struct {
-	// These count the blobs of the whole farm, so all servers report about the same.
-	BelowCopies int // blobs on too few live servers; this includes the next two
+	// These counts are farm-wide, so all servers report similar values.
+	BelowCopies int // under-replicated blobs, including LastCopy and Lost
 	LastCopy    int // blobs that the loss of one more server would destroy
 	Lost        int // blobs that no live server has
 
 	Hosted      int   // hosted blobs on this server
-	HostedBytes int64 // and their size
+	HostedBytes int64 // total size of the hosted blobs
 	Repairing   int   // blobs that this server still has to fetch
-	Misplaced   int   // blobs that stay on this server until the servers that they belong on have them
+	Misplaced   int   // blobs held here until their assigned servers have them
 
 	Repaired, RepairedBytes int64 // replicas that this server has fetched
 	Sent, SentBytes         int64 // replicas that other servers have confirmed for pushes and drains

@@ -10,15 +10,15 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/member"
 )
 
-// An inventory lists the hosted blobs of one server. It never changes.
+// An inventory is an immutable list of one server's hosted blobs.
 type inventory struct {
 	version uint64 // changes with the list; never 0
 	keys    []key  // sorted
 }
 
-// A server is a server of the catalog, as this one knows it at one moment.
+// A server is a snapshot of a catalog server's state, as seen by this node.
 type server struct {
-	member.Member // has only the ID when gossip does not know the server
+	member.Member // only ID is set if the server is unknown to gossip
 	isSelf        bool
 	missingSince  time.Time // zero while the server responds
 	inventory     inventory // empty while it is missing, and before the first query
@@ -26,10 +26,9 @@ type server struct {
 
 func (s *server) isLive() bool { return s.missingSince.IsZero() }
 
-// isLeaving reports whether the server drains or has drained.
 func (s *server) isLeaving() bool { return s.State == member.Draining || s.State == member.Left }
 
-// isUsable reports whether the server should get replicas, and whether those that it has count.
+// isUsable reports whether the server can accept replicas and counts toward the replica total.
 func (s *server) isUsable() bool { return s.isLive() && !s.isLeaving() }
 
 // takesPushes reports whether a push should wait for the server. An impaired one fetches its replicas later.
@@ -51,10 +50,10 @@ type roster struct {
 	mu       sync.Mutex
 	last     map[string]*server // the result of the last survey, by ID
 	dropped  map[string]*server // missing servers that the catalog no longer lists, by ID
-	lastJoin time.Time          // when the catalog got a new server
+	lastJoin time.Time          // when a server last joined the catalog
 }
 
-// servers returns the servers of the catalog with their last known inventories, sorted by ID. It makes no calls.
+// servers returns the catalog's servers with their last known inventories, sorted by ID. It makes no calls.
 func (r *roster) servers() []*server {
 	r.mu.Lock()
 	last := r.last
@@ -82,7 +81,7 @@ func (s *server) markMissing() {
 	}
 }
 
-// survey queries all servers that gossip considers alive, and returns the servers of the catalog with their current
+// survey queries all servers that gossip considers alive, and returns the catalog's servers with their current
 // inventories.
 func (r *roster) survey(ctx context.Context) []*server {
 	servers := r.servers()
@@ -113,7 +112,7 @@ func (r *roster) refresh(ctx context.Context, s *server) {
 	s.missingSince, s.inventory = time.Time{}, latest
 }
 
-// remember stores the result of a survey, and notes which servers have come and gone since the last one.
+// remember stores a survey result and records which servers have joined or left since the previous survey.
 func (r *roster) remember(byID map[string]*server) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -132,9 +131,9 @@ func (r *roster) remember(byID map[string]*server) {
 	r.last = byID
 }
 
-// expectedBack returns the servers that keep their place for up to delay, although the catalog has dropped them. The
-// catalog replaces a missing voter within seconds, which is less than a reboot takes. A server loses its place when the
-// farm has forgotten it, or has just got a new server.
+// expectedBack returns the servers that the catalog has dropped but that keep their blob assignments for up to delay.
+// This is needed because the catalog replaces an unavailable voter faster than a host can reboot. A server loses its
+// assignments if it leaves, gossip no longer lists it, or a new server has recently joined.
 func (r *roster) expectedBack(delay time.Duration) []*server {
 	r.mu.Lock()
 	maps.DeleteFunc(r.dropped, func(_ string, s *server) bool { return time.Since(s.missingSince) >= delay })

@@ -12,16 +12,16 @@ import (
 	replicaspb "github.com/pullonce/pullonce/proto/replicas"
 )
 
-// keysPerMessage is the number of blobs in one message of an inventory.
+// keysPerMessage is the maximum number of keys per inventory message.
 const keysPerMessage = 64 << 10
 
-// A service serves the calls of other servers.
+// A service handles RPCs from other servers.
 type service struct {
 	replicaspb.UnimplementedReplicasServer
 	r *Replicator
 }
 
-// List sends this server's inventory, unless the caller has it.
+// List sends this server's inventory, unless the caller already has the current version.
 func (s *service) List(q *replicaspb.ListRequest, stream grpc.ServerStreamingServer[replicaspb.ListReply]) error {
 	latest := s.r.local.inventory()
 	if latest.version == q.GetVersion() {

@@ -14,7 +14,7 @@ import (
 	replicaspb "github.com/pullonce/pullonce/proto/replicas"
 )
 
-// partBytes is the largest part of a blob in one message. It is not more than a piece.
+// partBytes is the maximum number of blob bytes per message. It must not exceed the piece size.
 const partBytes = 1 << 20
 
 // A source reads the bytes of a blob in order.
@@ -25,8 +25,8 @@ type source interface {
 	Digest() oci.Digest
 }
 
-// A blobSource reads a whole blob from its file. It verifies pieces that were not checked recently, which finds a
-// corrupt replica.
+// A blobSource reads a complete blob from disk. To detect corruption, it verifies pieces that were not checked
+// recently.
 type blobSource struct {
 	*blobstore.Blob
 	reader *blobstore.Reader
@@ -51,7 +51,7 @@ func (s *blobSource) Read(ctx context.Context, buf []byte) (int, error) {
 	return int(n), nil
 }
 
-// read opens blob d and calls f with its head and its bytes.
+// read opens blob d and calls f with its header and content.
 func (l *localBlobs) read(d oci.Digest, f func(*replicaspb.Part_Head, source) error) error {
 	info, err := l.store.Stat(d)
 	if err != nil {
@@ -91,7 +91,7 @@ func sendParts(
 			return err
 		}
 		*buf = (*buf)[:n]
-		// gRPC returns the buffer to the pool when its bytes are on the network.
+		// gRPC returns the buffer to the pool after sending it.
 		if err := send(&bulk.Message{
 			Head: &replicaspb.Part{}, Data: mem.BufferSlice{mem.NewBuffer(buf, pool)},
 		}); err != nil {

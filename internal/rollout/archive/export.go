@@ -16,21 +16,21 @@ import (
 )
 
 const (
-	// maxReferrers bounds the referrers of one image. An upstream could invent a referrer for each one.
+	// maxReferrers limits the number of referrers per image, because an upstream could generate an endless chain.
 	maxReferrers = 4096
 	maxWarnings  = 100
 )
 
-// cosignSuffixes end the tags under which cosign stores signatures, attestations and SBOMs.
+// cosignSuffixes are the tag suffixes that cosign uses for signatures, attestations and SBOMs.
 var cosignSuffixes = []string{".sig", ".att", ".sbom"}
 
 // An Export writes one archive. Set the exported fields, add images, and call Write.
 type Export struct {
 	Images   mirror.Images
 	Registry *hosted.Registry
-	// Resolve adds the current digest to a tag.
+	// Resolve returns tag with its current digest.
 	Resolve func(ctx context.Context, tag oci.Image) (oci.Image, error)
-	// Choose returns the manifests of the wanted platforms in an index, and their attestations. nil means all.
+	// Choose selects the platform manifests and attestations to export from an index. If nil, all are exported.
 	Choose func(index []byte) ([]oci.Digest, error)
 
 	entries  []entry
@@ -48,7 +48,7 @@ type file struct {
 	mediaType string // "" for a blob
 }
 
-// A tree has the files of one image.
+// A tree collects the files of one image.
 type tree struct {
 	source  oci.Repository
 	files   []file // the image's own manifest comes first
@@ -122,7 +122,7 @@ func (x *Export) add(
 	return manifests, nil
 }
 
-// entry returns the entry of index.json that gives t a name.
+// entry returns the index.json entry that lists t under the name image.
 func (t *tree) entry(image oci.Image) entry {
 	e := entry{MediaType: t.files[0].mediaType, Digest: image.Digest, Size: t.files[0].size}
 	e.Annotations.Ref, e.Annotations.Omitted = image.String(), strings.Join(t.omitted, ",")
@@ -148,7 +148,7 @@ func (x *Export) walk(
 	if err != nil {
 		return err
 	}
-	m, err := hosted.ParsePushed(mediaType, raw, oci.Reference{Digest: d}) // the import checks the same
+	m, err := hosted.ParsePushed(mediaType, raw, oci.Reference{Digest: d}) // same validation as on import
 	if err != nil {
 		return err
 	}
@@ -200,7 +200,7 @@ func (x *Export) addBlob(ctx context.Context, t *tree, blob oci.Descriptor) (err
 	return nil
 }
 
-// wantedIn returns which of the manifests of an index belong in the archive.
+// wantedIn returns the set of an index's manifests to export.
 func (x *Export) wantedIn(
 	ctx context.Context, t *tree, raw []byte, manifests []oci.Descriptor, choose func([]byte) ([]oci.Digest, error),
 ) (map[oci.Digest]bool, error) {
@@ -232,7 +232,7 @@ func (x *Export) wantedIn(
 // addReferrers adds the referrers of the manifests in subjects, recursively, under the repository name repo. It reads
 // them from source.
 func (x *Export) addReferrers(ctx context.Context, repo, source oci.Repository, subjects []oci.Digest) error {
-	var gone []error // a list can name a manifest that was deleted
+	var gone []error // a referrers list may include deleted manifests
 	for before := len(x.entries); len(subjects) > 0; subjects = subjects[1:] {
 		referrers, err := x.referrersOf(ctx, source, subjects[0])
 		if err != nil {
@@ -321,8 +321,8 @@ func (x *Export) writeFile(ctx context.Context, out *tar.Writer, f file) error {
 		}
 		return x.Images.WriteBlob(ctx, out, f.source, oci.Descriptor{Digest: f.digest, Size: f.size})
 	}
-	// The blobs of a manifest follow it. For private ones, other nodes get the farm's token only for some minutes after
-	// Allow.
+	// Call Allow again before this manifest's blobs are written: other nodes can obtain the farm's token for private
+	// blobs for only a few minutes after each call.
 	if err := x.Images.Allow(ctx, f.source, f.digest); err != nil {
 		return err
 	}

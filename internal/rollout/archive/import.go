@@ -18,12 +18,12 @@ import (
 )
 
 const (
-	// maxReferences bounds how often indexes and repositories refer to manifests. A small archive can have billions of
-	// such pairs.
+	// maxReferences limits the references from indexes and repositories to manifests. Even a small archive could
+	// otherwise produce billions.
 	maxReferences = 1 << 20
-	// maxImports bounds the names of upstreams in one archive. Each adds to the plan, which every node has.
+	// maxImports limits the upstream image names in one archive. Each name enlarges the plan, which every node stores.
 	maxImports = 5000
-	// parallelCopies is how many blobs are copied to other servers at the same time.
+	// parallelCopies is how many blobs are copied to other servers concurrently.
 	parallelCopies = 4
 )
 
@@ -38,25 +38,25 @@ type Import struct {
 	Store    *blobstore.Store
 	// ParseName parses a name as operators enter it.
 	ParseName func(text string) (oci.Image, error)
-	// Check can reject a complete archive before any repository changes. It receives the result of Run, and all
-	// manifests by digest. It may be nil.
+	// Check, if not nil, can reject a validated archive before any repository changes. It receives the names that Run
+	// will return and a digest reference for every manifest.
 	Check func(names, manifests []oci.Image) error
 
-	sizes      map[oci.Digest]int64 // of the files in the archive
-	omitted    map[oci.Digest]bool  // see entry
+	sizes      map[oci.Digest]int64 // sizes of the archive's files
+	omitted    map[oci.Digest]bool  // see entry.Annotations.Omitted
 	manifests  map[oci.Digest]*manifest
 	references int
 
-	// nameless has the referrers without a repository, by their subject. They go to each repository that has the
-	// subject.
+	// nameless maps a subject to its referrers that have no repository name. They are imported into every repository
+	// that receives the subject.
 	nameless map[oci.Digest][]entry
-	placed   map[oci.Image]bool       // by digest
-	order    []oci.Image              // by digest; an index follows its manifests
-	tags     map[oci.Image]oci.Digest // by tag
+	placed   map[oci.Image]bool       // images already added to the order field
+	order    []oci.Image              // digest references, children before their index
+	tags     map[oci.Image]oci.Digest // keyed by repository and tag
 	names    []oci.Image
 }
 
-// A manifest is what an Import remembers of a manifest in the archive.
+// A manifest holds the result of validating a manifest in the archive.
 type manifest struct {
 	mediaType string
 	subject   oci.Digest
@@ -112,7 +112,7 @@ func (im *Import) Run(ctx context.Context, r io.Reader) ([]oci.Image, error) {
 	return im.names, nil
 }
 
-// givenName returns Options.Name, with a tag only if the operator has written one. It is zero without that option.
+// givenName parses Options.Name without adding a default tag. It returns the zero Image if the option is unset.
 func (im *Import) givenName() (oci.Image, error) {
 	text := im.Options.Name
 	if text == "" {
@@ -132,7 +132,7 @@ func (im *Import) givenName() (oci.Image, error) {
 	return name, nil
 }
 
-// checkEntries returns an error unless the archive has all that its images need.
+// checkEntries verifies that the archive contains every file that its images need.
 func (im *Import) checkEntries(ctx context.Context, entries []entry) error {
 	for _, e := range entries {
 		for text := range strings.SplitSeq(e.Annotations.Omitted, ",") {
@@ -226,7 +226,7 @@ func (im *Import) checkParts(ctx context.Context, d oci.Digest, m *manifest, dep
 	return nil
 }
 
-// read returns a manifest of the archive, with the checks of a push.
+// read loads a manifest from the archive and validates it as if it had been pushed.
 func (im *Import) read(d oci.Digest, mediaType string) (hosted.PushedManifest, error) {
 	if im.sizes[d] > oci.MaxManifestBytes {
 		return hosted.PushedManifest{}, fmt.Errorf("manifest %s: %w", d, oci.ErrTooLarge)
@@ -263,7 +263,7 @@ func (im *Import) nameEntries(entries []entry, given oci.Image) error {
 	for _, e := range entries {
 		repository, tag := e.name()
 		subject := im.subjectOf(e)
-		// Some tools list all manifests.
+		// Some tools also list each platform manifest in index.json.
 		isOnlyPlatform := repository == "" && tag == "" && im.manifests[e.Digest].isChild
 		if repository == "" && !subject.IsZero() {
 			im.nameless[subject] = append(im.nameless[subject], e)
@@ -342,7 +342,7 @@ func (im *Import) place(image oci.Image) error {
 			return err
 		}
 	}
-	if im.placed[image] { // it refers to one of its own platforms
+	if im.placed[image] { // already placed as a referrer of one of its own platforms
 		return nil
 	}
 	im.placed[image] = true

@@ -1,11 +1,11 @@
-// Package archive moves images between the farm and tar files in the OCI image layout.
+// Package archive exports and imports images as tar files in the OCI image layout.
 //
-// Both directions validate before they act. An Export reads all manifests before it writes a byte. An Import stores the
-// files of an archive outside of any repository, and adds them to repositories only once it knows that the archive is
-// complete. Both stream blobs, and keep only digests and names in memory.
+// Start with [Export.Add] and [Import.Run]. Both directions validate first. An [Export] reads all manifests before
+// writing any output. An [Import] stores the archive's files, but adds them to repositories only after verifying that
+// the archive is complete. Both stream blobs and keep only digests and names in memory. Neither is safe for concurrent
+// use.
 //
-// Package rollout resolves names, and sets the tags and pins of an import. An Export or an Import is not safe for
-// concurrent use.
+// Package rollout resolves names and sets the tags and pins of imported images.
 package archive
 
 import (
@@ -27,17 +27,17 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// The files of a layout, beside its blobs (OCI image specification, "Image Layout").
+// Metadata files in a layout (OCI image specification, "Image Layout").
 const (
 	indexFile  = "index.json"
 	layoutFile = "oci-layout"
 )
 
-// Limits of an archive. They bound the memory of an import, and an export observes them too.
+// These limits bound memory use during an import. Exports observe them too.
 const (
 	maxFiles      = 500_000
 	maxIndexBytes = 32 << 20 // about 80,000 names
-	maxDepth      = 8        // of indexes in indexes
+	maxDepth      = 8        // levels of nested indexes
 	// maxPadding is how many bytes an import reads after the end of the tar file.
 	maxPadding = 16 << 20
 )
@@ -64,8 +64,7 @@ type entry struct {
 	} `json:"annotations"`
 }
 
-// UnmarshalJSON rejects an entry without a digest immediately, because millions of empty entries would exhaust the
-// memory.
+// UnmarshalJSON rejects entries without a digest during decoding, so that millions of them cannot exhaust memory.
 func (e *entry) UnmarshalJSON(raw []byte) error {
 	type plain entry
 	if err := json.Unmarshal(raw, (*plain)(e)); err != nil {
@@ -100,8 +99,7 @@ func (e entry) name() (repository, tag string) {
 	return text, "latest"
 }
 
-// partsOf returns the manifests and the blobs that m lists. An index can list blobs too: BuildKit stores its cache like
-// that.
+// partsOf returns the manifests and blobs that m references. An index may reference blobs, as in BuildKit caches.
 func partsOf(m oci.Manifest) (manifests, blobs []oci.Descriptor) {
 	blobs = m.Blobs()
 	for _, d := range m.Manifests {
@@ -116,7 +114,7 @@ func partsOf(m oci.Manifest) (manifests, blobs []oci.Descriptor) {
 
 func blobPath(d oci.Digest) string { return "blobs/" + d.Algorithm() + "/" + d.Hex() }
 
-// blobAt is the reverse of blobPath. It returns false for other files.
+// blobAt is the inverse of blobPath. It returns false for other files.
 func blobAt(name string) (oci.Digest, bool) {
 	name, ok := strings.CutPrefix(name, "blobs/")
 	d, err := oci.ParseDigest(strings.Replace(name, "/", ":", 1))
@@ -186,7 +184,7 @@ func readLayout(packed io.Reader, store func(d oci.Digest, size int64, content i
 			return nil, err
 		}
 	}
-	if _, err := io.Copy(io.Discard, io.LimitReader(r, maxPadding)); err != nil { // gzip has its checksum at the end
+	if _, err := io.Copy(io.Discard, io.LimitReader(r, maxPadding)); err != nil { // verifies gzip's trailing checksum
 		return nil, unreadable(err)
 	}
 	if found == nil {
@@ -198,8 +196,8 @@ func readLayout(packed io.Reader, store func(d oci.Digest, size int64, content i
 	return found.Manifests, nil
 }
 
-// decompressed returns a reader that decompresses r if it is gzip or zstd data, and otherwise passes it through. It
-// rejects other known compressions by name.
+// decompressed returns a reader that decompresses gzip or zstd data from r. It rejects xz and passes any other data
+// through unchanged.
 func decompressed(r io.Reader) (io.ReadCloser, error) {
 	buffered := bufio.NewReaderSize(r, 64<<10)
 	magic, _ := buffered.Peek(6)

@@ -1,2 +1,2 @@
-// Package farmtest tests pins, blocks and warm images, with whole farms in virtual time.
+// Package farmtest tests pins, blocks and warm images by running complete farms in virtual time.
 package farmtest

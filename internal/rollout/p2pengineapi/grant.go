@@ -11,13 +11,12 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// An engine carries Order.Grant to the node's registry in one of two ways (ADR 34). Docker copies the User-Agent of
-// its API client into its own. Podman and containerd send the grant as a password, when they pull an image by its
-// GrantName.
+// Engines pass Order.Grant to the node's registry in one of two ways (ADR 34). Docker includes its API client's
+// User-Agent in its own. Podman and containerd send the grant as a password when they pull an image by its GrantName.
 
 const grantProduct = "pullonce-grant/"
 
-// UserAgent returns the User-Agent that makes Docker carry a grant.
+// UserAgent returns a User-Agent value that makes Docker forward grant to the registry.
 func UserAgent(grant string) string { return "p2pengine " + grantProduct + grant }
 
 // Grants implements registryapi.Grants with a function that reports whether secret is the grant for repo.
@@ -52,19 +51,19 @@ func usesGrantName(r *http.Request, ns string) bool {
 	return IsGrantAddress(r.Host) || IsGrantAddress(ns)
 }
 
-// GrantIn returns the grant in the User-Agent of an engine, and false when it has none.
+// GrantIn extracts the grant from an engine's User-Agent and reports whether one was found.
 func GrantIn(userAgent string) (string, bool) {
 	_, rest, found := strings.Cut(userAgent, grantProduct)
 	grant, _, _ := strings.Cut(rest, ")") // Docker writes UpstreamClient(…)
 	return grant, found
 }
 
-// portMark stands for the colon in an upstream's name, because the path of an image cannot have one.
+// portMark replaces the colon in an upstream name, because image paths cannot contain colons.
 const portMark = "__"
 
-// GrantName returns a name of repo that only p2pengine uses, such as 127.0.0.1:05000/docker.io/team/web. registry is
-// the node's loopback address. Engines connect to the same port with the leading zero, but they have no user's login
-// for that name. That lets the node demand a password there.
+// GrantName returns an alias for repo that only p2pengine uses, such as 127.0.0.1:05000/docker.io/team/web. registry is
+// the node's loopback address. Despite the leading zero, engines connect to the same port, but they have no user
+// credentials stored for that address. The node can therefore require the grant as the password.
 func GrantName(registry netip.AddrPort, repo oci.Repository) string {
 	host, port, _ := net.SplitHostPort(registry.String())
 	return net.JoinHostPort(host, "0"+port) + "/" + strings.Replace(repo.Upstream, ":", portMark, 1) + "/" + repo.Path
@@ -80,7 +79,7 @@ func IsGrantAddress(address string) bool {
 	return err == nil && parsed.Addr().IsLoopback() && strings.HasPrefix(port, "0")
 }
 
-// GrantPath returns the repository as "upstream/path" for the part of a GrantName after its address.
+// GrantPath converts the path portion of a GrantName to the form "upstream/path".
 func GrantPath(name string) string {
 	upstream, path, _ := strings.Cut(name, "/")
 	return strings.Replace(upstream, portMark, ":", 1) + "/" + path

@@ -1,9 +1,9 @@
-// Package p2pengineapi defines the messages between a node and the p2pengine on its host.
+// Package p2pengineapi defines the messages exchanged between a node and the p2pengine on its host.
 //
-// p2pengine posts a Report to the node's unix socket, and gets Orders in the response. The request is a long poll: the
-// node delays the response for up to MaxWait, until the orders differ from Report.Version. When p2pengine has news
-// before that, it cancels the request and posts again. Both messages carry the whole state, so either program may
-// restart at any time. All types are plain values.
+// Start with [Report] and [Orders]. p2pengine posts a Report to the node's Unix socket and receives Orders in response.
+// The request is a long poll: the node waits up to [MaxWait] for the orders to differ from Report.Version. If
+// p2pengine's state changes in the meantime, it cancels the request and posts again. Both messages carry the full
+// state, so either program can restart at any time. All messages are plain values.
 package p2pengineapi
 
 import (
@@ -16,9 +16,9 @@ import (
 // MaxWait is how long a node delays its response while the orders are unchanged.
 const MaxWait = 10 * time.Second
 
-// Orders say which images the engine must have. They follow from the farm's plan, which only servers change.
+// Orders lists the images that the engine must have. It is derived from the farm's plan, which only servers change.
 type Orders struct {
-	// Version is equal for equal orders, and never empty.
+	// Version changes whenever the orders or the plan change. It is never empty.
 	Version string  `json:"version"`
 	Images  []Order `json:"images,omitempty"`
 	// Pins are all pinned and blocked tags, with their digests. p2pengine only reports on them.
@@ -47,55 +47,52 @@ func (o Orders) Validate() error {
 	return nil
 }
 
-// An Order requires one image in the engine.
+// An Order specifies one image that the engine must have.
 type Order struct {
 	Image oci.Image `json:"image"` // with a digest, without a tag
-	// Grant is a secret that lets a client of this host read the image's repository, even a private one. It opens no
-	// other, because Docker also sends it to the URLs that a manifest names for its layers.
+	// Grant is a secret that lets a local client read the image's repository, even if it is private. It is valid only
+	// for that repository, because Docker also sends it to any external layer URLs in a manifest.
 	Grant string `json:"grant"`
-	// Pull allows the pull of an image that the engine lacks. It is false until the node has all layers and holds a
-	// slot, if it needs one.
+	// Pull allows the engine to pull the image if it is missing. It is false until the node has all layers and, if
+	// required, a slot.
 	Pull bool `json:"pull,omitempty"`
-	// Bytes is the size of the compressed layers.
+	// Bytes is the compressed size of the image.
 	Bytes int64 `json:"bytes,omitempty"`
-	// Tags are the engine's own tags in the image's repository that must name the image, as soon as the engine has it.
+	// Tags lists the engine's tags in the image's repository that must point to the image as soon as the engine has it.
 	Tags []string `json:"tags,omitempty"`
 }
 
-// A Report says what the engine has and runs.
+// A Report describes the engine's images and running containers.
 type Report struct {
-	// Version is that of the last orders, or "". The other fields were read after those orders had arrived, and after
-	// their tags were moved. Pulls may still run.
+	// Version is the version of the last orders received, or "". The other fields were collected after those orders
+	// arrived and their tags were applied. Pulls may still be in progress.
 	Version string `json:"version"`
 	// Engine is "docker", "podman" or "containerd".
 	Engine string `json:"engine"`
-	// FastStart says that p2pengine runs its snapshotter.
+	// FastStart indicates that p2pengine is running its snapshotter.
 	FastStart bool `json:"fast_start,omitempty"`
-	// MountError says why the snapshotter cannot mount unpacked layers. The engine then unpacks every layer itself.
+	// MountError explains why the snapshotter cannot mount unpacked layers. The engine then unpacks all layers itself.
 	MountError string `json:"mount_error,omitempty"`
-	// Error says why the engine does not respond. The following fields are then empty.
+	// Error explains why the engine is not responding. If it is set, the following fields are empty.
 	Error string `json:"error,omitempty"`
-	// OtherSnapshotter says that containerd is known to keep the images of pods in a snapshotter other than
-	// p2pengine's.
+	// OtherSnapshotter indicates that containerd is known to use a snapshotter other than p2pengine's for pod images.
 	OtherSnapshotter bool `json:"other_snapshotter,omitempty"`
-	// NoMirror says that the engine is known not to pull through the node.
+	// NoMirror indicates that the engine is known not to pull through the node.
 	NoMirror bool `json:"no_mirror,omitempty"`
 	// Images has the state of each Order.Image.
 	Images map[oci.Image]ImageState `json:"images,omitempty"`
-	// Tags has the digest of each tag in Orders.Pins that the engine has, by the name without a digest. It is the
-	// pinned digest whenever the tag names that image, and zero when the image has no digest, as after a build on the
-	// host.
+	// Tags maps each tag in Orders.Pins that exists in the engine to its digest. Keys have no digest. The value is the
+	// pinned digest if the tag points to that image, and zero if the image has no digest, as after a local build.
 	Tags map[oci.Image]oci.Digest `json:"tags,omitempty"`
-	// Running counts the running containers by their image. An image has its name in the farm and its digest, but no
-	// tag. An image without a digest is left out.
+	// Running counts running containers by image. Keys are farm names with a digest and no tag. Images without a digest
+	// are omitted.
 	Running map[oci.Image]int `json:"running,omitempty"`
 }
 
 // An ImageState is the progress of an Order.
 type ImageState struct {
-	// Present says that the engine has unpacked the image.
+	// Present indicates that the engine has unpacked the image.
 	Present bool `json:"present,omitempty"`
-	// Error says why the last pull, or the move of a tag, has failed. p2pengine retries later, and clears Error when
-	// the retry begins.
+	// Error explains why the last pull or tag update failed. p2pengine clears it when it starts a retry.
 	Error string `json:"error,omitempty"`
 }

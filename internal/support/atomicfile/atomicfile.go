@@ -1,4 +1,4 @@
-// Package atomicfile replaces files atomically, and makes directory changes survive a power failure.
+// Package atomicfile replaces files atomically (see Write) and makes directory changes durable (see SyncDir).
 package atomicfile
 
 import (
@@ -11,9 +11,9 @@ import (
 	"github.com/google/renameio/v2"
 )
 
-// Write replaces the file at path atomically. It keeps its temporary file in the same directory. renameio would prefer
-// the system's temporary directory, where a crash leaves the content behind. A power failure shortly after Write
-// can restore the previous file; use WriteDurable if that matters.
+// Write atomically replaces the file at path. It creates its temporary file in the same directory, so that a crash
+// cannot leak the contents into the system's temporary directory, which renameio prefers. A power failure shortly after
+// Write can restore the previous file; use WriteDurable if that matters.
 func Write(path string, data []byte, perm os.FileMode) error {
 	return renameio.WriteFile(path, data, perm, renameio.WithTempDir(filepath.Dir(path)))
 }

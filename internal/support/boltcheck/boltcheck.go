@@ -1,7 +1,8 @@
-// Package boltcheck reads bbolt files that may be damaged, without ending the process.
+// Package boltcheck reads potentially corrupt bbolt files without crashing the process.
 //
-// bbolt panics on a damaged page. It does so in a goroutine of its own during Tx.Check, and when it opens a file
-// without a stored freelist for writing. No caller can recover from that, so read such a file with View first.
+// bbolt panics on a corrupt page, and Guard converts such panics to errors. However, bbolt uses a separate goroutine in
+// Tx.Check and when opening a file for writing that has no stored freelist. Panics there cannot be recovered, so read
+// such a file with View first.
 package boltcheck
 
 import (
@@ -27,7 +28,7 @@ const (
 	checksumSize    = 8
 )
 
-// ErrDamaged means that the structure of a file is wrong.
+// ErrDamaged indicates that a file's structure is corrupt.
 var ErrDamaged = errors.New("bad page")
 
 // Guard calls use, and converts a panic or a fault on mapped memory to ErrDamaged.
@@ -99,8 +100,8 @@ func CheckHeader(path string) error {
 	return nil
 }
 
-// CheckMetaPages returns ErrDamaged unless both meta pages match their checksums. With only one, bbolt may silently
-// lose the last transaction. No writer may have the file open.
+// CheckMetaPages returns ErrDamaged unless both meta pages match their checksums. If only one is valid, bbolt may
+// silently lose the last transaction. The file must not be open for writing.
 func CheckMetaPages(db *bolt.DB) error {
 	file, err := os.Open(db.Path())
 	if err != nil {

@@ -1,5 +1,5 @@
-// Package browser recognizes requests that a web page has made a browser send to a server on this host. A page can send
-// requests to any address that its visitor can reach, including loopback.
+// Package browser detects cross-origin browser requests. A web page can send requests to any address that its visitor
+// can reach, including loopback. Start with IsCrossOrigin.
 package browser
 
 import (
@@ -8,11 +8,11 @@ import (
 	"strings"
 )
 
-// IsCrossOrigin reports whether the headers of r say that a web page of another origin has sent it.
-// Only browsers set these headers, and not always: see HidesOrigin.
+// IsCrossOrigin reports whether r's headers identify it as a cross-origin request. Only browsers set these headers, and
+// they sometimes omit them; see HidesOrigin.
 func IsCrossOrigin(r *http.Request) bool {
 	switch r.Header.Get("Sec-Fetch-Site") {
-	case "", "same-origin", "none": // none: the user has entered the address
+	case "", "same-origin", "none": // "none" indicates user-initiated navigation
 	default:
 		return true
 	}
@@ -24,8 +24,8 @@ func IsCrossOrigin(r *http.Request) bool {
 	return err != nil || u.Host != r.Host
 }
 
-// HidesOrigin reports whether r comes from a browser that does not say which page has sent it. This is the case for a
-// GET over plain HTTP to any name other than localhost or a loopback address.
+// HidesOrigin reports whether r is a browser request without origin headers. Browsers omit them from plain HTTP GET
+// requests to any host other than localhost or a loopback address.
 func HidesOrigin(r *http.Request) bool {
 	return strings.HasPrefix(r.UserAgent(), "Mozilla/") &&
 		r.Header.Get("Sec-Fetch-Site") == "" && r.Header.Get("Origin") == ""

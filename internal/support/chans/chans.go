@@ -1,5 +1,4 @@
-// Package chans has the common operations on channels that carry no data, but signal an event. It has no state, so
-// goroutines may share it.
+// Package chans provides helpers, such as Notify and Wait, for channels that signal events.
 package chans
 
 import "context"
@@ -12,7 +11,7 @@ func Notify(c chan<- struct{}) {
 	}
 }
 
-// IsClosed reports whether c is closed, without blocking. Nothing must ever be sent on c.
+// IsClosed reports whether c is closed, without blocking. c must never be used to send values.
 func IsClosed(c <-chan struct{}) bool {
 	select {
 	case <-c:
@@ -22,7 +21,7 @@ func IsClosed(c <-chan struct{}) bool {
 	}
 }
 
-// Wait blocks until c is closed and returns nil. If ctx ends first, it returns context.Cause.
+// Wait blocks until c is closed. It returns context.Cause(ctx) if ctx is done first.
 func Wait(ctx context.Context, c <-chan struct{}) error {
 	select {
 	case <-c:

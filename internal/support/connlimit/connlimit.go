@@ -1,9 +1,10 @@
-// Package connlimit bounds the open connections of a port.
+// Package connlimit limits the number of open connections to a port.
 //
-// At a limit, a new connection evicts the oldest idle one, so that nobody can block a port just by holding connections
-// open. When none is idle, it evicts one that is no longer protected: the one with the fewest bytes, or else the
-// oldest. Otherwise it is refused at once, because a waiting client would not try another source. The user of a Limiter
-// decides what idle means, and whether it counts bytes.
+// Start with Limiter.Admit, which assigns each connection a Slot, or use ForHTTP for an HTTP server. When a Group is
+// full, a new connection evicts the oldest idle connection, so a client cannot block the port by holding connections
+// open. If none is idle, it evicts the unprotected connection that has sent the fewest bytes, preferring the oldest.
+// Failing that, the new connection is rejected immediately, because a waiting client would not try another source. The
+// caller defines what idle means and whether bytes are counted.
 //
 // All types are safe for concurrent use.
 package connlimit
@@ -23,13 +24,13 @@ type Group struct {
 
 // A Limiter counts connections by group. Its fields must not change after the first use.
 type Limiter struct {
-	// Grace is how long a new connection may be idle, or send little, before that makes it a choice for eviction.
+	// Grace is how long a new connection is exempt from eviction for being idle or sending little data.
 	Grace time.Duration
 	// Protection is the age below which a busy connection is never evicted.
 	Protection time.Duration
 
 	mu     sync.Mutex
-	slots  list.List // of *Slot, the oldest first
+	slots  list.List // of *Slot, oldest first
 	counts map[Group]int
 }
 
@@ -46,8 +47,9 @@ type Slot struct {
 	bytes   int64
 }
 
-// Admit returns an idle slot for a new connection, or nil if it is refused. groups lists the narrowest group first. If
-// a later connection takes the slot, that call of Admit calls evict, which must close the connection without blocking.
+// Admit returns an idle slot for a new connection, or nil if the connection is rejected. groups must be ordered
+// narrowest first. If a later Admit reclaims the slot, it calls evict, which must close the connection without
+// blocking.
 func (l *Limiter) Admit(groups []Group, evict func()) *Slot {
 	s := &Slot{limiter: l, groups: groups, evict: evict, since: time.Now()}
 	evicted, ok := l.insert(s)
@@ -138,7 +140,7 @@ func (s *Slot) AddBytes(n int) {
 	s.bytes += int64(n)
 }
 
-// SetIdle records that the connection waits for its next request. It then counts as the newest one.
+// SetIdle marks the connection as idle and resets its age.
 func (s *Slot) SetIdle() {
 	l := s.limiter
 	l.mu.Lock()

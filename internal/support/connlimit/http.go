@@ -8,14 +8,14 @@ import (
 	"sync"
 )
 
-// ForHTTP returns a function for http.Server.ConnState, because a listener that wraps connections would lose sendfile.
-// groupsOf returns the groups of a new connection, the narrowest first.
+// ForHTTP returns an http.Server.ConnState hook that limits connections. Unlike wrapping the connections, a hook
+// preserves sendfile support. groupsOf returns a new connection's groups, narrowest first.
 //
-// A connection is idle until the whole header of a request has arrived, which includes its TLS handshake. It is never
-// evicted during a request.
+// A connection is considered idle, even during its TLS handshake, until all headers of its next request have arrived.
+// It is never evicted during a request.
 func ForHTTP(groupsOf func(net.Conn) []Group) func(net.Conn, http.ConnState) {
 	l := &Limiter{Protection: math.MaxInt64}
-	var slots sync.Map // *Slot by net.Conn
+	var slots sync.Map // map[net.Conn]*Slot
 	return func(conn net.Conn, state http.ConnState) {
 		if state == http.StateNew {
 			if s := l.Admit(groupsOf(conn), func() { closeAtOnce(conn) }); s != nil {
@@ -41,7 +41,7 @@ func ForHTTP(groupsOf func(net.Conn) []Group) func(net.Conn, http.ConnState) {
 	}
 }
 
-// closeAtOnce skips the closing alert of TLS, which could block the server's accept loop.
+// closeAtOnce closes conn without sending a TLS close_notify alert, which could block the server's accept loop.
 func closeAtOnce(conn net.Conn) {
 	if secure, ok := conn.(*tls.Conn); ok {
 		conn = secure.NetConn()

@@ -1,9 +1,8 @@
-// Package filesum detects changes to small files, such as certificates and passwords, by a checksum of their content
-// and modification time.
+// Package filesum detects changes to small files, such as certificates and passwords. Of returns a Sum that covers both
+// their contents and their modification times.
 //
-// The time alone is not enough, because some tools give all files the same one. Nor is the content: with a credential
-// helper, "docker login" changes a password and writes the same configuration again. The package has no state, so
-// goroutines may share it.
+// Timestamps alone are insufficient because some tools give every file the same timestamp. Contents alone are
+// insufficient because, with a credential helper, "docker login" rewrites an identical file when the password changes.
 package filesum
 
 import (
@@ -15,9 +14,9 @@ import (
 // A Sum identifies one version of a list of files. Compare sums with ==.
 type Sum [sha256.Size]byte
 
-// Of reads the files and returns their Sum. It follows symbolic links. A file counts as missing when it cannot be read,
-// or when it is not a regular file: reading a pipe could block. Call Of before you read the files, so that a change in
-// between is detected next time.
+// Of returns the Sum of the given files, following symbolic links. Unreadable files are treated as missing, as are
+// non-regular files, because reading a pipe could block. Call Of before reading the files, so that a concurrent change
+// is detected next time.
 func Of(paths ...string) Sum {
 	var sums []byte
 	for _, path := range paths {

@@ -7,18 +7,18 @@ import (
 	"time"
 )
 
-// clusterLookupTimeout is short because the cluster's DNS responds from memory, and a node resolves all names in
-// join before it contacts any address there.
+// clusterLookupTimeout is short because cluster DNS responds from memory, and a node resolves all of its join addresses
+// before contacting any of them.
 const clusterLookupTimeout = time.Second
 
-// ClusterDNS is the DNS server of a Kubernetes cluster. It gets only the queries for Services. All other names go to
-// the host's resolver, which already works when a new node has no pod network yet.
+// ClusterDNS identifies a Kubernetes cluster's DNS server, which is used only for Service names. Other names use the
+// host's resolver, which works even before a new node has a pod network.
 type ClusterDNS struct {
-	Server string // ip:port; "": none
+	Server string // ip:port; empty to disable
 	Domain string // such as cluster.local
 }
 
-// serviceName returns the fully qualified form of a name in the cluster's domain. It returns false for all other names.
+// serviceName returns the fully qualified form of host and reports whether the cluster DNS should resolve it.
 func (c ClusterDNS) serviceName(host string) (string, bool) {
 	name := strings.ToLower(strings.TrimSuffix(host, "."))
 	if strings.HasSuffix(name, ".svc") {

@@ -11,16 +11,16 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// containerInterface matches the names that engines and CNI plugins give to the host's side of container networks. The
-// kind of an interface would prove nothing: a LAN can be on a bridge, and the uplink of a host can be a veth.
+// containerInterface matches the host-side interface names used by container engines and CNI plugins. The interface
+// type is not a reliable indicator, because a LAN can be on a bridge and a host's uplink can be a veth.
 var containerInterface = regexp.MustCompile(`^(` +
-	`docker0|docker_gwbridge|br-[0-9a-f]{12}|nerdctl0|(cni-)?podman[0-9]+|` + // bridges of engines
-	`cni0|cbr0|kube-bridge|` + // bridges of pods
-	`(veth|cali|eni|gke|azv|lxc)[0-9a-f]{8,12}` + // one veth for each pod
+	`docker0|docker_gwbridge|br-[0-9a-f]{12}|nerdctl0|(cni-)?podman[0-9]+|` + // container engine bridges
+	`cni0|cbr0|kube-bridge|` + // pod bridges
+	`(veth|cali|eni|gke|azv|lxc)[0-9a-f]{8,12}` + // per-pod veth devices
 	`)$`)
 
-// CheckOnHost implements Network. It follows the route of the replies, so a forged source address gains nothing (ADR
-// 40).
+// CheckOnHost implements Network. It checks the route that replies would take, so spoofing the source address does not
+// help an attacker (ADR 40).
 func (OS) CheckOnHost(client, local netip.Addr) error {
 	if client.Zone() != "" {
 		return errors.New("the client address is link-local") // every interface has a route to it
@@ -39,7 +39,7 @@ func (OS) CheckOnHost(client, local netip.Addr) error {
 	return nil
 }
 
-// A route is the kernel's decision about packets to one address.
+// A route is the result of a kernel route lookup.
 type route struct {
 	isLocal    bool // the address belongs to this host
 	hasGateway bool
@@ -73,7 +73,7 @@ func lookUpRoute(from, to netip.Addr) (route, error) {
 	if err != nil {
 		return route{}, err
 	}
-	const typeOffset = 7 // of Type in unix.RtMsg
+	const typeOffset = 7 // offset of Type in unix.RtMsg
 	r := route{isLocal: messages[0].Data[typeOffset] == unix.RTN_LOCAL}
 	for _, a := range attributes {
 		switch a.Attr.Type {
@@ -86,14 +86,14 @@ func lookUpRoute(from, to netip.Addr) (route, error) {
 	return r, err
 }
 
-// routeRequest returns the netlink message RTM_GETROUTE.
+// routeRequest builds an RTM_GETROUTE netlink message.
 func routeRequest(from, to netip.Addr) []byte {
 	family := uint8(unix.AF_INET6)
 	if to.Is4() {
 		family = unix.AF_INET
 	}
 	var message []byte
-	add := func(part any) { message, _ = binary.Append(message, binary.NativeEndian, part) } // all have a fixed size
+	add := func(part any) { message, _ = binary.Append(message, binary.NativeEndian, part) } // fixed sizes never fail
 	add(unix.NlMsghdr{Type: unix.RTM_GETROUTE, Flags: unix.NLM_F_REQUEST})
 	add(unix.RtMsg{Family: family, Src_len: uint8(from.BitLen()), Dst_len: uint8(to.BitLen())})
 	for kind, address := range map[uint16][]byte{unix.RTA_SRC: from.AsSlice(), unix.RTA_DST: to.AsSlice()} {
@@ -104,8 +104,8 @@ func routeRequest(from, to netip.Addr) []byte {
 	return message
 }
 
-// interfaceName returns the name of the interface with an index. It avoids net.InterfaceByIndex, which lists all
-// interfaces and so is slow on a host with many containers.
+// interfaceName returns the name of the interface with the given index. It avoids net.InterfaceByIndex, which lists all
+// interfaces and is slow on a host with many containers.
 func interfaceName(socket int, index uint32) (string, error) {
 	var request unix.Ifreq
 	request.SetUint32(index)

@@ -1,7 +1,7 @@
-// Package hostnet is a node's access to the network of its host: it listens, dials, resolves names and looks up routes.
+// Package hostnet abstracts the host's network stack: listening, dialing, name resolution and route lookups.
 //
-// A node opens no socket by other means, so a test can run whole nodes on an in-memory Network (test/simnet). All
-// methods are safe for concurrent use.
+// Start with the Network interface, which OS implements. Nodes open all sockets through it, so tests can run entire
+// nodes on an in-memory network (test/simnet). All methods are safe for concurrent use.
 package hostnet
 
 import (
@@ -22,25 +22,25 @@ type Network interface {
 	Dial(ctx context.Context, network, address string, control Control) (net.Conn, error)
 	// Resolve returns the addresses of a host name. An IP address resolves to itself.
 	Resolve(ctx context.Context, host string) ([]netip.Addr, error)
-	// Route returns the address from which this host would send to another one, without sending anything.
+	// Route returns the source address that this host would use for the given destination. It sends no packets.
 	Route(to netip.Addr) (from netip.Addr, err error)
 	// Addresses returns the addresses of this host.
 	Addresses() ([]netip.Addr, error)
 	// IsExternal reports whether ip is on an interface of this host that is up and is not a loopback interface.
 	IsExternal(ip netip.Addr) bool
-	// CheckOnHost returns nil if the client of a connection to the address local is this host or one of its containers,
-	// and otherwise the reason.
+	// CheckOnHost returns an error unless a connection from client to local originates on this host or in one of its
+	// containers.
 	CheckOnHost(client, local netip.Addr) error
 }
 
-// A Control function sees a socket and its resolved address before the socket is bound or connected, like
-// net.Dialer.Control. An error aborts the attempt.
+// A Control function is called with a socket and its resolved address before binding or connecting, like
+// net.Dialer.Control. Returning an error aborts the attempt.
 type Control = func(network, address string, socket syscall.RawConn) error
 
-// OS is the Network of the operating system.
+// OS implements Network using the operating system.
 type OS struct {
-	// Source is the address from which connections to IPv4 loopback addresses are made, if it is such an address
-	// itself. Linux would use 127.0.0.1 for all nodes on one machine, which would then share all per-client limits.
+	// Source, if it is an IPv4 loopback address, is the source address for IPv4 loopback connections. Without it, Linux
+	// would use 127.0.0.1 for every node on a machine, and the nodes would share per-client limits.
 	Source netip.Addr
 	// Cluster resolves the names of Kubernetes Services.
 	Cluster ClusterDNS
@@ -59,7 +59,7 @@ func (OS) ListenPacket(ctx context.Context, network, address string) (net.Packet
 // Dial implements Network.
 func (o OS) Dial(ctx context.Context, network, address string, control Control) (net.Conn, error) {
 	dialer := net.Dialer{Control: control}
-	to, _ := netip.ParseAddrPort(address) // a host name counts as not loopback
+	to, _ := netip.ParseAddrPort(address) // host names are treated as non-loopback
 	if network == "tcp" && isLoopback4(o.Source) && isLoopback4(to.Addr()) {
 		dialer.LocalAddr = &net.TCPAddr{IP: o.Source.AsSlice()}
 	}
@@ -140,11 +140,10 @@ func HasAddress(n Network, ip netip.Addr) bool {
 	return slices.Contains(all, ip.WithZone("").Unmap())
 }
 
-// ClientNetwork returns the key by which per-client limits count a connection from another node. It is
-// the zero Addr for a connection without an IP address.
+// ClientNetwork returns the key used to apply per-client limits to c, or the zero Addr if c has no IP address.
 //
-// An IPv6 address counts as its /64 network, because one host may use all addresses in it. That does not apply to this
-// host's own network, which the whole farm may share.
+// IPv6 addresses are grouped by /64 prefix, because one host can use an entire prefix. Addresses in this host's own
+// prefix are counted individually, because the whole farm may share it.
 func ClientNetwork(c net.Conn) netip.Addr {
 	remote := ipOf(c.RemoteAddr())
 	if !remote.Is6() {

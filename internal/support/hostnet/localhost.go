@@ -5,7 +5,7 @@ import (
 	"slices"
 )
 
-// IsLocalhost reports whether clients of the name localhost can reach a listener on ip.
+// IsLocalhost reports whether a listener on ip is reachable as "localhost".
 func IsLocalhost(ip netip.Addr) bool {
 	ip = ip.Unmap()
 	return ip.IsUnspecified() || slices.Contains(localhost(), ip)
@@ -15,9 +15,9 @@ func localhost() []netip.Addr {
 	return []netip.Addr{netip.AddrFrom4([4]byte{127, 0, 0, 1}), netip.IPv6Loopback()}
 }
 
-// WithLocalhost returns the listen addresses, followed by the additional loopback addresses that are needed to cover
-// localhost on their ports. Clients try both 127.0.0.1 and ::1, so a server that holds only one leaves the name to any
-// other user of the host.
+// WithLocalhost returns addresses followed by any loopback addresses needed to fully cover localhost on their ports.
+// Clients try both 127.0.0.1 and ::1, so if a server binds only one, another local user could intercept connections on
+// the other.
 func WithLocalhost(addresses ...string) []string {
 	all := slices.Clone(addresses)
 	for _, address := range addresses {

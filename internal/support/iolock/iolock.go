@@ -1,8 +1,7 @@
-// Package iolock provides a lock that may be held while waiting for the disk or the network.
+// Package iolock provides Mutex, a lock that may be held during disk or network I/O.
 //
-// A sync.Mutex must not be held that long, because in testing/synctest, a goroutine that waits for one stops the
-// virtual clock, so the holder's I/O would never end. Waiting for an iolock.Mutex lets the clock run. Use sync.Mutex
-// wherever the holder only computes.
+// Under testing/synctest, a goroutine waiting for a sync.Mutex stops the virtual clock, so the holder's I/O would never
+// complete. Waiting for an iolock.Mutex lets the clock advance. Use sync.Mutex for critical sections that do not block.
 package iolock
 
 import "sync"
@@ -14,11 +13,11 @@ type Mutex struct {
 	changed   sync.Cond
 	readers   int
 	hasWriter bool
-	// Each caller draws a ticket, and waits until that is the one being served.
+	// Each caller takes a ticket and waits until serving reaches it.
 	nextTicket, serving uint64
 }
 
-// Lock blocks until no other goroutine holds the lock.
+// Lock acquires the write lock, blocking until it is available.
 func (m *Mutex) Lock() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -26,7 +25,7 @@ func (m *Mutex) Lock() {
 	m.hasWriter = true
 }
 
-// Unlock undoes Lock.
+// Unlock releases the write lock.
 func (m *Mutex) Unlock() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -37,7 +36,7 @@ func (m *Mutex) Unlock() {
 	m.changed.Broadcast()
 }
 
-// RLock blocks until the writers that came before have released the lock.
+// RLock acquires a read lock, blocking until all earlier writers have finished.
 func (m *Mutex) RLock() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -46,7 +45,7 @@ func (m *Mutex) RLock() {
 	m.changed.Broadcast() // the next in line may be a reader too
 }
 
-// RUnlock undoes one call of RLock.
+// RUnlock releases a read lock.
 func (m *Mutex) RUnlock() {
 	m.mu.Lock()
 	defer m.mu.Unlock()

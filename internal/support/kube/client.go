@@ -1,7 +1,8 @@
-// Package kube makes the few calls to the Kubernetes API that the pods of the Helm chart need.
+// Package kube is a minimal Kubernetes API client for the Helm chart's pods. It avoids client-go, which is larger than
+// the rest of the program.
 //
-// It speaks JSON over HTTPS as the pod's service account. client-go would be larger than all the rest of the program.
-// The package does not retry. A Client may be used by many goroutines at once.
+// Start with Open, which returns a Client that authenticates as the pod's service account. A Client is safe for
+// concurrent use and does not retry requests.
 package kube
 
 import (
@@ -20,21 +21,21 @@ import (
 	"time"
 )
 
-// AccountDir is where a pod has the files of its service account.
+// AccountDir is where Kubernetes mounts a pod's service account credentials.
 const AccountDir = "/var/run/secrets/kubernetes.io/serviceaccount"
 
-// HostEnv is the variable with the address of the API server. Every container of a cluster has it.
+// HostEnv is the environment variable that holds the API server's address. Kubernetes sets it in every container.
 const HostEnv = "KUBERNETES_SERVICE_HOST"
 
 const (
 	callTimeout      = 10 * time.Second
-	maxResponseBytes = 4 << 20 // more than etcd stores for one object
+	maxResponseBytes = 4 << 20 // exceeds etcd's object size limit
 )
 
 // ErrNotFound means that an object does not exist.
 var ErrNotFound = errors.New("not found")
 
-// A Client calls one API server. Secrets, Services and DaemonSets are those in the namespace of its service account.
+// A Client calls a Kubernetes API server. It accesses namespaced objects in its service account's namespace.
 type Client struct {
 	address   string
 	dir       string
@@ -42,8 +43,8 @@ type Client struct {
 	http      *http.Client
 }
 
-// Open returns a client for the API server at host:port. dir has the files token, ca.crt and namespace, like
-// AccountDir.
+// Open returns a client for the API server at address (host:port). Like AccountDir, dir must contain the files token,
+// ca.crt and namespace.
 func Open(address, dir string) (*Client, error) {
 	namespace, err := os.ReadFile(filepath.Join(dir, "namespace"))
 	if err != nil {
@@ -93,7 +94,7 @@ func (c *Client) call(ctx context.Context, method, path string, body, result any
 
 // newRequest returns a request with body as JSON, authenticated with the service account's current token.
 func (c *Client) newRequest(ctx context.Context, method, path string, body any) (*http.Request, error) {
-	token, err := os.ReadFile(filepath.Join(c.dir, "token")) // the kubelet replaces it every hour
+	token, err := os.ReadFile(filepath.Join(c.dir, "token")) // the kubelet rotates the token hourly
 	if err != nil {
 		return nil, err
 	}

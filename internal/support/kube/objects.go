@@ -62,7 +62,7 @@ func (c *Client) Endpoints(ctx context.Context, service string) ([]string, error
 
 const nodesPath = "/api/v1/nodes/"
 
-// NodeLabel returns the value of a label of a Node, or "" if the Node lacks the label.
+// NodeLabel returns the value of a Node's label, or "" if it is not set.
 func (c *Client) NodeLabel(ctx context.Context, node, label string) (string, error) {
 	var found struct {
 		Metadata struct{ Labels map[string]string }
@@ -71,7 +71,7 @@ func (c *Client) NodeLabel(ctx context.Context, node, label string) (string, err
 	return found.Metadata.Labels[label], err
 }
 
-// MoveLabel makes node the only Node on which a label has that value.
+// MoveLabel sets label=value on node and removes the label from all other Nodes that have the same value.
 func (c *Client) MoveLabel(ctx context.Context, node, label, value string) error {
 	var found struct {
 		Items []struct{ Metadata struct{ Name string } }
@@ -83,7 +83,7 @@ func (c *Client) MoveLabel(ctx context.Context, node, label, value string) error
 	path := "/metadata/labels/" + strings.ReplaceAll(label, "/", "~1") // RFC 6901
 	add := []map[string]string{{"op": "add", "path": path, "value": value}}
 	errs := []error{c.call(ctx, http.MethodPatch, nodesPath+node, add, nil)}
-	// The test keeps a value that another pod has set meanwhile.
+	// The "test" operation avoids removing a value that another pod has set concurrently.
 	remove := []map[string]string{{"op": "test", "path": path, "value": value}, {"op": "remove", "path": path}}
 	for _, other := range found.Items {
 		if other.Metadata.Name != node {
@@ -93,8 +93,7 @@ func (c *Client) MoveLabel(ctx context.Context, node, label, value string) error
 	return errors.Join(errs...)
 }
 
-// RemoveTaint removes all taints with a key from a Node. It fails when another program changes the taints at the same
-// moment.
+// RemoveTaint removes all taints with the given key from a Node. It may fail if the taints are modified concurrently.
 func (c *Client) RemoveTaint(ctx context.Context, node, key string) error {
 	var found struct {
 		Spec struct{ Taints []struct{ Key string } }
@@ -107,7 +106,7 @@ func (c *Client) RemoveTaint(ctx context.Context, node, key string) error {
 		if taint.Key != key {
 			continue
 		}
-		// Kubernetes changes the taints of a new Node, too. The test keeps the index from naming another taint.
+		// Kubernetes also modifies a new Node's taints, so test that the index still refers to the same taint.
 		path := fmt.Sprintf("/spec/taints/%d", i)
 		patch = append(patch, map[string]string{"op": "test", "path": path + "/key", "value": key})
 		patch = append(patch, map[string]string{"op": "remove", "path": path})

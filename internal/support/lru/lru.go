@@ -17,7 +17,7 @@ import (
 
 // A Cache is a map of bounded size that drops the least recently used entry.
 type Cache[K comparable, V any] struct {
-	lifetime time.Duration // 0: entries do not expire
+	lifetime time.Duration // 0 disables expiry
 
 	mu sync.Mutex
 	// An interface keeps builds fast, because Go compiles the methods of a generic type again in every package that can
@@ -27,13 +27,13 @@ type Cache[K comparable, V any] struct {
 
 type entry[V any] struct {
 	value   V
-	expires time.Time // zero: never
+	expires time.Time // zero if the entry never expires
 }
 
 func (e entry[V]) expired() bool { return !e.expires.IsZero() && !time.Now().Before(e.expires) }
 
-// New returns an empty cache for size entries, which must be positive. Entries expire a lifetime after they were set; 0
-// means never.
+// New returns a cache that holds up to size entries. size must be positive. An entry expires once lifetime has elapsed
+// since it was set, or never if lifetime is 0.
 func New[K comparable, V any](size int, lifetime time.Duration) *Cache[K, V] {
 	entries, err := simplelru.NewLRU[K, entry[V]](size, nil)
 	if err != nil {
@@ -42,7 +42,7 @@ func New[K comparable, V any](size int, lifetime time.Duration) *Cache[K, V] {
 	return &Cache[K, V]{lifetime: lifetime, entries: entries}
 }
 
-// Get returns the value of key, and whether there is one that has not expired.
+// Get returns the value for key and reports whether an unexpired entry was found.
 func (c *Cache[K, V]) Get(key K) (value V, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -78,14 +78,14 @@ func (c *Cache[K, V]) set(key K, value V) {
 	c.entries.Add(key, e)
 }
 
-// SetFor is Set for an entry with a lifetime of its own. Unless that is positive, the entry expires at once.
+// SetFor is like Set, but overrides the lifetime. If lifetime is not positive, the entry expires immediately.
 func (c *Cache[K, V]) SetFor(key K, value V, lifetime time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.entries.Add(key, entry[V]{value, time.Now().Add(lifetime)})
 }
 
-// GetOrSet returns the value of key. If there is none, it stores and returns the given one.
+// GetOrSet returns the existing value for key, if present. Otherwise, it stores and returns value.
 func (c *Cache[K, V]) GetOrSet(key K, value V) V {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -104,17 +104,17 @@ func (c *Cache[K, V]) Update(key K, change func(old V, ok bool) V) {
 	c.set(key, change(c.get(key)))
 }
 
-// SetIfAbsent stores a value unless the key has one.
+// SetIfAbsent stores value unless key is already present.
 func (c *Cache[K, V]) SetIfAbsent(key K, value V) { c.GetOrSet(key, value) }
 
-// Remove drops the value of key, if there is one.
+// Remove deletes the entry for key, if present.
 func (c *Cache[K, V]) Remove(key K) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.entries.Remove(key)
 }
 
-// Keys returns the keys that have not expired, in no order. It deletes the others.
+// Keys removes expired entries and returns the remaining keys in unspecified order.
 func (c *Cache[K, V]) Keys() []K {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -1,5 +1,5 @@
-// Package outbox queues the messages of a stream, so that a goroutine that holds a lock never waits for a peer. An
-// Outbox is safe for concurrent use.
+// Package outbox queues outgoing stream messages, so that a goroutine holding a lock never waits for a peer. Producers
+// call Outbox.Put, and a sender runs Outbox.SendAll. An Outbox is safe for concurrent use.
 package outbox
 
 import (
@@ -14,12 +14,12 @@ import (
 type Outbox[M any] struct {
 	mu     sync.Mutex
 	queue  []M
-	ready  chan struct{} // has a value when there may be messages
+	ready  chan struct{} // signalled when messages may be available
 	closed chan struct{}
 	once   sync.Once
 }
 
-// maxQueue is how many messages may wait. Beyond that, the peer is not reading, and its outbox is closed.
+// maxQueue is the queue length above which the peer is assumed to have stopped reading and the outbox is closed.
 const maxQueue = 4096
 
 // New returns an empty Outbox.
@@ -27,7 +27,7 @@ func New[M any]() *Outbox[M] {
 	return &Outbox[M]{ready: make(chan struct{}, 1), closed: make(chan struct{})}
 }
 
-// Put appends a message. It never blocks: when more than maxQueue messages wait, it closes the outbox.
+// Put queues a message without blocking. It closes the outbox if the queue exceeds maxQueue messages.
 func (o *Outbox[M]) Put(m M) {
 	o.mu.Lock()
 	o.queue = append(o.queue, m)
@@ -49,19 +49,19 @@ func (o *Outbox[M]) Take() []M {
 	return q
 }
 
-// Ready returns a channel that has a value when there may be messages to take.
+// Ready returns a channel that receives a value when messages may be available.
 func (o *Outbox[M]) Ready() <-chan struct{} { return o.ready }
 
-// Closed returns a channel that is closed when the stream must end.
+// Closed returns a channel that is closed when the outbox is closed.
 func (o *Outbox[M]) Closed() <-chan struct{} { return o.closed }
 
-// Close ends the stream after the messages that SendAll has taken. It may be called more than once.
+// Close tells SendAll to return after sending the messages it has dequeued. It is idempotent.
 func (o *Outbox[M]) Close() { o.once.Do(func() { close(o.closed) }) }
 
-// ErrClosed says that this side has ended a stream.
+// ErrClosed indicates that the stream was closed locally.
 var ErrClosed = errors.New("stream was closed by this node")
 
-// SendAll sends the messages in order until the outbox is closed or ctx ends. It never returns nil.
+// SendAll sends messages in order until send fails, the outbox is closed or ctx is done. It never returns nil.
 func (o *Outbox[M]) SendAll(ctx context.Context, send func(M) error) error {
 	for {
 		for _, m := range o.Take() {

@@ -1,10 +1,10 @@
 // Package progress distinguishes a slow download from a stalled one.
 //
-// The code that moves bytes records them on a Meter, which it finds in its context. The code that waits for these bytes
-// makes its own Meter follow that one. A Watchdog cancels the wait when no bytes have moved for its timeout.
-// While a request with a longer timeout is open, such as one to an upstream, that longer timeout applies.
+// Start with Meter. A download records progress on the Meter in its context, and callers waiting for the data track it
+// with Meter.Follow. A Watchdog cancels the wait if there is no progress within its timeout. While a request with a
+// longer timeout is in flight, such as an upstream request, the longer timeout applies.
 //
-// Goroutines may share all types.
+// All types are safe for concurrent use.
 package progress
 
 import (
@@ -16,9 +16,9 @@ import (
 
 // A Report describes the progress of a download. The zero Report means that nothing has happened.
 type Report struct {
-	Moved   time.Time     // when a byte last moved. It is in the future while the download waits for a rate limit
-	Open    time.Time     // when a request for bytes was last open
-	Timeout time.Duration // how long such a request may go without receiving a byte
+	Moved   time.Time     // when data was last transferred; in the future while waiting on a rate limit
+	Open    time.Time     // when a request was last in flight
+	Timeout time.Duration // idle timeout for that request
 }
 
 // Deadline returns when a wait with the given timeout expires, unless there is further progress.
@@ -48,7 +48,7 @@ func later(a, b time.Time) time.Time {
 type Meter struct {
 	mu       sync.Mutex
 	own      Report
-	open     int // requests
+	open     int // number of requests in flight
 	followed []*Meter
 }
 
@@ -65,10 +65,10 @@ func From(ctx context.Context) *Meter {
 	return m
 }
 
-// Note records that bytes have moved just now.
+// Note records that data was just transferred.
 func (m *Meter) Note() { m.Add(Report{Moved: time.Now()}) }
 
-// Add records the progress in r, for example that of another node.
+// Add merges r, such as a report from another node, into m.
 func (m *Meter) Add(r Report) {
 	if m == nil {
 		return
@@ -78,8 +78,7 @@ func (m *Meter) Add(r Report) {
 	m.own = m.own.merge(r)
 }
 
-// Open records that a request is open, and that it may go without receiving a byte for up to timeout. Call done once,
-// when the request has ended.
+// Open records the start of a request with the given idle timeout. Call done exactly once, when the request completes.
 func (m *Meter) Open(timeout time.Duration) (done func()) {
 	m.countOpen(+1, timeout)
 	return func() { m.countOpen(-1, timeout) }
@@ -95,7 +94,7 @@ func (m *Meter) countOpen(n int, timeout time.Duration) {
 	m.own = m.own.merge(Report{Open: time.Now(), Timeout: timeout})
 }
 
-// Follow makes the progress of other count as that of m, until stop is called. Meters may follow each other in a cycle.
+// Follow includes other's progress in m until stop is called. Cycles are allowed.
 func (m *Meter) Follow(other *Meter) (stop func()) {
 	if m == nil || other == nil {
 		return func() {}

@@ -2,7 +2,7 @@ package progress
 
 import "sync"
 
-// A Table holds meters by name, for as long as they are in use. The zero Table is ready for use.
+// A Table holds named, reference-counted meters. The zero Table is ready for use.
 type Table struct {
 	mu     sync.Mutex
 	byName map[string]*sharedMeter
@@ -13,7 +13,7 @@ type sharedMeter struct {
 	users int
 }
 
-// Acquire returns the meter with a name. The caller calls release once, when it no longer uses the meter.
+// Acquire returns the named meter, creating it if necessary. The caller must call release exactly once.
 func (t *Table) Acquire(name string) (_ *Meter, release func()) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -36,7 +36,7 @@ func (t *Table) Acquire(name string) (_ *Meter, release func()) {
 	}
 }
 
-// Follow makes follower follow the meter with a name, until stop is called.
+// Follow makes follower follow the named meter until stop is called.
 func (t *Table) Follow(follower *Meter, name string) (stop func()) {
 	m, release := t.Acquire(name)
 	unfollow := follower.Follow(m)

@@ -28,8 +28,8 @@ func (m *Meter) Watch(ctx context.Context, timeout time.Duration, cause error) (
 	return ctx, w
 }
 
-// untilCheck returns the time until the deadline, but at most the timeout: an open request may end meanwhile. The
-// caller holds mu.
+// untilCheck returns the time until the deadline, capped at the timeout because the deadline can move earlier when a
+// request completes. The caller must hold mu.
 func (w *Watchdog) untilCheck() time.Duration {
 	return min(w.timeout, time.Until(w.meter.Report().Deadline(w.timeout)))
 }
@@ -48,7 +48,7 @@ func (w *Watchdog) check() {
 	w.cancel(w.cause)
 }
 
-// Pause keeps the context alive until Restart is called.
+// Pause suspends the timeout until Restart is called.
 func (w *Watchdog) Pause() {
 	w.mu.Lock()
 	defer w.mu.Unlock()

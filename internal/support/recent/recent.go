@@ -1,6 +1,5 @@
-// Package recent remembers keys for a limited time, such as nodes that recently failed to respond.
-//
-// A Set may be shared by goroutines.
+// Package recent provides Set, which remembers keys for a limited time, such as nodes that recently failed to respond.
+// A Set is safe for concurrent use.
 package recent
 
 import (

@@ -1,4 +1,4 @@
-// Package sleep waits for a duration, unless a context ends first. It has no state, so goroutines may share it.
+// Package sleep provides For, a sleep that can be cancelled through a context.
 package sleep
 
 import (
@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// For blocks for d and returns nil. It returns context.Cause as soon as ctx ends, even if d is zero or negative.
+// For sleeps for d. It returns context.Cause(ctx) as soon as ctx is done, even if d is zero or negative.
 func For(ctx context.Context, d time.Duration) error {
 	if d <= 0 || ctx.Err() != nil {
 		return context.Cause(ctx)

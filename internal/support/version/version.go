@@ -1,23 +1,22 @@
-// Package version reports which release this program is and which version of the peer protocol it speaks.
+// Package version reports the program's release (String) and peer protocol version (Protocol).
 //
-// A release is built with
+// Release builds set the version with
 //
 //	-ldflags "-X github.com/pullonce/pullonce/internal/support/version.release=v1.2.3"
 //
-// and any other build uses the version that the Go toolchain recorded. Its functions may be called by any
-// goroutine.
+// Other builds use the version recorded by the Go toolchain.
 package version
 
 import "runtime/debug"
 
-// Protocol is the version of the protocol between peers that this program speaks.
+// Protocol is the peer protocol version that this program implements.
 const Protocol = 1
 
 // release is set only by the linker.
 var release string
 
-// String returns the release of this program. Without a release from the linker it returns the module version that the
-// Go toolchain recorded, which ends in +dirty for a changed checkout, or else "devel".
+// String returns the release set at link time. It falls back to the module version recorded by the Go toolchain, which
+// ends in +dirty for a modified checkout, and then to "devel".
 func String() string {
 	info, _ := debug.ReadBuildInfo()
 	return choose(release, info)

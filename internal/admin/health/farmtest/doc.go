@@ -1,2 +1,2 @@
-// Package farmtest tests what the status of a farm says about its hosts, with whole farms in virtual time.
+// Package farmtest tests host status reporting by running complete farms in virtual time.
 package farmtest
