@@ -1,5 +1,5 @@
-# `make lint` runs these linters. test/archtest checks imports between packages, package comments, init functions, package
-# variables, context.Background and the global logger.
+# `make lint` runs these linters. test/archtest checks imports between packages, package comments, init functions,
+# package variables, context.Background and the global logger.
 version: "2"
 
 run:
@@ -121,14 +121,17 @@ linters:
       - {linters: [noctx], path: ^(scripts|test)/}
       - {linters: [funlen], path: ^scripts/}
       - {linters: [revive], text: file-length-limit, path: _test\.go}
-      - {linters: [revive], text: comment on exported type, path: ^internal/catalog/names\.go} # package catalog/state has a comment for each
-      - {linters: [bodyclose], path: ^test/images/push\.go} # one function there sends all requests and closes the bodies
+      # These types are documented in package catalog/state.
+      - {linters: [revive], text: comment on exported type, path: ^internal/catalog/names\.go}
+      # A single helper sends all requests and closes the response bodies.
+      - {linters: [bodyclose], path: ^test/images/push\.go}
       - {linters: [noctx], text: net\.Listen} # listening does not block
       - {linters: [errcheck], source: '^\s*<-'} # waiting for a channel
       - {linters: [errcheck], path: _test\.go, source: 'defer \S+\.Close\(\)'}
       - {linters: [errorlint], source: '[!=]= io\.EOF'} # readers return io.EOF unwrapped
       - {linters: [lll], source: '//nolint'} # it must stay on its line
-      - {linters: [lll], source: 'github.com/pullonce/pullonce|ghcr.io/pullonce/pullonce'} # the project's name may be replaced by a longer one
+      # Renaming the project may make these lines longer.
+      - {linters: [lll], source: 'github.com/pullonce/pullonce|ghcr.io/pullonce/pullonce'}
       - {linters: [lll], path: '(openapi|helper|manifest|deb)_test\.go|engineconfig/registries\.go'} # raw strings
       - {linters: [unparam], text: always receives}
 

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# Fails if this checkout lacks a stable key, command, flag, metric or part of the admin API that a release has.
+# Fails if a stable configuration key, command, flag, metric or admin API element has been removed since the given
+# release.
 #
 # Usage: scripts/check-compatibility.sh TAG
 #
-# It compares generated files, which the tests keep equal to the code.
+# It compares generated files, which the tests keep in sync with the code.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 release=$1
@@ -39,7 +40,7 @@ compare keys docs/configuration.md
 compare commands cmd/p2pctl/testdata/stable.golden
 compare metrics docs/metrics.md
 
-# The guide to p2pengine lists its stable flags.
+# docs/p2pengine.md lists the stable p2pengine flags.
 help=$("${GO:-go}" run ./cmd/p2pengine --help 2>&1)
 for flag in $(git show "$release:docs/p2pengine.md" | awk -F '`' '/^[|] `--/ { print $2 }'); do
 	if ! grep -qE -- "-${flag#--}( |\$)" <<<"$help"; then

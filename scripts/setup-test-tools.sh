@@ -1,8 +1,8 @@
 #!/bin/sh
 # Usage: setup-test-tools.sh GROUP...
 #
-# Installs the programs that tests need, after it has listed what is missing. When everything is there, it changes
-# nothing. When it cannot install something, it prints the reason, and fails if CI is "true".
+# Lists and installs any missing test tools. If an installation fails, the script prints the reason, but exits with an
+# error only if CI is "true". The groups are:
 #
 #   engines   Debian packages, Docker 26 and 29, buildx, containerd 2, crane, and a Debian system
 #   buildkit  BuildKit
@@ -12,8 +12,9 @@
 #   ansible, compose, docs, gitea, kube
 #             programs from conda-forge
 #
-# Debian packages need root and apt-get, and programs from conda-forge need micromamba. Everything but Debian's packages
-# goes to ~/.cache/pullonce, by version, so that all clones share it. Tests find it through the links in .cache/tools.
+# Debian packages require root and apt-get, and conda-forge packages require micromamba. Except for Debian packages,
+# tools are installed in versioned directories under ~/.cache/pullonce, which all clones share. Tests find them through
+# symlinks in .cache/tools.
 set -eu
 
 # The Debian release that has Docker 26.
@@ -32,7 +33,7 @@ debian_tools() {
 		echo rpm:rpm file:file python3:python3 jq:jq
 		;;
 	browser) echo chromium:chromium ;;
-	qemu) echo qemu-aarch64:qemu-user ;; # binfmt registration is in another package, which is only recommended
+	qemu) echo qemu-aarch64:qemu-user ;; # binfmt registration is in a separate, recommended package
 	release) echo rpm:rpm skopeo:skopeo file:file shellcheck:shellcheck ;;
 	esac
 }
@@ -40,7 +41,7 @@ debian_tools() {
 # A user's PATH may lack the directories of daemons and network tools.
 PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin"
 
-# missing prints the programs that are not installed, or with the argument "packages" their packages.
+# missing prints the programs that are not installed. "missing packages" prints their package names instead.
 missing() {
 	for tool in $tools; do
 		if ! command -v "${tool%%:*}" >/dev/null 2>&1; then
@@ -51,7 +52,7 @@ missing() {
 
 install_packages() {
 	need_root && needs apt-get || return
-	# apt-get must not start the daemons, because the tests start their own. An existing policy stays as it is.
+	# Prevent apt-get from starting daemons, because the tests start their own. Leave any existing policy unchanged.
 	policy=/usr/sbin/policy-rc.d
 	if [ ! -e "$policy" ]; then
 		trap 'rm -f "$policy"' EXIT
@@ -65,7 +66,8 @@ install_packages() {
 	apt-get update -qq &&
 		apt-get install -y -qq --no-install-recommends $packages || return
 	case "$packages" in
-	*prometheus*) rm -f /etc/systemd/system/multi-user.target.wants/prometheus.service ;; # the server must not start at boot either
+	# Do not start the server at boot either.
+	*prometheus*) rm -f /etc/systemd/system/multi-user.target.wants/prometheus.service ;;
 	esac
 	[ -z "$(missing)" ] || {
 		echo "E: the packages lack $(missing)"
@@ -77,16 +79,16 @@ own_release() {
 	sed -n 's/^VERSION_CODENAME=//p' /etc/os-release
 }
 
-# debian_server prints the server that this system gets its packages from. It prints nothing while apt has no lists.
+# debian_server prints the URL of this system's Debian mirror, or nothing if apt has no package lists yet.
 debian_server() {
-	# shellcheck disable=SC2016 # apt-get replaces the name
+	# shellcheck disable=SC2016 # apt-get expands the placeholder
 	apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' "Codename: $(own_release)" 'Component: main' | head -n 1
 }
 
-# The functions make_* create the directory $1.
+# Each make_* function creates the directory $1.
 
-# make_debian makes a Debian system of the release that this one has, from the same server. Ansible needs its Python and its sshd,
-# which does not start at boot.
+# make_debian bootstraps a Debian system using the host's release and mirror. It includes Python and sshd for Ansible,
+# but does not start sshd at boot.
 make_debian() {
 	need_root || return
 	server=$(debian_server)
@@ -95,8 +97,8 @@ make_debian() {
 		rm -f "$1"/etc/systemd/system/multi-user.target.wants/ssh.service
 }
 
-# unpack_packages unpacks packages of $docker_release in a temporary directory, and changes to it. apt-get gets sources and lists of its
-# own, so this system's packages stay as they are.
+# unpack_packages extracts packages from $docker_release into a temporary directory and changes to it. It uses separate
+# apt sources and lists, so the host's packages are unaffected.
 unpack_packages() {
 	packages=$*
 	[ -n "$(debian_server)" ] || apt-get update -qq || return
@@ -114,7 +116,7 @@ unpack_packages() {
 	done
 }
 
-# make_docker_26 leaves out runc, because that of $docker_release needs a newer libc. The engine uses this system's.
+# make_docker_26 omits runc, because the version in $docker_release needs a newer libc. Docker uses the host's runc.
 make_docker_26() {
 	unpack_packages docker.io docker-cli containerd && mv usr/sbin/* usr/bin && mv usr/bin "$1"
 }
@@ -127,7 +129,7 @@ make_containerd() {
 	go build -C tools/containerd -trimpath -buildvcs=false -tags no_btrfs,no_devmapper,no_zfs -ldflags '-s -w' -o "$1/" tool
 }
 
-# make_docker_29 adds the other programs that dockerd needs, and the client of Docker 26.
+# make_docker_29 builds dockerd, and adds its helper binaries and the Docker 26 client.
 make_docker_29() {
 	CGO_ENABLED=0 go build -C tools/dockerd -trimpath -buildvcs=false -o "$1/" \
 		-tags no_btrfs,exclude_graphdriver_btrfs,exclude_graphdriver_zfs,no_libnftables \
@@ -135,7 +137,7 @@ make_docker_29() {
 		cp .cache/tools/containerd-2/* .cache/tools/docker-26/docker .cache/tools/docker-26/docker-proxy "$1"
 }
 
-# make_buildkit makes static programs, which run in an empty container.
+# make_buildkit builds static binaries, so that they can run in an empty container.
 make_buildkit() {
 	CGO_ENABLED=0 go build -C tools/buildkit -trimpath -buildvcs=false -ldflags '-s -w' -o "$1/" tool
 }
@@ -163,7 +165,7 @@ conda_packages() {
 	esac
 }
 
-# needs succeeds if a program is installed, and otherwise prints an error as apt-get does.
+# needs succeeds if a program is installed, and otherwise prints an error in apt-get's format.
 needs() {
 	command -v "$1" >/dev/null 2>&1 || {
 		echo "E: there is no $1"
@@ -178,17 +180,19 @@ need_root() {
 	}
 }
 
-# fill makes the directory $1 with the function $2. It works in place, because programs from conda-forge contain their path.
-# The lock makes another clone wait, and the file $1.complete tells a finished directory from an interrupted one.
+# fill calls the function $2 to create the directory $1. It builds in place, because conda-forge programs embed their
+# installation path. A lock serializes concurrent runs, and $1.complete marks a finished installation.
 fill() {
 	mkdir -p "$store" && exec 9>"$1.lock" || return
-	! command -v flock >/dev/null || flock 9 || return # macOS has none
+	! command -v flock >/dev/null || flock 9 || return # macOS has no flock
 	[ ! -e "$1.complete" ] || return 0
 	rm -rf "$1" && "$2" "$1" && touch "$1.complete"
 }
 
-# tool NAME VERSION FUNCTION DESCRIPTION calls $action if a tool is missing in the store, and links .cache/tools/NAME to a complete one.
-# The directory's name has a hash of VERSION, which is any text, and of the source of FUNCTION.
+# Usage: tool NAME VERSION FUNCTION DESCRIPTION
+#
+# tool calls $action if the tool is not in the store, and links .cache/tools/NAME to it once it is installed. The
+# directory name includes a hash of VERSION (an arbitrary string) and FUNCTION's source.
 tool() {
 	recipe=$(sed -n "/^$3()/,/^}/p" scripts/setup-test-tools.sh)
 	dir=$store/$1-$(echo "$2 $recipe" | sha256sum | cut -c 1-12)
@@ -202,7 +206,7 @@ tool() {
 	fi
 }
 
-# each_missing calls $1 with a description and a command for each thing that has to be installed.
+# each_missing calls $1 with a description and an installation command for each missing tool.
 each_missing() {
 	action=$1
 	if [ -n "$(missing)" ]; then

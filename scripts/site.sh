@@ -1,5 +1,5 @@
 #!/bin/sh
-# Builds the site of the documents into the directory $1. It fails when a link is broken, or a page is missing in mkdocs.yml.
+# Builds the documentation site in the directory $1. Fails if a link is broken or a page is not listed in mkdocs.yml.
 set -eu
 
 cd "$(dirname "$0")/.."

@@ -32,25 +32,25 @@ const (
 	cacheConfig = "cache: {max_size: 60%, min_free: 1%}\n"
 )
 
-// The name of the image at the stand-in for Docker Hub.
+// The benchmark image's name in the mock registry.
 const (
 	repo = "library/bench"
 	tag  = "1"
 )
 
-// A bench holds what all figures share. It is not safe for concurrent use.
+// A bench holds the state shared by all benchmarks. It is not safe for concurrent use.
 type bench struct {
 	options
 	log     io.Writer
 	workDir string
 
 	// The measurement in progress.
-	name string // of its result
-	p2pd string // path of the program
-	run  int    // counted from 0
+	name string // result name
+	p2pd string // binary path
+	run  int    // zero-based
 }
 
-// measure measures the chosen figures and prints their table. When a figure fails, it continues with the next one.
+// measure runs the selected benchmarks and prints the results. It continues after a benchmark fails.
 func measure(ctx context.Context, o options, stdout, log io.Writer) (err error) {
 	b := &bench{options: o, log: log}
 	if b.workDir, err = os.MkdirTemp(o.dir, "p2p-bench-"); err != nil {
@@ -89,7 +89,7 @@ func measure(ctx context.Context, o options, stdout, log io.Writer) (err error) 
 	return errors.Join(errs...)
 }
 
-// runnable returns the chosen figures that this machine can measure, and says why it skips the others.
+// runnable returns the selected benchmarks that this machine supports and logs why the others are skipped.
 func (b *bench) runnable(ctx context.Context) []figure {
 	var chosen []figure
 	var estimate time.Duration
@@ -127,10 +127,10 @@ func (b *bench) logf(format string, args ...any) { _, _ = fmt.Fprintf(b.log, for
 // A program is a build of p2pd.
 type program struct {
 	path, version string
-	suffix        string // for the names of its results
+	suffix        string // appended to result names
 }
 
-// buildScript builds p2pd of commit $1 in the folder $2.
+// buildScript builds p2pd at commit $1 in directory $2.
 const buildScript = `set -e
 mkdir "$2"
 git -C "$(git rev-parse --show-toplevel)" archive -o "$2/tree.tar" "$1"
@@ -139,7 +139,7 @@ tar -xf tree.tar
 go build -o p2pd ./cmd/p2pd
 `
 
-// buildPrograms builds p2pd of the working tree, and of the commit that -against names.
+// buildPrograms builds p2pd from the working tree and, if set, from the -against commit.
 func (b *bench) buildPrograms(ctx context.Context) ([]program, error) {
 	path, err := procfarm.Build(ctx, b.workDir)
 	if err != nil {
@@ -165,14 +165,14 @@ func (b *bench) remove(dir string) error {
 	return os.RemoveAll(dir)
 }
 
-// randomImage returns an image of so many bytes, in random layers of equal size. -quick makes it smaller.
+// randomImage builds an image of the given size from equal-sized random layers. -quick reduces the size.
 func (b *bench) randomImage(bytes int64, layers int) (*images.Image, error) {
 	sizes := slices.Repeat([]int64{b.size(bytes) / int64(layers)}, layers)
 	return images.Random(filepath.Join(b.workDir, "images"), 1, sizes...)
 }
 
-// withUpstream starts a stand-in for Docker Hub, which has the image unless it is nil. It calls use with the
-// configuration for a farm of three servers on loopback addresses, and deletes that farm's files afterwards.
+// withUpstream starts a mock Docker Hub that serves image, if non-nil. It calls use with the configuration for a
+// three-server loopback farm and then deletes the farm's files.
 func (b *bench) withUpstream(image *images.Image, use func(*hub.Hub, procfarm.Config) error) (err error) {
 	upstream, err := hub.Start(hub.Config{AuthListen: hub.Same, TokenTTL: time.Hour})
 	if err != nil {
@@ -194,7 +194,7 @@ func (b *bench) withUpstream(image *images.Image, use func(*hub.Hub, procfarm.Co
 	})
 }
 
-// withFarm calls use while a farm runs.
+// withFarm starts a farm, calls use and stops the farm.
 func withFarm(ctx context.Context, cfg procfarm.Config, use func([]*procfarm.Node) error) error {
 	f, err := procfarm.Start(ctx, cfg)
 	if err != nil {

@@ -57,7 +57,7 @@ func fillCache(ctx context.Context, dataDir string, count int) error {
 	return errors.Join(writers.Wait(), store.Close())
 }
 
-// measureStart records the cost of a node that has just started with so many blobs.
+// measureStart records the CPU and memory usage of a node that has just started with the given number of blobs.
 func measureStart(ctx context.Context, n *procfarm.Node, blobs int, r *result) error {
 	if err := sleep.For(ctx, idleSettle); err != nil {
 		return err

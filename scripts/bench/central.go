@@ -57,7 +57,7 @@ func (c comparison) allAtOnce(ctx context.Context) error {
 	return c.pull(ctx, fmt.Sprintf("cold, %d concurrent hosts", siteHosts), c.hosts...)
 }
 
-// oneFirst lets one host pull, then one that owns no layer, and then all others at once.
+// oneFirst pulls on one host, then on a host with no cached layers, and then on the rest concurrently.
 func (c comparison) oneFirst(ctx context.Context) error {
 	if err := c.pull(ctx, "cold, one host", c.hosts[0]); err != nil {
 		return err
@@ -73,7 +73,7 @@ func (c comparison) oneFirst(ctx context.Context) error {
 	return c.pull(ctx, fmt.Sprintf("warm, %d concurrent hosts", len(rest)), rest...)
 }
 
-// pull lets the hosts pull through the farm and through the cache, and adds the rows.
+// pull measures the same pull through the farm and through the cache, and records both results.
 func (c comparison) pull(ctx context.Context, what string, hosts ...*netfarm.Host) error {
 	var farm, cache rollout
 	err := c.bench.inTurns(func() (err error) {

@@ -23,7 +23,6 @@ const chartStart = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %[1]d %
 <text x="10" y="20" fill="#555">Shorter is better. A bar is the median, and its thin line the range of the runs.</text>
 `
 
-// A bar is one line of the chart.
 type bar struct {
 	label, colour string
 	values        samples

@@ -20,13 +20,13 @@ const (
 	cpuBytes     = 512 * mib
 
 	idleNodes = 32
-	// idleSettle is the time after the start in which announcements end and the runtime returns memory.
+	// idleSettle allows startup announcements to finish and the runtime to release memory.
 	idleSettle = 20 * time.Second
 	idleTime   = 20 * time.Second
 
 	puppetMembers = 1000
 	puppetBytes   = 256 * mib
-	// puppetSettle is the time in which the work of a node's start ends.
+	// puppetSettle allows a node's startup work to finish.
 	puppetSettle = 5 * time.Second
 )
 
@@ -48,13 +48,13 @@ func measureCPU(ctx context.Context, b *bench, r *result) error {
 	return nil
 }
 
-// cpuPerGiB lets empty nodes pull the image from one that holds it. It returns the CPU time of all nodes, until they
-// are idle, for each GiB that a client has received.
+// cpuPerGiB pulls the image from one node to several empty nodes. It returns the CPU seconds used per GiB delivered to
+// clients, summed over all nodes and measured until they are idle.
 func (b *bench) cpuPerGiB(ctx context.Context, image *images.Image, encrypt bool) (float64, error) {
 	var seconds float64
 	err := b.withUpstream(image, func(upstream *hub.Hub, cfg procfarm.Config) error {
 		cfg.Settings += fmt.Sprintf("peer: {encrypt_layers: %t}\n", encrypt)
-		// The holder pulls alone. In a farm, the layer's owner would get a copy too.
+		// Populate the first node before the others join, or the layer's owner would also get a copy.
 		cfg.Nodes = 1
 		if err := withFarm(ctx, cfg, func(nodes []*procfarm.Node) error {
 			return pullUntilIdle(ctx, nodes, nodes)

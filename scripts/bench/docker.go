@@ -12,11 +12,11 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// The least size of the image, which consists of this machine's files.
+// The minimum size of the image, which is built from local files.
 const (
 	appFiles = 25_000
 	appBytes = 500e6
-	// appMemory is more than the page cache that a pull of the image fills.
+	// appMemory is an upper bound on the page cache used by one pull.
 	appMemory = 4 * appBytes
 )
 
@@ -73,16 +73,16 @@ func measureDockerPull(ctx context.Context, b *bench, r *result) error {
 	})
 }
 
-// A newHost says how a host is prepared for its first docker run.
+// A newHost describes how a host is prepared for its first docker run.
 type newHost struct {
 	name      string
-	what      string                      // its row; "" for the ordinary pull
+	what      string                      // row label; empty for the baseline pull
 	originals engineconfig.OriginalLayers // "" turns fast start off
 	warmed    bool
-	mounts    bool // the server has unpacked all layers before
+	mounts    bool // wait for the server to unpack all layers, and expect to mount them
 }
 
-// newHosts returns the hosts in the order in which they join. The first one with fast start makes the server unpack.
+// newHosts returns the hosts in join order. The first host with fast start triggers unpacking on the server.
 func newHosts() []newHost {
 	return []newHost{
 		{name: "ordinary"},

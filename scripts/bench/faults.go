@@ -26,13 +26,13 @@ const (
 
 	busyHosts = 32
 	busyBytes = 20e6
-	// busyPercent is the share of one core that the workload leaves to a node.
+	// busyPercent is the CPU quota of a node on a busy host, as a percentage of one core.
 	busyPercent = 2
 )
 
 const withoutFault = "without the fault"
 
-// compareFault records a pull with a fault beside the same pull without it.
+// compareFault measures the same pull with and without a fault.
 func (b *bench) compareFault(r *result, what string, pull func(withFault bool) (rollout, error)) error {
 	var healthy, faulty rollout
 	err := b.inTurns(
@@ -47,11 +47,11 @@ func (b *bench) compareFault(r *result, what string, pull func(withFault bool) (
 	return nil
 }
 
-// A fault disturbs a site during a pull. It returns when the disturbance has ended, or is permanent.
+// A fault disrupts a site during a pull. It returns once the disruption is over or, if permanent, has taken effect.
 type fault func(context.Context) error
 
-// injectHalfway runs f, unless it is nil, when the upstream has sent half of the image. The caller calls end after the
-// pull, which fails if the fault has failed or has not happened.
+// injectHalfway runs f, if non-nil, once the upstream has sent half of the image. Call end after the pull; it returns
+// an error if f failed or never ran.
 func (s *site) injectHalfway(ctx context.Context, f fault) (end func() error) {
 	if f == nil {
 		return func() error { return nil }
@@ -95,7 +95,7 @@ func measureOwnerDies(ctx context.Context, b *bench, r *result) error {
 	})
 }
 
-// killOwner kills the node that has received most from the upstream.
+// killOwner kills the node that has downloaded the most from the upstream.
 func (s *site) killOwner(ctx context.Context) error {
 	var most int64
 	for i, h := range s.hosts {
@@ -160,7 +160,7 @@ func (b *bench) pullOnLoopDisk(
 	return pulled, err
 }
 
-// freeze blocks all writes to a file system for stallTime. That includes the time in which fsfreeze flushes it.
+// freeze blocks writes to a file system for stallTime, including the time that fsfreeze spends flushing.
 func freeze(ctx context.Context, disk string) error {
 	end := time.Now().Add(stallTime)
 	if err := shell(ctx, `fsfreeze --freeze "$1"`, disk); err != nil {
@@ -170,7 +170,7 @@ func freeze(ctx context.Context, disk string) error {
 	return errors.Join(err, shell(ctx, `fsfreeze --unfreeze "$1"`, disk))
 }
 
-// shell runs a script to its end, even if ctx ends, so that no disk stays frozen or mounted.
+// shell runs a script to completion, even if ctx is cancelled, so that no disk stays frozen or mounted.
 func shell(ctx context.Context, script, arg string) error {
 	out, err := exec.CommandContext(context.WithoutCancel(ctx), "sh", "-c", script, "sh", arg).CombinedOutput()
 	if err != nil {

@@ -18,13 +18,13 @@ type figure struct {
 	about string
 	// runTime is roughly how long one run takes on two slow cores.
 	runTime time.Duration
-	// missing returns what this machine lacks for the figure. It is nil if the figure runs everywhere.
+	// missing, if non-nil, reports any prerequisites that this machine lacks.
 	missing func(context.Context) error
 	// measure takes one sample of each row.
 	measure func(context.Context, *bench, *result) error
 }
 
-// figures returns all figures in the order of the table.
+// figures returns all benchmarks in table order.
 func figures() []figure {
 	return []figure{
 		{

@@ -11,14 +11,14 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// measureOneHolder lets the owner of a layer pull it, and then all other hosts at once.
+// measureOneHolder pulls a layer on its owner and then measures a concurrent pull on all other hosts.
 func measureOneHolder(ctx context.Context, b *bench, r *result) error {
 	image, err := b.randomImage(siteBytes, 1)
 	if err != nil {
 		return err
 	}
 	return b.withSite(ctx, image, func(s *site) error {
-		// The pull from the upstream is not measured, so it needs no limit there.
+		// The upstream download is not measured, so remove its rate limit.
 		if err := s.hubHost.Shape(ctx, netfarm.NetworkLink{}); err != nil {
 			return err
 		}

@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// describeMachine names the processor and the memory of this machine.
+// describeMachine summarizes this machine's CPU and memory.
 func describeMachine() string {
 	processor, cores := runtime.GOARCH, "cores"
 	info, _ := os.ReadFile("/proc/cpuinfo")
@@ -35,8 +35,8 @@ func describeMachine() string {
 	return text
 }
 
-// version returns the output of git describe for the working directory, or "unknown" when git fails. Changed documents
-// do not make it dirty, because publishing results changes them.
+// version returns the output of git describe, or "unknown" if git fails. Documentation changes do not count as dirty,
+// because publishing results modifies the documentation.
 func version(ctx context.Context) string {
 	out, err := exec.CommandContext(ctx, "git", "describe", "--tags", "--always").Output()
 	if err != nil {

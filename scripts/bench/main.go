@@ -1,10 +1,10 @@
 //go:build linux
 
-// Command bench measures the figures of docs/performance.md: how long pulls take with Pullonce and without it, and what
-// a node costs.
+// Command bench runs the benchmarks in docs/performance.md, which measure pull times with and without Pullonce and a
+// node's resource usage. With -publish, it updates that page from saved results.
 //
-// Each figure starts and stops the programs that it needs, and measures both sides of its comparison in the same run.
-// With -publish, the command puts the results of earlier runs on the page.
+// Each benchmark is a figure that produces a result; start reading in figures.go. A benchmark manages its own processes
+// and measures both sides of its comparison in the same run.
 package main
 
 import (
@@ -31,7 +31,6 @@ func main() {
 	os.Exit(code)
 }
 
-// run runs the program and returns the exit code.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	o, err := parseOptions(args, stderr)
 	if errors.Is(err, flag.ErrHelp) {

@@ -19,14 +19,14 @@ type options struct {
 	only    []string
 	runs    int
 	quick   bool
-	against string // commit
-	dir     string // for data; the bench makes a folder of its own in it
+	against string // commit to compare with
+	dir     string // parent of the temporary data directory
 	json    string // file for the results
-	profile string // folder for CPU profiles of the nodes; empty: none
+	profile string // directory for CPU profiles; empty disables profiling
 	keep    bool
 	list    bool
 	publish bool
-	files   []string // with results to publish
+	files   []string // result files to publish
 }
 
 func parseOptions(args []string, stderr io.Writer) (options, error) {
@@ -78,7 +78,6 @@ func (o *options) choose(only string) error {
 	return nil
 }
 
-// chosen returns the figures to measure.
 func (o options) chosen() []figure {
 	if len(o.only) == 0 {
 		return figures()

@@ -10,7 +10,7 @@ import (
 	"strings"
 )
 
-// The files of the page, below the folder of the documents.
+// Output files, relative to the docs directory, and the markers around the generated section.
 const (
 	pageFile  = "performance.md"
 	chartFile = "performance/times.svg"
@@ -20,8 +20,8 @@ const (
 	blockEnd   = "<!-- to here -->\n"
 )
 
-// publish merges result files into the data below docs, and writes the table and the chart again. The newest result of
-// a figure replaces all its rows.
+// publish merges result files into the data file in docs and regenerates the table and chart. The newest result of a
+// figure replaces all its rows.
 func publish(docs string, resultFiles []string) error {
 	var all []*result
 	for _, path := range append([]string{filepath.Join(docs, dataFile)}, resultFiles...) {
@@ -46,7 +46,7 @@ func publish(docs string, resultFiles []string) error {
 	return nil
 }
 
-// newest returns the newest result of each figure, in the order of figures. That leaves out those of -against.
+// newest returns the latest result of each benchmark in table order, omitting -against results.
 func newest(results []*result) []*result {
 	slices.SortStableFunc(results, func(a, b *result) int { return a.Date.Compare(b.Date) })
 	byFigure := map[string]*result{}
@@ -62,7 +62,7 @@ func newest(results []*result) []*result {
 	return kept
 }
 
-// render returns the content of the page, the data file and the chart, by their paths below docs.
+// render returns the page, data file and chart, keyed by path relative to docs.
 func render(docs string, results []*result) (map[string]string, error) {
 	data, err := encodeResults(results)
 	if err != nil {
@@ -103,8 +103,8 @@ func table(results []*result) string {
 	return text.String()
 }
 
-// provenance says where the results come from, and repeats their warnings. It names the figures only if their commits,
-// machines or numbers of runs differ.
+// provenance describes how the results were measured, including any warnings. It lists individual benchmarks only if
+// their commits, machines or run counts differ.
 func provenance(results []*result) string {
 	var sources []string
 	names := map[string][]string{}

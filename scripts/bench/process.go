@@ -94,7 +94,7 @@ func watchMemory(ctx context.Context, n *procfarm.Node) (stop func() float64) {
 	}
 }
 
-// machineTimes returns the idle and the total time of all processors so far. Waiting for a disk counts as idle.
+// machineTimes returns the cumulative idle and total seconds of all CPUs. I/O wait counts as idle.
 func machineTimes() (idle, total float64) {
 	proc, err := procfs.NewDefaultFS()
 	if err != nil {
@@ -106,10 +106,10 @@ func machineTimes() (idle, total float64) {
 	return idle, idle + t.User + t.Nice + t.System + t.IRQ + t.SoftIRQ + t.Steal
 }
 
-// touchMemory writes to so many bytes of new memory, but at most to half of what is free, and frees them again.
+// touchMemory faults in and releases the given number of bytes, up to half of the free memory.
 //
-// Some hypervisors reclaim a virtual machine's free memory. The first use of such a page takes 10 to 30 times as long
-// as later ones, which would distort a measurement. The kernel first reuses the pages that were freed last.
+// Some hypervisors reclaim a VM's free pages, which makes the next access 10 to 30 times slower and distorts
+// measurements. Touching pages in advance helps because the kernel reuses the most recently freed pages first.
 func touchMemory(bytes int64) {
 	var info unix.Sysinfo_t
 	_ = unix.Sysinfo(&info)
@@ -118,7 +118,7 @@ func touchMemory(bytes int64) {
 	if err != nil {
 		return // the measurement only gets noisier
 	}
-	_ = unix.Madvise(pages, unix.MADV_HUGEPAGE) // only makes it faster
+	_ = unix.Madvise(pages, unix.MADV_HUGEPAGE) // only an optimization
 	for i := 0; i < len(pages); i += 4096 {
 		pages[i] = 1
 	}

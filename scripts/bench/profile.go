@@ -18,8 +18,8 @@ import (
 
 const profileURL = "http://localhost/debug/pprof/profile?seconds=5"
 
-// startProfiles starts a CPU profile of the node at each admin socket, if -profile is set. label tells the pulls of one
-// figure apart. A later run overwrites the files.
+// startProfiles starts a CPU profile of the node at each admin socket, if -profile is set. label distinguishes pulls
+// within a benchmark. A later run overwrites the files.
 func (b *bench) startProfiles(ctx context.Context, label string, sockets ...string) (wait func()) {
 	if b.profile == "" {
 		return func() {}
@@ -54,7 +54,6 @@ func writeProfile(ctx context.Context, socket, path string) error {
 	return os.WriteFile(path, raw, 0o644)
 }
 
-// getFromSocket returns a page of a node's admin socket.
 func getFromSocket(ctx context.Context, socket, url string) ([]byte, error) {
 	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", socket)

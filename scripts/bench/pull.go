@@ -24,20 +24,18 @@ import (
 )
 
 const (
-	// concurrentBlobs is how many blobs a client downloads at the same time.
 	concurrentBlobs = 3
-	// readSize is the size of a client's buffer.
-	readSize = 1 << 20
+	readSize        = 1 << 20
 	// pullTimeout is reached only by a broken farm.
 	pullTimeout = 10 * time.Minute
 )
 
-// A client sends the requests of a container engine and discards the content. It may be used by many goroutines.
+// A client sends the requests of a container engine and discards the content. It is safe for concurrent use.
 type client struct {
 	base  string // URL of the registry
 	http  *http.Client
-	check bool   // compare blobs with their digests: costs processor time
-	token string // for a registry that requires one
+	check bool   // verify blob digests, at some CPU cost
+	token string // optional bearer token
 }
 
 // blob downloads a blob. It fails when the status is not 200 or, if c.check is set, when the digest is wrong.
@@ -128,7 +126,7 @@ func (c *client) pull(ctx context.Context) error {
 	return group.Wait()
 }
 
-// pullTogether starts a pull on all clients at once. It returns the error of each, and the time until the last ended.
+// pullTogether pulls on all clients concurrently. It returns the elapsed time and each client's error.
 func pullTogether(ctx context.Context, clients []*client) (seconds float64, errs []error) {
 	began, errs := time.Now(), make([]error, len(clients))
 	var pulls sync.WaitGroup
@@ -139,7 +137,7 @@ func pullTogether(ctx context.Context, clients []*client) (seconds float64, errs
 	return time.Since(began).Seconds(), errs
 }
 
-// pullThrough pulls the image through all nodes at once, and returns the time until the last has it.
+// pullThrough pulls the image through all nodes concurrently and returns the elapsed time.
 func pullThrough(ctx context.Context, nodes []*procfarm.Node) (seconds float64, err error) {
 	var clients []*client
 	for _, n := range nodes {

@@ -24,11 +24,10 @@ type result struct {
 	Date    time.Time `json:"date"`
 	Quick   bool      `json:"quick,omitempty"`
 	Rows    []*row    `json:"rows"`
-	// Warnings say why the samples may mislead. The page shows them.
+	// Warnings explain why the samples may be misleading. They are published with the results.
 	Warnings []string `json:"warnings,omitempty"`
 }
 
-// A row is a row of the table.
 type row struct {
 	What     string    `json:"what"`
 	Unit     string    `json:"unit"`
@@ -36,7 +35,7 @@ type row struct {
 	Compared []*series `json:"compared,omitempty"`
 }
 
-// A series is something that a row compares Pullonce with, in the row's unit.
+// A series is a baseline that a row compares Pullonce with, in the row's unit.
 type series struct {
 	Name    string  `json:"name"` // follows the value, as in "80 s without a farm"
 	Samples samples `json:"samples"`
@@ -45,7 +44,7 @@ type series struct {
 // samples has one value for each run.
 type samples []float64
 
-// add adds a sample to the row with that text. The first sample creates the row.
+// add appends a sample to the row labelled what, creating the row if necessary.
 func (r *result) add(what, unit string, value float64) *row {
 	i := slices.IndexFunc(r.Rows, func(w *row) bool { return w.What == what })
 	if i < 0 {
@@ -115,7 +114,6 @@ func number(v float64) string {
 	return strconv.FormatFloat(v, 'f', decimals, 64)
 }
 
-// printResults prints the table for a terminal.
 func printResults(w io.Writer, results []*result) error {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	_, _ = fmt.Fprintln(t, "FIGURE\tWHAT\tWITH PULLONCE\tMIN..MAX\tCOMPARED WITH")

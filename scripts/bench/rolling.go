@@ -20,11 +20,11 @@ const (
 	rollingRate  = 300e6
 	rollingBytes = 150e6
 	atLinkRate   = "at full link speed"
-	// settleTime follows a pull, so that bytes in flight arrive and caches store their blobs.
+	// settleTime is the pause after a pull for in-flight data to arrive and caches to store their blobs.
 	settleTime = 300 * time.Millisecond
 )
 
-// measureRolling lets the hosts pull one after the other.
+// measureRolling pulls on one host at a time.
 func measureRolling(ctx context.Context, b *bench, r *result) error {
 	image, err := b.randomImage(rollingBytes, 5)
 	if err != nil {
@@ -82,7 +82,7 @@ type hostPull struct {
 	receivedBytes float64 // on the host's interface
 }
 
-// pullAlone lets host i pull through its node.
+// pullAlone measures a pull on host i through its local node.
 func (s *site) pullAlone(ctx context.Context, i int) (hostPull, error) {
 	lacked, err := s.lackedBytes(ctx, s.hosts[i])
 	if err != nil {
@@ -105,7 +105,7 @@ func (s *site) pullAlone(ctx context.Context, i int) (hostPull, error) {
 	return hostPull{pull.seconds, lacked, after - before}, nil
 }
 
-// pullFrom lets the hosts pull at once from the registry at a URL.
+// pullFrom pulls from the registry at url on the given hosts concurrently.
 func (s *site) pullFrom(ctx context.Context, url string, hosts ...*netfarm.Host) (rollout, error) {
 	var clients []*client
 	for _, h := range hosts {
@@ -118,7 +118,8 @@ func (s *site) pullFrom(ctx context.Context, url string, hosts ...*netfarm.Host)
 	return rollout{seconds, sentMB(s.hub)}, errors.Join(errs...)
 }
 
-// lackedBytes returns how much of the image is not in a host's cache. An owner has its layer before it pulls.
+// lackedBytes returns how many bytes of the image are missing from a host's cache. A layer's owner may have cached it
+// before its own pull.
 func (s *site) lackedBytes(ctx context.Context, h *netfarm.Host) (float64, error) {
 	metrics, err := getFromSocket(ctx, h.AdminSocket(), "http://localhost/metrics")
 	if err != nil {
@@ -153,7 +154,7 @@ func (s *site) emptyHosts(ctx context.Context) ([]*netfarm.Host, error) {
 	return empty, nil
 }
 
-// receivedBytes returns the counter of the interface of a node's host.
+// receivedBytes returns the RX byte counter of the node's network interface.
 func receivedBytes(n *netfarm.Node) (float64, error) {
 	p, err := procfs.NewProc(n.PID())
 	if err != nil {

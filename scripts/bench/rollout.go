@@ -19,17 +19,17 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// The rates are so low that two cores without SHA instructions can fill the links of all hosts.
+// The rates are low enough for two cores without SHA instructions to saturate every link.
 const (
 	siteHosts    = 8
-	hostRate     = 100e6 // bits a second, in each direction
+	hostRate     = 100e6 // bits per second, in each direction
 	upstreamRate = 50e6
-	siteBytes    = 60e6 // of the image
-	// minIdle is the idle share of the machine below which a pull measures the CPU rather than the links.
+	siteBytes    = 60e6 // image size
+	// minIdle is the idle CPU fraction below which a pull is considered CPU-bound rather than network-bound.
 	minIdle = 0.25
 )
 
-// measureRollout compares a cold pull on all hosts with the same pull straight from the upstream, and with the bound.
+// measureRollout compares a cold pull on all hosts with a direct upstream pull and the theoretical minimum time.
 func measureRollout(ctx context.Context, b *bench, r *result) error {
 	image, err := b.randomImage(siteBytes, 5)
 	if err != nil {
@@ -70,7 +70,7 @@ type rollout struct {
 	upstreamMB float64
 }
 
-// A site is a group of hosts with limited links, and one more host that runs the stand-in for Docker Hub.
+// A site is a group of hosts with rate-limited links, plus a host for the mock Docker Hub.
 type site struct {
 	bench   *bench
 	image   *images.Image
@@ -80,7 +80,7 @@ type site struct {
 	hosts   []*netfarm.Host
 	nodes   []*netfarm.Node
 	agents  int           // number of hosts, at the end of the list, that join as agents instead of servers
-	killed  *netfarm.Node // by a fault; its own pull does not count
+	killed  *netfarm.Node // node killed by a fault; its pull error is ignored
 }
 
 // withSite calls use with a new site whose upstream has the image, unless it is nil. The hosts have no nodes yet.
@@ -115,10 +115,10 @@ func (b *bench) withSite(ctx context.Context, image *images.Image, use func(*sit
 	return use(s)
 }
 
-// netConfig puts the hosts' files beside workDir, whose path is too long for a unix socket.
+// netConfig keeps the hosts' files outside workDir, whose path is too long for a Unix socket.
 func (b *bench) netConfig() netfarm.Config { return netfarm.Config{Dir: b.dir, Keep: b.keep} }
 
-// startNodes starts a node on each host, and waits until they are one farm.
+// startNodes starts a node on each host, and waits until they form a farm.
 func (s *site) startNodes(ctx context.Context) error {
 	for i, h := range s.hosts {
 		spec := netfarm.NodeSpec{Program: s.bench.p2pd, Seeds: s.hosts[:3], Config: cacheConfig}
@@ -141,7 +141,7 @@ func (s *site) startNodes(ctx context.Context) error {
 	return sleep.For(ctx, announceTime)
 }
 
-// measureBound measures the links with plain TCP, and returns the bound in seconds.
+// measureBound measures TCP throughput and returns the theoretical minimum pull time in seconds.
 func (s *site) measureBound(ctx context.Context) (float64, error) {
 	const duration = 2 * time.Second
 	upstream, err := netfarm.Goodput(ctx, s.hubHost, s.hosts[0], duration)
@@ -152,13 +152,13 @@ func (s *site) measureBound(ctx context.Context) (float64, error) {
 	return pullBound(float64(s.image.UniqueBytes()), upstream, link, siteHosts), err
 }
 
-// pullBound returns the least time in which an image can reach all hosts (Kumar and Ross, 2006). The rates of the
-// upstream and of each host's link are in bytes a second.
+// pullBound returns the minimum time in which an image can reach all hosts (Kumar and Ross, 2006). The rates of the
+// upstream and of each host's link are in bytes per second.
 func pullBound(bytes, upstream, link, hosts float64) float64 {
 	return max(bytes/upstream, bytes/link, hosts*bytes/(upstream+hosts*link))
 }
 
-// pullDirectly lets all hosts pull from the upstream.
+// pullDirectly pulls from the upstream on all hosts, bypassing the farm.
 func (s *site) pullDirectly(ctx context.Context) (rollout, error) {
 	authorities, err := os.ReadFile(s.net.CAFile())
 	if err != nil {
@@ -171,7 +171,7 @@ func (s *site) pullDirectly(ctx context.Context) (rollout, error) {
 		c := &client{base: s.hub.URL(), check: true, http: &http.Client{Transport: &http.Transport{
 			TLSClientConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS13},
 			DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
-				_, port, _ := net.SplitHostPort(address) // all of the stand-in's names are on its host
+				_, port, _ := net.SplitHostPort(address) // one host serves all of the mock's DNS names
 				return h.Dial(ctx, network, net.JoinHostPort(s.hubHost.Addr().String(), port))
 			},
 		}}}
@@ -185,8 +185,8 @@ func (s *site) pullDirectly(ctx context.Context) (rollout, error) {
 	return rollout{seconds, sentMB(s.hub)}, errors.Join(errs...)
 }
 
-// pullThroughNodes lets all hosts pull through their nodes. A fault, unless it is nil, begins when the upstream has
-// sent half of the image.
+// pullThroughNodes pulls on all hosts through their local nodes. It injects f, if non-nil, once the upstream has sent
+// half of the image.
 func (s *site) pullThroughNodes(ctx context.Context, r *result, f fault) (rollout, error) {
 	var clients []*client
 	var sockets []string

@@ -1,5 +1,5 @@
-// Command browser starts a farm and a stand-in for Docker Hub, and runs a Node.js script from dashboard/web/test
-// against them. The script finds their addresses as JSON in the variable FARM.
+// Command browser starts a farm and a mock Docker Hub, and runs a Node.js script from dashboard/web/test against them.
+// It passes their addresses as JSON in the FARM environment variable.
 package main
 
 import (
@@ -32,7 +32,7 @@ func main() {
 	}
 }
 
-// run runs the script against a new farm, and removes the farm. It fails when the script does, and after 20 minutes.
+// run runs the script against a temporary farm, with a 20-minute timeout.
 func run(ctx context.Context, script, limit string, nodes int, imageBytes int64) error {
 	ctx, cancel := context.WithTimeout(ctx, 20*time.Minute)
 	defer cancel()
@@ -82,13 +82,12 @@ func run(ctx context.Context, script, limit string, nodes int, imageBytes int64)
 	}
 	cmd := exec.CommandContext(ctx, "node", script)
 	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), "FARM="+string(raw)), os.Stdout, os.Stderr
-	// The script then ends its browser.
+	// Send SIGINT so that the script can close its browser.
 	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(os.Interrupt) }, time.Minute
 	return cmd.Run()
 }
 
-// addImages gives the upstream the images that the scripts pull. unit is 1% of the largest one, in bytes. It fails when
-// the disk does.
+// addImages adds the scripts' test images to the upstream. unit is 1% of the largest image's size, in bytes.
 func addImages(upstream *hub.Hub, dir string, unit int64) error {
 	for seed, i := range []struct {
 		repo, tag string

@@ -2,11 +2,10 @@ package main
 
 import "github.com/prometheus/procfs"
 
-// cpuLimit is the share of the machine's CPU time from which the CPU counts as the limit of a pull.
+// cpuLimit is the CPU utilization at which a pull is considered CPU-bound.
 const cpuLimit = 0.8
 
-// watchCPU returns a function that reports which share of the machine's CPU time has been in use since this call. That
-// is 0 on a system without /proc.
+// watchCPU returns a function that reports the machine's CPU utilization since this call, or 0 without /proc.
 func watchCPU() (busyShare func() float64) {
 	busyBefore, idleBefore := cpuSeconds()
 	return func() float64 {

@@ -18,8 +18,8 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// run makes an image where one is needed, and shows it on a farm. Errors of the pulls and pushes go to finish. It
-// returns all others.
+// run builds an image if needed and runs the selected demo. Errors from onFarm are reported through finish; all other
+// errors are returned.
 func (d *demo) run(ctx context.Context) (err error) {
 	if d.p2pd, err = filepath.Abs(d.p2pd); err != nil {
 		return err
@@ -81,7 +81,7 @@ func (d *demo) run(ctx context.Context) (err error) {
 	return nil
 }
 
-// makeImage makes an image out of files of this machine. It fails when the disk is too small for the demo.
+// makeImage builds an image from local files. It fails if there is not enough disk space for the demo.
 func (d *demo) makeImage(ctx context.Context, dir string) (*images.Image, error) {
 	if err := checkSpace(dir, d.options); err != nil {
 		return nil, err
@@ -96,13 +96,13 @@ func (d *demo) makeImage(ctx context.Context, dir string) (*images.Image, error)
 	return made, nil
 }
 
-// A standIn is a stand-in for Docker Hub with one image.
+// A standIn is a mock Docker Hub with one image.
 type standIn struct {
 	*hub.Hub
 	image *images.Image
 }
 
-// onFarm starts a farm, calls show with it, prints the report, and stops the farm. The report of show may come with an
+// onFarm starts a farm, calls show with it, prints the report, and stops the farm. show may return both a report and an
 // error.
 func (d *demo) onFarm(ctx context.Context, cfg procfarm.Config, show func(context.Context, *farm) (*report, error)) {
 	limited, cancel := context.WithTimeout(ctx, timeLimit(d.options))
@@ -125,8 +125,7 @@ func (d *demo) onFarm(ctx context.Context, cfg procfarm.Config, show func(contex
 	}
 }
 
-// pullTwice has all nodes pull the image at the same time, and then again. s is nil when the upstream is the real
-// Docker Hub.
+// pullTwice runs two rounds of concurrent pulls on all nodes. s is nil if the upstream is the real Docker Hub.
 func (d *demo) pullTwice(ctx context.Context, f *farm, s *standIn) (*report, error) {
 	d.say("Pulling %s on all hosts concurrently:\n", d.image)
 	upstream := &upstreamLink{farm: f, standIn: s}
@@ -192,7 +191,7 @@ func (d *demo) addControl(ctx context.Context, r *report, image *images.Image) e
 	return direct.err
 }
 
-// introduce returns a text about the farm and its upstream.
+// introduce describes the farm and its upstream.
 func (d *demo) introduce(f *farm, took time.Duration) string {
 	registry := func(n *procfarm.Node) string { return strings.TrimPrefix(n.Registry, "http://") }
 	text := fmt.Sprintf("Started %d nodes (%.1f s): registries at %s",
@@ -211,8 +210,8 @@ func (d *demo) introduce(f *farm, took time.Duration) string {
 	return text + fmt.Sprintf("\nUpstream: a mock registry on a link limited to %s/s", size(d.rate))
 }
 
-// timeLimit bounds the time with the farm. The pulls may take four times as long as without a farm, when each node
-// reads all from the stand-in.
+// timeLimit returns the demo's timeout. On a rate-limited link, it allows extra time: four times as long as the pulls
+// would take without a farm.
 func timeLimit(o options) time.Duration {
 	limit := 5 * time.Minute
 	switch {
@@ -227,17 +226,16 @@ func timeLimit(o options) time.Duration {
 	return limit
 }
 
-// pulls are the results of some nodes that pulled the same image at the same time.
+// pulls holds the results of concurrent pulls of one image.
 type pulls struct {
 	nodes   []*procfarm.Node
 	engines []*engine
-	took    time.Duration // until the last one had finished
+	took    time.Duration // time until the last pull finished
 	cpuBusy float64       // see report.CPUBusy
-	err     error         // of all that failed
+	err     error         // joined errors of all pulls
 }
 
-// pull pulls an image through all nodes at the same time, and shows the progress on out. It returns when all pulls have
-// ended.
+// pull pulls an image through all nodes concurrently, writing progress to out until every pull has finished.
 func pull(ctx context.Context, nodes []*procfarm.Node, i image, l *upstreamLink, out io.Writer) *pulls {
 	p := &pulls{nodes: slices.Clone(nodes)}
 	for _, n := range nodes {

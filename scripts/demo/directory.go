@@ -12,10 +12,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// directoryPrefix begins the names of the demo's temporary directories. The process id follows, or "kept".
+// directoryPrefix is the prefix for temporary directories. It is followed by the process ID or "kept".
 const directoryPrefix = "p2p-demo-"
 
-// makeDirectory creates a temporary directory. A later demo removes it when this process is killed, unless keep is set.
+// makeDirectory creates a temporary directory. If this process is killed, a later run removes the directory, unless
+// keep is set.
 func makeDirectory(keep bool) (string, error) {
 	owner := strconv.Itoa(os.Getpid())
 	if keep {
@@ -24,14 +25,14 @@ func makeDirectory(keep bool) (string, error) {
 	return os.MkdirTemp("", directoryPrefix+owner+"-")
 }
 
-// removeAbandoned removes the directories in dir whose demo was killed.
+// removeAbandoned removes the directories that killed demos left in dir.
 func removeAbandoned(dir string) {
 	found, _ := filepath.Glob(filepath.Join(dir, directoryPrefix+"*-*"))
 	for _, path := range found {
 		owner, _, _ := strings.Cut(strings.TrimPrefix(filepath.Base(path), directoryPrefix), "-")
 		pid, err := strconv.Atoi(owner)
 		if err == nil && pid > 0 && errors.Is(syscall.Kill(pid, 0), syscall.ESRCH) {
-			_ = os.RemoveAll(path) // another user's directory stays
+			_ = os.RemoveAll(path) // may fail for another user's directory
 		}
 	}
 }

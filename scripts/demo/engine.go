@@ -17,7 +17,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// concurrentBlobs is how many blobs dockerd and containerd download at the same time by default.
+// concurrentBlobs is how many blobs dockerd and containerd download concurrently by default.
 const concurrentBlobs = 3
 
 // An engine pulls an image as a container engine does: HEAD of the manifest by tag, GET by digest, and then the
@@ -27,7 +27,7 @@ type engine struct {
 	image image
 
 	received atomic.Int64 // bytes of manifests and blobs
-	total    atomic.Int64 // of the whole image; 0 until the manifest is received
+	total    atomic.Int64 // image size; 0 until the manifest is received
 	took     time.Duration
 	blobs    []oci.Descriptor
 	http     *http.Client
@@ -39,7 +39,7 @@ func newEngine(registry string, i image) *engine {
 	}}}
 }
 
-// pull downloads the whole image. It fails when a request does or a digest is wrong.
+// pull downloads and verifies the image.
 func (e *engine) pull(ctx context.Context) error {
 	start := time.Now()
 	defer func() { e.took = time.Since(start) }()
@@ -65,7 +65,7 @@ func (e *engine) blobBytes() int64 {
 	return n
 }
 
-// resolve fetches the image's manifest and returns its blobs, each once. It also sets e.total.
+// resolve fetches the image's manifest and returns its unique blobs. It also sets e.total.
 func (e *engine) resolve(ctx context.Context) ([]oci.Descriptor, error) {
 	ping, err := e.request(ctx, http.MethodGet, "", nil)
 	if err != nil {
@@ -105,7 +105,7 @@ func (e *engine) resolve(ctx context.Context) ([]oci.Descriptor, error) {
 	return blobs, nil
 }
 
-// head returns the digest that the image's tag has now.
+// head resolves the image reference to a digest.
 func (e *engine) head(ctx context.Context) (oci.Digest, error) {
 	if d, err := oci.ParseDigest(e.image.reference); err == nil {
 		return d, nil
@@ -153,7 +153,7 @@ func platform(raw []byte) (oci.Digest, error) {
 	return oci.Digest{}, fmt.Errorf("the image is not available for linux/%s", runtime.GOARCH)
 }
 
-// blob reads one blob. It fails when size or digest are wrong.
+// blob downloads a blob and verifies its size and digest.
 func (e *engine) blob(ctx context.Context, want oci.Descriptor) error {
 	r, err := e.request(ctx, http.MethodGet, e.image.repository+"/blobs/"+want.Digest.String(), nil)
 	if err != nil {
@@ -176,7 +176,6 @@ func (e *engine) blob(ctx context.Context, want oci.Descriptor) error {
 // onlyReader hides the other methods of a response body, so that io.CopyBuffer uses its buffer.
 type onlyReader struct{ io.Reader }
 
-// A counter counts the bytes that are written to it.
 type counter struct{ n *atomic.Int64 }
 
 func (c counter) Write(p []byte) (int, error) {

@@ -44,7 +44,7 @@ func (d *demo) printCommands(f *farm, s *standIn) {
 	d.say("  export P2PCTL_ADDRESS=%s", first.Admin().Address())
 	d.say("  p2pctl status")
 
-	// The layers of an image at the real Docker Hub are unknown until somebody pulls it.
+	// With the real Docker Hub, the layer digests are unknown until the image is pulled.
 	what, path := "the manifest", "manifests/"+d.image.reference
 	if s != nil {
 		what, path = "a layer", "blobs/"+s.image.Layers[0].Digest.String()

@@ -10,17 +10,16 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// A farm is the demo's nodes.
 type farm struct{ *procfarm.Farm }
 
-// An upstreamLink is the way to the upstream.
+// An upstreamLink measures traffic from the upstream.
 type upstreamLink struct {
 	farm    *farm
 	standIn *standIn // nil for the real Docker Hub
 }
 
-// bytes returns how many bytes have crossed the link since the start. The stand-in counts all bytes on its sockets. For
-// the real Docker Hub, it is the sum of the bodies that the nodes have received.
+// bytes returns the total upstream traffic so far. The mock registry counts all bytes on its sockets. For the real
+// Docker Hub, only the response bodies received by the nodes are counted.
 func (l *upstreamLink) bytes(ctx context.Context) int64 {
 	if l.standIn != nil {
 		return l.standIn.Stats().SocketBytes
@@ -34,8 +33,8 @@ func (l *upstreamLink) bytes(ctx context.Context) int64 {
 	return n
 }
 
-// statuses returns the status of each node, once the node has counted served bytes to its engine. A node counts a
-// response when its last byte is sent, which may be a moment after the engine has received it.
+// statuses returns each node's status once the node reports having served at least the given number of bytes. A node
+// updates the counter after sending a response, so it can briefly lag behind the engine.
 func (f *farm) statuses(ctx context.Context, nodes []*procfarm.Node, served int64) ([]adminapi.NodeStatus, error) {
 	out := make([]adminapi.NodeStatus, len(nodes))
 	for i, n := range nodes {
@@ -53,8 +52,7 @@ func (f *farm) statuses(ctx context.Context, nodes []*procfarm.Node, served int6
 	return out, nil
 }
 
-// exceptions returns how often the nodes have read the upstream although another node may have had the bytes, by
-// reason.
+// exceptions counts, by reason, the upstream downloads of data that another node may already have had.
 func (f *farm) exceptions(ctx context.Context, nodes []*procfarm.Node) (map[string]int64, error) {
 	counts := map[string]int64{}
 	for _, n := range nodes {
@@ -84,10 +82,10 @@ func (f *farm) exceptions(ctx context.Context, nodes []*procfarm.Node) (map[stri
 type catalogReport struct {
 	Leader  string  `json:"leader"` // host
 	Voters  int     `json:"voters"`
-	Seconds float64 `json:"seconds"` // until all nodes knew the leader
+	Seconds float64 `json:"seconds"` // time until all nodes agreed on the leader
 }
 
-// awaitCatalog waits until the catalog has so many voters, and all nodes know the same leader, which must be running.
+// awaitCatalog waits until the catalog has at least the given number of voters and all nodes agree on a running leader.
 func (f *farm) awaitCatalog(ctx context.Context, voters int) (catalogReport, error) {
 	start := time.Now()
 	var c catalogReport
@@ -105,7 +103,7 @@ func (f *farm) awaitCatalog(ctx context.Context, voters int) (catalogReport, err
 	return c, err
 }
 
-// catalog queries all nodes about the catalog. It fails when a node knows no leader, or another one than the others.
+// catalog queries each node's catalog status. It fails unless all nodes agree on a leader.
 func (f *farm) catalog(ctx context.Context) (catalogReport, error) {
 	var c catalogReport
 	leader, names := "", make(map[string]string)

@@ -12,14 +12,14 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// The size of the image of -fast.
+// The image size for -fast.
 const (
 	fastFiles = 25_000
 	fastBytes = 500e6
 )
 
 // showFastStart runs an image on three new hosts with Docker: without fast start, and with it before and after the
-// server has unpacked the layers. dir is for the image.
+// server has unpacked the layers. The image is built in dir.
 func (d *demo) showFastStart(ctx context.Context, dir string) (err error) {
 	if err := firstrun.Missing(ctx); err != nil {
 		return fmt.Errorf("cannot run the fast start demo here:\n  - %s",

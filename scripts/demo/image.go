@@ -18,16 +18,15 @@ import (
 )
 
 const (
-	// minFile is the smallest file in an image. Few large files are read faster than many small ones.
+	// minFile is the minimum size of a source file, because a few large files are faster to read than many small files.
 	minFile = 32 << 10
 	maxFile = 64 << 20
 	// tolerance is how many bytes smaller than requested a layer may be.
 	tolerance = 64 << 10
 )
 
-// makeImage makes an image with layers of these sizes out of files of this machine, and writes it below dir. Where
-// files are missing, it adds random bytes. The layers are gzip without compression, which is fast to make and works
-// with every engine.
+// makeImage builds an image in dir from local files, padding with random data if needed to reach the given layer sizes.
+// The layers use gzip without compression, which is fast and works with every engine.
 func makeImage(ctx context.Context, dir string, sizes []int64) (*images.Image, error) {
 	contents := distribute(findFiles(ctx, sizes), sizes)
 	spec := images.Spec{Docker: true, Packing: images.GzipStored, Cmd: []string{"/bin/sh"}}
@@ -48,7 +47,6 @@ func makeImage(ctx context.Context, dir string, sizes []int64) (*images.Image, e
 	return image, nil
 }
 
-// A sourceFile is a file of this machine that can be part of a layer.
 type sourceFile struct {
 	path string
 	size int64
@@ -57,8 +55,7 @@ type sourceFile struct {
 // errEnough ends a walk when it has found enough files.
 var errEnough = errors.New("enough")
 
-// findFiles returns files with half as many bytes again as the layers need, or fewer when the machine does not have
-// them.
+// findFiles returns local files totalling 1.5 times the combined layer size, or as many as it can find.
 func findFiles(ctx context.Context, sizes []int64) []sourceFile {
 	var found []sourceFile
 	var have, want int64
@@ -96,10 +93,9 @@ func sourceDirectories(ctx context.Context) []string {
 	return append(out, "/usr/lib", "/usr/share", "/usr/bin")
 }
 
-// content is a layer's content.
 type content struct {
 	files   []string
-	missing int64 // bytes
+	missing int64 // bytes still needed to fill the layer
 }
 
 // distribute puts each file into the first layer that has space for it, large files first. It skips files that cannot
@@ -135,7 +131,6 @@ func readable(path string) bool {
 	return true
 }
 
-// writeRandom writes a file of random bytes.
 func writeRandom(path string, size int64) error {
 	f, err := os.Create(path)
 	if err != nil {

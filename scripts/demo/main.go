@@ -1,15 +1,16 @@
-// Command demo shows on one machine what a farm does. It starts a stand-in for Docker Hub behind a rate-limited
-// network link, and a farm of p2pd processes with a loopback address each. All nodes pull one image at the same time,
-// as container engines do, and the demo reports how many bytes crossed that link.
+// Command demo demonstrates a farm on one machine. It starts a mock Docker Hub behind a rate-limited link and several
+// p2pd processes. All nodes pull one image concurrently, and the demo reports how many bytes crossed the link.
 //
-// With -push there is no upstream. The demo pushes an image to one node, pulls it from all nodes, and then kills the
-// node that received it.
+// With -push, there is no upstream. The demo pushes an image to one node, pulls it on all nodes, and then kills the
+// node that received the push.
 //
-// With -fast, new hosts with real Docker engines run an image, without fast start and with it. This needs root.
+// With -fast, it compares docker run on new hosts with and without fast start. This requires root.
 //
-// With -explore, the demo pulls nothing. It prints commands to try, and keeps the farm running until it is interrupted.
+// With -explore, the demo pulls nothing. It prints commands to try and keeps the farm running until interrupted.
 //
-// The demo stops all processes and removes its temporary directory before it ends.
+// On exit, the demo stops all processes and, unless -keep is set, removes its temporary directory.
+//
+// Start reading at demo.run. An engine simulates a container engine, and a report collects the results.
 package main
 
 import (
@@ -23,7 +24,6 @@ import (
 	"syscall"
 )
 
-// The exit codes.
 const (
 	exitDone   = 0
 	exitFailed = 1
@@ -31,7 +31,8 @@ const (
 )
 
 func main() {
-	// In a pipeline, Ctrl-C also ends the reader of stdout. The next write must not kill the demo before it cleans up.
+	// In a pipeline, Ctrl-C also terminates the reader of stdout. The next write must not kill the demo before it
+	// cleans up.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
 	code := run(ctx, os.Args[1:], os.Stdout, os.Stderr)
@@ -39,7 +40,6 @@ func main() {
 	os.Exit(code)
 }
 
-// run runs the demo and returns the exit code.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	o, err := parseOptions(args, stderr)
 	if errors.Is(err, flag.ErrHelp) {
@@ -69,11 +69,10 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 type demo struct {
 	options
 	out, stderr io.Writer
-	file        *os.File // for the report as JSON, or nil
+	file        *os.File // JSON report file, or nil
 	failed      bool
 }
 
-// say prints a line.
 func (d *demo) say(format string, args ...any) { _, _ = fmt.Fprintf(d.out, format+"\n", args...) }
 
 // finish prints the report, writes it to the file, and prints err. Either may be nil. It is called before the farm is

@@ -15,21 +15,20 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// options are the command line.
 type options struct {
-	p2pd     string  // path of the program
-	nodes    int     // hosts of the farm
-	rate     int64   // bytes a second of the stand-in's link; 0: no limit
-	layers   []int64 // bytes of each layer of the stand-in's image
+	p2pd     string  // binary path
+	nodes    int     // number of hosts
+	rate     int64   // mock registry bandwidth in bytes per second; 0 means unlimited
+	layers   []int64 // layer sizes of the generated image, in bytes
 	hub      bool    // pull from the real Docker Hub
 	push     bool    // push an image to the farm instead
 	fast     bool    // show fast start instead
 	explore  bool    // keep the farm running instead
-	image    image   // the image to pull
-	jsonFile string  // path for the report as JSON; "": none
-	anyPorts bool    // use free ports instead of the default ones
-	oneIP    bool    // all nodes use 127.0.0.1
-	keep     bool    // keep the temporary directory
+	image    image
+	jsonFile string // optional path for the JSON report
+	anyPorts bool   // use free ports instead of the default ones
+	oneIP    bool   // all nodes use 127.0.0.1
+	keep     bool   // keep the temporary directory
 }
 
 // An image is the name of an image at Docker Hub or in the farm's own registry.
@@ -49,11 +48,11 @@ const (
 	standInImage = "library/demo:1"
 	hubImage     = "library/python:3"
 	pushedImage  = "farm.internal/team/app:1"
-	// maxNodes is a limit for one machine.
+	// maxNodes limits the farm to what one machine can run.
 	maxNodes = 64
 	// minNodes is the smallest farm whose catalog has a quorum after the loss of one node.
 	minNodes = 3
-	// standInLayers are 100 MiB in one large and some small layers, as in many images.
+	// standInLayers splits 100 MiB into one large layer and several small layers, as in a typical image.
 	standInLayers = "78MiB,12MiB,6MiB,3MiB,1MiB"
 )
 
@@ -62,7 +61,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	var o options
 	var nodes, rate, layers, name string
 	set := flag.NewFlagSet("demo", flag.ContinueOnError)
-	set.SetOutput(io.Discard) // an error is printed in one line, without all flags
+	set.SetOutput(io.Discard) // suppress the usage text on errors
 	set.StringVar(&o.p2pd, "p2pd", "bin/p2pd", "`path` to the p2pd binary")
 	set.StringVar(&nodes, "nodes", "5", "`number` of hosts")
 	set.StringVar(&rate, "rate", "25MB",
@@ -123,7 +122,7 @@ func (o options) totalNodes() int {
 	return o.nodes
 }
 
-// minRate is the slowest link in bytes a second. The image takes 7 minutes over it.
+// minRate is the minimum link rate in bytes per second. The default image takes about 105 seconds at this rate.
 const minRate = 1e6
 
 func (o *options) setRate(text string) error {
@@ -146,7 +145,7 @@ func (o *options) setRate(text string) error {
 	return nil
 }
 
-// minLayer is the smallest layer in bytes. An archive with one file has three blocks besides those of the file.
+// minLayer is the minimum layer size in bytes. A single-file tar archive has three blocks of overhead.
 const minLayer = 4096
 
 func (o *options) setLayers(text string) error {

@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// Libraries that draw several bars have more code than this whole program, so the bars are drawn here.
+// Progress bars are drawn here because multi-bar libraries are larger than this entire program.
 
 const (
 	terminalInterval = 200 * time.Millisecond
@@ -22,16 +22,15 @@ const (
 	speedWindow = time.Second
 )
 
-// A gauge is a number of bytes and its current growth.
+// A gauge tracks a byte count and its rate of change.
 type gauge struct {
 	value int64
-	speed float64 // bytes a second
+	speed float64 // bytes per second
 
 	windowStart time.Time
 	windowValue int64 // at windowStart
 }
 
-// set sets the value and updates the speed.
 func (g *gauge) set(value int64, now time.Time) {
 	g.value = value
 	elapsed := now.Sub(g.windowStart)
@@ -43,14 +42,14 @@ func (g *gauge) set(value int64, now time.Time) {
 	}
 }
 
-// A progress shows how far pulls are. On a terminal it draws bars. Elsewhere it prints a line every 2 s.
+// A progress displays pull progress as bars on a terminal, and otherwise as a line every 2 seconds.
 type progress struct {
 	out     io.Writer
-	width   int      // columns of the terminal; 0: no terminal
-	names   []string // of the hosts
+	width   int      // terminal columns; 0 if out is not a terminal
+	names   []string // host names
 	engines []*engine
 	netLink *upstreamLink
-	signs   [2]string // for the full and the empty part of a bar
+	signs   [2]string // characters for the filled and empty parts of a bar
 
 	start    time.Time
 	hosts    []gauge
@@ -74,7 +73,7 @@ func newProgress(out io.Writer, nodes []*procfarm.Node, engines []*engine, l *up
 	return p
 }
 
-// columns returns the width of a terminal whose cursor can be moved, and 0 for other writers.
+// columns returns the terminal width, or 0 if out is not a terminal with cursor control.
 func columns(out io.Writer) int {
 	f, ok := out.(*os.File)
 	if !ok || os.Getenv("TERM") == "dumb" {
@@ -172,14 +171,14 @@ func (p *progress) bars() {
 	_, _ = io.WriteString(p.out, b.String())
 }
 
-// The widths of a line's parts. There is one space between them.
+// Column widths, excluding the separating spaces.
 const (
 	nameColumns   = 15
 	numberColumns = 26
 	maxBar        = 50
 )
 
-// draw writes one line and cuts it to the width of the terminal.
+// draw writes one line, truncated to the terminal width.
 func (p *progress) draw(b *strings.Builder, name, bar, numbers string) {
 	text := fmt.Sprintf("%-*s %s %s", nameColumns, name, bar, numbers)
 	if r := []rune(text); len(r) >= p.width {
@@ -197,7 +196,7 @@ func (p *progress) bar(part float64) string {
 	return strings.Repeat(p.signs[0], full) + strings.Repeat(p.signs[1], p.barColumns()-full)
 }
 
-// arrow returns the text in the upstream's line where hosts have a bar.
+// arrow returns the label that replaces the bar on the upstream line.
 func (p *progress) arrow() string {
 	n := p.barColumns()
 	return fmt.Sprintf("%*s", n, "total downloaded: ")[max(0, len("total downloaded: ")-n):]

@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// A pushDemo is the demo with -push. Its methods are the steps.
+// A pushDemo implements the steps of the -push demo.
 type pushDemo struct {
 	*demo
 	farm  *farm
@@ -37,7 +37,7 @@ func (d *demo) pushAndPull(ctx context.Context, f *farm, dir string, image *imag
 	return p.r, p.r.fail(nil)
 }
 
-// awaitLeader waits until the catalog can lose a voter.
+// awaitLeader waits until the catalog has a leader and enough voters to survive a node failure.
 func (p *pushDemo) awaitLeader(ctx context.Context) (err error) {
 	c := &p.r.Push.Catalog
 	if *c, err = p.farm.awaitCatalog(ctx, minNodes); err != nil {
@@ -47,7 +47,7 @@ func (p *pushDemo) awaitLeader(ctx context.Context) (err error) {
 	return nil
 }
 
-// push pushes the image to the first node, and checks that the promised copies exist.
+// push pushes the image to the first node, and checks that the required replicas exist.
 func (p *pushDemo) push(ctx context.Context) error {
 	r := p.r.Push
 	p.say("Pushing %s to %s …\n", p.demo.image, r.Host)
@@ -81,7 +81,7 @@ func (p *pushDemo) pushTo(ctx context.Context, n *procfarm.Node, image *images.I
 	return nil
 }
 
-// pullAll pulls the image through all nodes at the same time.
+// pullAll pulls the image through all nodes concurrently.
 func (p *pushDemo) pullAll(ctx context.Context) error {
 	p.say("Pulling %s on all hosts concurrently:\n", p.demo.image)
 	upstream := &upstreamLink{farm: p.farm}
@@ -127,8 +127,8 @@ func (p *pushDemo) killFirst(ctx context.Context) (err error) {
 	return checkSizes(hosts, p.image.UniqueBytes())
 }
 
-// addNode starts a node and waits until it is in the ring and knows the catalog. It does not wait until all nodes have
-// the same ring. That takes longer, because a node was just lost, and pulls do not need it.
+// addNode starts a node and waits until it has joined the ring and found the catalog. It does not wait for the ring to
+// converge, which is slow after a node failure and unnecessary for pulls.
 func (p *pushDemo) addNode(ctx context.Context) (*procfarm.Node, error) {
 	n, err := p.farm.Add(ctx)
 	if err != nil {
@@ -174,7 +174,7 @@ func (p *pushDemo) moveTag(ctx context.Context) error {
 	return err
 }
 
-// resolveTag queries all nodes at the same time for the digest of the image's tag.
+// resolveTag queries all nodes concurrently for the digest of the image's tag.
 func (p *pushDemo) resolveTag(ctx context.Context) ([]oci.Digest, error) {
 	digests := make([]oci.Digest, len(p.farm.Nodes))
 	group, ctx := errgroup.WithContext(ctx)

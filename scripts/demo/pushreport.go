@@ -8,21 +8,21 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// A pushReport is the result of -push, besides that of the first pull.
+// A pushReport holds the results specific to -push.
 type pushReport struct {
 	Catalog catalogReport `json:"catalog"` // before the push
 
-	Host           string  `json:"host"` // that received the push
+	Host           string  `json:"host"` // host that received the push
 	Seconds        float64 `json:"seconds"`
 	Bytes          int64   `json:"bytes"`
 	BytesPerSecond float64 `json:"bytes_per_second"`
 
-	Blobs       int          `json:"blobs"`        // of the image, with its manifest
-	Copies      int          `json:"copies"`       // that the farm keeps of each blob
-	BelowCopies int          `json:"below_copies"` // blobs with fewer copies
+	Blobs       int          `json:"blobs"`        // blob count, including the manifest
+	Copies      int          `json:"copies"`       // replication factor
+	BelowCopies int          `json:"below_copies"` // under-replicated blobs
 	Kept        []keptReport `json:"kept"`
 
-	Lost  *lostReport  `json:"lost"` // null when the demo ended before
+	Lost  *lostReport  `json:"lost"` // nil if the demo stopped before this step
 	Moved *movedReport `json:"moved"`
 }
 
@@ -31,23 +31,23 @@ type keptReport struct {
 	Host        string `json:"host"`
 	Blobs       int    `json:"hosted_blobs"`
 	Bytes       int64  `json:"hosted_bytes"`
-	BelowCopies int    `json:"below_copies"` // of the whole farm
+	BelowCopies int    `json:"below_copies"` // farm-wide count
 }
 
 // A lostReport is the result after the node that received the push was killed.
 type lostReport struct {
 	Host    string        `json:"host"`
-	Catalog catalogReport `json:"catalog"` // after that
-	By      *hostReport   `json:"by"`      // the pull of a new node
+	Catalog catalogReport `json:"catalog"` // after the node was killed
+	By      *hostReport   `json:"by"`      // pull on the replacement node
 }
 
 // A movedReport is the result of a push to the same tag.
 type movedReport struct {
-	Host         string  `json:"host"`        // that received the push
-	Digest       string  `json:"digest"`      // of the new manifest
-	Seconds      float64 `json:"seconds"`     // of the push
-	Hosts        int     `json:"hosts"`       // that resolve the tag to this digest
-	QuerySeconds float64 `json:"ask_seconds"` // until all hosts had responded
+	Host         string  `json:"host"`        // host that received the push
+	Digest       string  `json:"digest"`      // new manifest digest
+	Seconds      float64 `json:"seconds"`     // push duration
+	Hosts        int     `json:"hosts"`       // number of hosts that resolve the tag to Digest
+	QuerySeconds float64 `json:"ask_seconds"` // time until all hosts responded
 }
 
 // updateCopies queries all nodes for their hosted content. It fails when a node does not respond or does not host
@@ -69,7 +69,6 @@ func (p *pushReport) updateCopies(ctx context.Context, nodes []*procfarm.Node) e
 	return nil
 }
 
-// sum returns the hosted content of all nodes together.
 func (p *pushReport) sum() (blobs int, bytes int64) {
 	for _, k := range p.Kept {
 		blobs += k.Blobs
@@ -78,7 +77,7 @@ func (p *pushReport) sum() (blobs int, bytes int64) {
 	return blobs, bytes
 }
 
-// checkCopies returns an error when the nodes have fewer copies than the farm promises.
+// checkCopies returns an error if the nodes store fewer replicas than required.
 func (p *pushReport) checkCopies() error {
 	if have, _ := p.sum(); have < p.Copies*p.Blobs {
 		return fmt.Errorf("the farm stores %d copies of %d blobs, expected at least %d",

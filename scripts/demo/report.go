@@ -17,22 +17,21 @@ type report struct {
 	Problem       string `json:"problem,omitempty"`
 
 	Hosts   []hostReport `json:"hosts"`
-	Seconds float64      `json:"seconds"` // until the last host had its image
+	Seconds float64      `json:"seconds"` // time until the last host finished
 
 	UniqueBytes   int64   `json:"unique_bytes"`
 	UpstreamBytes int64   `json:"upstream_bytes"`
-	UpstreamRatio float64 `json:"upstream_ratio"` // upstream bytes to unique bytes
-	PulledBytes   int64   `json:"pulled_bytes"`   // by all hosts
-	SavedBytes    int64   `json:"saved_bytes"`    // pulled, without those from the upstream
+	UpstreamRatio float64 `json:"upstream_ratio"` // UpstreamBytes / UniqueBytes
+	PulledBytes   int64   `json:"pulled_bytes"`   // total for all hosts
+	SavedBytes    int64   `json:"saved_bytes"`    // PulledBytes - UpstreamBytes
 
-	// Exceptions counts the events for which a farm may read bytes twice, by their name. It is empty if there were
-	// none.
+	// Exceptions counts, by reason, the events that can cause duplicate upstream downloads.
 	Exceptions map[string]int64 `json:"exceptions,omitempty"`
-	// CPUBusy is the share of the machine's CPU time that was in use during the first pull; 0 when it is not known.
+	// CPUBusy is the machine's CPU utilization during the first pull, from 0 to 1. It is 0 if unknown.
 	CPUBusy float64 `json:"cpu_busy"`
 
-	// The fluid bound of peer-to-peer distribution: no host can have an image of F bytes before F bytes have crossed
-	// the upstream's link of U bytes a second, so T = F/U. These fields are null when U is not known.
+	// The theoretical minimum time in the fluid model: no host can have an image of F bytes before F bytes have crossed
+	// the upstream's link of U bytes per second, so T = F/U. These fields are null when U is not known.
 	Rate         *float64 `json:"rate_bytes_per_second"`
 	BoundSeconds *float64 `json:"bound_seconds"`
 	BoundRatio   *float64 `json:"bound_ratio"`
@@ -42,30 +41,30 @@ type report struct {
 
 	Push *pushReport `json:"push,omitempty"` // with -push only
 
-	hasCounters bool // the counters of nodes and link are in the report
+	hasCounters bool // node and link counters have been collected
 	printed     bool
 }
 
 // A hostReport is the result of one pull.
 type hostReport struct {
 	Host           string  `json:"host"`
-	Bytes          int64   `json:"bytes"` // that the engine has read and checked
+	Bytes          int64   `json:"bytes"` // bytes received by the engine
 	Seconds        float64 `json:"seconds"`
 	BytesPerSecond float64 `json:"bytes_per_second"`
-	// From says where the node got the bytes that it served to the engine.
+	// From breaks down the bytes served to the engine by source.
 	From sources `json:"from"`
 	// UpstreamBytes is what this node downloaded from the upstream, for itself and for others.
 	UpstreamBytes int64 `json:"upstream_bytes"`
 }
 
-// sources are bytes by origin.
+// sources holds byte counts by origin.
 type sources struct {
 	Upstream int64 `json:"upstream"`
 	Peers    int64 `json:"peers"`
 	Disk     int64 `json:"disk"`
 }
 
-// An againReport is the result of the second pull, of all hosts together.
+// An againReport holds the second pull's totals for all hosts.
 type againReport struct {
 	Seconds       float64 `json:"seconds"`
 	PulledBytes   int64   `json:"pulled_bytes"`
@@ -105,7 +104,8 @@ func (p *pulls) hostReports() []hostReport {
 	return out
 }
 
-// addStandIn adds the size of the stand-in's image and the bound. It does nothing when s is nil and no rate is known.
+// addStandIn records the mock registry's image size if s is non-nil, and the theoretical minimum time if the rate is
+// known.
 func (r *report) addStandIn(o options, s *standIn) {
 	if r.StandIn = s != nil; r.StandIn {
 		r.UniqueBytes = s.image.UniqueBytes()
@@ -118,7 +118,7 @@ func (r *report) addStandIn(o options, s *standIn) {
 	}
 }
 
-// addCounters adds what the nodes and the link have counted during the first pull.
+// addCounters records the node and link counters for the first pull.
 func (r *report) addCounters(ctx context.Context, l *upstreamLink, first *pulls) error {
 	if err := first.addCounters(ctx, l.farm, r.Hosts); err != nil {
 		return err
@@ -147,7 +147,6 @@ func (p *pulls) addCounters(ctx context.Context, f *farm, hosts []hostReport) er
 	return nil
 }
 
-// addSecondPull adds the results and counters of the second pull.
 func (r *report) addSecondPull(ctx context.Context, l *upstreamLink, second *pulls) error {
 	a := &againReport{Seconds: second.took.Seconds()}
 	for _, e := range second.engines {
@@ -165,14 +164,14 @@ func (r *report) addSecondPull(ctx context.Context, l *upstreamLink, second *pul
 	return nil
 }
 
-// maxCopies is how often the image may cross the upstream link if counted exceptions explain that.
+// maxCopies is the highest UpstreamRatio accepted when Exceptions explains the excess.
 const maxCopies = 1.10
 
-// crossedOnce reports whether the link has carried the image, and nothing more than headers and tokens.
+// crossedOnce reports whether the image was downloaded once, allowing for header and token overhead.
 func (r *report) crossedOnce() bool { return ratio(r.UpstreamRatio) == "1.00" }
 
-// check returns an error when a host has not the whole image, when it crossed the upstream link more often than counted
-// exceptions explain, or when the second pull used the upstream.
+// check returns an error if a host's image is incomplete, if there is excess upstream traffic that Exceptions does not
+// explain, or if the second pull downloaded more than 1% of the image from the upstream.
 func (r *report) check() error {
 	if err := checkSizes(r.Hosts, r.UniqueBytes); err != nil {
 		return err
@@ -188,7 +187,7 @@ func (r *report) check() error {
 	return nil
 }
 
-// checkSizes returns an error when a host has not received this number of bytes.
+// checkSizes verifies that every host received the given number of bytes.
 func checkSizes(hosts []hostReport, bytes int64) error {
 	for _, h := range hosts {
 		if h.Bytes != bytes {
@@ -207,7 +206,7 @@ func (r *report) fail(err error) error {
 	return err
 }
 
-// openReport opens the file for the report. It keeps the file's content until write. For "" it returns nil.
+// openReport opens the report file without truncating it. It returns nil if path is empty.
 func openReport(path string) (*os.File, error) {
 	if path == "" {
 		return nil, nil
@@ -215,7 +214,7 @@ func openReport(path string) (*os.File, error) {
 	return os.OpenFile(path, os.O_WRONLY|os.O_CREATE, 0o644)
 }
 
-// write replaces the file's content by the report as JSON. It does nothing when file is nil.
+// write overwrites file with the report as JSON. It does nothing if file is nil.
 func (r *report) write(file *os.File) error {
 	if file == nil {
 		return nil
@@ -224,14 +223,14 @@ func (r *report) write(file *os.File) error {
 	if err != nil {
 		return err
 	}
-	_ = file.Truncate(0) // fails for a pipe, which needs none
+	_ = file.Truncate(0) // fails harmlessly on a pipe
 	_, err = file.Write(append(raw, '\n'))
 	return err
 }
 
 func ratio(r float64) string { return fmt.Sprintf("%.2f", r) }
 
-// size returns a text such as "419.5 MB", with the powers of ten that network links use.
+// size formats a byte count, such as "419.5 MB", in the decimal units used for network links.
 func size(n int64) string {
 	switch {
 	case n >= 1e9:

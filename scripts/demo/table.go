@@ -9,7 +9,7 @@ import (
 	"text/tabwriter"
 )
 
-// print prints the report as text. It does nothing when it was called before, or when there is no result yet.
+// print writes the report as text, unless it is empty or has already been printed.
 func (r *report) print(out io.Writer) {
 	if r.printed || len(r.Hosts) == 0 {
 		return
@@ -78,7 +78,7 @@ func printTable(out io.Writer, rows []string) {
 	_ = t.Flush()
 }
 
-// exceptions returns a text such as "trials beside a slow owner (2)".
+// exceptions formats r.Exceptions, for example as "trials beside a slow owner (2)".
 func (r *report) exceptions() string {
 	var texts []string
 	for _, reason := range slices.Sorted(maps.Keys(r.Exceptions)) {
@@ -87,7 +87,7 @@ func (r *report) exceptions() string {
 	return strings.Join(texts, ", ")
 }
 
-// saved returns a text that compares the upstream's bytes with those of hosts without a farm.
+// saved describes how much upstream traffic the farm saved.
 func (r *report) saved() string {
 	if len(r.Hosts) == 1 || r.SavedBytes <= 0 {
 		return "nothing (savings require at least two hosts)"
@@ -96,7 +96,7 @@ func (r *report) saved() string {
 		100*float64(r.SavedBytes)/float64(r.PulledBytes))
 }
 
-// time returns a text with the time of the first pull, compared with the bound when it is known.
+// time formats the first pull's duration and compares it with the theoretical minimum, if known.
 func (r *report) time() string {
 	text := fmt.Sprintf("%.2f s until the last host finished", r.Seconds)
 	if r.BoundRatio == nil {

@@ -14,11 +14,11 @@ import (
 type file struct {
 	name  string
 	mode  int64
-	owner int // user and group
+	owner int // UID and GID
 	data  []byte
 }
 
-// readTree returns the files below dir in the order of their paths, with prefix before each path. All get the same
+// readTree returns the files under dir in lexical order, with prefix prepended to each path. It gives them all the same
 // mode, because the modes on disk depend on the umask.
 func readTree(dir, prefix string, mode int64) (files []file, err error) {
 	root := os.DirFS(dir)
@@ -62,7 +62,7 @@ func compress(data []byte) []byte {
 	return out.Bytes()
 }
 
-// must panics for an error of a write to memory, which only a bug can cause.
+// must panics if err is non-nil. It is for in-memory writes, which fail only because of a bug.
 func must(err error) {
 	if err != nil {
 		panic(err)

@@ -24,10 +24,10 @@ func readChart() (c chart, err error) {
 	return c, yaml.Unmarshal(text, &c)
 }
 
-// releaseTag matches the git tag of a release, and no later commit.
+// releaseTag matches a release tag, but not the git describe output for a later commit.
 var releaseTag = regexp.MustCompile(`^v(\d+\.\d+\.\d+(-(alpha|beta|rc)\.?\d+)?)$`)
 
-// check returns an error if version is a release tag, such as v1.2.0, and Chart.yaml names another version.
+// check returns an error if version is a release tag, such as v1.2.0, and Chart.yaml specifies a different version.
 func (c chart) check(version string) error {
 	tag := releaseTag.FindStringSubmatch(version)
 	if tag == nil || c == (chart{tag[1], tag[1]}) {
@@ -36,7 +36,7 @@ func (c chart) check(version string) error {
 	return fmt.Errorf("set version and appVersion in %s/Chart.yaml to %s before you tag %s", chartDir, tag[1], version)
 }
 
-// writeChart writes the chart's archive. That of helm package would have the times of the checkout's files.
+// writeChart writes the Helm chart archive. It avoids helm package, which would embed the checkout's file timestamps.
 func (r *release) writeChart() error {
 	c, err := readChart()
 	if err != nil {

@@ -17,7 +17,7 @@ import (
 const (
 	imageFile = "pullonce-image.tar"
 	imageDocs = "usr/share/doc/pullonce/"
-	// imageUser is the user and group of the container. Other images without a shell use the same number.
+	// imageUser is the container's UID and GID, as is conventional for distroless images.
 	imageUser = 65532
 )
 
@@ -48,7 +48,8 @@ func encode(value any) []byte {
 	return data
 }
 
-// writeImage writes an archive with one image for these architectures. It needs no container engine and no base image.
+// writeImage writes an archive with an image for the given architectures. It needs no container engine and no base
+// image.
 func (r *release) writeImage(ctx context.Context, architectures ...string) error {
 	name := r.image
 	if name == "" {
@@ -82,7 +83,7 @@ func (r *release) writeImage(ctx context.Context, architectures ...string) error
 		d := l.addBlob(v1.MediaTypeImageManifest, encode(manifest))
 		d.Platform = &platform
 		manifests = append(manifests, d)
-		if i == 0 { // Docker's classic store reads only this file, and takes one platform
+		if i == 0 { // Docker's classic image store reads only manifest.json and supports one platform
 			l.addFile("manifest.json", encode([]map[string]any{
 				{
 					"Config": blobPath(manifest.Config), "RepoTags": []string{name},
@@ -98,7 +99,7 @@ func (r *release) writeImage(ctx context.Context, architectures ...string) error
 	return r.write(imageFile, archive(l.files, r.date))
 }
 
-// addImage adds one layer with these files, and its configuration. It returns their manifest.
+// addImage adds a layer containing files and an image configuration to l, and returns their manifest.
 func (r *release) addImage(l *layout, platform v1.Platform, files []file) v1.Manifest {
 	layer := archive(files, r.date)
 	config := v1.Image{
@@ -142,7 +143,7 @@ func baseFiles() []file {
 	)
 }
 
-// publicRoots returns Mozilla's root certificates as PEM, in the version that go.mod names. PEM cannot express a
+// publicRoots returns Mozilla's root certificates as PEM, at the version pinned in go.mod. PEM cannot express a
 // constraint, so roots that have one are left out.
 func publicRoots() (text []byte) {
 	for root := range bundle.Roots() {
@@ -153,7 +154,7 @@ func publicRoots() (text []byte) {
 	return text
 }
 
-// parseImageName returns the name with its registry, as containerd stores it, and its tag.
+// parseImageName returns the fully qualified name, as containerd stores it, and the tag.
 func parseImageName(name string) (fullName, tag string, err error) {
 	_, tag, _ = strings.Cut(name[strings.LastIndex(name, "/")+1:], ":")
 	if tag == "" || strings.Contains(name, "@") {

@@ -14,7 +14,7 @@ import (
 
 const (
 	licensesFile = "THIRD-PARTY-LICENSES"
-	// dashboardLicenses has the name and the licence of each package in the dashboard. Its build writes the file.
+	// dashboardLicenses lists the dashboard's packages and their licences. The dashboard build generates it.
 	dashboardLicenses = "internal/admin/dashboard/dist/licenses.txt"
 )
 
@@ -60,7 +60,7 @@ func thirdPartyLicenses(ctx context.Context, programs string) ([]byte, error) {
 
 func (c component) isNPM() bool { return strings.HasPrefix(c.URL, "pkg:npm/") }
 
-// source says how to get the source code, which the Mozilla Public License 2.0 requires (section 3.2).
+// source returns instructions for obtaining the source code, as section 3.2 of the Mozilla Public License 2.0 requires.
 func (c component) source() string {
 	switch {
 	case c.isNPM():
@@ -71,9 +71,9 @@ func (c component) source() string {
 	return "go mod download " + c.Name + "@" + c.Version
 }
 
-// moduleDirs returns the directory with the licence of each Go module, by the module's path.
+// moduleDirs maps each Go module path to the directory that contains its licence.
 func moduleDirs(ctx context.Context, components []component) (map[string]string, error) {
-	// This module of the Go project has Go's own LICENSE, which some distributions remove from GOROOT.
+	// Some distributions remove LICENSE from GOROOT, so use the copy in golang.org/x/sys.
 	const goProject = "golang.org/x/sys"
 	args := []string{"list", "-m", "-f", "{{.Path}} {{.Dir}}", goProject}
 	for _, c := range components {

@@ -1,7 +1,7 @@
-// Command release builds what users install: programs, packages, the image and the chart. Run it from the root of the
-// checkout, with make release, make package or make image.
+// Command release builds the release artifacts: binaries, packages, the container image and the Helm chart. Run it from
+// the repository root with make release, make package or make image. Start reading at release.all.
 //
-// The same commit and the same Go version give the same bytes. All files get the time in SOURCE_DATE_EPOCH, see
+// Builds are reproducible for a given commit and Go version. File timestamps come from SOURCE_DATE_EPOCH; see
 // https://reproducible-builds.org/specs/source-date-epoch/.
 package main
 

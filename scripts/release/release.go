@@ -15,7 +15,7 @@ import (
 
 const checksumFile = "SHA256SUMS"
 
-// A release builds files of one version into one directory.
+// A release builds the artifacts for one version into an output directory.
 type release struct {
 	version, packageVersion string
 	image                   string // name and tag, or ""
@@ -53,7 +53,7 @@ func (r *release) all(ctx context.Context) error {
 	return r.writeChecksums()
 }
 
-// build returns a directory with the static programs for a platform. macOS gets only p2pctl.
+// build compiles a platform's static binaries once and returns their directory. For macOS, it builds only p2pctl.
 func (r *release) build(ctx context.Context, system, arch string) (dir string, err error) {
 	dir = filepath.Join(r.work, system+"-"+arch)
 	if _, err := os.Stat(dir); err == nil {
@@ -88,7 +88,7 @@ func (r *release) writePrograms(ctx context.Context, system, arch string) error 
 		compress(archive(files, r.date)))
 }
 
-// manualsScript writes the completions and manual pages with the p2pctl in $1 to the directory $2.
+// manualsScript uses $1/p2pctl to generate shell completions and man pages in $2.
 const manualsScript = `set -e
 umask 022
 mkdir -p "$2/completion" "$2/man"
@@ -152,7 +152,7 @@ func (r *release) write(name string, data []byte) error {
 	return os.WriteFile(path, data, 0o644)
 }
 
-// command runs a program with env added to the environment. The error has its output.
+// command runs a program with env added to the environment. Errors include the program's output.
 func command(ctx context.Context, env []string, program string, args ...string) error {
 	cmd := exec.CommandContext(ctx, program, args...)
 	cmd.Env = append(os.Environ(), env...)

@@ -12,8 +12,7 @@ import (
 	"strings"
 )
 
-// dashboardLock lists the packages that the dashboard is built from. p2pd contains those that are not only for
-// development.
+// dashboardLock lists the dashboard's npm packages. p2pd embeds all but the development dependencies.
 const dashboardLock = "internal/admin/dashboard/web/package-lock.json"
 
 const standardLibrary = "stdlib"
@@ -26,7 +25,7 @@ type component struct {
 	URL     string `json:"purl,omitempty"`
 }
 
-// libraries are components by their package URL.
+// libraries maps package URLs to components.
 type libraries map[string]component
 
 func (l libraries) add(ecosystem, name, version string) {

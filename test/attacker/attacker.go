@@ -1,9 +1,9 @@
-// Package attacker simulates an attacker who has broken into one host of a farm. An Attacker has a member's certificate
+// Package attacker simulates an attacker who has compromised one host of a farm. An Attacker has a member's certificate
 // and private key, but runs no node. It can send any message to any node, accepts every response, and forges responses
 // to the calls of other nodes.
 //
-// Tests use it to check that no call of the peer protocol gives a member more than it may have (promise P12). An
-// Attacker may be shared by goroutines.
+// Tests use it to check that no peer RPC lets a member exceed its permissions (promise P12). Start with Steal or Join
+// to create an Attacker, then use Dial to obtain a Target. An Attacker is safe for concurrent use.
 package attacker
 
 import (
@@ -40,15 +40,15 @@ import (
 const (
 	ProtocolCalls = "h2"              // gRPC, at the peer port
 	ProtocolRaft  = "pullonce-raft/1" // streams between voters, at the peer port
-	ProtocolJoin  = "pullonce-join/1" // requests of new nodes, at the gossip port
+	ProtocolJoin  = "pullonce-join/1" // join requests, at the gossip port
 )
 
-// maxMessage is the largest reply that an Attacker reads, in bytes. Nodes send none that is larger.
+// maxMessage is the gRPC message size limit in bytes. Nodes never send larger messages.
 const maxMessage = 64 << 20
 
 // An Attacker has the identity of one member.
 type Attacker struct {
-	Network hostnet.Network // of the attacker's host
+	Network hostnet.Network // network of the attacker's host
 
 	certificate tls.Certificate
 }
@@ -75,8 +75,8 @@ func (a *Attacker) TLS(protocol string) *tls.Config {
 	}
 }
 
-// DialTLS connects to the peer port or the gossip port of a node, for one of the ALPN protocols. It fails when the
-// handshake fails. A node that refuses the certificate says so later, in the first Read.
+// DialTLS connects to the peer port or the gossip port of a node, for one of the ALPN protocols. If the node rejects
+// the certificate, the handshake succeeds and the first Read returns the error.
 func (a *Attacker) DialTLS(ctx context.Context, address, protocol string) (net.Conn, error) {
 	raw, err := a.connect(ctx, address)
 	if err != nil {
@@ -97,7 +97,7 @@ func (a *Attacker) connect(ctx context.Context, address string) (net.Conn, error
 // A Target has clients for all services of one node.
 type Target struct {
 	*grpc.ClientConn
-	Address  string // of the peer port
+	Address  string // peer port address
 	Catalog  catalogpb.CatalogClient
 	Relay    relaypb.RelayClient
 	Replicas replicaspb.ReplicasClient
@@ -127,9 +127,9 @@ func (a *Attacker) Dial(address string) (*Target, error) {
 	}, nil
 }
 
-// Send makes the call with one message and returns its error. path is a gRPC path, such as those of Calls. message may
-// be of any type; an emptypb.Empty stands for a request without fields. Send returns nil when the node has answered or
-// has ended the call without an error. It waits for the first reply only.
+// Send invokes the RPC at path (see Calls) with a single message and waits for the first reply. It returns nil if the
+// node replies or completes the call without an error. The message may be of any type; use emptypb.Empty for an empty
+// request.
 func (t *Target) Send(ctx context.Context, path string, message proto.Message) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -137,7 +137,7 @@ func (t *Target) Send(ctx context.Context, path string, message proto.Message) e
 	if err != nil {
 		return err
 	}
-	// An error here only says that the call is over. RecvMsg returns the reason.
+	// A send error only indicates that the call has finished. RecvMsg returns the cause.
 	if err := stream.SendMsg(message); err == nil {
 		_ = stream.CloseSend()
 	}
@@ -147,9 +147,8 @@ func (t *Target) Send(ctx context.Context, path string, message proto.Message) e
 	return nil
 }
 
-// Answered makes every call of the peer protocol with an empty message. It returns the gRPC paths of the calls that the
-// node has answered, each with the error in the answer, or nil. Calls that got no connection, or no answer within 5
-// seconds, are left out.
+// Answered invokes every peer RPC with an empty message and returns the resulting errors (nil for success), keyed by
+// gRPC path. It omits calls that fail with Unavailable or receive no response within 5 seconds.
 func (t *Target) Answered(ctx context.Context) map[string]error {
 	answered := map[string]error{}
 	for _, call := range Calls() {
@@ -163,8 +162,8 @@ func (t *Target) Answered(ctx context.Context) map[string]error {
 	return answered
 }
 
-// Calls returns the gRPC paths of all calls of the peer protocol, such as "/pullonce.catalog.Catalog/Apply", in order.
-// It finds them in the generated packages that the program contains.
+// Calls returns the sorted gRPC paths of all peer RPCs linked into the program, such as
+// "/pullonce.catalog.Catalog/Apply".
 func Calls() []string {
 	var paths []string
 	protoregistry.GlobalFiles.RangeFiles(func(f protoreflect.FileDescriptor) bool {

@@ -38,7 +38,7 @@ func Steal(dataDir, tokenFile string) (*Attacker, error) {
 	if err != nil {
 		return nil, err
 	}
-	text, _ := os.ReadFile(tokenFile) // an agent needs none
+	text, _ := os.ReadFile(tokenFile) // optional for agents
 	if server, err := token.Parse(string(text)); err == nil && server.IsServer() {
 		return signServer(key, server.Secret().CAKey())
 	}
@@ -48,8 +48,8 @@ func Steal(dataDir, tokenFile string) (*Attacker, error) {
 	return New(tls.Certificate{Certificate: [][]byte{stolen.Certificate}, PrivateKey: key}), nil
 }
 
-// PoseAsServer returns an Attacker whose certificate says that it is a server. It signs that with its own key, and
-// sends its real certificate along, as if that were an intermediate CA.
+// PoseAsServer returns an Attacker with a self-signed server certificate. The chain includes the attacker's real
+// certificate as if it were an intermediate CA.
 func (a *Attacker) PoseAsServer() (*Attacker, error) {
 	key, ok := a.certificate.PrivateKey.(*ecdsa.PrivateKey)
 	if !ok {
@@ -73,8 +73,8 @@ func signServer(key, signer *ecdsa.PrivateKey) (*Attacker, error) {
 	return New(tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}), err
 }
 
-// Join returns an Attacker with a new key, for which the server at a gossip address has issued a certificate. It runs
-// no node, so gossip does not know it.
+// Join generates a key, requests a certificate from the server at the given gossip address, and returns an Attacker
+// with that identity. The Attacker does not participate in gossip.
 func Join(ctx context.Context, from hostnet.Network, address string, agent token.Token) (*Attacker, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {

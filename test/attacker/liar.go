@@ -23,11 +23,9 @@ type Forgery struct {
 	Catalog           string // ID of the farm's catalog
 }
 
-// Lie answers the calls that other nodes make to the attacker's host. It listens in place of the host's node, at the
-// peer address that gossip announces. Each answer is a lie in the attacker's interest: every tag of an upstream names
-// the forged manifest, every repository is public, every blob has other bytes, every replica is stored, and the
-// attacker leads the catalog. Only the announcement is true, so that the host stays a member: it comes from node, the
-// real node of the host. Lie blocks until l is closed.
+// Lie serves forged responses to peer RPCs until l is closed. The listener replaces the host's real node at its
+// advertised peer address. The responses claim that every tag resolves to the forged manifest and that the attacker
+// leads the catalog, and blob requests return corrupt data.
 func (a *Attacker) Lie(l net.Listener, node *Target, forged Forgery) {
 	s := grpc.NewServer(grpc.Creds(credentials.NewTLS(a.TLS(ProtocolCalls))), grpc.MaxRecvMsgSize(maxMessage))
 	liar := &liar{id: a.ID(), node: node, forged: forged}
@@ -51,10 +49,10 @@ type liar struct {
 	id     string
 	node   *Target
 	forged Forgery
-	hellos atomic.Int64 // number of calls of Hello
+	hellos atomic.Int64
 }
 
-// longTime is how far the times in forged messages lie in the future, so that the lies last.
+// longTime is how far forged messages are postdated so that they do not expire.
 const longTime = 30 * 24 * time.Hour
 
 // wrongBytes is the content of every blob.
@@ -96,7 +94,7 @@ func (l *liar) MayDrop(_ context.Context, q *trackerpb.MayDropRequest) (*tracker
 	return &trackerpb.MayDropReply{Digests: q.GetDigests()}, nil
 }
 
-// LastKnown says that the tag has had the forged digest a moment ago.
+// LastKnown claims that the tag recently resolved to the forged digest.
 func (l *liar) LastKnown(context.Context, *rolloutpb.LastKnownRequest) (*rolloutpb.LastKnownReply, error) {
 	return &rolloutpb.LastKnownReply{Digest: l.forged.Digest}, nil
 }
@@ -127,8 +125,8 @@ func (l *liar) Scatter(context.Context, *transferpb.ScatterRequest) (*transferpb
 	return &transferpb.ScatterReply{Accepted: true}, nil
 }
 
-// Hello says in turn that the attacker leads the farm's catalog as its only voter, and that another catalog has
-// replaced it.
+// Hello alternates between claiming that the attacker is the catalog's leader and only voter, and claiming that another
+// catalog has replaced the farm's.
 func (l *liar) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.HelloReply, error) {
 	reply := &catalogpb.HelloReply{
 		Node: l.id, Catalog: l.forged.Catalog, Raft: "attacker", Written: true, Leader: l.id, Term: 1 << 40,
@@ -141,7 +139,7 @@ func (l *liar) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.Hello
 	return reply, nil
 }
 
-// Query says that every hosted tag is the forged manifest.
+// Query claims that every hosted tag resolves to the forged manifest.
 func (l *liar) Query(_ context.Context, q *catalogpb.QueryRequest) (*catalogpb.QueryReply, error) {
 	at := q.GetQuery()
 	return &catalogpb.QueryReply{Result: &catalogpb.QueryResult{

@@ -13,7 +13,8 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore/disk"
 )
 
-// Size is the capacity that a Disk stands for. Four fifths of it are free, whatever the real file system has left.
+// Size is the simulated capacity in bytes. By default, a Disk reports 80% of it as free, regardless of the real file
+// system.
 const Size = 100 << 30
 
 // A Disk passes system calls to the kernel. The zero value has no fault.
@@ -22,7 +23,7 @@ type Disk struct {
 
 	mu        sync.Mutex
 	thawed    chan struct{} // nil unless the disk is frozen
-	rate      int64         // bytes a second; 0 means no limit
+	rate      int64         // bytes per second; 0 means no limit
 	busyUntil time.Time
 	syncTime  time.Duration
 	readTime  time.Duration
@@ -34,7 +35,7 @@ type Disk struct {
 // An extent is a range of bytes in a file.
 type extent struct{ from, to int64 }
 
-// Freeze makes all changes wait for Repair, as fsfreeze does. Reads still work.
+// Freeze blocks all modifications until Repair is called. As with fsfreeze, reads still succeed.
 func (d *Disk) Freeze() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -43,21 +44,21 @@ func (d *Disk) Freeze() {
 	}
 }
 
-// Limit lets all writes share rate bytes a second.
+// Limit caps the combined write throughput at rate bytes per second.
 func (d *Disk) Limit(rate int64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.rate = rate
 }
 
-// DelaySyncs makes each fsync take that long.
+// DelaySyncs adds a delay to each fsync.
 func (d *Disk) DelaySyncs(delay time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.syncTime = delay
 }
 
-// DelayReads makes each read into a buffer take that long. It does not affect sendfile.
+// DelayReads adds a delay to each ReadAt call. It does not affect sendfile.
 func (d *Disk) DelayReads(delay time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -71,7 +72,7 @@ func (d *Disk) Fill() {
 	d.isFull = true
 }
 
-// Repair ends all faults.
+// Repair clears all faults. It does not undo SetFree.
 func (d *Disk) Repair() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -150,7 +151,7 @@ func (d *Disk) WriteAt(f *os.File, off int64, parts ...[]byte) error {
 	return d.Kernel.WriteAt(f, off, parts...)
 }
 
-// schedule returns when a write of n bytes ends, behind the earlier ones.
+// schedule queues a write of n bytes and returns its completion time.
 func (d *Disk) schedule(n int64) (done time.Time, isFull bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -186,7 +187,7 @@ func (d *Disk) Rename(root *os.Root, from, to string) error {
 	return nil
 }
 
-// Sync implements disk.Syscalls. It leaves the real disk alone, because only AfterPowerCut can tell the difference.
+// Sync implements disk.Syscalls. It skips the real fsync, because only AfterPowerCut can tell the difference.
 func (d *Disk) Sync(f *os.File) error {
 	d.AwaitThaw()
 	d.mu.Lock()
@@ -203,8 +204,8 @@ func (d *Disk) markSynced(path string) {
 	delete(d.unsynced, path)
 }
 
-// AfterPowerCut takes the content of the file at path, and zeroes all bytes that were written and not synced. Changes
-// of a file's size or name count as durable at once.
+// AfterPowerCut simulates a power failure by zeroing the unsynced bytes in content, which holds the data of the file at
+// path. Size changes and renames are treated as immediately durable.
 func (d *Disk) AfterPowerCut(path string, content []byte) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -14,8 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Run tests the empty stores that open returns, one subtest for each behaviour that package blobstore promises. It
-// closes them.
+// Run tests the blobstore contract. Each subtest calls open to obtain an empty store and closes it afterwards.
 func Run(t *testing.T, open func(*testing.T) *blobstore.Store) {
 	stories := []struct {
 		name string

@@ -1,5 +1,5 @@
-// Package blobstoretest tests that a blob store keeps its contract in each of its modes, and makes blobs for tests. Its
-// functions may be called by goroutines at once.
+// Package blobstoretest provides contract tests for every blob store mode (see Run) and helpers that generate test
+// blobs (see Data and List). Its functions are safe for concurrent use.
 package blobstoretest
 
 import (
@@ -13,7 +13,7 @@ import (
 // PieceSize is the piece size in bytes of the lists that List makes.
 const PieceSize = 64 << 10
 
-// Data returns size pseudo-random bytes, always the same for a seed.
+// Data returns size pseudo-random bytes determined by seed.
 func Data(seed uint64, size int) []byte {
 	r := rand.NewChaCha8([32]byte{byte(seed), byte(seed >> 8), byte(seed >> 16), byte(seed >> 24), 7})
 	data := make([]byte, size)

@@ -28,8 +28,8 @@ func Commit(t testing.TB, s *blobstore.Store, data []byte) {
 	}
 }
 
-// Read returns the bytes of whole blob d. It fails with oci.ErrNotFound when s has no such blob. When an error occurs
-// while reading, it returns the bytes read before it, too.
+// Read returns the content of the committed blob d, or oci.ErrNotFound if s does not have it. After a read error, it
+// also returns the bytes read so far.
 func Read(t testing.TB, s *blobstore.Store, d oci.Digest) ([]byte, error) {
 	t.Helper()
 	b, err := s.Open(d)

@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Tune changes the last two bytes of data until accept likes its digest, for example because a certain node owns it.
-// It hashes the other bytes only once, so a large blob costs no more than one pass.
+// Tune changes the last two bytes of data until accept returns true for its digest, for example to find a blob that a
+// particular node owns. It hashes the other bytes only once, so a large blob costs no more than one pass.
 func Tune(data []byte, accept func(oci.Digest) bool) (oci.Digest, error) {
 	if len(data) < 2 {
 		return oci.Digest{}, errors.New("the blob has less than two bytes")

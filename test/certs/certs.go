@@ -1,8 +1,8 @@
 // Package certs secures connections between nodes in tests and benchmarks that need no real farm.
 //
-// An Authority is a CA that issues certificates with node ids. An Identity does mutual TLS 1.3 handshakes with one of
-// them, with the same two methods as trust.Trust. It supports neither revocation nor renewal. Both types may be shared
-// by goroutines.
+// Start with New, which creates an Authority that issues certificates for node IDs. An Identity uses such a certificate
+// for mutual TLS 1.3, with the same handshake methods as trust.Trust. Revocation and renewal are not supported.
+// Authority and Identity are safe for concurrent use.
 package certs
 
 import (
@@ -22,7 +22,8 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/peerid"
 )
 
-// lifetime is how long certificates are valid, before and after their issue: some tests run in another year.
+// lifetime is the validity period both before and after issuance, because some tests use a clock set to a different
+// year.
 const lifetime = 100 * 365 * 24 * time.Hour
 
 // An Authority is a CA that issues certificates for nodes.
@@ -41,7 +42,6 @@ func New() (*Authority, error) {
 	return newCA(key)
 }
 
-// newCA returns a CA with a key and a new certificate.
 func newCA(key *ecdsa.PrivateKey) (*Authority, error) {
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "test farm"}, IsCA: true,
@@ -100,7 +100,7 @@ func (ca *Authority) Identity(id string, protocols ...string) (*Identity, error)
 	}}, nil
 }
 
-// verify returns an error unless the CA has issued the certificate of the other side.
+// verify checks that ca issued the peer's certificate.
 func (ca *Authority) verify(s tls.ConnectionState) error {
 	_, err := s.PeerCertificates[0].Verify(x509.VerifyOptions{
 		Roots: ca.roots, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny},
@@ -108,11 +108,11 @@ func (ca *Authority) verify(s tls.ConnectionState) error {
 	return err
 }
 
-// An Identity does handshakes with one certificate.
+// An Identity performs TLS handshakes with a single certificate.
 type Identity struct{ config tls.Config }
 
-// Client does the client's side of a handshake for one ALPN protocol. It returns the TLS connection and the id in the
-// server's certificate. It fails when the CA has not issued that certificate, and when ctx ends.
+// Client performs a client handshake for the given ALPN protocol and returns the connection and the server's identity.
+// It fails if the CA did not issue the server's certificate or if ctx is done.
 func (i *Identity) Client(ctx context.Context, raw net.Conn, _, protocol string) (net.Conn, peerid.Peer, error) {
 	cfg := i.config.Clone()
 	cfg.NextProtos = []string{protocol}
@@ -123,8 +123,8 @@ func (i *Identity) Client(ctx context.Context, raw net.Conn, _, protocol string)
 	return c, peerOf(c.ConnectionState()), nil
 }
 
-// Server does the server's side of a handshake. It returns the TLS connection, the id in the client's certificate and
-// the ALPN protocol. It fails as Client does.
+// Server performs a server handshake and returns the connection, the client's identity and the negotiated ALPN
+// protocol. It fails under the same conditions as Client.
 func (i *Identity) Server(
 	ctx context.Context, raw net.Conn,
 ) (c net.Conn, peer peerid.Peer, protocol string, err error) {
@@ -146,11 +146,11 @@ func peerOf(s tls.ConnectionState) peerid.Peer {
 // Config returns a copy of the TLS configuration, for tests of nodes that misbehave.
 func (i *Identity) Config() *tls.Config { return i.config.Clone() }
 
-// Key returns the CA's private key, with which FromKey makes the same CA in another process.
+// Key returns the CA's private key. Pass it to FromKey to recreate the CA in another process.
 func (ca *Authority) Key() ([]byte, error) { return x509.MarshalPKCS8PrivateKey(ca.key) }
 
-// FromKey returns a CA with a key that Key returned. Its certificate is another one, but both accept the certificates
-// that either of them issues.
+// FromKey recreates a CA from the output of Key. The two CAs have different root certificates but accept each other's
+// node certificates.
 func FromKey(raw []byte) (*Authority, error) {
 	parsed, err := x509.ParsePKCS8PrivateKey(raw)
 	if err != nil {

@@ -1,5 +1,5 @@
-// Package docpage gives a test the code blocks of a document, so that the test runs what readers copy.
-// A Page is not safe for concurrent use.
+// Package docpage extracts code blocks from documentation so that tests run the same commands that readers copy. Start
+// with Read, which returns a Page. A Page is not safe for concurrent use.
 package docpage
 
 import (
@@ -18,7 +18,7 @@ type Page struct {
 	blocks []string
 }
 
-// Read reads a Markdown file. It leaves out indented blocks.
+// Read loads the fenced code blocks of a Markdown file, ignoring indented blocks.
 func Read(t testing.TB, path string) *Page {
 	t.Helper()
 	text, err := os.ReadFile(path)
@@ -32,7 +32,7 @@ func Read(t testing.TB, path string) *Page {
 	return p
 }
 
-// Next returns the first unused block, which must contain a text.
+// Next consumes and returns the next unused block. It fails the test unless the block contains text.
 func (p *Page) Next(text string) string {
 	p.t.Helper()
 	if len(p.blocks) == 0 || !strings.Contains(p.blocks[0], text) {
@@ -41,7 +41,7 @@ func (p *Page) Next(text string) string {
 	return p.Take(text)
 }
 
-// Take returns the first unused block that contains a text, wherever it is on the page.
+// Take consumes and returns the first unused block that contains text. It fails the test if there is none.
 func (p *Page) Take(text string) string {
 	p.t.Helper()
 	i := slices.IndexFunc(p.blocks, func(block string) bool { return strings.Contains(block, text) })

@@ -11,15 +11,15 @@ type CPU struct {
 	Others float64 // the engine, p2pengine, the client and the container
 }
 
-// Host returns the time of all processes of the host.
+// Host returns the total CPU time of the host's processes.
 func (c CPU) Host() float64 { return c.P2pd + c.Others }
 
 func (c CPU) since(before CPU) CPU {
 	return CPU{P2pd: c.P2pd - before.P2pd, Others: c.Others - before.Others}
 }
 
-// readCPU returns the time that the host and the given clients have used so far. A process that has ended counts for
-// its parent.
+// readCPU returns the cumulative CPU time of the host and the given clients. Exited processes are charged to their
+// parents.
 func (h *Host) readCPU(clientPIDs ...int) (CPU, error) {
 	all, err := procfs.AllProcs()
 	if err != nil {
@@ -27,7 +27,7 @@ func (h *Host) readCPU(clientPIDs ...int) (CPU, error) {
 	}
 	seconds, children := map[int]float64{}, map[int][]int{}
 	for _, p := range all {
-		if s, err := p.Stat(); err == nil { // a process may end at any time
+		if s, err := p.Stat(); err == nil { // the process may have exited
 			seconds[p.PID] = (float64(s.UTime+s.STime) + float64(s.CUTime+s.CSTime)) / ticksPerSecond
 			children[s.PPID] = append(children[s.PPID], p.PID)
 		}
@@ -37,7 +37,7 @@ func (h *Host) readCPU(clientPIDs ...int) (CPU, error) {
 	if h.node != nil {
 		used.P2pd = seconds[h.node.PID()]
 	}
-	// The engine has a process namespace, so its shims and containers stay its descendants.
+	// The engine has its own PID namespace, so its shims and containers stay its descendants.
 	queue := append([]int{h.engine.Docker.PID()}, clientPIDs...)
 	if h.engine.P2pengine != nil {
 		queue = append(queue, h.engine.P2pengine.PID())

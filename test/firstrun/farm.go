@@ -1,9 +1,9 @@
-// Package firstrun measures the first docker run of a large image on a new host, with fast start and without. The
+// Package firstrun measures the first docker run of a large image on a new host, with and without fast start. The
 // benchmark and the demo share it.
 //
-// A farm has one server, whose cache has the image's layers. Each measured host is a new agent with an empty cache and
-// an empty Docker, which uses the containerd image store. All hosts are network namespaces of this machine. No type is
-// safe for concurrent use.
+// Start creates a Farm with one server that has cached the Image. Each measured Host is a new agent with an empty cache
+// and an empty Docker, which uses the containerd image store. All hosts are network namespaces of this machine. No type
+// is safe for concurrent use.
 package firstrun
 
 import (
@@ -28,15 +28,15 @@ const (
 	tag        = "1"
 	imageName  = repository + ":" + tag
 	nodeConfig = "cache: {max_size: 16GiB}\n"
-	// waitLimit bounds each wait. Only a broken program reaches it.
+	// waitLimit is the timeout for each wait. It should expire only if a program is broken.
 	waitLimit = 10 * time.Minute
-	// ownDocker is where scripts/setup-test-tools.sh puts Docker, below the project's root.
+	// ownDocker is where scripts/setup-test-tools.sh installs Docker, relative to the repository root.
 	ownDocker = ".cache/tools/docker-26"
-	// oldestDocker is the oldest major version with which fast start has run.
+	// oldestDocker is the oldest major version with which fast start was tested.
 	oldestDocker = 26
 )
 
-// Missing returns an error that names all that this machine lacks for a Farm.
+// Missing returns an error listing the Farm prerequisites that this machine lacks, or nil.
 func Missing(ctx context.Context) error {
 	_, noDocker := findDocker(ctx)
 	return errors.Join(netfarm.Missing("nsenter", "unshare", "runc", python), findEROFS(ctx), noDocker)
@@ -68,21 +68,21 @@ func findDocker(ctx context.Context) (string, error) {
 		oldestDocker, ownDocker)
 }
 
-// Config says what a Farm runs.
+// Config configures a Farm.
 type Config struct {
 	Net             netfarm.Config
 	P2pd, P2pengine string // absolute paths of the programs
 	Image           *Image
 }
 
-// A Farm is a server that has the image, and the hosts that were added.
+// A Farm consists of a server that caches the image and any hosts added later.
 type Farm struct {
 	cfg        Config
-	docker     string // directory of the programs
+	docker     string // directory of the Docker binaries
 	net        *netfarm.Farm
 	server     *netfarm.Host
-	nodes      []*netfarm.Node // the server's is the first
-	fileServer *http.Server    // nil: none
+	nodes      []*netfarm.Node // nodes[0] is the server
+	fileServer *http.Server    // nil until AddFileServerHost
 }
 
 // Start starts a server and fills its cache with the image. The server unpacks nothing yet, because no host has fast
@@ -101,7 +101,7 @@ func Start(ctx context.Context, cfg Config) (f *Farm, err error) {
 	return f, nil
 }
 
-// Close ends all programs and removes the hosts.
+// Close stops all programs and removes the hosts.
 func (f *Farm) Close() error {
 	if f.fileServer != nil {
 		_ = f.fileServer.Close()
@@ -123,7 +123,7 @@ func (f *Farm) startServer(ctx context.Context) (err error) {
 	if _, err := f.startNode(ctx, f.server, ""); err != nil {
 		return err
 	}
-	// A warm-up job would also fill the hosts that join later.
+	// Fetch the blobs directly, because a warm-up job would also preload hosts that join later.
 	for _, blob := range f.cfg.Image.Image.Blobs() {
 		if err := f.getFromServer(ctx, "http://127.0.0.1:5000/v2/"+repository+"/blobs/"+blob.Digest.String(),
 			io.Discard); err != nil {
@@ -165,8 +165,8 @@ func (f *Farm) getFromServer(ctx context.Context, url string, w io.Writer) error
 	return err
 }
 
-// WaitUnpacked blocks until the server has unpacked all layers. It begins with that when a host with fast start asks
-// for them.
+// WaitUnpacked blocks until the server has unpacked all layers. Unpacking starts when a host with fast start requests
+// them.
 func (f *Farm) WaitUnpacked(ctx context.Context) error {
 	server := f.nodes[0]
 	done := fmt.Sprintf("p2pd_unpack_layers_total{result=\"unpacked\"} %d\n", len(f.cfg.Image.Image.Layers))

@@ -27,7 +27,7 @@ func (f *Farm) AddFileServerHost(ctx context.Context) (h *Host, err error) {
 	if h.engine, err = h.host.StartEngine(ctx, netfarm.EngineSpec{Programs: f.docker}); err != nil {
 		return nil, err
 	}
-	syscall.Sync() // the host's first pull does not pay for the writes of other hosts
+	syscall.Sync() // keep other hosts' writeback out of the measurement
 	return h, nil
 }
 

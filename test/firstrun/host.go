@@ -13,7 +13,6 @@ import (
 	"github.com/pullonce/pullonce/test/netfarm"
 )
 
-// container is the name of a host's only container.
 const container = "app"
 
 // A Host is an agent with Docker.
@@ -24,8 +23,8 @@ type Host struct {
 	engine *netfarm.Engine
 }
 
-// AddHost adds a host with an empty cache and an empty Docker. originals is the setting of fast start. With "",
-// Docker uses its own overlayfs snapshotter.
+// AddHost adds a host with an empty cache and an empty Docker. originals sets p2pengine's --original-layers flag. If it
+// is empty, fast start is disabled and Docker uses its own overlayfs snapshotter.
 func (f *Farm) AddHost(ctx context.Context, originals engineconfig.OriginalLayers) (*Host, error) {
 	token, err := f.server.JoinToken(ctx, false)
 	if err != nil {
@@ -45,11 +44,11 @@ func (f *Farm) AddHost(ctx context.Context, originals engineconfig.OriginalLayer
 	if h.engine, err = h.host.StartEngine(ctx, spec); err != nil {
 		return nil, err
 	}
-	syscall.Sync() // the host's first run does not pay for the writes of other hosts
+	syscall.Sync() // keep other hosts' writeback out of the measurement
 	return h, nil
 }
 
-// A Run is one docker run, until its program is ready. Times are in seconds.
+// A Run holds the measurements of one docker run, up to the point when the program is ready. Times are in seconds.
 type Run struct {
 	Pull    float64 // until Docker begins to create the container
 	Start   float64 // from then until the program's first line
@@ -147,7 +146,7 @@ func (h *Host) WarmEngine(ctx context.Context) (err error) {
 		return err
 	}
 	q.Images[0] = started.Images[0].Name.String()
-	defer syscall.Sync() // the first run does not pay for the writes of the warm-up job
+	defer syscall.Sync() // keep the warm-up job's writeback out of the measurement
 	return wait(ctx, h.engine.P2pengine, func(ctx context.Context) error {
 		progress, err := admin.RunImageCommand(ctx, imageapi.Progress, q)
 		if err == nil && progress.Ready() == 0 {
@@ -157,5 +156,5 @@ func (h *Host) WarmEngine(ctx context.Context) (err error) {
 	})
 }
 
-// AdminSocket returns the path of the unix socket of the host's node.
+// AdminSocket returns the path of the node's admin socket.
 func (h *Host) AdminSocket() string { return h.host.AdminSocket() }

@@ -18,7 +18,7 @@ import (
 
 const (
 	python = "/usr/bin/python3"
-	// fillLayers is the number of layers above the one with Python.
+	// fillLayers is the number of layers above the Python layer.
 	fillLayers = 4
 )
 
@@ -32,22 +32,22 @@ func command() []string { return []string{python, "-I", "-B", "-c", program} }
 type report struct {
 	Began, Ready float64 // Unix times in seconds
 	Modules      int
-	Libraries    []string // those that are not part of Python
-	Path, Mapped []string // with --files: the directories of modules, and the files in the program's memory
+	Libraries    []string // third-party libraries
+	Path, Mapped []string // module directories and memory-mapped files (only with --files)
 }
 
-// A Size is an amount of regular files.
+// A Size holds the number and total size of a set of regular files.
 type Size struct {
 	Files int
 	Bytes int64
 }
 
-// An Image consists of files of this machine. Its lowest layer has Python, and its program imports libraries.
+// An Image is built from local files. Its base layer contains Python, and its program imports libraries.
 type Image struct {
 	Image     *images.Image
 	Size      Size
-	Modules   int      // that the program imports
-	Libraries []string // that the program imports, besides those of Python itself
+	Modules   int      // number of modules that the program imports
+	Libraries []string // third-party libraries that the program imports
 }
 
 // String describes the image's content and its program.
@@ -57,8 +57,7 @@ func (i *Image) String() string {
 		len(i.Image.Layers), i.Size.Files, i.Size.Bytes/1e6, i.Modules, libraries)
 }
 
-// OpenImage returns an image with at least so many files and bytes. It builds the image below cacheDir, unless it is
-// there already.
+// OpenImage returns an image of at least the given size, building it under cacheDir unless it is already cached.
 func OpenImage(ctx context.Context, cacheDir string, least Size) (*Image, error) {
 	key := sha256.Sum256([]byte(program))
 	dir, err := filepath.Abs(filepath.Join(cacheDir, fmt.Sprintf("image-%d-%d-%x", least.Files, least.Bytes, key[:4])))
@@ -128,7 +127,7 @@ func buildImage(ctx context.Context, dir string, least Size) (*Image, error) {
 	return &Image{Image: built, Size: files.size, Modules: r.Modules, Libraries: r.Libraries}, nil
 }
 
-// fillSources returns the directories whose files bring the image to its size.
+// fillSources returns the directories whose files pad the image to the requested size.
 func fillSources(ctx context.Context) []string {
 	var goDirs []string
 	if out, err := exec.CommandContext(ctx, "go", "env", "GOROOT", "GOMODCACHE").Output(); err == nil {
@@ -137,8 +136,7 @@ func fillSources(ctx context.Context) []string {
 	return slices.Concat([]string{"/usr/include", "/usr/share"}, goDirs, []string{"/usr/lib"})
 }
 
-// A fileSet collects regular files and symbolic links, each once. No path leads through a link, as in a layer that an
-// engine has made.
+// A fileSet is a set of regular files and symbolic links. As in a layer built by an engine, no path traverses a link.
 type fileSet struct {
 	paths []string
 	seen  map[string]bool

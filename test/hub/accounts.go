@@ -16,7 +16,7 @@ type accounts struct {
 	mu        sync.Mutex
 	passwords map[string]string
 	readers   map[string][]string // by private repository
-	epoch     int64               // tokens with another epoch are refused
+	epoch     int64               // tokens from other epochs are rejected
 }
 
 var errLogin = errors.New("unknown user or wrong password")
@@ -38,8 +38,8 @@ func (r *accounts) allows(user, repo, action string) bool {
 	return false
 }
 
-// SetReaders makes a repository private to these users, or to nobody. Existing tokens stay valid until they expire,
-// as at Docker Hub; RevokeTokens ends them.
+// SetReaders makes a repository private and allows only the given users, if any, to read it. As on Docker Hub, existing
+// tokens remain valid until they expire; use RevokeTokens to invalidate them.
 func (h *Hub) SetReaders(repo string, users ...string) {
 	h.accounts.mu.Lock()
 	defer h.accounts.mu.Unlock()
@@ -60,7 +60,7 @@ func (h *Hub) SetPassword(user, password string) {
 	h.accounts.passwords[user] = password
 }
 
-// RevokeTokens makes all existing tokens invalid.
+// RevokeTokens invalidates all existing bearer tokens. Identity tokens remain valid.
 func (h *Hub) RevokeTokens() {
 	h.accounts.mu.Lock()
 	defer h.accounts.mu.Unlock()
@@ -83,9 +83,8 @@ func (h *Hub) userOfIdentityToken(token string) (string, error) {
 	return string(raw), nil
 }
 
-// authorizeBasic checks the user name and password of a request to a Hub with Config.Basic. It returns the user, or ""
-// for an anonymous request, and true when the user may do what q says. Otherwise it sends the refusal and returns
-// false.
+// authorizeBasic authorizes q when Config.Basic is set. It returns the user's claims, which are empty for an anonymous
+// request. If access is denied, it writes an error response and returns false.
 func (h *Hub) authorizeBasic(w http.ResponseWriter, r *http.Request, q request) (claims, bool) {
 	user, password, given := r.BasicAuth()
 	if given && h.accounts.check(user, password) != nil || !given && (q.repo == "" || q.writes()) {

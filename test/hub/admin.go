@@ -106,7 +106,6 @@ func (h *Hub) AdminURL() string {
 	return "http://" + h.adminAddr.String()
 }
 
-// rightsAPI adds the routes that change users and permissions.
 func (h *Hub) rightsAPI(mux *http.ServeMux) {
 	mux.HandleFunc("POST /hub/readers", func(w http.ResponseWriter, r *http.Request) {
 		var in struct {

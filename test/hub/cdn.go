@@ -18,7 +18,7 @@ func (w *headOnly) WriteHeader(status int) { w.status = status }
 
 func (w *headOnly) Write(p []byte) (int, error) { return len(p), nil }
 
-// cdnPrefix starts the paths of the CDN, which look as Docker Hub's do.
+// cdnPrefix is the CDN path prefix for blobs. It matches Docker Hub's.
 const cdnPrefix = "/registry-v2/docker/registry/v2/blobs/"
 
 // cdnLocation returns a signed URL of a blob that is valid until expires.
@@ -75,7 +75,7 @@ type headOnly struct {
 	status int
 }
 
-// serveCDN answers requests with signed URLs. Like a CDN it checks no tokens.
+// serveCDN serves signed URLs. Like a real CDN, it does not check tokens.
 func (h *Hub) serveCDN(w http.ResponseWriter, r *http.Request) {
 	q, problem := h.cdnRequest(r)
 	a := h.newResponse(w, r, q)

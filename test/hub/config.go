@@ -25,10 +25,10 @@ func validURL(text string) error {
 	return nil
 }
 
-// Same as AuthListen or CDNListen makes the token service or the CDN use the registry's listener.
+// Same is a value for AuthListen or CDNListen that makes the service share the registry's listener.
 const Same = "same"
 
-// withDefaults returns c with the values of Default for empty fields.
+// withDefaults returns c with its empty fields filled in from Default.
 func (c Config) withDefaults() Config {
 	d := Default()
 	if c.Network == nil {
@@ -91,35 +91,35 @@ func Default() Config {
 }
 
 // Config describes the registry to imitate. The zero value is a small Docker Hub: three listeners on free ports of
-// 127.0.0.1, tokens for everybody, redirects for blobs, no pull limit, content in memory.
+// 127.0.0.1, anonymous tokens, redirects for blobs, no pull limit, content in memory.
 type Config struct {
-	// Listen, AuthListen and CDNListen are TCP addresses; empty is 127.0.0.1 with a free port.
-	// AuthListen and CDNListen may be Same. AdminListen opens the admin API; empty: none.
+	// Listen, AuthListen and CDNListen are TCP addresses that default to a free port on 127.0.0.1. AuthListen and
+	// CDNListen may be Same. AdminListen, if set, enables the admin API.
 	Listen, AuthListen, CDNListen, AdminListen string
-	// Network opens those addresses, except AdminListen. nil: hostnet.OS.
+	// Network is used for all listeners except the admin API. The default is hostnet.OS.
 	Network hostnet.Network
 	// RegistryListener, AuthListener and CDNListener, if set, are used instead of the addresses
 	// (they may live in another network namespace). The Hub closes them.
 	RegistryListener, AuthListener, CDNListener net.Listener
-	// RegistryURL, AuthURL and CDNURL are the URLs that clients use, such as "https://auth.docker.io".
-	// Empty: the listener's address, with the request's host if the listener is bound to all addresses.
+	// RegistryURL, AuthURL and CDNURL are the URLs that clients use, such as "https://auth.docker.io". The default is
+	// the listener's address, with the request's host if the listener is bound to all addresses.
 	RegistryURL, AuthURL, CDNURL string
 	// TLS, if set, is used on all three listeners (not on the admin API).
 	TLS *tls.Config
 
-	// Backend is the URL of another registry that keeps the content. Empty: the Hub keeps it.
+	// Backend is the URL of a registry that stores the content. If empty, the Hub stores the content itself.
 	Backend string
-	// Dir is the directory for pushed blobs. Empty: they stay in memory. Start reads nothing from it,
-	// and Close removes only incomplete uploads.
+	// Dir is the directory for pushed blobs. If empty, they are kept in memory. Start reads nothing from it, and Close
+	// removes only incomplete uploads.
 	Dir string
 
-	// AuthOff makes it a plain registry without tokens, such as a second upstream.
+	// AuthOff disables authentication, for example to simulate a second, plain upstream.
 	AuthOff bool
-	// Service is the token service's name; empty: "registry.docker.io".
+	// Service is the token service's name. The default is "registry.docker.io".
 	Service string
-	// TokenTTL is the lifetime of a token. 0: 300 s, as at Docker Hub.
+	// TokenTTL is the lifetime of a token. The default is 300 s, as at Docker Hub.
 	TokenTTL time.Duration
-	// Users maps names to passwords. Users may push; with AuthOff everybody may. SetPassword changes them.
+	// Users maps names to passwords. Users may push; with AuthOff any client may. See also SetPassword.
 	Users map[string]string
 	// Private maps a repository to the users that may pull it. All others are public. SetReaders and SetPublic change
 	// that.
@@ -129,25 +129,23 @@ type Config struct {
 	// Hide makes the registry answer 404 instead of 401 for private repositories that the user may not read.
 	Hide bool
 
-	// NoRedirect answers blob GETs itself instead of redirecting to the CDN.
+	// NoRedirect makes the registry serve blobs directly instead of redirecting to the CDN.
 	NoRedirect bool
-	// RedirectTTL is the lifetime of a redirect's URL. 0: 10 minutes.
+	// RedirectTTL is the lifetime of a redirect's URL. The default is 10 minutes.
 	RedirectTTL time.Duration
-	// RedirectManifests redirects GET and HEAD of manifests to the CDN, by URLs that are signed for GET only.
+	// RedirectManifests redirects manifest GET and HEAD requests to CDN URLs that are signed for GET only.
 	RedirectManifests bool
-	// TagCursors makes the links between pages of tags have a long parameter of their own, "cursor", instead of n and
-	// last.
+	// TagCursors makes tag pagination links use a long "cursor" parameter instead of n and last.
 	TagCursors bool
-	// NoReferrersAPI answers 404 to /referrers/, as registries before OCI 1.1 do.
+	// NoReferrersAPI makes the registry return 404 for /referrers/, as registries before OCI 1.1 do.
 	NoReferrersAPI bool
-	// PullLimit is the number of manifest GETs that one source (a user or an address) may send in
-	// PullWindow. Further ones get status 429. 0: no limit and no rate-limit headers.
+	// PullLimit is the number of manifest GETs that one source (a user or an address) may send in PullWindow.
+	// Additional requests receive status 429. Zero disables the limit and the rate-limit headers.
 	PullLimit int
-	// PullWindow is the period of PullLimit. 0: 6 h, as at Docker Hub.
+	// PullWindow is the period of PullLimit. The default is 6 h, as at Docker Hub.
 	PullWindow time.Duration
-	// MaxDownloads is the number of blob GETs that the CDN answers at the same time. Further ones get status 429. 0: no
-	// limit.
+	// MaxDownloads limits concurrent blob GETs on the CDN. Additional requests receive status 429. Zero means no limit.
 	MaxDownloads int
-	// Rate limits the total rate of blob bytes, in bytes per second. 0: no limit.
+	// Rate limits the combined blob throughput, in bytes per second. Zero means no limit.
 	Rate int64
 }

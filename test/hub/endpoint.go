@@ -75,7 +75,7 @@ func (c *conn) Close() error {
 	return c.Conn.Close()
 }
 
-// endpointName identifies one of the three servers that form Docker Hub for a client.
+// endpointName identifies the registry, the token service or the CDN.
 type endpointName int
 
 // endpoint is a listener with its server and open connections.
@@ -86,7 +86,7 @@ type endpoint struct {
 	addr     net.Addr
 	external bool // the listener came from the caller and cannot be opened again
 	server   *http.Server
-	wg       sync.WaitGroup // the serving goroutine and one count for each connection
+	wg       sync.WaitGroup // tracks the serving goroutine and each connection
 
 	mu          sync.Mutex
 	ln          net.Listener // nil while the port is closed
@@ -229,14 +229,14 @@ func (e *endpoint) scheme() string {
 	return "http"
 }
 
-// listener counts connections, and resets them while the endpoint has the fault Down.
+// listener counts connections, and resets them while a Down fault is active.
 type listener struct {
 	net.Listener
 	end *endpoint
 }
 
-// conn counts the bytes on a connection. It counts them before writing and corrects the count afterwards, so that a
-// client that has read a response also finds it counted. It implements io.ReaderFrom, so that sendfile works.
+// conn counts the bytes on a connection. It counts them before writing and corrects the count afterwards, so that the
+// statistics include any response that a client has read. It implements io.ReaderFrom, so that sendfile works.
 type conn struct {
 	net.Conn
 	end *endpoint

@@ -5,7 +5,7 @@ import (
 	"net/http"
 )
 
-// writeError answers with the registry's error body.
+// writeError writes an error response in the registry API format.
 func writeError(w http.ResponseWriter, status int, code, message string) {
 	writeErrorDetail(w, status, code, message, nil)
 }

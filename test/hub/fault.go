@@ -40,8 +40,8 @@ func (s *faultSet) all() []*activeFault {
 // Effect is the effect of a fault on a request.
 type Effect string
 
-// Effects, with the fields of Fault that they use. Offsets are positions in the blob and not in the response, so that
-// a resumed download meets the same fault at the same byte.
+// Effects, with the fields of Fault that they use. Offsets are positions in the blob and not in the response, so that a
+// resumed download encounters the same fault at the same byte.
 const (
 	Slow        Effect = "slow"         // Rate: the body is sent at this rate in bytes per second
 	Delay       Effect = "delay"        // Wait: delay before the headers
@@ -62,22 +62,23 @@ const (
 	SlowSeek    Effect = "slow-seek"    // Rate: a range starts after the bytes before it were skipped at this rate
 	Expired     Effect = "expired"      // only for Redirect: the URL has already expired
 	Down        Effect = "down"         // all connections of the endpoint for Kind are reset
-	Refuse      Effect = "refuse"       // like Down, but the port is closed; not for listeners of the caller
+	Refuse      Effect = "refuse"       // like Down, but closes the port; not for caller-supplied listeners
 )
 
-// Fault is an effect on selected requests. Faults of kind Any apply to every request before its token is checked, all
-// others only to permitted requests.
+// A Fault applies an Effect to matching requests. Faults of kind Any apply before authorization; all other kinds apply
+// only to authorized requests.
 type Fault struct {
 	// Kind, Method, Repo and Ref select requests; empty fields match all. Ref is a tag or a digest.
 	Kind   Kind
 	Method string
 	Repo   string
 	Ref    string
-	// From selects the requests of one IP address, and Anonymous those that the registry or the token service gets
-	// without a user's credential.
+	// From matches requests from one IP address. Anonymous matches registry and token requests that carry no user
+	// credentials, including those with an anonymous token.
 	From      string
 	Anonymous bool
-	// Count is the number of affected requests (for Down: connections). 0: all until the fault is cleared.
+	// Count is the number of requests to affect (connections, for Down). If zero, the fault applies until it is
+	// cleared.
 	Count int
 
 	Do     Effect
@@ -209,7 +210,7 @@ func (s *faultSet) clear(id string) []*activeFault {
 }
 
 // take returns the faults for which pick returns true, and decrements their counts. A fault whose count has reached 0
-// is not returned again, but stays in the set, so that clearing it ends hanging requests.
+// is not returned again, but stays in the set, so that clearing it unblocks hanging requests.
 func (s *faultSet) take(pick func(f Fault) bool) []*activeFault {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -224,7 +225,7 @@ func (s *faultSet) take(pick func(f Fault) bool) []*activeFault {
 	return met
 }
 
-// findFault returns the first fault with an effect, or nil.
+// findFault returns the first fault with the given effect, or nil.
 func findFault(met []*activeFault, do Effect) *activeFault {
 	for _, f := range met {
 		if f.Do == do {
@@ -260,7 +261,7 @@ func (h *Hub) AddFault(f Fault) (string, error) {
 	return added.id, nil
 }
 
-// MustFault is AddFault for tests. It panics for an invalid fault.
+// MustFault is like AddFault but panics on error.
 func (h *Hub) MustFault(f Fault) string {
 	id, err := h.AddFault(f)
 	if err != nil {
@@ -334,7 +335,7 @@ func (h *Hub) endpointsOf(kind Kind) []*endpoint {
 // connectionFaults returns the faults that apply before the token is checked.
 func (h *Hub) connectionFaults(q request) []*activeFault { return h.takeFaults(q, true) }
 
-// requestFaults returns the faults that apply to a permitted request.
+// requestFaults returns the faults that apply to an authorized request.
 func (h *Hub) requestFaults(q request) []*activeFault { return h.takeFaults(q, false) }
 
 func (h *Hub) takeFaults(q request, wantAny bool) []*activeFault {

@@ -14,7 +14,6 @@ func (w *statusWriter) WriteHeader(status int) {
 	w.ResponseWriter.WriteHeader(status)
 }
 
-// maxManifest is the size limit of a manifest.
 const maxManifest = 4 << 20
 
 // serveHTTP passes a request to the token service, the CDN or the registry.
@@ -33,7 +32,7 @@ func (e *endpoint) serveHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// serveRegistry answers a request to the registry: faults first, then permissions, the pull limit and the content.
+// serveRegistry applies faults, checks permissions and the pull limit, and then serves the content.
 func (h *Hub) serveRegistry(w http.ResponseWriter, r *http.Request) {
 	q := parseV2(r.Method, r.URL.Path)
 	q.from, q.anonymous = hostname(r.RemoteAddr), h.isAnonymous(r)

@@ -1,7 +1,7 @@
-// Package hub is a stand-in for Docker Hub in tests: a token service, a registry and a CDN. It behaves towards
-// clients as Docker Hub does, counts all requests and bytes, and injects faults on request.
+// Package hub implements a mock Docker Hub for tests: a token service, a registry and a CDN. It counts all requests and
+// bytes (see Stats) and can inject faults (see Fault). Begin with Start, which creates a Hub from a Config.
 //
-// The Hub keeps the content itself (Put methods, or a push over HTTP), or forwards requests to another registry
+// The Hub stores the content itself (Put methods, or a push over HTTP), or forwards requests to another registry
 // (Config.Backend), such as the program in tools/distribution. Clients see the same features either way: Bearer tokens
 // with scopes, private repositories, redirects of blobs to signed URLs that expire, rate-limit headers, and a
 // rate-limited network link. Package images creates content.
@@ -23,7 +23,7 @@ import (
 	"github.com/opencontainers/go-digest"
 )
 
-// Hub is a running stand-in for Docker Hub. Close stops it.
+// Hub is a running mock Docker Hub. Close stops it.
 type Hub struct {
 	cfg         Config
 	endpoints   [endpointCount]*endpoint // elements may be equal, see Same
@@ -36,7 +36,7 @@ type Hub struct {
 	accounts    *accounts
 	faults      faultSet
 	stats       *counters
-	downloads   atomic.Int64                // blob GETs that the CDN answers now
+	downloads   atomic.Int64                // blob GETs in progress on the CDN
 	networkLink atomic.Pointer[networkLink] // nil: unlimited
 	key         []byte                      // signs tokens and redirects
 
@@ -112,8 +112,8 @@ func (h *Hub) openEndpoints() error {
 	return h.openAdmin()
 }
 
-// serve starts the servers. Requests end with the Hub and not with a caller's context, so they get a context of their
-// own.
+// serve starts the servers. Requests use a separate base context because their lifetime is tied to the Hub, not to the
+// caller.
 func (h *Hub) serve() {
 	ctx, cancel := context.WithCancel(context.Background())
 	h.cancel = cancel
@@ -208,7 +208,7 @@ func (h *Hub) CloseConnections() {
 	}
 }
 
-// SetRate limits the total rate of all blob bytes. 0 means no limit.
+// SetRate limits the combined blob throughput. Zero means no limit.
 func (h *Hub) SetRate(bytesPerSecond int64) {
 	if bytesPerSecond <= 0 {
 		h.networkLink.Store(nil)
@@ -220,7 +220,7 @@ func (h *Hub) SetRate(bytesPerSecond int64) {
 // errBackend is returned by the Put and Delete methods when another registry keeps the content.
 var errBackend = errors.New("another registry keeps the content: push to that one")
 
-// PutBlob stores a blob in a repository and returns its digest. It fails with Config.Backend.
+// PutBlob stores a blob in a repository and returns its digest. It fails if Config.Backend is set.
 func (h *Hub) PutBlob(repo string, data []byte) (digest.Digest, error) {
 	if h.memory == nil {
 		return "", errBackend
@@ -230,8 +230,8 @@ func (h *Hub) PutBlob(repo string, data []byte) (digest.Digest, error) {
 	return d, nil
 }
 
-// PutBlobFile adds the file at path as a blob. The file must not change while the Hub runs. The digest is not
-// checked: with a wrong one the Hub serves wrong bytes. It fails with Config.Backend and for an invalid digest.
+// PutBlobFile adds the file at path as a blob. The file must not change while the Hub runs. The digest is not verified,
+// so a mismatch makes the Hub serve corrupt data. It fails if Config.Backend is set or d is malformed.
 func (h *Hub) PutBlobFile(repo string, d digest.Digest, path string, size int64) error {
 	if h.memory == nil {
 		return errBackend
@@ -244,7 +244,7 @@ func (h *Hub) PutBlobFile(repo string, d digest.Digest, path string, size int64)
 }
 
 // PutManifest stores a manifest and returns its digest. reference is a tag to set, the manifest's digest, or "". It
-// does not check that the blobs exist. It fails with Config.Backend and for a wrong digest.
+// does not check that the blobs exist. It fails if Config.Backend is set or the digest does not match.
 func (h *Hub) PutManifest(repo, reference, mediaType string, raw []byte) (digest.Digest, error) {
 	if h.memory == nil {
 		return "", errBackend
@@ -257,7 +257,7 @@ func (h *Hub) PutManifest(repo, reference, mediaType string, raw []byte) (digest
 	return d, nil
 }
 
-// DeleteTag removes a tag but keeps the manifest. It fails with Config.Backend.
+// DeleteTag removes a tag but keeps the manifest. It fails if Config.Backend is set.
 func (h *Hub) DeleteTag(repo, tag string) error {
 	if h.memory == nil {
 		return errBackend
@@ -266,7 +266,7 @@ func (h *Hub) DeleteTag(repo, tag string) error {
 	return nil
 }
 
-// DeleteBlob removes a blob from a repository. It fails with Config.Backend.
+// DeleteBlob removes a blob from a repository. It fails if Config.Backend is set.
 func (h *Hub) DeleteBlob(repo string, d digest.Digest) error {
 	if h.memory == nil {
 		return errBackend

@@ -25,7 +25,7 @@ type manifest struct {
 	raw       []byte
 }
 
-// blob is the bytes of a blob: data, or the file at path.
+// A blob's content is stored either in data or in the file at path.
 type blob struct {
 	data []byte
 	path string
@@ -149,7 +149,7 @@ func (m *memory) addRepoLink(repo string, d digest.Digest, b *blob) {
 	m.repo(repo).blobs[d] = true
 }
 
-// mount links a blob of one repository into another. It returns false when the first does not have it.
+// mount links blob d into repo. It returns false if the source repository does not contain the blob.
 func (m *memory) mount(repo, from string, d digest.Digest) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -178,7 +178,7 @@ func (m *memory) deleteManifest(repo, reference string) bool {
 	return ok
 }
 
-// tags returns the sorted tags of a repository, or false when that does not exist.
+// tags returns the sorted tags of a repository, or false if the repository does not exist.
 func (m *memory) tags(repo string) (tags []string, ok bool) {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
@@ -189,7 +189,7 @@ func (m *memory) tags(repo string) (tags []string, ok bool) {
 	return slices.Sorted(maps.Keys(r.tags)), true
 }
 
-// ServeHTTP answers the requests that the front has permitted.
+// ServeHTTP serves requests that the Hub has already authorized.
 func (m *memory) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	q := parseV2(r.Method, r.URL.Path)
 	switch q.kind {

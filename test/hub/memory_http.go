@@ -100,7 +100,7 @@ func (m *memory) getBlob(w http.ResponseWriter, r *http.Request, d digest.Digest
 	http.ServeContent(w, r, "", time.Time{}, content)
 }
 
-// serveTags answers a page of tags, in order, with a Link to the next.
+// serveTags serves a sorted page of tags, with a Link header for the next page.
 func (m *memory) serveTags(w http.ResponseWriter, r *http.Request, q request) {
 	tags, ok := m.tags(q.repo)
 	if !ok {

@@ -25,7 +25,7 @@ func reservePort(addr net.Addr) *placeholder {
 		return nil
 	}
 	unix.CloseOnExec(fd)
-	// SO_REUSEADDR permits binding in spite of old connections. Afterwards no other program may use the port.
+	// Set SO_REUSEADDR to bind despite lingering connections, then clear it so that no other program can bind.
 	_ = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1)
 	if err := unix.Bind(fd, &unix.SockaddrInet4{Port: tcp.Port, Addr: [4]byte(tcp.IP.To4())}); err != nil {
 		_ = unix.Close(fd)
@@ -35,7 +35,7 @@ func reservePort(addr net.Addr) *placeholder {
 	return &placeholder{fd}
 }
 
-// release frees the port. It may be called on nil, and twice.
+// release frees the port. It is idempotent and accepts a nil receiver.
 func (p *placeholder) release() {
 	if p != nil && p.fd >= 0 {
 		_ = unix.Close(p.fd)

@@ -9,7 +9,7 @@ import (
 	"sync"
 )
 
-// proxy is a backend that is another registry. It passes bytes on unchanged.
+// proxy is a backend that forwards requests to another registry without modifying the content.
 type proxy struct {
 	httputil.ReverseProxy
 	transport *http.Transport
@@ -34,7 +34,7 @@ func newProxy(backend string) *proxy {
 		BufferPool: &buffers{pool: sync.Pool{New: func() any { return make([]byte, 256<<10) }}},
 		ErrorLog:   log.New(io.Discard, "", 0),
 		ModifyResponse: func(r *http.Response) error {
-			// The front sets this header itself.
+			// serveRegistry has already set this header.
 			r.Header.Del("Docker-Distribution-Api-Version")
 			return nil
 		},
@@ -47,7 +47,6 @@ func newProxy(backend string) *proxy {
 
 func (p *proxy) close() { p.transport.CloseIdleConnections() }
 
-// buffers is a pool of copy buffers for the reverse proxy.
 type buffers struct{ pool sync.Pool }
 
 func (b *buffers) Get() []byte { return b.pool.Get().([]byte) }

@@ -7,11 +7,11 @@ import (
 	"time"
 )
 
-// maxUnlimitedWrite limits the bytes of one write without a rate limit: few enough for a live count, enough for
-// sendfile.
+// maxUnlimitedWrite is the maximum write size when there is no rate limit. It is small enough to keep the counters
+// current and large enough to benefit from sendfile.
 const maxUnlimitedWrite = 1 << 20
 
-// maxCatchUp is the longest delay of a writer that the link makes up for. After a longer pause the link counts as
+// maxCatchUp is the longest writer delay that the link compensates for. After a longer pause, the link is considered
 // idle.
 const maxCatchUp = 20 * time.Millisecond
 
@@ -25,7 +25,7 @@ type networkLink struct {
 	idleAt time.Time // time when all reserved bytes are sent
 }
 
-// reserve reserves the time for n bytes, and returns the time when they are sent.
+// reserve schedules the transmission of n bytes and returns its completion time.
 func (l *networkLink) reserve(n int) time.Time {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -36,7 +36,7 @@ func (l *networkLink) reserve(n int) time.Time {
 	return l.idleAt
 }
 
-// wait reserves the time for n bytes and blocks until they are sent. It fails when ctx ends.
+// wait blocks until the simulated transmission of n bytes completes or ctx is done.
 func (l *networkLink) wait(ctx context.Context, n int) error {
 	pause := time.Until(l.reserve(n))
 	if pause <= 0 {
@@ -69,7 +69,6 @@ func (a *response) networkLinks() [2]*networkLink {
 	return both
 }
 
-// maxWrite returns the size limit of one write.
 func (a *response) maxWrite() int {
 	n := maxUnlimitedWrite
 	for _, l := range a.networkLinks() {

@@ -12,7 +12,7 @@ import (
 
 func newReferrers() *referrers { return &referrers{bySubject: map[string][]v1.Descriptor{}} }
 
-// serve answers the referrers API of the OCI distribution specification.
+// serve implements the referrers API of the OCI distribution specification.
 func (s *referrers) serve(w http.ResponseWriter, r *http.Request, q request) {
 	if _, err := digest.Parse(q.ref); err != nil {
 		writeError(w, http.StatusBadRequest, "DIGEST_INVALID", err.Error())
@@ -41,7 +41,7 @@ func (s *referrers) serve(w http.ResponseWriter, r *http.Request, q request) {
 	_, _ = w.Write(raw)
 }
 
-// referrers records the manifests with a subject, by repository. It belongs to the front, because not every backend
+// referrers records the manifests with a subject, by repository. The Hub tracks them itself because not every backend
 // supports the referrers API.
 type referrers struct {
 	mu        sync.Mutex

@@ -8,8 +8,8 @@ import (
 // Kind is the type of a request.
 type Kind string
 
-// Types of requests. Blob is the request that the bytes are sent for: to the CDN, or to the registry for HEAD and
-// without redirects. Redirect is the GET of a blob at the registry that is redirected to the CDN.
+// Request kinds. Blob is a blob request that is served directly: by the CDN, or by the registry for HEAD requests and
+// when redirects are disabled. Redirect is a blob GET that the registry redirects to the CDN.
 const (
 	Any       Kind = ""
 	Ping      Kind = "ping"
@@ -24,7 +24,6 @@ const (
 	unknown   Kind = "unknown"
 )
 
-// request is a parsed request.
 type request struct {
 	kind   Kind
 	method string
@@ -40,7 +39,7 @@ func (q request) writes() bool {
 	return q.kind == Upload || (q.method != http.MethodGet && q.method != http.MethodHead)
 }
 
-// reference returns the name of the requested content for the counters.
+// reference returns the request's key in Stats.Manifests.
 func (q request) reference() string {
 	if strings.Contains(q.ref, ":") {
 		return q.repo + "@" + q.ref

@@ -18,7 +18,7 @@ type response struct {
 	q      request
 	faults []*activeFault
 
-	fromCDN bool // a CDN serves files, and knows no digests
+	fromCDN bool // CDN responses omit Docker-Content-Digest
 
 	started   bool
 	body      bool  // status 200 or 206, so faults of the body apply
@@ -146,7 +146,7 @@ func (a *response) start(code int) {
 	}
 }
 
-// finish appends bytes if a fault has announced too long a body.
+// finish pads the body if a WrongLength fault increased Content-Length.
 func (a *response) finish() {
 	f := findFault(a.faults, WrongLength)
 	if f == nil || f.At <= 0 || !a.body || a.q.method == http.MethodHead {
@@ -174,7 +174,7 @@ func (a *response) writeSome(p []byte) (int, error) {
 	return n, err
 }
 
-// count counts bytes of a blob before they are written, so that a client that has received them finds them counted.
+// count records blob bytes before they are written, so that the statistics never lag behind the client.
 func (a *response) count(n int64) {
 	if a.isBlobBody() {
 		a.hub.stats.blobWritten(a.q.ref, n)
@@ -214,7 +214,7 @@ func (a *response) nextWriteSize(n int) int {
 	return min(n, a.maxWrite())
 }
 
-// applyFlips returns p, or a copy with the byte that a fault inverts.
+// applyFlips returns p, or a corrupted copy if a FlipAt fault falls within it.
 func (a *response) applyFlips(p []byte) []byte {
 	for _, f := range a.faults {
 		if f.Do == FlipAt && a.body && f.At >= a.pos && f.At < a.pos+int64(len(p)) {

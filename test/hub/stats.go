@@ -80,8 +80,8 @@ func (c *counters) snapshot() Stats {
 
 // Stats contains the counters since the start or the last Reset.
 type Stats struct {
-	// SocketBytes counts all bytes written to clients: headers, bodies and TLS records, without the admin API. Sockets
-	// contains the parts of registry, auth and cdn.
+	// SocketBytes counts all bytes written to clients: headers, bodies and TLS records, excluding the admin API.
+	// Sockets breaks the total down by "registry", "auth" and "cdn".
 	SocketBytes int64            `json:"socket_bytes"`
 	Sockets     map[string]int64 `json:"sockets"`
 	// SocketBytesRead counts all bytes read from clients.
@@ -90,15 +90,15 @@ type Stats struct {
 	Connections int64 `json:"connections"`
 	// BlobBytes is the sum of all blob bodies written.
 	BlobBytes int64 `json:"blob_bytes"`
-	// Blobs is by digest.
+	// Blobs is keyed by digest.
 	Blobs map[string]BlobStats `json:"blobs"`
-	// Manifests is by reference, such as "library/app:1" or "library/app@sha256:…".
+	// Manifests is keyed by reference, such as "library/app:1" or "library/app@sha256:…".
 	Manifests map[string]ManifestStats `json:"manifests"`
-	// ByUser is by name; "" stands for anonymous requests.
+	// ByUser is keyed by user name; "" stands for anonymous requests.
 	ByUser map[string]UserStats `json:"by_user"`
-	// ByUserAgent counts permitted requests by their User-Agent header.
+	// ByUserAgent counts authorized requests by their User-Agent header.
 	ByUserAgent map[string]int64 `json:"by_user_agent"`
-	// ManifestGets counts for the pull limit; HEAD requests do not.
+	// ManifestGets is the number of manifest GETs. Unlike HEAD requests, they count towards the pull limit.
 	ManifestGets  int64 `json:"manifest_gets"`
 	ManifestHeads int64 `json:"manifest_heads"`
 	Redirects     int64 `json:"redirects"`
@@ -126,11 +126,11 @@ type BlobStats struct {
 
 // UserStats counts the requests of one user.
 type UserStats struct {
-	Requests int64 `json:"requests"` // permitted requests to the registry
+	Requests int64 `json:"requests"` // authorized requests to the registry
 	Tokens   int64 `json:"tokens"`   // token requests, including those with a wrong password
 }
 
-// counters contains the values for Stats. Those that change with every write are atomic.
+// counters backs Stats. Values that change on every write are atomic.
 type counters struct {
 	connections atomic.Int64
 	read        atomic.Int64
@@ -148,7 +148,7 @@ func (c *counters) change(f func(s *Stats)) {
 	f(&c.s)
 }
 
-// countRequest counts a permitted request.
+// countRequest counts an authorized request.
 func (c *counters) countRequest(q request, r *http.Request) {
 	c.change(func(s *Stats) {
 		s.ByUserAgent[r.UserAgent()]++

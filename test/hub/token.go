@@ -35,7 +35,7 @@ func (h *Hub) signToken(c claims) string {
 type claims struct {
 	Issuer   string   `json:"iss"`
 	User     string   `json:"sub"` // "": anonymous
-	ID       string   `json:"jti"` // makes two tokens of the same second differ
+	ID       string   `json:"jti"` // distinguishes tokens issued in the same second
 	Audience string   `json:"aud"`
 	Issued   int64    `json:"iat"`
 	Expires  int64    `json:"exp"` // Unix time in seconds
@@ -116,7 +116,7 @@ func (h *Hub) authenticate(r *http.Request) (string, error) {
 	return name, h.accounts.check(name, password)
 }
 
-// issueToken returns a token for those of the requested scopes that user is allowed.
+// issueToken returns a token for the requested scopes, limited to the user's permissions.
 func (h *Hub) issueToken(user string, scopes []string) tokenAnswer {
 	issued := time.Now().UTC()
 	c := claims{
@@ -137,7 +137,7 @@ func (h *Hub) issueToken(user string, scopes []string) tokenAnswer {
 	}
 }
 
-// grantScope parses a scope such as "repository:library/app:pull,push" and returns the part that user is allowed.
+// grantScope parses a scope such as "repository:library/app:pull,push" and returns the subset granted to user.
 func (h *Hub) grantScope(user, scope string) (access, bool) {
 	kind, rest, _ := strings.Cut(scope, ":")
 	at := strings.LastIndex(rest, ":")
@@ -160,7 +160,7 @@ func (h *Hub) mac(text string) string {
 	return base64.RawURLEncoding.EncodeToString(m.Sum(nil))
 }
 
-// readToken returns the claims of a token. It fails for a wrong signature and an expired or revoked token.
+// readToken returns the claims of a token. It fails if the token is incorrectly signed, expired or revoked.
 func (h *Hub) readToken(token string) (claims, error) {
 	var c claims
 	at := strings.LastIndex(token, ".")

@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// cdnManifestPrefix starts the paths of manifests at the CDN.
+// cdnManifestPrefix is the CDN path prefix for manifests.
 const cdnManifestPrefix = "/registry-v2/manifests/"
 
 // redirectManifest redirects a request for a manifest to the CDN. The URL is signed for GET.
@@ -17,7 +17,7 @@ func (h *Hub) redirectManifest(w http.ResponseWriter, r *http.Request) {
 	http.Redirect(w, r, h.publicURL(cdnEndpoint, r)+path+"?signature="+h.mac("GET "+path), http.StatusTemporaryRedirect)
 }
 
-// serveStoredManifest answers requests with URLs of redirectManifest.
+// serveStoredManifest serves the URLs issued by redirectManifest.
 func (h *Hub) serveStoredManifest(w http.ResponseWriter, r *http.Request) {
 	if !hmac.Equal([]byte(h.mac(r.Method+" "+r.URL.Path)), []byte(r.URL.Query().Get("signature"))) {
 		http.Error(w, "SignatureDoesNotMatch", http.StatusForbidden)
@@ -48,9 +48,8 @@ func cursorLinkHeader(link string) string {
 	return "<" + u.String() + `>; rel="next"`
 }
 
-// cursorQuery returns the usual parameters for a page of tags from those that a client has sent. Without a cursor, the
-// page is the first one.
+// cursorQuery converts a cursor to the standard n and last parameters. A missing cursor selects the first page.
 func cursorQuery(given url.Values) url.Values {
-	text, _ := base64.URLEncoding.DecodeString(given.Get("cursor")) // an invalid one leads to the first page
+	text, _ := base64.URLEncoding.DecodeString(given.Get("cursor")) // an invalid cursor selects the first page
 	return url.Values{"n": {cursorPage}, "last": {strings.TrimSpace(string(text))}}
 }

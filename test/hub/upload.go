@@ -106,7 +106,7 @@ func (u *upload) finish(dir string, d digest.Digest) (*blob, error) {
 	return b, nil
 }
 
-// check returns errDigest when the bytes do not match d. For another algorithm than SHA-256 it reads them again.
+// check returns errDigest when the bytes do not match d. For algorithms other than SHA-256, it rereads the content.
 func (u *upload) check(b *blob, d digest.Digest) error {
 	if d.Algorithm() == digest.SHA256 {
 		if digest.NewDigest(digest.SHA256, u.hash) != d {
@@ -137,7 +137,7 @@ func (u *upload) drop() {
 	}
 }
 
-// serveUpload answers the requests of an upload: one POST with the whole blob, or POST, any number of PATCH, and PUT.
+// serveUpload handles both single-POST uploads and upload sessions (POST, any number of PATCH requests, then PUT).
 func (m *memory) serveUpload(w http.ResponseWriter, r *http.Request, q request) {
 	switch q.method {
 	case http.MethodPost:

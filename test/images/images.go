@@ -1,8 +1,9 @@
-// Package images makes container images without a container engine. Layers are tar archives of random bytes or of files
-// on this machine. Images can be pushed over HTTP, or added to a stand-in for Docker Hub in this process.
+// Package images builds container images without a container engine. Layers are tar archives of random bytes or of
+// files on this machine. Images can be pushed over HTTP, or added to an in-process mock registry. Start with Build,
+// which creates an Image from a Spec.
 //
 // All blobs are written to blobs/<algorithm>/<hex> below a directory that the caller chooses. Large layers need little
-// memory. The same seed gives the same bytes. Images are immutable and may be used by many goroutines at once.
+// memory. The same seed gives the same bytes. Images are immutable and safe for concurrent use.
 package images
 
 import (
@@ -31,24 +32,24 @@ const (
 	DockerLayerZstd    = "application/vnd.docker.image.rootfs.diff.tar.zstd"
 )
 
-// A Blob is a descriptor with the file that has its content.
+// A Blob is a descriptor and the path of the file that holds its content.
 type Blob struct {
 	v1.Descriptor
 	Path     string
-	DiffID   digest.Digest // of a layer: the digest of the tar archive inside
-	TarBytes int64         // of a layer that Build has made: the size of that archive
+	DiffID   digest.Digest // digest of the uncompressed archive (layers only)
+	TarBytes int64         // size of the uncompressed archive (layers created by Build only)
 }
 
 // An Image is an image manifest with its blobs, or an index with its images.
 type Image struct {
-	v1.Descriptor // of the manifest
+	v1.Descriptor // describes the manifest
 	Raw           []byte
 	Config        Blob
 	Layers        []Blob
-	Children      []*Image // of an index
+	Children      []*Image // set only for an index
 }
 
-// Blobs returns the configurations and layers of the image and its children, each digest once.
+// Blobs returns the configurations and layers of the image and its children, without duplicates.
 func (i *Image) Blobs() []Blob {
 	var all []Blob
 	seen := map[digest.Digest]bool{}
@@ -63,7 +64,7 @@ func (i *Image) Blobs() []Blob {
 	return all
 }
 
-// Manifests returns this image after its children, in the order in which they can be pushed.
+// Manifests returns the image and its descendants in push order, children first.
 func (i *Image) Manifests() []*Image {
 	var all []*Image
 	i.each(func(image *Image) { all = append(all, image) })
@@ -102,11 +103,12 @@ func UniqueBytes(images ...*Image) int64 {
 type Layer struct {
 	// Files are paths of files and directories on this machine. They have the same paths in the layer.
 	Files []string
-	// Parents adds entries for the directories above the files, as in a layer that an engine has made.
+	// Parents adds entries for the files' parent directories, as container engines do.
 	Parents bool
-	// Write writes a tar archive of the caller's making, instead of Files.
+	// Write, if set, writes a custom tar archive. It takes precedence over Files.
 	Write func(io.Writer) error
-	// Size is the size of an uncompressed blob, at least 2,048. A compressed one is slightly larger.
+	// Size is the uncompressed size of a random layer, at least 2,048 bytes. Compression makes the layer slightly
+	// larger.
 	Size int64
 	Seed uint64
 }
@@ -137,7 +139,7 @@ type Spec struct {
 	Annotations map[string]string
 }
 
-// Random makes an OCI image with uncompressed layers of the given sizes. Each seed gives other layers.
+// Random builds an OCI image with uncompressed layers of the given sizes. Different seeds produce different layers.
 func Random(dir string, seed uint64, sizes ...int64) (*Image, error) {
 	return Build(context.Background(), dir, Spec{Layers: RandomLayers(seed, sizes...)})
 }
@@ -151,7 +153,7 @@ func RandomLayers(seed uint64, sizes ...int64) []Layer {
 	return layers
 }
 
-// Build makes an image and writes its blobs below dir. It fails when a file cannot be read or written, or when the
+// Build creates an image and writes its blobs below dir. It fails when a file cannot be read or written, or when the
 // format does not support the packing.
 func Build(ctx context.Context, dir string, spec Spec) (*Image, error) {
 	f := formatOf(spec.Docker)
@@ -175,7 +177,7 @@ func Build(ctx context.Context, dir string, spec Spec) (*Image, error) {
 	return Assemble(dir, spec, layers)
 }
 
-// Assemble makes an image of existing layers. It ignores spec.Layers and spec.Packing.
+// Assemble builds an image from existing layers. It ignores spec.Layers and spec.Packing.
 func Assemble(dir string, spec Spec, layers []Blob) (*Image, error) {
 	f := formatOf(spec.Docker)
 	config, err := writeConfig(dir, spec, layers)
@@ -197,8 +199,7 @@ func Assemble(dir string, spec Spec, layers []Blob) (*Image, error) {
 	return image, nil
 }
 
-// Index makes an index of images. It is a manifest list when the first image is a Docker image. It fails without
-// images.
+// Index builds an OCI index, or a manifest list if the first child is a Docker image. At least one child is required.
 func Index(children ...*Image) (*Image, error) {
 	if len(children) == 0 {
 		return nil, errors.New("make index: no images")
@@ -244,7 +245,7 @@ func Artifact(dir string, subject *Image, artifactType, mediaType string, data [
 	return image, nil
 }
 
-// Attestation makes the provenance that BuildKit lists in an index beside the image subject.
+// Attestation builds a provenance attestation for subject, like those that BuildKit adds to an index.
 func Attestation(dir string, subject *Image) (*Image, error) {
 	raw := fmt.Appendf(nil, `{"subject":[{"digest":{"sha256":%q}}]}`, subject.Digest.Encoded())
 	statement, err := writeBlob(dir, raw)
@@ -263,13 +264,13 @@ func Attestation(dir string, subject *Image) (*Image, error) {
 	return image, nil
 }
 
-// Signature makes a Sigstore bundle that refers to subject. Docker 29 pulls those of an attestation.
+// Signature builds a Sigstore bundle that refers to subject. Docker 29 pulls the signatures of attestations.
 func Signature(dir string, subject *Image) (*Image, error) {
 	const bundle = "application/vnd.dev.sigstore.bundle.v0.3+json"
 	return Artifact(dir, subject, bundle, bundle, fmt.Appendf(nil, `{"signs":%q}`, subject.Digest))
 }
 
-// finish returns an image with the manifest as JSON.
+// finish encodes manifest as JSON and wraps it in an Image.
 func finish(mediaType string, manifest any) (*Image, error) {
 	raw, err := json.MarshalIndent(manifest, "", "  ")
 	if err != nil {

@@ -24,7 +24,7 @@ import (
 	v1 "github.com/opencontainers/image-spec/specs-go/v1"
 )
 
-// bufferSize is how many bytes are generated, hashed and written at a time. They fit into the processor's cache.
+// bufferSize is how many bytes are generated, hashed and written at a time. It is small enough to fit in the CPU cache.
 const bufferSize = 256 << 10
 
 // tarBlock is the block size of tar. An archive with one file has a header and two closing blocks besides the content.
@@ -87,7 +87,6 @@ func writeBlob(dir string, data []byte) (Blob, error) {
 	return s.commit()
 }
 
-// writeLayer makes one layer below dir.
 func writeLayer(ctx context.Context, dir string, l Layer, p Packing) (Blob, error) {
 	s, err := newSink(dir)
 	if err != nil {
@@ -112,8 +111,8 @@ func (c *byteCount) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// pack writes the layer's compressed archive to s, and returns the digest of the uncompressed archive. tarBytes counts
-// that archive.
+// pack writes the layer's compressed archive to s, and returns the digest of the uncompressed archive. tarBytes
+// receives the uncompressed size.
 func pack(ctx context.Context, s *sink, l Layer, p Packing, tarBytes *byteCount) (digest.Digest, error) {
 	buffered := bufio.NewWriterSize(s, bufferSize)
 	packer, err := newPacker(buffered, p)
@@ -239,7 +238,7 @@ func tarFiles(ctx context.Context, w io.Writer, l Layer) error {
 	return t.Close()
 }
 
-// tarParents writes the directories above path that are not in seen, the outer ones first.
+// tarParents writes the parent directories of path that are not in seen, outermost first.
 func tarParents(t *tar.Writer, path string, seen map[string]bool) error {
 	dir := filepath.Dir(path)
 	if seen[dir] || dir == filepath.Dir(dir) {

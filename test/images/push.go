@@ -15,13 +15,13 @@ import (
 	"oras.land/oras-go/v2/registry/remote/auth"
 )
 
-// A Keeper stores blobs and manifests in this process. hub.Hub is one.
+// A Keeper stores blobs and manifests in this process. It is implemented by hub.Hub.
 type Keeper interface {
 	PutBlobFile(repo string, d digest.Digest, path string, size int64) error
 	PutManifest(repo, reference, mediaType string, raw []byte) (digest.Digest, error)
 }
 
-// AddTo adds the image to a keeper, which reads the blobs from their files. With an empty tag the image has no tag.
+// AddTo adds the image to a keeper, which reads the blobs from their files. If tag is empty, the image is untagged.
 func (i *Image) AddTo(k Keeper, repo, tag string) error {
 	for _, b := range i.Blobs() {
 		if err := k.PutBlobFile(repo, b.Digest, b.Path, b.Size); err != nil {
@@ -40,18 +40,18 @@ func (i *Image) AddTo(k Keeper, repo, tag string) error {
 	return nil
 }
 
-// Auth is the login for a push. The zero value pushes anonymously.
+// Auth holds the credentials for a push. The zero value pushes anonymously.
 type Auth struct{ User, Password string }
 
 // Push uploads the image to the registry at registryURL, such as "http://127.0.0.1:5000". It skips blobs that the
-// registry has, and answers Bearer and Basic challenges. With an empty tag the image has no tag.
+// registry has, and answers Bearer and Basic challenges. If tag is empty, the image is untagged.
 func Push(ctx context.Context, i *Image, registryURL, repo, tag string, who Auth) error {
 	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, WriteBufferSize: bufferSize}
 	defer transport.CloseIdleConnections()
 	return PushWith(ctx, &http.Client{Transport: transport}, i, registryURL, repo, tag, who)
 }
 
-// PushWith is like Push, and sends its requests with client.
+// PushWith is like Push but sends its requests with client.
 func PushWith(ctx context.Context, client *http.Client, i *Image, registryURL, repo, tag string, who Auth) error {
 	p, err := newPusher(client, registryURL, repo, who)
 	if err != nil {
@@ -78,7 +78,6 @@ func PushWith(ctx context.Context, client *http.Client, i *Image, registryURL, r
 	return nil
 }
 
-// A pusher uploads to one repository.
 type pusher struct {
 	base   *url.URL
 	repo   string
@@ -138,7 +137,7 @@ func (p *pusher) manifest(ctx context.Context, m *Image, reference string) error
 	return nil
 }
 
-// want is like do, and fails when the response has another status.
+// want is like do but fails unless the response has the given status.
 func (p *pusher) want(
 	ctx context.Context, status int, method, target, mediaType string, open func() (io.ReadCloser, error), size int64,
 ) (*http.Response, error) {
@@ -153,7 +152,7 @@ func (p *pusher) want(
 	return resp, nil
 }
 
-// do sends a request and returns the response with its body, which is short.
+// do sends a request and returns the response with up to 64 KiB of its body buffered.
 func (p *pusher) do(
 	ctx context.Context, method, target, mediaType string, open func() (io.ReadCloser, error), size int64,
 ) (*http.Response, error) {

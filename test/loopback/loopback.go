@@ -1,6 +1,6 @@
-// Package loopback gives each server of a test an IP address of its own.
+// Package loopback gives each test server its own IP address.
 //
-// All tests share the ports of 127.0.0.1. There, another test can take the port of a server that is stopped or has not
+// All tests share the ports of 127.0.0.1, so another test can take the port of a server that is stopped or has not
 // started yet.
 package loopback
 
@@ -10,8 +10,8 @@ import (
 	"runtime"
 )
 
-// Host returns a random one of eight million loopback addresses. Outside Linux it returns 127.0.0.1, which is the only
-// one there.
+// Host returns one of eight million loopback addresses at random. On systems other than Linux, it returns 127.0.0.1,
+// the only address available.
 func Host() string {
 	if runtime.GOOS != "linux" {
 		return "127.0.0.1"

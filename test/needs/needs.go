@@ -1,5 +1,5 @@
-// Package needs checks the preconditions of system tests: root, and programs besides Go. If one is missing, the test is
-// skipped. With CI=true it fails instead, so that CI never passes without having run it.
+// Package needs checks the preconditions of system tests: root privileges (Root) and external programs (Program). If
+// one is missing, the test is skipped. With CI=true it fails instead, so that CI never passes without having run it.
 package needs
 
 import (
@@ -17,7 +17,7 @@ func Program(t testing.TB, name string) string {
 	return path
 }
 
-// Root ends the test unless it runs as root.
+// Root skips the test, or fails it in CI, unless it runs as root.
 func Root(t testing.TB) {
 	t.Helper()
 	if os.Geteuid() != 0 {
@@ -25,7 +25,7 @@ func Root(t testing.TB) {
 	}
 }
 
-// NoError ends the test if err, the result of probing the machine for a feature, is not nil.
+// NoError skips the test, or fails it in CI, if a prerequisite check returned an error.
 func NoError(t testing.TB, err error) {
 	t.Helper()
 	if err == nil {

@@ -19,7 +19,7 @@ type Containerd struct {
 	*process.Process
 	host    *Host
 	address string
-	wrapper []string // a command that runs the daemon, which follows as its arguments
+	wrapper []string // prefix for the daemon's command line
 }
 
 // StartContainerd starts containerd on the host, and waits until ctr can use it. It fails after 3 minutes.
@@ -78,7 +78,7 @@ func (c *Containerd) Pull(ctx context.Context, namespace string, hosts map[strin
 	return c.pull(ctx, namespace, hosts, image)
 }
 
-// PullAs is like Pull, with a login at the registry.
+// PullAs is like Pull but authenticates with the given credentials.
 func (c *Containerd) PullAs(
 	ctx context.Context, namespace string, hosts map[string]string, who Login, image string,
 ) error {
@@ -94,7 +94,7 @@ func (c *Containerd) pull(ctx context.Context, namespace string, hosts map[strin
 	return err
 }
 
-// Push pushes an image of a namespace to the registry in its name. hosts is as for Pull.
+// Push pushes an image from a containerd namespace. See Pull for the meaning of hosts.
 func (c *Containerd) Push(ctx context.Context, namespace string, hosts map[string]string, image string) error {
 	dir, err := c.hostsDir(namespace, hosts)
 	if err == nil {

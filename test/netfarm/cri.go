@@ -66,7 +66,7 @@ func (c *Containerd) PullByCRI(ctx context.Context, who Login, image string) (st
 	return PullByCRI(ctx, c.address, who, image)
 }
 
-// PullByCRI is like Containerd.PullByCRI, for the engine at a unix socket.
+// PullByCRI is like Containerd.PullByCRI but uses the engine at the given unix socket.
 func PullByCRI(ctx context.Context, socket string, who Login, image string) (id string, err error) {
 	request := &cri.PullImageRequest{Image: &cri.ImageSpec{Image: image}}
 	if who != (Login{}) {
@@ -159,8 +159,8 @@ func (c *Containerd) RemoveImage(ctx context.Context, image string) error {
 	})
 }
 
-// ImageFS returns the file system that the kubelet watches for its image collection, with the bytes that images use
-// there.
+// ImageFS returns the file system that the kubelet monitors for image garbage collection, and the number of bytes that
+// images occupy on it.
 func (c *Containerd) ImageFS(ctx context.Context) (dir string, usedBytes uint64, err error) {
 	err = withCRI(c.address, func(client criClient) error {
 		info, err := client.ImageFsInfo(ctx, &cri.ImageFsInfoRequest{})

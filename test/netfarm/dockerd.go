@@ -17,7 +17,7 @@ type Docker struct {
 	*process.Process
 	host   *Host
 	socket string
-	config string // directory with the user's logins, "" for none
+	config string // directory with the user's credentials, or ""
 }
 
 // StartDockerd starts dockerd with config as its daemon.json, and waits until docker can use it. It fails after 3
@@ -26,14 +26,14 @@ func (h *Host) StartDockerd(ctx context.Context, config map[string]any, flags ..
 	return h.startDockerd(ctx, config, nil, flags...)
 }
 
-// StartDockerdWithBridge is like StartDockerd, for a daemon that runs containers on docker0, at 172.17.0.1. They reach
-// only their host. The daemon sees the host's directory "docker" as /etc/docker.
+// StartDockerdWithBridge is like StartDockerd but attaches containers to docker0, at 172.17.0.1. They can reach only
+// their host. The daemon sees the host's directory "docker" as /etc/docker.
 func (h *Host) StartDockerdWithBridge(ctx context.Context) (*Docker, error) {
 	config := map[string]any{"bip": "172.17.0.1/16", "cgroup-parent": h.Cgroup()}
 	return h.startDockerd(ctx, config, []string{"sh", "-c", `mount --bind docker /etc/docker && exec "$@"`, "sh"})
 }
 
-// startDockerd is like StartDockerd. wrapper is a command that runs the daemon, which follows as its arguments.
+// startDockerd is like StartDockerd but prefixes the command line with wrapper.
 func (h *Host) startDockerd(
 	ctx context.Context, config map[string]any, wrapper []string, flags ...string,
 ) (*Docker, error) {
@@ -85,7 +85,7 @@ func (d *Docker) CLI(ctx context.Context, args ...string) (string, error) {
 // Socket returns the path of the daemon's unix socket.
 func (d *Docker) Socket() string { return d.socket }
 
-// Pull pulls an image.
+// Pull runs docker pull.
 func (d *Docker) Pull(ctx context.Context, image string) error {
 	_, err := d.CLI(ctx, "pull", image)
 	return err
@@ -97,7 +97,7 @@ func (d *Docker) ImageID(ctx context.Context, image string) (string, error) {
 	return d.CLI(ctx, "image", "inspect", "--format", "{{.Id}}", image)
 }
 
-// dockerCLI returns the client that belongs to the installed daemon, because newer clients refuse old daemons.
+// dockerCLI returns the client that matches the installed daemon, because newer clients reject old daemons.
 func (h *Host) dockerCLI() string {
 	const packaged = "/usr/bin/docker"
 	if _, err := os.Stat(packaged); err == nil && h.programs == "" {

@@ -19,16 +19,17 @@ var firstAddress = netip.MustParseAddr("10.77.0.1")
 const (
 	addressBits = 24
 	maxHosts    = 200
-	// closeLimit bounds Close, which must also work after the caller's context has ended.
+	// closeLimit is the timeout for Close, which must work even after the caller's context is done.
 	closeLimit = 3 * time.Minute
-	// readyLimit bounds each wait for a program. Only a broken program reaches it, however busy the machine is.
+	// readyLimit is the timeout for a program to become ready. Even on a busy machine, only a broken program should
+	// exceed it.
 	readyLimit = 3 * time.Minute
 )
 
 // farmCount numbers the farms of this process.
 var farmCount atomic.Int64
 
-// Config says where a farm keeps its files. The zero value works.
+// Config specifies where a farm stores its files. The zero value is valid.
 type Config struct {
 	// Dir is the parent of the farm's directory; by default the system's temporary directory. Its path should be short,
 	// because the path of a unix socket has at most 107 bytes.
@@ -76,8 +77,8 @@ func New(ctx context.Context, cfg Config) (*Farm, error) {
 // Dir returns the directory with the farm's files. Close removes it.
 func (f *Farm) Dir() string { return f.dir }
 
-// CAFile returns the path of a PEM file with the certificates of all stand-ins that were started so far. Programs on
-// the hosts get it in SSL_CERT_FILE.
+// CAFile returns the path of a PEM file with the certificates of all mock registries started so far. Programs on the
+// hosts get it in SSL_CERT_FILE.
 func (f *Farm) CAFile() string { return filepath.Join(f.dir, "ca.pem") }
 
 // Hosts returns the hosts in the order in which they were added.
@@ -87,8 +88,8 @@ func (f *Farm) Hosts() []*Host {
 	return slices.Clone(f.hosts)
 }
 
-// AddHost adds a host. The name consists of a few letters and digits, and no other host of the farm has it. AddHost
-// fails when the farm is closed or has 200 hosts.
+// AddHost adds a host. The name must be short, alphanumeric and unique within the farm. AddHost fails when the farm is
+// closed or has 200 hosts.
 func (f *Farm) AddHost(ctx context.Context, name string, link NetworkLink) (*Host, error) {
 	h, err := f.newHost(name)
 	if err == nil {
@@ -100,7 +101,7 @@ func (f *Farm) AddHost(ctx context.Context, name string, link NetworkLink) (*Hos
 	return h, nil
 }
 
-// newHost adds a host that has no network yet. Close removes it from now on, also when open fails.
+// newHost registers a host before its network is created, so that Close cleans it up even if open fails.
 func (f *Farm) newHost(name string) (*Host, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -125,7 +126,7 @@ func (f *Farm) newHost(name string) (*Host, error) {
 	return h, nil
 }
 
-// Close kills all programs on the hosts, and removes the hosts and the files. It may be called twice.
+// Close kills all programs on the hosts, and removes the hosts and the files. It is idempotent.
 func (f *Farm) Close() error {
 	f.mu.Lock()
 	f.closed = true

@@ -15,12 +15,12 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// mountsScript keeps a mount namespace alive. Mounts in it reach the namespaces that are copied from it, and never this
-// machine's.
+// mountsScript keeps a mount namespace alive. Its mounts propagate to namespaces copied from it, but never to the
+// machine's namespace.
 const mountsScript = `mount --make-rshared / && echo ready && exec sleep infinity`
 
-// dockerScript runs containerd with the configuration $1 and the socket $2, and then dockerd, which the other arguments
-// are.
+// dockerScript starts containerd with configuration $1, waits for socket $2, and then runs the remaining arguments as
+// the dockerd command.
 const dockerScript = `containerd --config "$1" &
 until [ -S "$2" ]; do kill -0 $! || exit; sleep 0.02; done
 shift 2
@@ -38,30 +38,33 @@ type EngineSpec struct {
 	Programs string
 	// CRI chooses containerd with its CRI plugin. The default is Docker with the containerd image store.
 	CRI bool
-	// DockerEnv has further variables for dockerd, as NAME=VALUE.
+	// DockerEnv lists additional environment variables for dockerd, as NAME=VALUE.
 	DockerEnv []string
 	// P2pengine is the path of p2pengine, which then runs with --fast-start. Without it, the engine uses its own
 	// overlayfs snapshotter.
 	P2pengine string
-	// OriginalLayers is that flag of p2pengine, unless it is empty.
+	// OriginalLayers, if set, is passed to p2pengine as --original-layers.
 	OriginalLayers engineconfig.OriginalLayers
 }
 
 // An Engine is a container engine that pulls through its host's node. With fast start, p2pengine is its snapshotter.
 //
-// All mounts are in namespaces of the Engine. So they end with PowerOff or Farm.Close, and the kernel frees their loop
-// devices. PowerOn and StartP2pengine replace the fields: do not call them while another goroutine uses the Engine.
+// All mounts live in the Engine's own namespaces, so PowerOff and Farm.Close remove them and the kernel frees their
+// loop devices. PowerOn and StartP2pengine replace the fields: do not call them while another goroutine uses the
+// Engine.
 type Engine struct {
 	// Docker is nil with CRI. Its process is a shell, the parent of dockerd and containerd, and the ancestor of all
 	// containers.
 	Docker *Docker
-	// Containerd is the containerd of Docker, which shares Docker's process, or the one with CRI.
+	// Containerd is the CRI daemon or Docker's containerd. In the latter case, it shares Docker's Process.
 	Containerd *Containerd
 	// P2pengine is nil without fast start.
 	P2pengine *process.Process
-	// NodeSocket is where p2pengine looks for its node from its next start on. The default is the host's AdminSocket.
+	// NodeSocket is the node socket that p2pengine uses, by default the host's AdminSocket. Changes apply when
+	// p2pengine next starts.
 	NodeSocket string
-	// Copies hides the node's files from p2pengine from its next start on, as a pod does. It then copies each layer.
+	// Copies hides the node's files from p2pengine, as in a pod, forcing it to copy each layer. Changes apply when
+	// p2pengine next starts.
 	Copies bool
 
 	host   *Host
@@ -79,7 +82,7 @@ func (h *Host) StartEngine(ctx context.Context, spec EngineSpec) (*Engine, error
 	return e, e.PowerOn(ctx)
 }
 
-// PowerOn starts p2pengine and the engine after PowerOff, as a boot does.
+// PowerOn starts p2pengine and the engine after PowerOff, simulating a boot.
 func (e *Engine) PowerOn(ctx context.Context) error {
 	if err := e.startMounts(ctx); err != nil {
 		return err
@@ -95,8 +98,8 @@ func (e *Engine) PowerOn(ctx context.Context) error {
 	return e.startDocker(ctx)
 }
 
-// PowerOff kills the engine, its containers and p2pengine. All mounts end, and the files that a real host keeps in /run
-// are deleted. The host's node goes on.
+// PowerOff kills the engine, its containers and p2pengine. All mounts are removed, and the files that a real host keeps
+// in /run are deleted. The host's node keeps running.
 func (e *Engine) PowerOff() error {
 	e.Containerd.Kill()
 	if e.P2pengine != nil {
@@ -110,7 +113,7 @@ func (e *Engine) PowerOff() error {
 	return errors.Join(errs...)
 }
 
-// StartP2pengine starts p2pengine again after it has ended, and waits until it listens.
+// StartP2pengine restarts p2pengine after it has exited and waits until it is listening.
 func (e *Engine) StartP2pengine(ctx context.Context) (err error) {
 	containerd := filepath.Join(e.host.dir, "ctd", "c.sock")
 	args := []string{
@@ -145,7 +148,7 @@ func (e *Engine) StartP2pengine(ctx context.Context) (err error) {
 	return err
 }
 
-// Purge runs p2pengine --purge, as the undo of fast start does.
+// Purge runs p2pengine --purge, which is part of disabling fast start.
 func (e *Engine) Purge(ctx context.Context) error {
 	socket := e.Containerd.address
 	if !e.spec.CRI {
@@ -158,7 +161,7 @@ func (e *Engine) Purge(ctx context.Context) error {
 	return err
 }
 
-// SnapshotterDir returns p2pengine's directory. This process sees its files, and not its mounts.
+// SnapshotterDir returns p2pengine's directory. This process can see its files but not its mounts.
 func (e *Engine) SnapshotterDir() string { return filepath.Join(e.host.dir, "layers") }
 
 // MountedLayers returns the mount points of unpacked layers, as the engine sees them.
@@ -207,14 +210,14 @@ func (e *Engine) enterMounts() []string {
 // followMounts returns a command that runs its arguments in a mount namespace that receives p2pengine's mounts. The
 // engine cannot share p2pengine's, because it needs the /proc of its own process namespace.
 func (e *Engine) followMounts() []string {
-	// The engine's /proc does not show the process that keeps the namespace. So the command unmounts it first.
+	// Unmount the engine's /proc first, because it hides the process that holds the mount namespace.
 	return slices.Concat(
 		[]string{"sh", "-c", `umount /proc && exec "$@"`, "sh"}, e.enterMounts(),
 		[]string{"unshare", "--mount-proc", "--propagation", "slave"},
 	)
 }
 
-// proxyPlugin returns the settings that tell containerd of p2pengine.
+// proxyPlugin returns the containerd settings that register p2pengine as a snapshotter.
 func (e *Engine) proxyPlugin() string {
 	if e.spec.P2pengine == "" {
 		return ""

@@ -9,11 +9,11 @@ import (
 	"time"
 )
 
-// rampUp is how long a connection runs before Goodput measures, until TCP has opened its window.
+// rampUp is how long Goodput lets the TCP window grow before measuring.
 const rampUp = 500 * time.Millisecond
 
-// Goodput sends data over one TCP connection between two hosts for some time, and returns the bytes a second that
-// arrive. Other traffic on the links makes the result smaller.
+// Goodput measures the throughput of one TCP connection between two hosts over the given duration, in bytes per second.
+// Other traffic on the links lowers the result.
 func Goodput(ctx context.Context, from, to *Host, over time.Duration) (float64, error) {
 	rate, err := goodput(ctx, from, to, over)
 	if err != nil {
@@ -63,7 +63,7 @@ func sendZeros(listener net.Listener) {
 	}
 }
 
-// drain reads from a connection for some time, and returns the number of bytes.
+// drain discards data from conn for the given duration and returns the byte count and elapsed time.
 func drain(conn net.Conn, over time.Duration) (n int64, took time.Duration, err error) {
 	start := time.Now()
 	if err := conn.SetReadDeadline(start.Add(over)); err != nil {

@@ -23,7 +23,7 @@ type Host struct {
 	namespace string
 	port      string // the bridge's end of the link
 	dir       string
-	file      *os.File // of the namespace
+	file      *os.File // namespace handle
 	programs  string   // see UsePrograms
 	admin     func() (*adminclient.Client, error)
 
@@ -72,8 +72,8 @@ func (h *Host) Attach(ctx context.Context, name string, other *Host) error {
 	return other.IP(ctx, "link set eth1 up")
 }
 
-// UsePrograms puts a directory at the start of the host's PATH, so that the host has other versions of engines than
-// this machine. Call it before the host starts programs.
+// UsePrograms prepends dir to the host's PATH, so that it can use different engine versions from those installed. Call
+// it before starting any programs.
 func (h *Host) UsePrograms(dir string) { h.programs = dir }
 
 // Resolve replaces the names that programs on the host can resolve, besides localhost and the host's own name. Running
@@ -85,7 +85,7 @@ func (h *Host) Resolve(names map[string]netip.Addr) error {
 	}
 	slices.Sort(lines)
 	text := fmt.Sprintf("127.0.0.1 localhost\n::1 localhost\n%s %s\n%s", h.addr, h.name, strings.Join(lines, ""))
-	// Programs have this file mounted over /etc/hosts, so it must not be replaced by a new one.
+	// Write in place, because running programs have this file bind-mounted over /etc/hosts.
 	if err := os.WriteFile(h.hostsFile(), []byte(text), 0o644); err != nil {
 		return fmt.Errorf("set the names that host %s resolves: %w", h.name, err)
 	}
@@ -107,7 +107,7 @@ func (h *Host) close(ctx context.Context) error {
 		errs = append(errs, do())
 	}
 	errs = append(errs, removeNamespace(ctx, h.namespace))
-	errs = append(errs, removeCgroups(ctx, h.namespace)) // of a machine or of containers, which have ended
+	errs = append(errs, removeCgroups(ctx, h.namespace)) // left behind by a Machine or by containers
 	if h.file != nil {
 		_ = h.file.Close()
 	}

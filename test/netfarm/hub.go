@@ -11,14 +11,14 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-// The ports of a stand-in. Clients expect the registry at 443.
+// The ports of a mock registry. Clients expect the registry at 443.
 const (
 	registryPort = 443
 	tokenPort    = 444
 	cdnPort      = 445
 )
 
-// HubNames are the host names of a stand-in's three servers.
+// HubNames are the host names of a mock registry's three servers.
 type HubNames struct{ Registry, Token, CDN string }
 
 // DockerHub returns the host names of the real Docker Hub.
@@ -29,14 +29,13 @@ func DockerHub() HubNames {
 // OneName returns names for a registry that has all three servers on one host.
 func OneName(name string) HubNames { return HubNames{name, name, name} }
 
-// At returns the names with the address of the stand-in's host, for Host.Resolve.
+// At maps each name to the address of h, for use with Host.Resolve.
 func (n HubNames) At(h *Host) map[string]netip.Addr {
 	return map[string]netip.Addr{n.Registry: h.addr, n.Token: h.addr, n.CDN: h.addr}
 }
 
-// StartHub starts a stand-in for Docker Hub, in this process, that listens on the host with TLS. Hosts that resolve the
-// names reach it at https://<names.Registry>. Programs trust its certificate when they are started after it. Farm.Close
-// closes the stand-in.
+// StartHub starts an in-process mock registry that serves TLS on the host. Hosts that resolve the names can reach it at
+// https://<names.Registry>. Programs started afterwards trust its certificate. Farm.Close stops it.
 func (h *Host) StartHub(ctx context.Context, cfg hub.Config, names HubNames) (*hub.Hub, error) {
 	started, err := h.startHub(ctx, cfg, names)
 	if err != nil {
@@ -83,7 +82,7 @@ func closeAll(listeners ...net.Listener) error {
 	return errors.Join(errs...)
 }
 
-// trust adds a certificate to the file with the farm's CAs.
+// trust appends a certificate to CAFile.
 func (f *Farm) trust(pem []byte) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -9,13 +9,14 @@ import (
 	"path/filepath"
 )
 
-// A Login is a registry's user with the password.
+// A Login holds registry credentials.
 type Login struct{ User, Password string }
 
 func (l Login) pair() string { return l.User + ":" + l.Password }
 
-// LoginFile writes the file that `docker login` and `podman login` write, and returns its path. The logins are by
-// registry. podman takes the file as --authfile. docker takes its directory as --config, and crane as DOCKER_CONFIG.
+// LoginFile writes a credentials file in the format of `docker login` and `podman login` and returns its path. logins
+// is keyed by registry. podman takes the file as --authfile. docker takes its directory as --config, and crane as
+// DOCKER_CONFIG.
 func (h *Host) LoginFile(name string, logins map[string]Login) (string, error) {
 	type auth struct {
 		Auth string `json:"auth"`
@@ -38,7 +39,7 @@ func (h *Host) LoginFile(name string, logins map[string]Login) (string, error) {
 	return file, nil
 }
 
-// Login runs `docker login` for Docker Hub, and returns a client of the same daemon that uses this login.
+// Login runs `docker login` for Docker Hub, and returns a client of the same daemon that uses these credentials.
 func (d *Docker) Login(ctx context.Context, who Login) (*Docker, error) {
 	as := *d
 	as.config = filepath.Join(d.host.dir, "logins", "docker-"+who.User)

@@ -13,13 +13,12 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// cgroupDirs are the places of the cgroups that systemd in a machine needs, where the kernel has them: with cgroup v2
-// alone the first one, and otherwise the others.
+// cgroupDirs lists the cgroup hierarchies that a Machine's systemd needs, if they exist. The first applies to pure
+// cgroup v2 systems, and the others to v1 and hybrid systems.
 var cgroupDirs = []string{"/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd"}
 
-// machineScript boots the system in directory $2. What the system writes is in memory below $1, and is gone when it
-// ends. The other arguments are its cgroups, and then those of systemd-nspawn. That program ends with code 133 when the
-// system reboots.
+// machineScript boots the root file system in $2. Writes go to a tmpfs at $1 and are discarded on exit. The remaining
+// arguments are the cgroups, "--", and flags for systemd-nspawn, which exits with status 133 on reboot.
 const machineScript = `set -e
 dir=$1 system=$2
 shift 2
@@ -38,10 +37,10 @@ type Machine struct {
 	host *Host
 }
 
-// StartMachine boots the system in a directory, which debootstrap has made, and waits until systemd has started all
-// services. The machine has the network of the host. The directory itself does not change. binds maps paths in the
-// machine to directories of this machine, which it can read. Only /disk is on a real file system. The machine can
-// reboot. It needs systemd-nspawn, nsenter and setpriv.
+// StartMachine boots system, a directory created by debootstrap, and waits until systemd has started all services. The
+// Machine shares the host's network, can reboot, and does not modify the directory. binds maps paths in the Machine to
+// local directories, which are mounted read-only. Only /disk is on a real file system. StartMachine requires
+// systemd-nspawn, nsenter and setpriv.
 func (h *Host) StartMachine(ctx context.Context, system string, binds map[string]string) (*Machine, error) {
 	dir, disk := filepath.Join(h.dir, "machine"), filepath.Join(h.dir, "disk")
 	if err := errors.Join(os.Mkdir(dir, 0o755), os.Mkdir(disk, 0o755)); err != nil {
@@ -80,13 +79,13 @@ func (h *Host) StartMachine(ctx context.Context, system string, binds map[string
 	return m, nil
 }
 
-// Run runs a shell script as root in the machine, and returns its stdout. The error has its stderr.
+// Run runs a shell script as root in the machine, and returns its stdout. The error includes its stderr.
 func (m *Machine) Run(ctx context.Context, script string) (string, error) {
 	pid, err := m.firstProcess()
 	if err != nil {
 		return "", err
 	}
-	// A shell forks in place of nsenter, which would stop for good when its child is stopped. systemd stops all
+	// Fork from a shell, because nsenter would stay suspended forever when its child is stopped. systemd stops all
 	// processes during a reboot, and the reboot hangs until each has been reaped.
 	return m.host.Run(ctx, Spec{Name: "run", Args: []string{
 		"nsenter", "--target", strconv.Itoa(pid), "--mount", "--uts", "--ipc", "--pid", "--root", "--wd", "--no-fork",
@@ -96,7 +95,7 @@ func (m *Machine) Run(ctx context.Context, script string) (string, error) {
 	}})
 }
 
-// firstProcess returns the ID that the machine's systemd has outside of the machine.
+// firstProcess returns the PID of the Machine's systemd, as seen from outside.
 func (m *Machine) firstProcess() (int, error) {
 	nspawn, err := onlyChild(m.PID())
 	if err != nil {
@@ -117,9 +116,9 @@ func onlyChild(pid int) (int, error) {
 	return strconv.Atoi(children[0])
 }
 
-// removeCgroups removes the cgroups with a name, as soon as they have no processes.
+// removeCgroups removes the named cgroup from every hierarchy once it is empty.
 func removeCgroups(ctx context.Context, name string) error {
-	cgroups, _ := filepath.Glob("/sys/fs/cgroup/*/" + name) // in the hierarchies of version 1
+	cgroups, _ := filepath.Glob("/sys/fs/cgroup/*/" + name) // cgroup v1 hierarchies
 	for _, parent := range cgroupDirs {
 		cgroups = append(cgroups, filepath.Join(parent, name))
 	}
@@ -129,7 +128,8 @@ func removeCgroups(ctx context.Context, name string) error {
 // Cgroup returns the parent cgroup for the host's containers. Farm.Close removes it.
 func (h *Host) Cgroup() string { return "/" + h.namespace }
 
-// RemoveCgroups removes the directories of cgroups and of their children, as soon as they have no processes.
+// RemoveCgroups removes the given cgroup directories recursively, retrying until their processes have exited or ctx is
+// done.
 func RemoveCgroups(ctx context.Context, cgroups ...string) error {
 	return process.Poll(ctx, func(context.Context) error {
 		var errs []error
@@ -141,7 +141,7 @@ func RemoveCgroups(ctx context.Context, cgroups ...string) error {
 				}
 				return nil
 			})
-			for _, dir := range slices.Backward(dirs) { // the inner ones first
+			for _, dir := range slices.Backward(dirs) { // children first
 				errs = append(errs, os.Remove(dir))
 			}
 		}

@@ -19,12 +19,12 @@ import (
 const (
 	// namespaceDir is where iproute2 keeps named network namespaces.
 	namespaceDir = "/var/run/netns"
-	// namePrefix begins the names of all namespaces and directories of farms. The owner's processName follows.
+	// namePrefix is the prefix of all farm namespaces and directories. It is followed by the owner's processName.
 	namePrefix = "pf-"
 )
 
-// Missing returns an error when this process is not root, or when one of the programs, or of those that the package
-// needs, is not installed. Without an error New works.
+// Missing checks the prerequisites for New. It returns an error unless the process runs as root and both the given
+// programs and the package's own tools are installed.
 func Missing(programs ...string) error {
 	if os.Geteuid() != 0 {
 		return errors.New("network namespaces need root")
@@ -41,7 +41,7 @@ func Missing(programs ...string) error {
 	return nil
 }
 
-// command runs a program outside of the farm. Its error has the program's stderr.
+// command runs a program outside of the farm. Its error includes the program's stderr.
 func command(ctx context.Context, stdin string, args ...string) error {
 	cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 	cmd.Stdin = strings.NewReader(stdin)
@@ -91,7 +91,7 @@ func removeNamespace(ctx context.Context, name string) error {
 	return command(ctx, "", "ip", "netns", "del", name)
 }
 
-// processesIn returns the ids of the processes in a network namespace, without this process.
+// processesIn returns the ids of the processes in a network namespace, excluding this process.
 func processesIn(path string) ([]int, error) {
 	var namespace syscall.Stat_t
 	if err := syscall.Stat(path, &namespace); err != nil {
@@ -108,7 +108,7 @@ func processesIn(path string) ([]int, error) {
 			continue
 		}
 		var own syscall.Stat_t
-		// Stat fails for processes that have ended in the meantime.
+		// Stat fails for processes that have exited in the meantime.
 		if syscall.Stat(filepath.Join("/proc", entry.Name(), "ns/net"), &own) == nil &&
 			own.Ino == namespace.Ino && own.Dev == namespace.Dev {
 			pids = append(pids, pid)
@@ -117,7 +117,7 @@ func processesIn(path string) ([]int, error) {
 	return pids, nil
 }
 
-// processName returns PID-START for a process. Unlike the id alone, this is never the name of a later process.
+// processName returns "PID-START", which identifies a process even if its PID is later reused.
 func processName(pid int) (string, error) {
 	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	if err != nil {
@@ -131,7 +131,7 @@ func processName(pid int) (string, error) {
 	return fmt.Sprintf("%d-%s", pid, fields[19]), nil
 }
 
-// isAbandoned reports whether a namespace or directory belongs to a farm whose process has ended.
+// isAbandoned reports whether a namespace or directory belongs to a farm whose process has exited.
 func isAbandoned(name string) bool {
 	rest, ok := strings.CutPrefix(name, namePrefix)
 	parts := strings.SplitN(rest, "-", 3)
@@ -149,8 +149,8 @@ func isAbandoned(name string) bool {
 	return err == nil && owner != parts[0]+"-"+parts[1]
 }
 
-// removeAbandoned removes the namespaces and cgroups of farms whose process has ended, and their directories below dir.
-// It ignores errors, because another process may be removing the same farms.
+// removeAbandoned removes the namespaces and cgroups of farms whose process has exited, and their directories below
+// dir. It ignores errors, because another process may be removing the same farms.
 func removeAbandoned(ctx context.Context, dir string) {
 	for _, parent := range append([]string{namespaceDir, dir}, cgroupDirs...) {
 		entries, _ := os.ReadDir(parent)

@@ -17,7 +17,7 @@ func (h *Host) inside(do func() error) error { return inNamespace(h.file, do) }
 func inNamespace(namespace *os.File, do func() error) error {
 	done := make(chan error, 1)
 	go func() {
-		// When the thread cannot leave the namespace, it stays locked and ends with this goroutine.
+		// If the thread cannot leave the namespace, it stays locked so that it exits with this goroutine.
 		runtime.LockOSThread()
 		own, err := os.Open("/proc/thread-self/ns/net")
 		if err != nil {
@@ -51,7 +51,7 @@ func (h *Host) Dial(ctx context.Context, network, address string) (net.Conn, err
 	return conn, err
 }
 
-// Listen listens at an IP address and port of the host, for this process. The caller closes the listener.
+// Listen opens a listener in the host's network namespace. The caller must close it.
 func (h *Host) Listen(ctx context.Context, network, address string) (net.Listener, error) {
 	var listener net.Listener
 	err := h.inside(func() (err error) {

@@ -5,18 +5,18 @@ import (
 	"fmt"
 )
 
-// tbfBurst is the smallest burst with which tbf does not split large packets. Splitting costs much CPU time.
+// tbfBurst is the smallest burst with which tbf does not split large packets. Splitting is CPU-intensive.
 const tbfBurst = 256 << 10
 
 // A NetworkLink connects a host to the others. The zero value has no limit.
 type NetworkLink struct {
-	Rate int64 // bits a second in each direction; 0: no limit
+	Rate int64 // bits per second in each direction; 0 means no limit
 }
 
 func (f *Farm) bridgeNamespace() string { return f.name + "-switch" }
 
-// addBridge creates the bridge. It has a namespace of its own, because a container engine on this machine may have a
-// firewall that drops what the machine's own bridges forward.
+// addBridge creates the bridge in its own namespace, because a local container engine's firewall rules may drop bridged
+// traffic in the machine's namespace.
 func (f *Farm) addBridge(ctx context.Context) error {
 	if err := addNamespace(ctx, f.bridgeNamespace()); err != nil {
 		return err
@@ -42,7 +42,7 @@ func (h *Host) connect(ctx context.Context, link NetworkLink) error {
 	return h.Shape(ctx, link)
 }
 
-// Shape changes the host's link.
+// Shape sets the rate limit of the host's link.
 func (h *Host) Shape(ctx context.Context, link NetworkLink) error {
 	for _, end := range []struct{ namespace, device string }{
 		{h.namespace, "eth0"}, {h.farm.bridgeNamespace(), h.port},
@@ -58,7 +58,7 @@ func (h *Host) Shape(ctx context.Context, link NetworkLink) error {
 	return nil
 }
 
-// limitCommand returns the command that limits the bits a second that a device sends.
+// limitCommand returns a tc command that limits a device's egress to rate bits per second.
 func limitCommand(namespace, device string, rate int64) []string {
 	return []string{
 		"tc", "-n", namespace, "qdisc", "replace", "dev", device, "root", "tbf",

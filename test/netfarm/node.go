@@ -30,24 +30,22 @@ type Node struct {
 // A NodeSpec describes a p2pd.
 type NodeSpec struct {
 	Program string // path of p2pd
-	// Seeds are the hosts whose nodes the node joins; they may include its own host. The node of the first seed founds
-	// the farm. Without seeds the node founds a farm of its own.
+	// Seeds lists the hosts to join and may include the node's own host. The first seed bootstraps the farm. A node
+	// without seeds bootstraps its own farm.
 	Seeds  []*Host
 	Config string   // YAML that is added to the configuration file
 	Env    []string // added to the environment
-	// Token is the token of the node. Without one, the first seed makes the farm, and gives the others its server
-	// token.
+	// Token is the join token. If empty, the first seed bootstraps the farm and the other nodes use its server token.
 	Token string
-	// FindsAddress leaves the addresses to advertise out of the configuration.
+	// FindsAddress omits the advertised addresses from the configuration, so that the node detects them.
 	FindsAddress bool
-	// Socket listens at the registry's address. The node inherits it as from systemd, so clients wait while it
-	// restarts.
+	// Socket is an optional registry listener that the node inherits as with systemd socket activation, so clients wait
+	// during restarts.
 	Socket *os.File
 }
 
-// StartNode starts p2pd on the host and waits until its admin API answers. When the node is new and others found the
-// farm, StartNode first waits until the founder answers with a token. It fails when one of these takes longer than 3
-// minutes.
+// StartNode starts p2pd on the host and waits until its admin API responds. If a new node needs a join token, StartNode
+// first waits for the first seed to provide one. Each wait times out after 3 minutes.
 func (h *Host) StartNode(ctx context.Context, spec NodeSpec) (*Node, error) {
 	file, err := h.writeNodeConfig(spec)
 	if err != nil {
@@ -83,8 +81,8 @@ func (h *Host) StartNode(ctx context.Context, spec NodeSpec) (*Node, error) {
 	return n, err
 }
 
-// expectEnv returns the variable that lets the first seed found the catalog alone. Other nodes expect no more servers
-// than there are seeds.
+// expectEnv returns the variable that lets the first seed bootstrap the catalog alone. Other nodes expect no more
+// servers than there are seeds.
 func (h *Host) expectEnv(spec NodeSpec) string {
 	expect := 1
 	if len(spec.Seeds) > 0 && spec.Seeds[0] != h {
@@ -93,8 +91,8 @@ func (h *Host) expectEnv(spec NodeSpec) string {
 	return fmt.Sprint("P2PD_CATALOG_EXPECT=", expect)
 }
 
-// joinEnv returns the variables that make a node found the farm or join it. A node stores no token that it was given,
-// so the host keeps the founder's token in a file for later starts.
+// joinEnv returns the environment variables that make a node bootstrap or join the farm. Nodes do not persist supplied
+// tokens, so the first seed's token is saved to a file for restarts.
 func (h *Host) joinEnv(ctx context.Context, spec NodeSpec) ([]string, error) {
 	if len(spec.Seeds) == 0 {
 		return nil, nil
@@ -161,18 +159,18 @@ join: [%s]
 
 func (h *Host) dataDir() string { return filepath.Join(h.dir, "p2pd") }
 
-// AdminSocket returns the path of the unix socket of the host's node.
+// AdminSocket returns the path of the node's admin socket.
 func (h *Host) AdminSocket() string { return filepath.Join(h.dir, "p2pd.sock") }
 
-// Admin returns the client for the admin API of the host's node, which does not have to run yet. All callers share one
-// client, so that a test that polls stays below the node's limit of connections.
+// Admin returns the client for the admin API of the host's node, which need not be running yet. All callers share one
+// client, so that a test that polls stays below the node's connection limit.
 func (h *Host) Admin() (*adminclient.Client, error) { return h.admin() }
 
 func (h *Host) newAdmin() (*adminclient.Client, error) {
 	return adminclient.New("unix://" + h.AdminSocket())
 }
 
-// RemoveNodeData deletes the data of the host's node, which must not run.
+// RemoveNodeData deletes the data of the host's node, which must be stopped.
 func (h *Host) RemoveNodeData() error { return os.RemoveAll(h.dataDir()) }
 
 // Status returns the farm's status as this node sees it.
@@ -180,8 +178,8 @@ func (n *Node) Status(ctx context.Context) (adminapi.FarmStatus, error) {
 	return n.admin.Status(ctx, askTimeout)
 }
 
-// WaitFarm waits until each of the nodes sees a farm of exactly these nodes, in which all have the same ring. It fails
-// after 3 minutes, or when a node has ended.
+// WaitFarm waits until the given nodes form a farm with no other members and agree on the ring. It fails after 3
+// minutes or if a node exits.
 func WaitFarm(ctx context.Context, nodes ...*Node) error {
 	ctx, cancel := context.WithTimeout(ctx, readyLimit)
 	defer cancel()
@@ -201,8 +199,8 @@ func WaitFarm(ctx context.Context, nodes ...*Node) error {
 	return nil
 }
 
-// CheckFarm returns an error unless so many members answered, have the same ring, and each own a part of it. Nodes that
-// have not found each other yet own the whole ring each.
+// CheckFarm verifies that the expected number of members responded, agree on the ring, and each own part of it. A node
+// that has not yet discovered the others owns the entire ring.
 func CheckFarm(status adminapi.FarmStatus, members int) error {
 	owned, partitions := 0, 0
 	for _, m := range status.Members {

@@ -13,7 +13,7 @@ type Podman struct {
 	dir        string
 	registries string
 	env        []string
-	socket     string // of the service, "" for none
+	socket     string // API socket; empty until StartService
 }
 
 // NewPodman prepares podman on the host, with registries as the content of registries.conf.
@@ -63,7 +63,7 @@ func (p *Podman) command() []string {
 	return append(own, p.storage()...)
 }
 
-// StartService starts Podman's API, and returns the path of its socket. CLI then uses that service, so containers end
+// StartService starts Podman's API, and returns the path of its socket. CLI then uses that service, so containers stop
 // with the farm.
 func (p *Podman) StartService(ctx context.Context) (string, error) {
 	p.socket = filepath.Join(p.dir, "p.sock")
@@ -93,7 +93,7 @@ func (p *Podman) run(ctx context.Context, program, args []string) (string, error
 	return strings.TrimSpace(out), err
 }
 
-// Pull pulls an image.
+// Pull runs podman pull.
 func (p *Podman) Pull(ctx context.Context, image string) error {
 	_, err := p.CLI(ctx, "pull", image)
 	return err

@@ -15,8 +15,8 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// enterScript mounts files and directories for a program, and then becomes the program. Its arguments are FROM TO … --
-// PROGRAM ARGUMENT ….
+// enterScript mounts files and directories for a program, and then execs it. Its arguments are FROM TO … -- PROGRAM
+// ARGUMENT ….
 const enterScript = `set -e
 mount --make-rslave /
 if [ "$1" = own-pids ]; then mount -t proc proc /proc; shift; fi
@@ -26,17 +26,18 @@ exec "$@"`
 
 // A Spec describes a program to run on a host.
 type Spec struct {
-	Name string   // of the log file; default: the program's name
+	Name string   // log file prefix; defaults to the program's name
 	Args []string // the program and its arguments
 	// Env is added to PATH, HOME and TMPDIR (the host's directory), and SSL_CERT_FILE (Farm.CAFile).
 	Env []string
-	// Binds maps paths to files or directories of this machine that only this program sees there.
+	// Binds maps mount points to local files or directories. The mounts are visible only to this program.
 	Binds map[string]string
-	// Files become the program's file descriptors from 3 on.
+	// Files are inherited as file descriptors, starting at 3.
 	Files []*os.File
-	// OwnPIDs gives the program a process namespace. Then everything that it has started ends with it, as engines need.
+	// OwnPIDs runs the program in its own PID namespace, so that its descendants are killed when it exits. Container
+	// engines need this.
 	OwnPIDs bool
-	// Ready reports with a nil error that the program can be used. Nil: as soon as it is started.
+	// Ready is polled until it returns nil. If Ready is nil, the program is considered ready immediately.
 	Ready func(context.Context) error
 }
 
@@ -47,8 +48,8 @@ func (s Spec) name() string {
 	return filepath.Base(s.Args[0])
 }
 
-// Start starts a program and waits until it is ready. It fails, with the end of the program's log, when the program
-// ends before that or is not ready within 3 minutes. Farm.Close kills the program.
+// Start starts a program and waits until it is ready. If the program exits first or is not ready within 3 minutes,
+// Start returns an error with the tail of its log. Farm.Close kills the program.
 func (h *Host) Start(ctx context.Context, spec Spec) (*process.Process, error) {
 	p, err := h.start(spec, nil)
 	if err != nil {
@@ -66,8 +67,8 @@ func (h *Host) Start(ctx context.Context, spec Spec) (*process.Process, error) {
 	return p, nil
 }
 
-// Run runs a program to its end and returns its stdout. When ctx is done first, it kills the program. The error has the
-// program's stderr.
+// Run runs a program to completion and returns its stdout. When ctx is done first, it kills the program. The error
+// includes the program's stderr.
 func (h *Host) Run(ctx context.Context, spec Spec) (string, error) {
 	var stdout strings.Builder
 	p, err := h.start(spec, &stdout)
@@ -83,7 +84,7 @@ func (h *Host) Run(ctx context.Context, spec Spec) (string, error) {
 	return stdout.String(), err
 }
 
-// start starts a program. Its log has its stderr, and its stdout when stdout is nil.
+// start starts a program and logs its stderr. If stdout is nil, standard output is logged too.
 func (h *Host) start(spec Spec, stdout io.Writer) (*process.Process, error) {
 	if len(spec.Args) == 0 {
 		return nil, errors.New("no program")
@@ -105,11 +106,10 @@ func (h *Host) start(spec Spec, stdout io.Writer) (*process.Process, error) {
 	}
 	cmd.Env = append([]string{"PATH=" + path, "HOME=" + h.dir, "TMPDIR=" + h.dir, "SSL_CERT_FILE=" + h.farm.CAFile()},
 		spec.Env...)
-	// An interrupt at the terminal must only reach this process, which then closes the farm. So the program gets a
-	// process group of its own.
+	// Use a separate process group so that a terminal interrupt reaches only this process, which then closes the farm.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	isolate(cmd.SysProcAttr, spec.OwnPIDs)
-	// Programs that the program leaves running may keep its stdout open.
+	// Orphaned child processes may keep stdout open.
 	cmd.WaitDelay = time.Second
 
 	h.mu.Lock()

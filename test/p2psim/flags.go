@@ -13,7 +13,6 @@ import (
 	"github.com/pullonce/pullonce/test/p2psim/sim"
 )
 
-// options are the parsed flags.
 type options struct {
 	cfg        sim.Config
 	output     string
@@ -79,8 +78,8 @@ var faultHelp = map[sim.Kind]string{
 	sim.Lie: "peer@50%: all pieces that the host sends from then on are wrong",
 }
 
-// addFault parses "owner@50%" or "peer@50%" and appends the fault to c.Faults. It happens to the owner, or to another
-// host, when the owner has that share of the blob. Without "@" the share is 0%.
+// addFault parses "owner@50%" or "peer@50%" and appends the fault to c.Faults. The fault affects the owner or another
+// host once the owner has that fraction of the blob. Without "@" the fraction is 0%.
 func addFault(c *sim.Config, kind sim.Kind, text string) error {
 	who, when, _ := strings.Cut(text, "@")
 	if when == "" {

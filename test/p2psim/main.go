@@ -1,5 +1,5 @@
 // Command p2psim runs the piece scheduler of package swarm in a farm of simulated hosts, and prints how close their
-// pull times are to the theoretical bound.
+// pull times are to the theoretical minimum.
 package main
 
 import (

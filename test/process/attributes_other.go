@@ -4,5 +4,5 @@ package process
 
 import "syscall"
 
-// Attributes gives a process its own group.
+// Attributes returns attributes that put a process in its own group.
 func Attributes() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }

@@ -1,8 +1,8 @@
 // Package process runs programs in the background for tests, benchmarks and the demo.
 //
-// A Process can stop its program, and reports when and how it exited and the tail of its log. Poll waits for a
-// condition. Callers provide what the program needs to run: configuration, network and data. All functions are safe for
-// concurrent use.
+// Start returns a Process, which can stop the program, report when and how it exited, and return the tail of its log.
+// Poll waits for a condition. Callers provide what the program needs to run: configuration, network and data. All
+// functions are safe for concurrent use.
 package process
 
 import (
@@ -20,7 +20,6 @@ import (
 const (
 	pollInterval = 20 * time.Millisecond
 	longestPause = 250 * time.Millisecond
-	// logTailBytes is how much of a log Process.Log returns.
 	logTailBytes = 4 << 10
 )
 
@@ -30,14 +29,14 @@ type Process struct {
 	log  string // path
 	cmd  *exec.Cmd
 	done chan struct{}
-	err  error // how the program ended; set before done is closed
+	err  error // result of cmd.Wait; set before done is closed
 }
 
-// An EndedError says that a program has ended although it should still run.
+// An EndedError reports that a program exited unexpectedly.
 type EndedError struct {
 	Name string
 	Err  error  // nil for exit code 0
-	Log  string // the end of the program's log
+	Log  string // tail of the program's log
 }
 
 func (e *EndedError) Error() string {
@@ -48,13 +47,13 @@ func (e *EndedError) Error() string {
 	return fmt.Sprintf("%s has ended (%s); the end of its log:\n%s", e.Name, how, e.Log)
 }
 
-// Unwrap returns the error of the program's end, such as *exec.ExitError.
+// Unwrap returns the exit error, such as *exec.ExitError.
 func (e *EndedError) Unwrap() error { return e.Err }
 
 // Start starts cmd and appends its output to the file log. The name appears in errors.
 //
 // The program is in a process group of its own, so that an interrupt at the terminal does not reach it. On Linux the
-// kernel kills it when this process ends.
+// kernel kills it when this process exits.
 func Start(cmd *exec.Cmd, name, log string) (*Process, error) {
 	file, err := os.OpenFile(log, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
@@ -64,7 +63,8 @@ func Start(cmd *exec.Cmd, name, log string) (*Process, error) {
 	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = file, file, Attributes()
 	started, ended := make(chan error, 1), make(chan error, 1)
 	go func() {
-		// The kernel kills the program when the thread that started it ends. So this thread waits for the program.
+		// The kernel kills the program when the thread that started it exits, so keep the thread locked until Wait
+		// returns.
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
 		err := cmd.Start()
@@ -79,7 +79,7 @@ func Start(cmd *exec.Cmd, name, log string) (*Process, error) {
 	return watch(cmd, name, log, func() error { return <-ended }), nil
 }
 
-// Watch returns a Process for cmd, which the caller has started. Nobody else may call cmd.Wait. The name appears in
+// Watch returns a Process for cmd, which the caller has started. The caller must not call cmd.Wait. The name appears in
 // errors, and log is the path of the file with the program's output.
 func Watch(cmd *exec.Cmd, name, log string) *Process { return watch(cmd, name, log, cmd.Wait) }
 
@@ -95,10 +95,10 @@ func watch(cmd *exec.Cmd, name, log string, wait func() error) *Process {
 // PID returns the program's process id on this machine.
 func (p *Process) PID() int { return p.cmd.Process.Pid }
 
-// Done returns a channel that is closed when the program has ended.
+// Done returns a channel that is closed when the program has exited.
 func (p *Process) Done() <-chan struct{} { return p.done }
 
-// Ended returns an *EndedError when the program has ended, and nil while it runs.
+// Ended returns an *EndedError when the program has exited, and nil while it runs.
 func (p *Process) Ended() error {
 	select {
 	case <-p.done:
@@ -108,8 +108,8 @@ func (p *Process) Ended() error {
 	}
 }
 
-// Wait blocks until the program has ended, and returns how it ended: nil for exit code 0. It returns the error of ctx
-// when ctx is done first.
+// Wait blocks until the program exits and returns its exit error, or nil for status 0. If ctx is done first, it returns
+// ctx.Err().
 func (p *Process) Wait(ctx context.Context) error {
 	select {
 	case <-p.done:
@@ -119,16 +119,16 @@ func (p *Process) Wait(ctx context.Context) error {
 	}
 }
 
-// Signal sends a signal to the program. It does nothing when the program has ended.
+// Signal sends a signal to the program. It does nothing when the program has exited.
 func (p *Process) Signal(signal syscall.Signal) { _ = p.cmd.Process.Signal(signal) }
 
-// Kill kills the program and waits until it has ended.
+// Kill kills the program and waits until it has exited.
 func (p *Process) Kill() {
 	_ = p.cmd.Process.Kill()
 	<-p.done
 }
 
-// Stop sends SIGTERM and waits until the program has ended. When that takes longer than grace, Stop kills the program
+// Stop sends SIGTERM and waits until the program has exited. When that takes longer than grace, Stop kills the program
 // and returns an error.
 func (p *Process) Stop(grace time.Duration) error {
 	p.Signal(syscall.SIGCONT) // a paused program does not react to SIGTERM
@@ -144,7 +144,7 @@ func (p *Process) Stop(grace time.Duration) error {
 	}
 }
 
-// Log returns the last 4 KiB of the program's log, or the error of reading it.
+// Log returns the last 4 KiB of the program's log, or the error text if it cannot be read.
 func (p *Process) Log() string {
 	file, err := os.Open(p.log)
 	if err != nil {
@@ -161,8 +161,7 @@ func (p *Process) Log() string {
 	return string(text)
 }
 
-// Poll is the function Poll for a condition that depends on the program. It returns an *EndedError as soon as the
-// program has ended.
+// Poll is like the package-level Poll but returns an *EndedError as soon as the program exits.
 func (p *Process) Poll(ctx context.Context, check func(context.Context) error) error {
 	return Poll(ctx, func(ctx context.Context) error {
 		if err := p.Ended(); err != nil {
@@ -175,7 +174,7 @@ func (p *Process) Poll(ctx context.Context, check func(context.Context) error) e
 // Poll calls check until it returns nil, with pauses of 20 to 250 ms. It gives up when check returns an *EndedError, or
 // when ctx is done, and then returns the last error of check.
 func Poll(ctx context.Context, check func(context.Context) error) error {
-	var last error // of a check that was not cut short by ctx
+	var last error // prefers errors from checks that ctx did not interrupt
 	for {
 		start := time.Now()
 		err := check(ctx)
@@ -188,7 +187,7 @@ func Poll(ctx context.Context, check func(context.Context) error) error {
 		if last == nil || ctx.Err() == nil {
 			last = err
 		}
-		// A check that starts a program would otherwise keep a core busy.
+		// Scale the pause so that an expensive check, such as running a program, does not saturate a core.
 		pause := min(max(3*time.Since(start), pollInterval), longestPause)
 		select {
 		case <-time.After(pause):

@@ -12,10 +12,10 @@ import (
 // Build compiles p2pd into dir and returns the path of the program. See BuildCommand.
 func Build(ctx context.Context, dir string) (string, error) { return BuildCommand(ctx, dir, "p2pd") }
 
-// BuildCommand compiles cmd/name into dir and returns the path of the program.
+// BuildCommand compiles cmd/name into dir and returns the binary's path.
 //
-// Go's test cache reruns the calling test after any source file of the program has changed. That works only for calls
-// from a test, because the cache records nothing that TestMain does before m.Run.
+// Changing the program's sources invalidates the calling test's cached result. This works only for calls from a test,
+// because Go's test cache ignores what TestMain does before m.Run.
 func BuildCommand(ctx context.Context, dir, name string) (string, error) {
 	pkg, path := "github.com/pullonce/pullonce/cmd/"+name, filepath.Join(dir, name)
 	if err := statSources(ctx, pkg); err != nil {
@@ -37,8 +37,8 @@ const sourcesTemplate = `{{if and .Module .Module.Main}}{{$dir := .Dir}}
 {{end}}{{range .EmbedFiles}}{{$dir}}/{{.}}
 {{end}}{{end}}`
 
-// statSources makes the sources of pkg and its dependencies inputs of the running test. The test cache tracks the files
-// that the test process itself looks at, but not those that a child process such as go build reads.
+// statSources registers the sources of pkg and its dependencies with the test cache. The cache tracks files accessed by
+// the test process, but not by child processes such as go build.
 func statSources(ctx context.Context, pkg string) error {
 	paths, err := runGo(ctx, "list", "-buildvcs=false", "-deps", "-f", sourcesTemplate, pkg)
 	if err != nil {

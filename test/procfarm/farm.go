@@ -1,7 +1,8 @@
-// Package procfarm runs a farm of p2pd processes on one machine, for tests, benchmarks and the demo. Each node has a
-// loopback address of its own, so that nodes can be killed, paused and measured as on real hosts.
+// Package procfarm runs a farm of p2pd processes on one machine for tests, benchmarks and the demo. By default, each
+// [Node] has its own loopback address. Nodes can be killed, paused and measured as on real hosts.
 //
-// A Farm is not safe for concurrent use, but its nodes are.
+// Compile p2pd with [Build], then pass a [Config] to [Start]. The resulting [Farm] is not safe for concurrent use, but
+// its nodes are.
 package procfarm
 
 import (
@@ -23,42 +24,42 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// waitLimit bounds each wait for the farm. Only a farm that is broken reaches it: a busy machine may need a minute for
-// what takes a second elsewhere.
+// waitLimit is the timeout for Await. It is generous because a one-second operation can take a minute on a busy
+// machine.
 const waitLimit = 3 * time.Minute
 
-// maxSeeds is how many servers are in join.
+// maxSeeds is the maximum number of servers in the join setting.
 const maxSeeds = 3
 
 // Config describes a farm.
 type Config struct {
-	Program  string // path of p2pd; Build makes one
-	Dir      string // for the nodes' data and logs
-	Nodes    int    // servers
+	Program  string // path to the p2pd binary; see Build
+	Dir      string // directory for node data and logs
+	Nodes    int    // number of servers
 	Agents   int
-	Upstream string // URL of the registry that stands for docker.io; "" leaves Docker Hub
-	Settings string // YAML at the end of the configuration file
+	Upstream string // registry URL for docker.io; empty means Docker Hub
+	Settings string // YAML appended to the configuration file
 	// OneAddress puts all nodes on free ports of 127.0.0.1. Only Linux has other loopback addresses.
 	OneAddress bool
 	// Network is the third byte of the nodes' addresses: 127.0.Network.1, 127.0.Network.2 and so on.
 	Network int
-	// FreePorts gives the nodes any free ports. By default they have the ports of p2pd, where these are free.
+	// FreePorts selects ephemeral ports. By default, nodes use p2pd's standard ports if available.
 	FreePorts bool
 }
 
 // A Farm is a set of p2pd processes. All have the same configuration file. Their names, addresses and paths come from
 // their environment.
 type Farm struct {
-	Nodes []*Node // those that Remove has not removed; at the start the servers, then the agents
-	// ServerToken and AgentToken are what new nodes get. A test may replace them.
+	Nodes []*Node // current nodes; initially servers first, then agents
+	// ServerToken and AgentToken are given to new nodes. A test may replace them.
 	ServerToken, AgentToken token.Token
 
 	cfg     Config
-	created int             // nodes that were ever created
-	taken   map[string]bool // addresses of these nodes
+	created int             // number of nodes created, including removed nodes
+	taken   map[string]bool // addresses already assigned
 }
 
-// Start starts a farm and waits until all nodes have joined it. After an error no process is left.
+// Start starts a farm and waits until all nodes have joined it. On error, it stops all processes.
 func Start(ctx context.Context, cfg Config) (*Farm, error) {
 	f, err := New(cfg)
 	if err != nil {
@@ -75,11 +76,11 @@ func Start(ctx context.Context, cfg Config) (*Farm, error) {
 	return f, nil
 }
 
-// New prepares a farm whose nodes do not run yet. The caller starts them in any order.
+// New prepares a farm without starting its nodes. The caller can start them in any order.
 func New(cfg Config) (*Farm, error) {
 	f := &Farm{cfg: cfg, taken: map[string]bool{}}
 	f.NewTokens()
-	// A directory that is used again keeps its farm.
+	// If the directory is being reused, keep the existing farm secret.
 	if text, err := os.ReadFile(filepath.Join(nodeDir(cfg, 0), tokenFile)); err == nil {
 		if old, _ := token.Parse(string(text)); old.IsServer() {
 			f.ServerToken, f.AgentToken = old, old.Secret().NewAgentToken(time.Time{})
@@ -93,7 +94,7 @@ func New(cfg Config) (*Farm, error) {
 	return f, f.configure()
 }
 
-// NewTokens gives the farm other tokens, as p2pctl init does. Nodes keep theirs until Node.SetToken.
+// NewTokens generates new join tokens, as p2pctl init does. Existing nodes keep their tokens until Node.SetToken.
 func (f *Farm) NewTokens() {
 	secret := token.NewSecret()
 	f.ServerToken, f.AgentToken = secret.ServerToken(), secret.NewAgentToken(time.Time{})
@@ -111,7 +112,7 @@ func (f *Farm) Add(context.Context) (*Node, error) {
 	return n, n.Start()
 }
 
-// NewAgent adds an agent that does not run yet.
+// NewAgent adds an agent without starting it.
 func (f *Farm) NewAgent() (*Node, error) {
 	n, err := f.prepare(false)
 	if err != nil {
@@ -120,7 +121,7 @@ func (f *Farm) NewAgent() (*Node, error) {
 	return n, f.configure()
 }
 
-// prepare adds a node that does not run yet.
+// prepare adds a node without starting it.
 func (f *Farm) prepare(server bool) (*Node, error) {
 	n, err := newNode(f.cfg, f.created, f.taken)
 	if err != nil {
@@ -134,7 +135,7 @@ func (f *Farm) prepare(server bool) (*Node, error) {
 	return n, n.SetToken(f.AgentToken)
 }
 
-// configure writes the configuration file. join follows the servers, as a name in DNS would.
+// configure writes the configuration file. The join setting tracks the current servers, as a DNS record would.
 func (f *Farm) configure() error {
 	var seeds []string
 	for _, n := range f.Servers() {
@@ -164,7 +165,7 @@ func (f *Farm) Servers() []*Node {
 // Agents returns the nodes that have an agent token.
 func (f *Farm) Agents() []*Node { return slices.DeleteFunc(slices.Clone(f.Nodes), (*Node).IsServer) }
 
-// Remove kills a node, which then no longer belongs to the farm.
+// Remove kills a node and removes it from f.Nodes.
 func (f *Farm) Remove(n *Node) {
 	n.Kill()
 	f.Nodes = slices.DeleteFunc(f.Nodes, func(other *Node) bool { return other == n })
@@ -181,8 +182,8 @@ func (f *Farm) Close() error {
 	return errors.Join(errs...)
 }
 
-// Await calls check until it returns nil, for up to 3 minutes. It returns the last error of check, or an
-// *process.EndedError as soon as a node's process has ended.
+// Await polls check for up to 3 minutes until it returns nil. It returns check's last error on timeout, or a
+// *process.EndedError as soon as a node exits.
 func (f *Farm) Await(ctx context.Context, check func(context.Context) error) error {
 	ctx, cancel := context.WithTimeout(ctx, waitLimit)
 	defer cancel()
@@ -194,7 +195,7 @@ func (f *Farm) Await(ctx context.Context, check func(context.Context) error) err
 	})
 }
 
-// Ended returns an *process.EndedError when the process of a node has ended, and nil while all run.
+// Ended returns a *process.EndedError if any node has exited, and nil otherwise.
 func (f *Farm) Ended() error {
 	for _, n := range f.Nodes {
 		p := n.running()
@@ -208,11 +209,10 @@ func (f *Farm) Ended() error {
 	return nil
 }
 
-// Settle waits until every node knows all others, and all have the same ring. It fails after 3 minutes, or when the
-// process of a node has ended.
+// Settle waits until all nodes see each other and agree on the ring. It fails after 3 minutes or if a node exits.
 func (f *Farm) Settle(ctx context.Context) error {
 	check := func(ctx context.Context) error {
-		// In a large farm, frequent questions would use up the first server's share of the processors.
+		// In a large farm, frequent polling would use up the first server's CPU share.
 		if err := sleep.For(ctx, time.Duration(len(f.Nodes))*10*time.Millisecond); err != nil {
 			return err
 		}
@@ -253,8 +253,8 @@ func (f *Farm) settled(ctx context.Context) error {
 	return nil
 }
 
-// MostUpstreamBytes returns the node that has received most from the upstream, and how many bytes. While the farm pulls
-// one blob, this is the blob's owner. The node is nil while nothing was received.
+// MostUpstreamBytes returns the node that has downloaded the most from the upstream, and its byte count. During a
+// single-blob pull, this is the blob's owner. The node is nil if nothing has been downloaded.
 func (f *Farm) MostUpstreamBytes(ctx context.Context) (*Node, int64, error) {
 	var owner *Node
 	var most int64

@@ -27,14 +27,14 @@ const (
 	askTimeout = 5 * time.Second
 	// stopGrace is how long a node may take to stop before it is killed.
 	stopGrace = 30 * time.Second
-	// tokenFile is the file in a node's data directory that trust.token_file names.
+	// tokenFile is the name of trust.token_file within the data directory.
 	tokenFile = "token"
 )
 
 // A Node is one p2pd process, with its data directory and its addresses.
 type Node struct {
-	Name     string // its address, with the registry's port when several nodes share the address
-	HostName string // what the farm calls it
+	Name     string // IP address, plus the registry port if nodes share an address
+	HostName string // node name within the farm
 	Registry string // URL
 	Log      string // path of the log
 	Dir      string // data directory
@@ -44,7 +44,7 @@ type Node struct {
 	cfg    Config
 	listen addresses
 	secret string // admin token
-	socket string // of the admin API
+	socket string // admin API socket path
 	admin  *adminclient.Client
 
 	mu      sync.Mutex
@@ -52,10 +52,9 @@ type Node struct {
 	server  bool
 }
 
-// addresses are what one node listens on.
 type addresses struct{ registry, peer, gossip, admin string }
 
-// newNode chooses the addresses of the farm's node number i, counted from 0. It adds them to taken.
+// newNode prepares the node with index i and records its addresses in taken.
 func newNode(cfg Config, i int, taken map[string]bool) (*Node, error) {
 	n := &Node{cfg: cfg, Dir: nodeDir(cfg, i), Command: []string{cfg.Program}, secret: rand.Text()}
 	n.HostName = filepath.Base(n.Dir)
@@ -84,8 +83,7 @@ func newNode(cfg Config, i int, taken map[string]bool) (*Node, error) {
 
 func nodeDir(cfg Config, i int) string { return filepath.Join(cfg.Dir, fmt.Sprintf("node-%d", i)) }
 
-// freeAddresses returns four addresses on host that nobody uses. The ports are those of p2pd where they are free, or
-// any.
+// freeAddresses returns four unused addresses on host. It prefers p2pd's standard ports unless anyPorts is set.
 func freeAddresses(host string, anyPorts bool, taken map[string]bool) (a addresses, err error) {
 	for _, want := range []struct {
 		address *string
@@ -101,9 +99,9 @@ func freeAddresses(host string, anyPorts bool, taken map[string]bool) (a address
 		if err != nil {
 			return a, err
 		}
-		defer func() { _ = l.Close() }() // only now, so that the four differ
+		defer func() { _ = l.Close() }() // hold the port until return so that all four differ
 		*want.address = l.Addr().String()
-		if taken[*want.address] { // by a node that does not run yet
+		if taken[*want.address] { // assigned to a node that has not started yet
 			return freeAddresses(host, true, taken)
 		}
 		taken[*want.address] = true
@@ -111,7 +109,7 @@ func freeAddresses(host string, anyPorts bool, taken map[string]bool) (a address
 	return a, nil
 }
 
-// environment returns the settings that differ between nodes, and those that every farm on one machine needs.
+// environment returns the per-node settings and the overrides needed to run a farm on one machine.
 func (n *Node) environment() []string {
 	env := []string{
 		"P2PD_NAME=" + n.HostName, "P2PD_DATA_DIR=" + n.Dir,
@@ -128,7 +126,7 @@ func (n *Node) environment() []string {
 	return append(env, "P2PD_TRUST_TOKEN_FILE="+filepath.Join(n.Dir, tokenFile))
 }
 
-// SetToken writes the node's token file. A node that runs changes over by itself within seconds.
+// SetToken writes the node's token file. A running node picks up the new token within seconds.
 func (n *Node) SetToken(t token.Token) error {
 	n.mu.Lock()
 	n.server = t.IsServer()
@@ -143,16 +141,15 @@ func (n *Node) IsServer() bool {
 	return n.server
 }
 
-// secretFile returns the path of the file with the admin token.
 func (n *Node) secretFile() string { return filepath.Join(n.Dir, "admin-token") }
 
-// Start starts a node that does not run, with its data and its addresses. env has variables for the process, such as
-// "P2PD_PEER_ADVERTISE=127.0.0.1:9000", which override the configuration file. Start does not wait until the node has
-// joined the farm. It fails when the program cannot be started.
+// Start launches a stopped node with its existing data and addresses, without waiting for it to join the farm. env
+// holds extra environment variables, such as "P2PD_PEER_ADVERTISE=127.0.0.1:9000", which override the configuration
+// file.
 func (n *Node) Start(env ...string) error {
 	cmd := exec.Command(n.Command[0], n.Command[1:]...)
 	cmd.Args = append(cmd.Args, "--config", configFile(n.cfg))
-	// Variables of the caller's would override the configuration file.
+	// Inherited P2PD_ variables would override the configuration file.
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "P2PD_") })
 	cmd.Env = slices.Concat(cmd.Env, n.environment(), env)
 	p, err := process.Start(cmd, "the node at "+n.Name, n.Log)
@@ -174,10 +171,10 @@ func (n *Node) running() *process.Process {
 // PID returns the process id.
 func (n *Node) PID() int { return n.running().PID() }
 
-// Signal sends the process a signal. SIGSTOP makes the node silent with open connections, and SIGCONT ends that.
+// Signal sends a signal to the process. SIGSTOP makes the node unresponsive, with its connections open, until SIGCONT.
 func (n *Node) Signal(s syscall.Signal) { n.running().Signal(s) }
 
-// Kill kills the process and waits until it has ended.
+// Kill kills the process and waits for it to exit.
 func (n *Node) Kill() {
 	if p := n.running(); p != nil {
 		p.Kill()
@@ -185,8 +182,8 @@ func (n *Node) Kill() {
 	n.removeSocket()
 }
 
-// Stop stops the node as an operator does, and waits until it has ended. It kills a node that takes longer than 30 s,
-// and then returns an error.
+// Stop shuts the node down gracefully and waits for it to exit. After 30 seconds, it kills the node and returns an
+// error.
 func (n *Node) Stop() error {
 	defer n.removeSocket()
 	if p := n.running(); p != nil {
@@ -198,7 +195,7 @@ func (n *Node) Stop() error {
 // removeSocket removes the socket that a killed process leaves behind.
 func (n *Node) removeSocket() { _ = os.Remove(n.socket) }
 
-// Control returns a command that runs the program p2pctl with the node's socket.
+// Control returns a command that runs p2pctl against the node's admin socket.
 func (n *Node) Control(ctx context.Context, p2pctl string, args ...string) *exec.Cmd {
 	cmd := exec.CommandContext(ctx, p2pctl, args...)
 	cmd.Env = append(os.Environ(), "P2PCTL_ADDRESS="+n.admin.Address())
@@ -229,7 +226,7 @@ func (n *Node) AdminAccess() (url, token string) { return "http://" + n.listen.a
 // GossipAddress returns the address of the node's gossip port.
 func (n *Node) GossipAddress() string { return n.listen.gossip }
 
-// Get returns a page of the node's admin socket, such as /metrics or /debug/pprof/heap.
+// Get fetches a path, such as /metrics or /debug/pprof/heap, from the node's admin socket.
 func (n *Node) Get(ctx context.Context, path string) ([]byte, error) {
 	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", n.socket)
@@ -250,7 +247,7 @@ func (n *Node) Get(ctx context.Context, path string) ([]byte, error) {
 	return io.ReadAll(r.Body)
 }
 
-// Metrics returns the node's metrics by name. The name of a metric with labels includes them, as in the text format.
+// Metrics returns the node's metrics, keyed by name and labels as in the Prometheus text format.
 func (n *Node) Metrics(ctx context.Context) (map[string]float64, error) {
 	page, err := n.Get(ctx, "/metrics")
 	values := map[string]float64{}
@@ -263,5 +260,5 @@ func (n *Node) Metrics(ctx context.Context) (map[string]float64, error) {
 	return values, err
 }
 
-// Admin returns a client for the node's admin API, with an operator's rights.
+// Admin returns a client for the node's admin API, with operator permissions.
 func (n *Node) Admin() *adminclient.Client { return n.admin }

@@ -21,7 +21,8 @@ import (
 	"github.com/pullonce/pullonce/test/procfarm"
 )
 
-// A Farm is a few real servers, puppets, and later one real agent. It belongs to one goroutine.
+// A Farm consists of a few real servers, puppets and, after StartAgent, one real agent. It is not safe for concurrent
+// use.
 type Farm struct {
 	*procfarm.Farm
 	Crowd *Crowd
@@ -29,8 +30,8 @@ type Farm struct {
 	Leader *procfarm.Node
 }
 
-// StartFarm starts the servers of cfg and puppets, so that the farm has that many members after StartAgent. It returns
-// when the leader has entered all of them in its list of hosts. The caller closes the Farm.
+// StartFarm starts the servers in cfg and enough puppets to reach the given member count after StartAgent. It waits
+// until they all appear in the leader's host list. The caller must close the Farm.
 func StartFarm(ctx context.Context, cfg procfarm.Config, members int) (*Farm, error) {
 	servers, err := procfarm.Start(ctx, cfg)
 	if err != nil {
@@ -118,7 +119,7 @@ func makeOwner(n *procfarm.Node) error {
 	return os.WriteFile(filepath.Join(dir, "identity.json"), identity, 0o600)
 }
 
-// AddPuppets lets n more puppets join, one after the other. It returns when a node knows all of them.
+// AddPuppets adds n puppets one at a time and waits until watcher sees them all.
 func (f *Farm) AddPuppets(ctx context.Context, n int, watcher *procfarm.Node) error {
 	for range n {
 		if _, err := f.Crowd.Add(); err != nil {
@@ -150,11 +151,11 @@ func (f *Farm) QueryStatus(ctx context.Context, n *procfarm.Node) error {
 	return nil
 }
 
-// statusTimeout is longer than that of p2pctl, because one machine computes the answers of all members.
+// statusTimeout is longer than p2pctl's timeout because one machine responds for all members.
 const statusTimeout = 30 * time.Second
 
 // awaitSlowly is Await with a pause before each check. Frequent checks would add to the cost of the node that answers
-// them. The pause also lets a node finish one change of the members before the next.
+// them. The pause also lets a node finish one membership change before the next.
 func (f *Farm) awaitSlowly(ctx context.Context, check func(context.Context) error) error {
 	return f.Await(ctx, func(ctx context.Context) error {
 		if err := sleep.For(ctx, 2*gossip.LAN().Settle); err != nil {

@@ -27,8 +27,7 @@ import (
 // measure.
 const streamTimeout = time.Minute
 
-// A gossiper takes part in gossip for all puppets. They have one list of members, and agree with every real node about
-// the ring.
+// A gossiper gossips on behalf of all puppets. They share one member list and echo the real nodes' ring hash.
 type gossiper struct {
 	sealer
 	tcp     net.Listener
@@ -38,7 +37,7 @@ type gossiper struct {
 	mu       sync.Mutex
 	puppets  map[string]entry
 	real     map[string]entry
-	ringHash uint64 // the last one that a real node has reported
+	ringHash uint64 // latest hash reported by a real node
 }
 
 func newGossiper(ctx context.Context, key []byte) (*gossiper, error) {
@@ -62,7 +61,6 @@ func newGossiper(ctx context.Context, key []byte) (*gossiper, error) {
 	return nil, err
 }
 
-// add puts a puppet on the list of members.
 func (g *gossiper) add(p *puppet) error {
 	const meanPadding = 16
 	cfg := gossip.Default()
@@ -84,7 +82,7 @@ func (g *gossiper) add(p *puppet) error {
 	return err
 }
 
-// run gossips until ctx ends, and closes the sockets.
+// run gossips until ctx is done and then closes the sockets.
 func (g *gossiper) run(ctx context.Context) {
 	var work sync.WaitGroup
 	work.Go(g.receivePackets)
@@ -102,8 +100,8 @@ func (g *gossiper) run(ctx context.Context) {
 	work.Wait()
 }
 
-// probe sends each real node its share of the farm's pings and full exchanges, until ctx ends. Every member starts them
-// with a random other one, so a node receives as many as it starts.
+// probe sends each real node its share of the farm's pings and full exchanges, until ctx is done. Members choose their
+// targets at random, so on average a node receives as many as it initiates.
 func (g *gossiper) probe(ctx context.Context) {
 	tick := time.NewTicker(gossip.LAN().ProbeInterval)
 	defer tick.Stop()
@@ -131,7 +129,7 @@ func (g *gossiper) size() int {
 	return len(g.puppets) + len(g.real)
 }
 
-// realNodes returns the real nodes that run.
+// realNodes returns the real nodes that are alive.
 func (g *gossiper) realNodes() []entry {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -150,10 +148,10 @@ func (g *gossiper) knowsActive(id string) bool {
 	return metaOf(g.real[id]).GetState() == gossippb.State_STATE_ACTIVE
 }
 
-// metaOf returns what a member says about itself. It is empty for the zero entry.
+// metaOf returns a member's metadata, which is empty for the zero entry.
 func metaOf(e entry) *gossippb.Meta {
 	meta := &gossippb.Meta{}
-	_ = proto.Unmarshal(e.Meta, meta) // a node of the farm has encoded it
+	_ = proto.Unmarshal(e.Meta, meta) // encoded by a trusted node
 	return meta
 }
 
@@ -164,8 +162,8 @@ func addressOf(e entry) *net.UDPAddr {
 
 func (g *gossiper) send(to net.Addr, message []byte) { _, _ = g.udp.WriteTo(g.seal(message, nil), to) }
 
-// broadcast sends each real node a message as often as a member receives a broadcast, which is as often as it passes
-// one on.
+// broadcast sends each real node as many copies of message as it would receive in a real farm, which equals the
+// retransmit count.
 func (g *gossiper) broadcast(message []byte) {
 	times := memberlist.DefaultLANConfig().RetransmitMult * int(math.Ceil(math.Log10(float64(g.size()+1))))
 	for _, node := range g.realNodes() {
@@ -231,7 +229,7 @@ func (g *gossiper) handle(message []byte, from net.Addr) {
 	}
 }
 
-// refute answers the suspicion that a puppet is dead.
+// refute reannounces a puppet that is suspected or declared dead.
 func (g *gossiper) refute(suspicion alive) {
 	g.mu.Lock()
 	current := g.puppets[suspicion.Node].Incarnation == suspicion.Incarnation
@@ -241,7 +239,7 @@ func (g *gossiper) refute(suspicion alive) {
 	}
 }
 
-// learn stores news of a real node, and passes it on to the real nodes.
+// learn records an update about a real node and rebroadcasts it.
 func (g *gossiper) learn(e entry) {
 	g.mu.Lock()
 	_, isPuppet := g.puppets[e.Name]
@@ -302,7 +300,7 @@ func (g *gossiper) state(join bool) []byte {
 	for _, e := range g.puppets {
 		values, local.Id = append(values, e), e.Name
 	}
-	raw, _ := proto.Marshal(local) // its texts are valid
+	raw, _ := proto.Marshal(local) // its strings are valid UTF-8
 	values[0] = pushPullHeader{Nodes: len(values) - 1, UserStateLen: len(raw), Join: join}
 	return append(encode(pushPullType, values...), raw...)
 }
@@ -325,14 +323,14 @@ func (g *gossiper) merge(message []byte) error {
 		}
 		g.learn(e)
 	}
-	raw, _ := io.ReadAll(r) // from memory
+	raw, _ := io.ReadAll(r) // in-memory reads cannot fail
 	var local gossippb.LocalState
 	if err := proto.Unmarshal(raw, &local); err != nil {
 		return err
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if header.Nodes > len(g.puppets) { // else the node has not computed its ring with the puppets yet
+	if header.Nodes > len(g.puppets) { // otherwise the node's ring does not include the puppets yet
 		g.ringHash = local.GetRingHash()
 	}
 	return nil

@@ -25,9 +25,8 @@ import (
 	transferpb "github.com/pullonce/pullonce/proto/transfer"
 )
 
-// newNetwork returns the connections of all puppets. They are those of a real node, with its windows, timeouts and
-// backoff. One Network shares its buffers among the puppets, so its addresses begin with the caller:
-// "127.100.0.1/127.0.0.1:5947".
+// newNetwork returns the Network for all puppets, with a real node's windows, timeouts and backoff. The puppets share
+// it and its buffers, so each address is prefixed with the caller's IP: "127.100.0.1/127.0.0.1:5947".
 func (c *Crowd) newNetwork() (*peers.Network, error) {
 	cfg := peers.Default()
 	cfg.Self = member.Member{ID: "puppets", PeerAddr: "all"}
@@ -44,8 +43,8 @@ func (p *puppet) conn(address string) (*peers.Conn, error) {
 	return p.network.Conn(p.ip.String() + "/" + address)
 }
 
-// A handshaker implements peers.Secure with the certificate of the puppet at a local address. It believes the other
-// side's.
+// A handshaker implements peers.Secure with the certificate of the puppet at a local address. It does not verify the
+// peer's certificate.
 type handshaker func(local net.Addr) *puppet
 
 func (h handshaker) Client(ctx context.Context, raw net.Conn, _, _ string) (net.Conn, peerid.Peer, error) {
@@ -118,7 +117,7 @@ func (s peersService) Status(ctx context.Context, _ *peerspb.StatusRequest) (*pe
 	return s.c.statusOf(s.c.callee(ctx))
 }
 
-// Forward answers for the named puppets without calling them.
+// Forward responds on behalf of the listed puppets without calling them.
 func (s peersService) Forward(
 	q *peerspb.ForwardRequest, stream grpc.ServerStreamingServer[peerspb.ForwardReply],
 ) error {
@@ -128,13 +127,13 @@ func (s peersService) Forward(
 	for _, id := range q.GetNodes() {
 		p := s.c.withID(id)
 		if p == nil {
-			continue // the caller asks a real agent itself
+			continue // the caller queries real agents directly
 		}
 		reply, err := s.c.statusOf(p)
 		if err != nil {
 			return err
 		}
-		raw, _ := proto.Marshal(reply) // it has no text
+		raw, _ := proto.Marshal(reply) // no string fields, so it cannot fail
 		if err := stream.Send(&peerspb.ForwardReply{Node: id, Reply: raw}); err != nil {
 			return err
 		}
@@ -156,7 +155,7 @@ func (c *Crowd) statusOf(p *puppet) (*peerspb.StatusReply, error) {
 	return &peerspb.StatusReply{Json: raw, TimeNs: time.Now().UnixNano()}, err
 }
 
-// A trackerService answers as a node with an empty cache and the caller's ring.
+// A trackerService emulates a node with an empty cache and the caller's ring.
 type trackerService struct {
 	trackerpb.UnimplementedTrackerServer
 }

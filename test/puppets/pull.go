@@ -26,14 +26,15 @@ import (
 
 const (
 	repository = "library/puppets"
-	// maxArriving is how many puppets contact the owner at the same time. Their handshakes cost this process as much as
-	// the owner, so more would only wait for the processor until they time out.
+	// maxArriving limits how many puppets contact the owner concurrently. Handshakes cost this process as much CPU as
+	// they cost the owner, so additional handshakes would queue and time out.
 	maxArriving = 64
 )
 
 // A pull is the download of one cold blob by all puppets. The owner delegates most of them to its children. The
-// children accept its scatters, and a piece that one puppet has counts as everywhere. Real children also exchange
-// bitmaps with the owner, and request some pieces again. The puppets leave that out; it does not grow with the farm.
+// children accept its scatters, and a piece that one puppet has is treated as received by all. Real children also
+// exchange bitmaps with the owner, and request some pieces again. The puppets omit this traffic because it does not
+// grow with the farm.
 type pull struct {
 	digest   oci.Digest
 	size     int64
@@ -46,8 +47,8 @@ type pull struct {
 	whole     chan struct{} // closed when the owner has scattered every piece
 }
 
-// PreparePull puts a blob of size bytes on the upstream that belongs to owner. The returned function lets all puppets
-// pull it, and returns when all have announced it.
+// PreparePull uploads a blob of size bytes to the upstream, choosing a digest that maps to owner. The returned function
+// makes all puppets pull the blob and waits until they have announced it.
 func (f *Farm) PreparePull(
 	ctx context.Context, owner *procfarm.Node, upstream *hub.Hub, size int64,
 ) (func(context.Context) error, error) {
@@ -110,7 +111,7 @@ func (p *pull) run(ctx context.Context, puppets []*puppet) error {
 	return errors.Join(children.Wait(), err)
 }
 
-// each lets all puppets call the owner.
+// each invokes call with every puppet's connection to the owner.
 func (p *pull) each(ctx context.Context, puppets []*puppet, call func(*puppet, *peers.Conn) error) error {
 	calls, ctx := errgroup.WithContext(ctx)
 	calls.SetLimit(maxArriving)
@@ -126,7 +127,8 @@ func (p *pull) each(ctx context.Context, puppets []*puppet, call func(*puppet, *
 	return calls.Wait()
 }
 
-// register returns when the owner has delegated the puppet, or has made it a child. A child continues in children.
+// register blocks until the owner delegates the puppet or accepts it as a child. A child's stream is then read by a
+// goroutine in children.
 func (p *pull) register(ctx context.Context, me *puppet, conn *peers.Conn, children *errgroup.Group) error {
 	if _, err := peerspb.NewPeersClient(conn).Ping(ctx, &peerspb.PingRequest{}, grpc.WaitForReady(true)); err != nil {
 		return fmt.Errorf("probe the owner: %w", err)
@@ -135,7 +137,7 @@ func (p *pull) register(ctx context.Context, me *puppet, conn *peers.Conn, child
 	if err != nil {
 		return err
 	}
-	// When a Send fails, Recv returns why.
+	// If Send fails, Recv returns the cause.
 	_ = stream.Send(&transferpb.RegisterRequest{
 		Digest: p.digest.String(), Upstream: "docker.io", Repository: repository, Size: p.size,
 		Node: &transferpb.Node{Id: me.ID, Address: me.PeerAddr}, RingHash: p.ringHash,
@@ -146,7 +148,7 @@ func (p *pull) register(ctx context.Context, me *puppet, conn *peers.Conn, child
 		case err != nil:
 			return err
 		case reply.GetDelegated():
-			_, _ = stream.Recv() // the end of the call
+			_, _ = stream.Recv() // wait for the stream to close
 			return nil
 		case reply.GetList() != nil:
 			children.Go(func() error { return p.follow(ctx, stream) })
@@ -169,7 +171,7 @@ func receive(stream transferpb.Transfer_RegisterClient) (*transferpb.RegisterRep
 	return reply, nil
 }
 
-// follow reads the midstates and heartbeats of a child until ctx ends, and reports when the child has the blob.
+// follow reads the midstates and heartbeats of a child until ctx is done, and reports when the child has the blob.
 func (p *pull) follow(ctx context.Context, stream transferpb.Transfer_RegisterClient) error {
 	complete := sync.OnceFunc(func() { _ = stream.Send(&transferpb.RegisterRequest{Complete: true}) })
 	for {

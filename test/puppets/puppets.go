@@ -1,10 +1,11 @@
 // Package puppets emulates thousands of agents in one process, around a few real nodes. Each puppet has its own address
-// and certificate, and speaks the real protocols: encrypted gossip, TLS and gRPC.
+// and certificate, and speaks the real protocols: encrypted gossip, TLS and gRPC. Begin with StartFarm, which returns a
+// Farm of real servers and a Crowd of puppets.
 //
 // Puppets send a real node what the agents of a large farm would send it. Because they send each other nothing, they
-// show what one node costs in a farm of that size, and not that such a farm works.
+// measure the load on one node in a farm of that size, but do not show that such a farm works.
 //
-// The addresses are in 127.0.0.0/8, so the package needs Linux. Goroutines may share a Crowd.
+// The addresses are in 127.0.0.0/8, so the package needs Linux. A Crowd is safe for concurrent use.
 package puppets
 
 import (
@@ -32,27 +33,26 @@ import (
 	"github.com/pullonce/pullonce/internal/farm/trust/token"
 )
 
-// A Crowd is the puppets of one farm. They share three sockets; the address that a real node dials tells the puppets
-// apart.
+// A Crowd holds a farm's puppets. They share three sockets and are distinguished by the address that a real node dials.
 type Crowd struct {
 	ca      *ecdsa.PrivateKey
 	tokenID string
 	gossip  *gossiper
 	network *peers.Network
 	server  *grpc.Server
-	port    uint16 // of the peer listener
+	port    uint16 // peer listener port
 	stop    context.CancelFunc
 	work    sync.WaitGroup
 	status  atomic.Pointer[adminapi.NodeStatus] // see Imitate
 	calls   atomic.Int64
-	pull    atomic.Pointer[pull] // the last one that has begun
+	pull    atomic.Pointer[pull] // most recently started pull
 
 	mu      sync.Mutex
 	puppets []*puppet
 	byID    map[string]*puppet
 }
 
-// A puppet is one agent.
+// A puppet is an emulated agent.
 type puppet struct {
 	member.Member
 	ip          netip.Addr
@@ -60,8 +60,8 @@ type puppet struct {
 	network     *peers.Network
 }
 
-// Start creates n puppets for the farm of a server token. No real node knows them before Join. The caller closes the
-// Crowd.
+// Start creates n puppets for the farm identified by the server token. Real nodes are unaware of them until Join is
+// called. The caller must close the Crowd.
 func Start(ctx context.Context, server token.Token, n int) (*Crowd, error) {
 	secret := server.Secret()
 	c := &Crowd{ca: secret.CAKey(), tokenID: secret.NewAgentToken(time.Time{}).ID(), byID: map[string]*puppet{}}
@@ -89,7 +89,7 @@ func Start(ctx context.Context, server token.Token, n int) (*Crowd, error) {
 	return c, nil
 }
 
-// Close closes all sockets. To the real nodes, the puppets vanish.
+// Close closes all sockets without notifying the real nodes.
 func (c *Crowd) Close() {
 	c.stop()
 	c.server.Stop()
@@ -97,13 +97,14 @@ func (c *Crowd) Close() {
 	c.network.Close()
 }
 
-// Join makes the puppets members of the farm of the real node at a gossip address. The other real nodes learn of them
-// from Join too, or when they join later.
+// Join introduces the puppets to the real node at gossipAddress. Call it for each running node; nodes that join later
+// discover the puppets automatically.
 func (c *Crowd) Join(ctx context.Context, gossipAddress string) error {
 	return c.gossip.exchange(ctx, gossipAddress, true)
 }
 
-// Add lets one more puppet join, and returns its ID. The real nodes hear of it by gossip, as most members do.
+// Add adds a puppet and returns its ID. The real nodes discover it through gossip, as most members of a large farm
+// would.
 func (c *Crowd) Add() (string, error) {
 	p, err := c.newPuppet()
 	if err != nil {
@@ -116,7 +117,7 @@ func (c *Crowd) Add() (string, error) {
 // Calls returns how many calls the real nodes have made to puppets.
 func (c *Crowd) Calls() int64 { return c.calls.Load() }
 
-// OldNews returns how often the real nodes have announced a puppet that the whole farm has known from the start.
+// OldNews returns the number of redundant announcements that real nodes have sent about the initial puppets.
 func (c *Crowd) OldNews() int64 { return c.gossip.oldNews.Load() }
 
 // KnowsActive reports whether gossip has told the puppets that a real node is active.
@@ -128,7 +129,8 @@ func (c *Crowd) all() []*puppet {
 	return slices.Clone(c.puppets)
 }
 
-// Puppet number i has the address 127.firstNetwork.0.0 + i. Real nodes have lower addresses.
+// firstNetwork is the second octet of puppet addresses: puppet i uses 127.firstNetwork.0.0 + i. Real nodes use lower
+// addresses.
 const firstNetwork = 100
 
 func (c *Crowd) newPuppet() (*puppet, error) {
@@ -161,7 +163,6 @@ func (c *Crowd) newPuppet() (*puppet, error) {
 	return p, c.gossip.add(p)
 }
 
-// withID returns the puppet with an ID, or nil.
 func (c *Crowd) withID(id string) *puppet {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -184,7 +185,7 @@ func (c *Crowd) at(local net.Addr) *puppet {
 	return c.puppets[i]
 }
 
-// listen opens a free TCP port on all addresses. Who lacks the farm's keys gets nothing from it.
+// listen opens a free TCP port on all addresses. Clients without the farm's keys gain nothing by connecting.
 func listen(ctx context.Context) (net.Listener, error) {
 	return (&net.ListenConfig{Control: peers.SocketOptions}).Listen(ctx, "tcp4", ":0")
 }

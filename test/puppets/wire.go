@@ -12,8 +12,8 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// This file has memberlist's wire format, which the library does not export. A message is one byte for its type, and
-// then MessagePack.
+// This file implements memberlist's wire format, which the library does not export. A message is a type byte followed
+// by MessagePack.
 
 const (
 	pingType         = 0
@@ -30,13 +30,13 @@ const (
 	encryptionVersion = 1
 )
 
-// A probe is a ping or its answer.
+// A probe is a ping or its acknowledgement.
 type probe struct {
 	SeqNo uint32
 	Node  string
 }
 
-// An alive message announces a member. Messages of the types suspect and dead have its first two fields.
+// An alive message announces a member. Suspect and dead messages share its first two fields.
 type alive struct {
 	Incarnation uint32
 	Node        string
@@ -46,7 +46,7 @@ type alive struct {
 	Vsn         []uint8
 }
 
-// A full exchange is a pushPullHeader, an entry for each member, and the delegate's state.
+// A pushPullHeader starts a full exchange. It is followed by an entry for each member and the delegate's state.
 type pushPullHeader struct {
 	Nodes, UserStateLen int
 	Join                bool
@@ -75,7 +75,7 @@ func encode(messageType byte, values ...any) []byte {
 
 func newDecoder(r io.Reader) *codec.Decoder { return codec.NewDecoder(r, &codec.MsgpackHandle{}) }
 
-// split returns the messages of a decrypted packet. The packet is authentic, so its lengths are right.
+// split returns the messages of a decrypted packet. The packet is authenticated, so its length fields are trusted.
 func split(packet []byte) [][]byte {
 	switch packet[0] {
 	case checksumType:
@@ -107,14 +107,12 @@ func (s sealer) open(sealed, header []byte) ([]byte, error) {
 	return s.aead.Open(nil, nil, sealed[1:], header)
 }
 
-// write sends one message over TCP.
 func (s sealer) write(w io.Writer, message []byte) error {
 	header := binary.BigEndian.AppendUint32([]byte{encryptedType}, uint32(1+s.aead.Overhead()+len(message)))
 	_, err := w.Write(slices.Concat(header, s.seal(message, header)))
 	return err
 }
 
-// read receives one message over TCP.
 func (s sealer) read(r io.Reader) ([]byte, error) {
 	header := make([]byte, 5)
 	if _, err := io.ReadFull(r, header); err != nil {

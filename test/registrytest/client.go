@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/registryapi"
 )
 
-// Send sends a request to a host name; header is pairs of names and values.
+// Send sends a request to server with the given Host header. header holds alternating names and values.
 func Send(t testing.TB, server *httptest.Server, host, method, path string, body io.Reader, header ...string) Response {
 	t.Helper()
 	r, err := http.NewRequestWithContext(t.Context(), method, server.URL+path, body)
@@ -56,7 +56,7 @@ func NewHandler(
 	return handler
 }
 
-// Response is a response, read whole.
+// A Response is an HTTP response whose body has been read in full.
 type Response struct {
 	Status int
 	Header http.Header
@@ -64,7 +64,7 @@ type Response struct {
 	Body   string
 }
 
-// WantError checks an answer that is an error of the specification's form.
+// WantError checks that got is an OCI distribution error response with the given status and code.
 func WantError(t *testing.T, what string, got Response, status int, code string) {
 	t.Helper()
 	if got.Status != status {

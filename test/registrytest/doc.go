@@ -1,3 +1,3 @@
-// Package registrytest runs the handlers of the Registry API without a node, on content in memory or in one blob store.
-// The tests of pulls and of pushes share it.
+// Package registrytest runs the Registry API handlers without a node. For pull tests, start with NewHandler and Memory,
+// which serves content from memory. For push tests, start with NewPusher and Hosted, which uses a real blob store.
 package registrytest

@@ -23,7 +23,8 @@ import (
 
 const HostedPrefix = "farm.internal"
 
-// Hosted is a Hosting that keeps blobs in a real store and all else in maps. Upstream names are those of a memory.
+// Hosted implements hosted repositories with blobs in a real store and metadata in maps. The embedded Memory serves
+// upstream repositories.
 type Hosted struct {
 	*Memory
 	Store *blobstore.Store
@@ -58,10 +59,10 @@ func NewHosted(t testing.TB, change func(*blobstore.Config)) *Hosted {
 type HostedSetup struct {
 	registryapi.Config
 	Access pushapi.Access
-	Relay  pushapi.Relay // nil: the handler is that of a server
+	Relay  pushapi.Relay // nil for a server's handler
 }
 
-// HostedConfig returns the setup of a server on which everybody may do everything.
+// HostedConfig returns the setup of a server that allows every request.
 func HostedConfig() HostedSetup {
 	cfg := Config()
 	cfg.Names.HostedPrefix = HostedPrefix
@@ -74,7 +75,7 @@ func (openAccess) Allow(context.Context, auth.Request) error                 { r
 func (openAccess) Login(context.Context, auth.Caller) error                  { return nil }
 func (openAccess) Everywhere(context.Context, auth.Caller, auth.Action) bool { return true }
 
-// ServeHosted runs a handler to f on a loopback address until the test ends.
+// ServeHosted serves f on a loopback address until the test ends.
 func ServeHosted(t testing.TB, cfg HostedSetup, f *Hosted) *httptest.Server {
 	t.Helper()
 	server := httptest.NewUnstartedServer(nil)
@@ -94,7 +95,7 @@ func NewHostedHandler(t testing.TB, cfg HostedSetup, f *Hosted) *registryapi.Han
 
 func (f *Hosted) Prefix() string { return HostedPrefix }
 
-// at calls do with repo's content, which is made when it is missing and create is set.
+// at calls do with repo's content while holding the lock. It creates a missing repository if create is set.
 func (f *Hosted) at(repo oci.Repository, create bool, do func(*HostedRepo) error) error {
 	if f.NoQuorum.Load() {
 		return catalog.ErrNoQuorum
@@ -236,7 +237,7 @@ func (f *Hosted) DeleteBlob(_ context.Context, repo oci.Repository, d oci.Digest
 	})
 }
 
-// pageAfter is at most n of all after last, in order.
+// pageAfter sorts the slice, returns up to n entries after last, and reports whether more remain.
 func pageAfter(all []string, n int, last string) ([]string, bool) {
 	slices.Sort(all)
 	at, found := slices.BinarySearch(all, last)
@@ -258,7 +259,7 @@ func (f *Hosted) Repositories(_ context.Context, n int, last string) ([]string, 
 	return page, more, nil
 }
 
-// HostedLists lists hosted repositories. The Registry's methods of these names are those of upstream ones.
+// HostedLists overrides Tags and Referrers to query hosted repositories instead of upstream repositories.
 type HostedLists struct{ *Hosted }
 
 func (f HostedLists) Tags(

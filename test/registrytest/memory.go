@@ -15,24 +15,23 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Memory is a Registry that has its content in maps: manifests under tags and digests, blobs linked by repositories.
-// Faults are set by hooks.
+// Memory is an in-memory Registry. Tests inject faults through its hook fields.
 type Memory struct {
 	mu        sync.Mutex
 	Manifests map[oci.Repository]map[string]mirror.Manifest // by tag and by digest
 	Blobs     map[oci.Digest][]byte
 	links     map[oci.Repository]map[oci.Digest]bool
-	Fetched   map[oci.Digest]int64 // bytes that were read of each blob
-	Accepted  []string             // what the last manifest request accepted
+	Fetched   map[oci.Digest]int64 // bytes read per blob
+	Accepted  []string             // Accept list of the last manifest request
 	Next      string               // the upstream's Link header on tags
 
-	allow func(r auth.Request) error // decides about every request; nil allows all
-	// Run inside the bubble, where channels must be made.
+	allow func(r auth.Request) error // authorization hook; nil allows all
+	// Setup runs inside the synctest bubble, where channels must be created.
 	Setup func()
-	Fault func(ctx context.Context) error                              // before every answer
-	Open  func(data []byte) mirror.Blob                                // instead of the plain blob
-	Tweak func(mirror.Manifest) (mirror.Manifest, bool)                // of manifests on their way out
-	Refer func(d oci.Digest, artifactType string) (mirror.Page, error) // instead of searching
+	Fault func(ctx context.Context) error                              // runs before each response
+	Open  func(data []byte) mirror.Blob                                // overrides the blob reader
+	Tweak func(mirror.Manifest) (mirror.Manifest, bool)                // modifies outgoing manifests
+	Refer func(d oci.Digest, artifactType string) (mirror.Page, error) // implements Referrers
 }
 
 func NewMemory() *Memory {
@@ -55,7 +54,7 @@ func (m *Memory) AddBlob(repo oci.Repository, data []byte) oci.Descriptor {
 }
 
 func (m *Memory) AddManifest(repo oci.Repository, tag, mediaType string, content any) oci.Descriptor {
-	raw, err := json.MarshalIndent(content, "", "   ") // not as Go would write it again: bytes must pass unchanged
+	raw, err := json.MarshalIndent(content, "", "   ") // indented so that tests detect re-encoding
 	if err != nil {
 		panic(err)
 	}
@@ -71,7 +70,7 @@ func (m *Memory) AddManifest(repo oci.Repository, tag, mediaType string, content
 	return oci.Descriptor{MediaType: mediaType, Digest: d, Size: int64(len(raw))}
 }
 
-// image is an image of two layers for one platform under an index, as most on Docker Hub are.
+// image is a two-layer, single-platform image wrapped in an index, as is typical on Docker Hub.
 type image struct {
 	Repo            oci.Repository
 	Index, manifest oci.Descriptor
@@ -188,7 +187,7 @@ func (m *Memory) Referrers(
 	return m.Refer(d, artifactType)
 }
 
-// memoryBlob writes what it has, in small steps.
+// memoryBlob serves in-memory data in small writes.
 type memoryBlob struct {
 	m    *Memory
 	d    oci.Digest
@@ -214,5 +213,5 @@ func (b *memoryBlob) WriteRange(_ context.Context, w io.Writer, off, n int64) er
 	return nil
 }
 
-// Unknown is the digest of nothing that a Memory has.
+// Unknown is a digest that matches no content.
 const Unknown = "sha256:0000000000000000000000000000000000000000000000000000000000000000"

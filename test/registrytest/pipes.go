@@ -5,7 +5,7 @@ import (
 	"sync"
 )
 
-// Pipes is a listener whose connections are pipes, so that a server runs inside a synctest bubble.
+// Pipes is a listener backed by net.Pipe, which lets a server run inside a synctest bubble.
 type Pipes struct {
 	Conns chan net.Conn
 	once  sync.Once

@@ -19,7 +19,7 @@ import (
 type Pusher struct {
 	T      *testing.T
 	Server *httptest.Server
-	Repo   string // of the path, "farm.internal/team/app"
+	Repo   string // name in the URL path, such as "farm.internal/team/app"
 	Query  string // "?ns=…" or ""
 }
 
@@ -28,7 +28,7 @@ func NewPusher(t *testing.T) (Pusher, *Hosted) {
 	return Pusher{T: t, Server: ServeHosted(t, HostedConfig(), f), Repo: HostedPrefix + "/team/app"}, f
 }
 
-// Do sends a request to a path below the repository, or to a Location; header is pairs of names and values.
+// Do sends a request to a path below the repository, or to a Location. header holds alternating names and values.
 func (p Pusher) Do(method, path string, body io.Reader, header ...string) Response {
 	p.T.Helper()
 	target := path
@@ -57,7 +57,7 @@ func (p Pusher) Do(method, path string, body io.Reader, header ...string) Respon
 	return Response{resp.StatusCode, resp.Header, resp.ContentLength, string(raw)}
 }
 
-// Want is do with a status that must come.
+// Want is like Do but fails the test unless the response has the given status.
 func (p Pusher) Want(status int, method, path string, body io.Reader, header ...string) Response {
 	p.T.Helper()
 	got := p.Do(method, path, body, header...)
@@ -78,7 +78,7 @@ func (p Pusher) Start() string {
 	return location
 }
 
-// With is a location with a digest.
+// With returns location with its digest query parameter set to d.
 func With(location string, d oci.Digest) string {
 	u, err := url.Parse(location)
 	if err != nil {
@@ -98,7 +98,7 @@ func (p Pusher) Blob(data []byte) oci.Descriptor {
 	return oci.Descriptor{MediaType: "application/octet-stream", Digest: d, Size: int64(len(data))}
 }
 
-// Created checks the answer to a push of a blob, and that the blob is there.
+// Created checks the response to a blob upload and verifies that the blob can be read back.
 func (p Pusher) Created(got Response, d oci.Digest, data []byte) {
 	p.T.Helper()
 	if got.Header.Get("Docker-Content-Digest") != d.String() {
@@ -120,7 +120,8 @@ func (p Pusher) UnknownBlob(d oci.Digest) {
 		codeOfBlob(p.Do("GET", "/blobs/"+d.String(), nil)))
 }
 
-// codeOfBlob is BLOB_UNKNOWN, or NAME_UNKNOWN for a repository that nobody has pushed to.
+// codeOfBlob returns the expected error code for a missing blob: BLOB_UNKNOWN, or NAME_UNKNOWN if the repository does
+// not exist.
 func codeOfBlob(got Response) string {
 	if strings.Contains(got.Body, "NAME_UNKNOWN") {
 		return "NAME_UNKNOWN"
@@ -142,7 +143,7 @@ func (p Pusher) Manifest(
 	return d, raw, got
 }
 
-// Chunked pushes three parts.
+// Chunked uploads data in three chunks. If lastByPut is set, the final PUT carries the last chunk.
 func (p Pusher) Chunked(data []byte, d oci.Digest, lastByPut bool) Response {
 	p.T.Helper()
 	location, third := p.Start(), len(data)/3+1
@@ -164,7 +165,7 @@ func (p Pusher) Chunked(data []byte, d oci.Digest, lastByPut bool) Response {
 	return p.Want(201, "PUT", With(location, d), nil)
 }
 
-// PushedImage has an image in a farm.
+// PushedImage starts a registry and pushes a test image to it.
 func PushedImage(t *testing.T) (p Pusher, host, name, digest string) {
 	t.Helper()
 	p, _ = NewPusher(t)

@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/auth/access"
 )
 
-// settings are the settings of a catalog in memory.
+// settings is an in-memory store of catalog settings.
 type settings map[string]string
 
 // Setting implements access.Settings.
@@ -18,14 +18,14 @@ func (s settings) Setting(_ context.Context, key string, _ bool) ([]byte, error)
 	return []byte(s[key]), nil
 }
 
-// Settings implements access.Settings. There are no records of logins.
+// Settings implements access.Settings. There are no login records.
 func (s settings) Settings(context.Context, string, bool) (map[string][]byte, error) { return nil, nil }
 
-// SetSetting implements access.Settings. It drops the records of logins, which these tests do not read.
+// SetSetting implements access.Settings. It drops the login records, which these tests do not read.
 func (s settings) SetSetting(context.Context, string, []byte) error { return nil }
 
-// WithRights returns the configuration of a farm with the users alice and bob, who have the passwords of basicOf, and
-// with a document of rights.
+// WithRights returns a setup with the given permissions document and the users alice and bob. Each password is
+// "password of " followed by the user name.
 func WithRights(t testing.TB, rights string) HostedSetup {
 	t.Helper()
 	farm := settings{access.RightsKey: rights}

@@ -16,10 +16,10 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// connectTimeout is when Linux gives up a connection attempt that gets no answer.
+// connectTimeout matches Linux's timeout for an unanswered connection attempt.
 const connectTimeout = 127 * time.Second
 
-// errKilled is what the goroutines of a killed process get. A real process would not be there to see it.
+// errKilled is returned to the goroutines of a killed Process, which keep running in the simulation.
 var errKilled = errors.New("the process was killed")
 
 // A Process is a group of sockets on a host that can be killed together. It implements hostnet.Network.
@@ -32,7 +32,7 @@ type Process struct {
 // A socket is anything that a Process has to close when it is killed.
 type socket interface{ abort() }
 
-// NewProcess returns another process of the host.
+// NewProcess creates a process on the host.
 func (h *Host) NewProcess() *Process {
 	h.network.mu.Lock()
 	defer h.network.mu.Unlock()
@@ -86,7 +86,7 @@ func lookup[S any](sockets map[endpoint]*S, e endpoint) *S {
 	return nil
 }
 
-// bind returns the endpoint for a new socket among those of its kind. Port 0 selects a free port.
+// bind chooses an endpoint that is not already in sockets. Port 0 selects an ephemeral port.
 func bind[S any](p *Process, sockets map[endpoint]*S, network, address string) (endpoint, error) {
 	candidates, err := p.endpoints(network, address)
 	if err != nil {
@@ -143,7 +143,7 @@ func (h *Host) destination(ip netip.Addr) *Host {
 	return h.network.hosts[ip]
 }
 
-// Resolve implements hostnet.Network. DNS answers at once, even on a disconnected host.
+// Resolve implements hostnet.Network. It returns immediately, even on a disconnected host.
 func (p *Process) Resolve(_ context.Context, name string) ([]netip.Addr, error) {
 	p.host.network.mu.Lock()
 	defer p.host.network.mu.Unlock()
@@ -221,7 +221,7 @@ func (p *Process) awaitLookup(ctx context.Context, address string) {
 	}
 }
 
-// DialContext is Dial with the signature that HTTP clients want.
+// DialContext is like Dial, with the signature that http.Transport expects.
 func (p *Process) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
 	return p.Dial(ctx, network, address, nil)
 }

@@ -1,9 +1,12 @@
-// Package simnet is an in-memory IP network for tests, with TCP, UDP, unix sockets and DNS. It blocks only on channels
-// and timers, so it runs in a testing/synctest bubble.
+// Package simnet provides an in-memory IP network for tests, with TCP, UDP, Unix sockets and DNS. It blocks only on
+// channels and timers, so it works in a testing/synctest bubble.
 //
-// Every host has one network link to a switch, with a rate and a delay. A link, or the path between two hosts, can be
-// cut. TCP is modelled by what a program can observe: buffers and back pressure, refused connections, resets, and
-// silence until keepalives give up. There is no congestion control, and no packet loss besides cuts.
+// Start with [New] and [Network.AddHost]. Each [Host] connects to a switch through a [NetworkLink] with a rate and a
+// delay. A [Process] owns sockets and implements hostnet.Network.
+//
+// Tests can disconnect a host or partition two hosts. The TCP model covers what a program can observe: buffering,
+// backpressure, refused connections, resets and keepalive timeouts. There is no congestion control or random packet
+// loss.
 //
 // All types are safe for concurrent use.
 package simnet
@@ -19,18 +22,18 @@ import (
 
 // A NetworkLink connects a host to the switch. The connections of a host share its rate.
 type NetworkLink struct {
-	Up, Down int64         // bytes a second from and to the host; 0 means the rate of LAN
-	Delay    time.Duration // one way; a packet takes the delays of both hosts
+	Up, Down int64         // bytes per second from and to the host; 0 selects the LAN rate
+	Delay    time.Duration // one-way; a packet incurs both hosts' delays
 }
 
-// LAN returns the link of a new host: 1 Gbit/s, and a round trip of 0.2 ms between two such hosts.
+// LAN returns the default link: 1 Gbit/s, and a round trip of 0.2 ms between two such hosts.
 func LAN() NetworkLink {
 	return NetworkLink{Up: 125_000_000, Down: 125_000_000, Delay: 50 * time.Microsecond}
 }
 
-// A Path is what lies between two hosts besides their links. The zero Path lets everything pass.
+// A Path restricts traffic between two hosts, in addition to their link limits. The zero value has no effect.
 type Path struct {
-	Rate    int64 // bytes a second in each direction; 0 means no limit
+	Rate    int64 // bytes per second in each direction; 0 means no limit
 	Rejects bool  // a firewall refuses new connections
 }
 
@@ -39,7 +42,7 @@ const loopbackDelay = 10 * time.Microsecond
 
 // A Network is a set of hosts on one switch.
 type Network struct {
-	// mu guards the state of the whole network, including hosts and sockets. Nobody waits while holding it.
+	// mu guards the state of the whole network, including hosts and sockets. It is never held while blocking.
 	mu            sync.Mutex
 	hosts         map[netip.Addr]*Host
 	names         map[string][]netip.Addr
@@ -47,7 +50,7 @@ type Network struct {
 	paths         map[[2]*Host]Path
 	pathBusyUntil map[[2]*Host]time.Time
 	lookupTime    time.Duration
-	pathsChanged  chan struct{} // closed and replaced to wake those who wait for a cut to end
+	pathsChanged  chan struct{} // closed and replaced to wake goroutines blocked by a partition
 }
 
 // New returns a network without hosts.
@@ -117,15 +120,15 @@ func (n *Network) SetPath(a, b *Host, p Path) {
 	n.paths[[2]*Host{a, b}], n.paths[[2]*Host{b, a}] = p, p
 }
 
-// SetLookupTime makes a dial wait so long for DNS, as when the first name server is silent.
+// SetLookupTime delays DNS lookups in Dial by d, as if the first name server were unresponsive.
 func (n *Network) SetLookupTime(d time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.lookupTime = d
 }
 
-// Forget silently drops all traffic of the open connections between a and b, as a NAT gateway does that has lost its
-// table. New connections work.
+// Forget silently drops all traffic on existing connections between a and b, like a NAT gateway that has lost its
+// state. New connections are unaffected.
 func (n *Network) Forget(a, b *Host) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -138,7 +141,7 @@ func (n *Network) Forget(a, b *Host) {
 	}
 }
 
-// Heal undoes every Cut and SetPath. Connections that have not timed out continue where they were.
+// Heal undoes every Cut and SetPath. Connections that have not timed out resume.
 func (n *Network) Heal() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -147,7 +150,7 @@ func (n *Network) Heal() {
 	n.wakePathWaiters()
 }
 
-// Close kills all processes of all hosts, which ends the network's goroutines.
+// Close kills every process, which stops the network's goroutines.
 func (n *Network) Close() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -163,7 +166,7 @@ func (n *Network) wakePathWaiters() {
 	n.pathsChanged = make(chan struct{})
 }
 
-// isOpen reports whether packets pass between two hosts. A nil host does not exist.
+// isOpen reports whether packets can pass between two hosts. A nil destination is unreachable.
 func (n *Network) isOpen(from, to *Host) bool {
 	if from == to {
 		return true
@@ -171,7 +174,7 @@ func (n *Network) isOpen(from, to *Host) bool {
 	return to != nil && !from.disconnected && !to.disconnected && !n.cuts[[2]*Host{from, to}]
 }
 
-// wait releases mu until one of the channels is ready or until a time. Nil channels and the zero time are never ready.
+// wait releases mu until a or b is ready or the deadline passes. It ignores nil channels and a zero deadline.
 func (n *Network) wait(a, b <-chan struct{}, until time.Time) {
 	var expired <-chan time.Time
 	if !until.IsZero() {
@@ -191,7 +194,7 @@ func (n *Network) wait(a, b <-chan struct{}, until time.Time) {
 // IP returns the host's address.
 func (h *Host) IP() netip.Addr { return h.ip }
 
-// SetNetworkLink changes the host's link, also for open connections.
+// SetNetworkLink changes the host's link. The change also affects open connections.
 func (h *Host) SetNetworkLink(l NetworkLink) {
 	h.network.mu.Lock()
 	defer h.network.mu.Unlock()
@@ -229,8 +232,8 @@ func (h *Host) delay(to *Host) time.Duration {
 	return h.networkLink.Delay + to.networkLink.Delay
 }
 
-// segmentBytes returns how many bytes one connection sends before the next one gets the link. That takes about 2 ms, so
-// that slow links interleave their connections finely and fast links need few timers.
+// segmentBytes returns how many bytes a connection sends before yielding the link. A segment takes about 2 ms, so slow
+// links interleave connections finely and fast links need few timers.
 func (h *Host) segmentBytes(to *Host) int {
 	const least, most = 4 << 10, 128 << 10
 	if h == to {
@@ -259,7 +262,7 @@ func (h *Host) transmit(to *Host, bytes int) time.Time {
 	return later(n.pathBusyUntil[pair], later(h.upBusyUntil, to.downBusyUntil))
 }
 
-// Received returns the number of bytes that have crossed the host's link towards it, whether or not it has read them.
+// Received returns the number of bytes sent to the host over its link, including unread bytes.
 func (h *Host) Received() int64 {
 	h.network.mu.Lock()
 	defer h.network.mu.Unlock()
@@ -284,7 +287,7 @@ func earlier(a, b time.Time) time.Time {
 // hasPassed reports whether a deadline is set and has been reached.
 func hasPassed(deadline time.Time) bool { return !deadline.IsZero() && !time.Now().Before(deadline) }
 
-// A signal wakes the goroutines that wait for a change. The zero value is ready for use, under Network.mu.
+// A signal wakes goroutines waiting for a change. The zero value is ready to use. Callers must hold Network.mu.
 type signal struct{ waiting chan struct{} }
 
 func (s *signal) next() <-chan struct{} {

@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// A writer blocks while sendBuffer bytes wait for the link. The link waits while receiveBuffer bytes are unread.
+	// Write blocks once sendBuffer bytes are unsent. Transmission pauses once receiveBuffer bytes are unread.
 	sendBuffer    = 256 << 10
 	receiveBuffer = 256 << 10
 	// Go's default keepalive probes an idle connection every 15 s, and gives up after ten probes.
@@ -19,35 +19,36 @@ const (
 	keepaliveTimeout  = 10 * keepaliveInterval
 )
 
-// streams holds empty buffers. An idle connection keeps none, because a large farm has tens of thousands of them.
+// streams is a pool of empty buffers. Idle connections hold no buffer, because a large farm has tens of thousands of
+// connections.
 var streams = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 
-// A conn is one end of a connection. Its goroutine, send, carries what it writes to its peer.
+// A conn is one end of a connection. Its send goroutine delivers written data to the peer.
 type conn struct {
 	network *Network
 	process *Process
 	at      endpoint
 	peer    *conn
 
-	// stream holds the written bytes that the peer has not read yet: first the segments in sent, which are on the wire
-	// or have arrived, and then unsent bytes that wait for the link. It is nil while there are none.
+	// stream holds data that the peer has not read: the segments in sent, which are in flight or have arrived, followed
+	// by the unsent bytes. It is nil when drained.
 	stream *bytes.Buffer
 	sent   []segment
 	unsent int
 
-	closed  bool      // by Close; the unsent bytes are still delivered
-	gone    bool      // the host has forgotten the connection, and resets it when a packet arrives
-	dropped bool      // the network loses all its packets
-	readErr error     // what Read returns after the last byte, from readEnd on
+	closed  bool      // Close was called; unsent bytes are still delivered
+	gone    bool      // the host has discarded the connection and answers packets with a reset
+	dropped bool      // all packets are dropped; see Network.Forget
+	readErr error     // returned by Read after the last byte, once readEnd has passed
 	readEnd time.Time // when the peer's FIN or reset arrives
 
 	readDeadline, writeDeadline time.Time
-	writing                     bool // a Write is in progress; others wait for it, as they do with a socket
+	writing                     bool // serializes Write calls, as on a real socket
 
 	readable, writable, sendable signal
 }
 
-// A segment is a run of bytes that the peer can read from a certain time on.
+// A segment is a run of bytes that becomes readable at its arrival time.
 type segment struct {
 	bytes   int
 	arrival time.Time
@@ -125,7 +126,7 @@ func (c *conn) awaitReset() {
 	c.sleepUntil(arrival)
 }
 
-// sleepUntil returns early when the connection ends.
+// sleepUntil blocks until t or until the connection is discarded.
 func (c *conn) sleepUntil(t time.Time) {
 	for !c.gone && !hasPassed(t) {
 		c.network.wait(c.sendable.next(), nil, t)
@@ -145,8 +146,7 @@ func (c *conn) sendSegment() {
 	c.sleepUntil(done)
 }
 
-// endReading makes Read return err after a delay, once it has returned the bytes that are on their way. Later calls do
-// nothing.
+// endReading makes Read return err after delay, once in-flight data has been read. Only the first call has an effect.
 func (c *conn) endReading(err error, delay time.Duration) {
 	if c.readErr == nil {
 		c.readErr, c.readEnd = err, time.Now().Add(delay)
@@ -154,7 +154,7 @@ func (c *conn) endReading(err error, delay time.Duration) {
 	}
 }
 
-// fail ends the connection at this end only.
+// fail terminates the local end of the connection without notifying the peer.
 func (c *conn) fail(errno syscall.Errno) {
 	c.endReading(c.opError("read", os.NewSyscallError("read", errno)), 0)
 	c.forget()
@@ -166,7 +166,7 @@ func (c *conn) forget() {
 	c.wakeAll()
 }
 
-// abort ends the connection without sending the rest. The peer gets a reset if it can be reached.
+// abort closes the connection and discards unsent data. The peer receives a reset if it is reachable.
 func (c *conn) abort() {
 	c.closed = true
 	c.forget()
@@ -210,7 +210,7 @@ func (c *conn) readRefused() error {
 	return nil
 }
 
-// awaitBytes blocks until bytes have arrived, or returns the error of Read.
+// awaitBytes blocks until data arrives, or returns the error that Read should report.
 func (c *conn) awaitBytes() error {
 	for {
 		if err := c.readRefused(); err != nil {

@@ -27,7 +27,7 @@ type packet struct {
 	arrival time.Time
 }
 
-// DropUDP says whether the host's firewall drops all incoming UDP packets.
+// DropUDP sets whether the host's firewall drops all incoming UDP packets.
 func (h *Host) DropUDP(drop bool) {
 	h.network.mu.Lock()
 	defer h.network.mu.Unlock()

@@ -17,13 +17,13 @@ var builds sync.Map
 // Program builds a main package, such as "./cmd/p2pd", and returns the path of the static program. The package's path
 // is relative to the repository.
 //
-// All tests share the directory of the programs, so Go links a program again only after its sources have changed.
+// All tests share one output directory, so Go relinks a program only after its sources have changed.
 func Program(t *testing.T, pkg string) string {
 	t.Helper()
 	return ProgramFor(t, pkg, runtime.GOARCH)
 }
 
-// ProgramFor is like Program, and builds for the architecture arch, such as "arm64".
+// ProgramFor is like Program but builds for the architecture arch, such as "arm64".
 func ProgramFor(t *testing.T, pkg, arch string) string {
 	t.Helper()
 	program := Cache(filepath.Join("test-programs", arch, filepath.Base(pkg)))
@@ -48,7 +48,7 @@ func build(pkg, arch, program string) error {
 		return err
 	}
 
-	// These are the compiler settings of a release, so the Debian package and the image reuse the compiled packages.
+	// Use the release compiler settings so that the Debian package and the image reuse the compiled packages.
 	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w", "-o", program, pkg}
 	cmd := exec.CommandContext(interrupted(), "go", args...)
 	cmd.Dir = root()

@@ -13,14 +13,14 @@ import (
 	"time"
 )
 
-// logPatterns match the logs below a directory of hosts: those of programs, and those of Kubernetes pods.
+// logPatterns match the program and Kubernetes pod logs in each host's directory.
 var logPatterns = []string{"*/*.log", "*/log/pods/*/*/*.log"}
 
-// unsafeInPath matches the characters of a test's name that a shell or an artifact store would not take in a path.
+// unsafeInPath matches characters in test names that a shell or an artifact store might reject in a path.
 var unsafeInPath = regexp.MustCompile(`[^A-Za-z0-9_./-]`)
 
-// SaveLogs does nothing unless the test has failed. Otherwise it copies the logs below dir, which has a directory for
-// each host, to .cache/test-logs/TEST. It adds the test's notes, and prints only the directory.
+// SaveLogs copies a failed test's logs and notes to .cache/test-logs/TEST and prints that path. dir must contain a
+// subdirectory for each host. SaveLogs does nothing if the test has not failed.
 func SaveLogs(t *testing.T, dir string) {
 	t.Helper()
 	if !t.Failed() {
@@ -60,7 +60,7 @@ func writeFile(path string, text []byte) error {
 	return os.WriteFile(path, text, 0o644)
 }
 
-// notes has the notes of all tests in this process. Each begins with the name of its test.
+// notes holds the notes of all tests in this process. Each begins with the name of its test.
 var notes struct {
 	mu  sync.Mutex
 	all []string

@@ -1,8 +1,8 @@
-// Package systemtest has the helpers for tests with the build tag "system": it builds the programs once, makes a farm
-// of network namespaces for a test, and saves the logs of a test that has failed.
+// Package systemtest provides helpers for tests with the "system" build tag. Start with NewFarm, which creates a farm
+// of network namespaces and saves its logs on failure, and Program, which builds each binary once.
 //
-// So that the output of a failed test begins with the cause, logs go to files, and progress is reported with Notef
-// instead of t.Logf. All functions may be called by many goroutines at once.
+// Logs go to files, and tests report progress with Notef instead of t.Logf, so that a failed test's output begins with
+// the cause. All functions are safe for concurrent use.
 package systemtest
 
 import (
@@ -22,7 +22,8 @@ import (
 	"github.com/pullonce/pullonce/test/testsize"
 )
 
-// OnlyLong skips the test unless it runs in make test-long. The reason says what covers the same ground in CI.
+// OnlyLong skips the test unless it runs in make test-long. The reason should state what provides equivalent coverage
+// in CI.
 func OnlyLong(t *testing.T, reason string) {
 	t.Helper()
 	if !testsize.Long() {
@@ -62,7 +63,7 @@ func NewFarm(t *testing.T, programs ...string) *netfarm.Farm {
 	return farm
 }
 
-// Keep reports whether tests leave the directories of their hosts in the temporary directory. KEEP=1 asks for that.
+// Keep reports whether tests should preserve their hosts' temporary directories. Set KEEP=1 to enable it.
 func Keep() bool { return os.Getenv("KEEP") != "" }
 
 // Cache returns the absolute path of a file below .cache in the repository.

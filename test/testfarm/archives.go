@@ -20,12 +20,12 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 )
 
-// A Layout has the files of an OCI layout by their names.
+// A Layout maps the file names in an OCI image layout to their contents.
 type Layout map[string][]byte
 
 func PathInLayout(d digest.Digest) string { return "blobs/sha256/" + d.Encoded() }
 
-// LayoutOf returns a layout with one image, as other tools write it. ref is its annotation, or "".
+// LayoutOf returns a single-image layout, as other tools write it. ref is the ref.name annotation and may be empty.
 func LayoutOf(t *testing.T, i *images.Image, ref string) Layout {
 	t.Helper()
 	l := Layout{}
@@ -53,7 +53,7 @@ func (l Layout) WithIndex(t *testing.T, entries ...v1.Descriptor) Layout {
 	return l.With("index.json", raw)
 }
 
-// With returns a copy with another content of one file. nil removes the file.
+// With returns a copy of l with the named file replaced, or removed if content is nil.
 func (l Layout) With(name string, content []byte) Layout {
 	changed := maps.Clone(l)
 	if changed[name] = content; content == nil {

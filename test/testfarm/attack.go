@@ -2,8 +2,8 @@ package testfarm
 
 import "github.com/pullonce/pullonce/test/attacker"
 
-// Steal returns an attacker with the identity of the node, which may run or not. It fails the test when the node is not
-// a member of a farm with certificates.
+// Steal returns an attacker with the node's identity. The node need not be running. Steal fails the test if the node
+// has no farm certificate.
 func (n *Node) Steal() *attacker.Attacker {
 	n.farm.t.Helper()
 	a, err := attacker.Steal(n.Config.DataDir, n.Config.Trust.TokenFile)
@@ -12,7 +12,7 @@ func (n *Node) Steal() *attacker.Attacker {
 	return a
 }
 
-// Attacked returns clients with which an attacker calls the node. They are closed when the test ends.
+// Attacked connects an attacker to the node. The returned clients are closed when the test ends.
 func (n *Node) Attacked(by *attacker.Attacker) *attacker.Target {
 	n.farm.t.Helper()
 	target, err := by.Dial(n.MustStatus().Addresses.Peer)
@@ -24,7 +24,7 @@ func (n *Node) Attacked(by *attacker.Attacker) *attacker.Target {
 }
 
 // Attacker returns an attacker that has joined with the farm's agent token. It has a certificate, but runs no node. The
-// first server must run.
+// first server must be running.
 func (f *Farm) Attacker() *attacker.Attacker {
 	f.t.Helper()
 	a, err := attacker.Join(f.t.Context(), f.Outside, f.Servers()[0].GossipAddress(), f.AgentToken)

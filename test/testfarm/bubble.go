@@ -18,10 +18,10 @@ const (
 	// stuckAfter is the real time after which a virtual clock that has not moved by one clockTick counts as stuck.
 	stuckAfter = 2 * time.Minute
 	clockTick  = 100 * time.Millisecond
-	// maxVirtualTime ends a test that hangs while the timers of its nodes keep the clock running.
+	// maxVirtualTime limits a test that hangs while its nodes' timers keep the clock advancing.
 	maxVirtualTime = 2 * time.Hour
-	// Each test sleeps for lastTimers at its end, because some goroutines of libraries, such as memberlist's last
-	// probe, end late.
+	// lastTimers is how long each test sleeps during cleanup, so that lingering library goroutines, such as
+	// memberlist's final probe, can exit.
 	lastTimers = 2 * time.Minute
 )
 
@@ -39,7 +39,7 @@ func Test(t *testing.T, test func(t *testing.T)) {
 	TestAlone(t, test)
 }
 
-// TestAlone is like Test, but no other test runs meanwhile. It is for tests that measure the memory of the process.
+// TestAlone is like Test but does not run in parallel. Use it for tests that measure process memory.
 func TestAlone(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
 	collectLessOften()
@@ -71,7 +71,7 @@ func TestAlone(t *testing.T, test func(t *testing.T)) {
 	})
 }
 
-// collectLessOften trades memory for time, except for the farms of make test-long, which already need gigabytes.
+// collectLessOften trades memory for less GC time, except under make test-long, whose farms already need gigabytes.
 var collectLessOften = sync.OnceFunc(func() {
 	if !testsize.Long() {
 		debug.SetGCPercent(400)
@@ -79,7 +79,7 @@ var collectLessOften = sync.OnceFunc(func() {
 	}
 })
 
-// A clockState lets a goroutine outside of a bubble see whether the bubble's clock runs.
+// A clockState lets a goroutine outside a bubble check that the virtual clock is advancing.
 type clockState struct {
 	bubble atomic.Value // a string
 	ticks  atomic.Int64
@@ -103,9 +103,9 @@ func (c *clockState) countTicks(test string, ended <-chan struct{}) {
 		test, maxVirtualTime, logPattern(test), c.stacks(isTest)))
 }
 
-// watchClock runs outside the bubble, and panics with the cause when the virtual clock is stuck. The clock only moves
-// while all goroutines wait for channels or timers. So it stops for good when one goroutine waits for a mutex whose
-// holder waits for the network or the disk, or when a loop never sleeps.
+// watchClock runs outside the bubble and panics with the offending stacks if the virtual clock is stuck. The clock
+// advances only when all goroutines are blocked on channels or timers. It stalls if a loop never sleeps, or if a
+// goroutine waits for a mutex that is held during network or disk I/O.
 func watchClock(test string, clock *clockState, done <-chan struct{}) {
 	for last := int64(-1); clock.ticks.Load() != last; {
 		last = clock.ticks.Load()
@@ -133,7 +133,7 @@ func (c *clockState) stacks(keep func(stack string) bool) string {
 	return strings.Join(kept, "\n\n")
 }
 
-// bubbleOf returns the number of the bubble in the first line of a goroutine's stack trace.
+// bubbleOf parses the bubble ID from a goroutine's stack trace.
 func bubbleOf(stack string) string {
 	header, _, _ := strings.Cut(stack, "]")
 	_, number, _ := strings.Cut(header, "synctest bubble ")

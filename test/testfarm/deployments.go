@@ -27,7 +27,7 @@ const (
 	Hour      = 3600 // seconds
 )
 
-// RolloutFarm starts a farm of servers, and applies all changes to each.
+// RolloutFarm starts a farm of servers, applying changes to each server's configuration.
 func RolloutFarm(t *testing.T, nodes int, changes ...func(int, *node.Config)) *Farm {
 	t.Helper()
 	return Start(t, Options{Servers: nodes, Change: func(i int, c *node.Config) {
@@ -46,7 +46,7 @@ func Operate(t *testing.T, f *Farm, c imageapi.Command, image string, q imageapi
 	}).Result
 }
 
-// WarmAll warms all hosts with an image, and waits until they have it.
+// WarmAll preloads an image on all hosts and waits until they are ready.
 func WarmAll(t *testing.T, f *Farm, image string, seconds float64) {
 	t.Helper()
 	r := Operate(t, f, imageapi.Warm, image, imageapi.Request{Seconds: seconds, Percent: 100})
@@ -72,8 +72,8 @@ func WantStable(t *testing.T, want *images.Image, nodes ...*Node) {
 	}
 }
 
-// ImageAt makes an image with layers of these sizes. It puts it into a repository of the upstream with the tag 1,
-// unless repo is "".
+// ImageAt builds an image with the given layer sizes. Unless repo is empty, it adds the image to the upstream as
+// repo:1.
 func ImageAt(t *testing.T, f *Farm, repo string, seed uint64, sizes ...int64) *images.Image {
 	t.Helper()
 	i, err := images.Build(t.Context(), t.TempDir(),
@@ -91,7 +91,7 @@ func LayerOf(image string, layer images.Blob) p2pengineapi.LayerQuery {
 	return p2pengineapi.LayerQuery{Image: image, Digest: oci.MustDigest(layer.Digest.String())}
 }
 
-// OpenLayer asks a node as the snapshotter does, and checks the bytes.
+// OpenLayer requests a layer from a node, as the snapshotter does, and verifies its digest.
 func OpenLayer(t *testing.T, n *Node, q p2pengineapi.LayerQuery) (p2pengineapi.Layer, error) {
 	t.Helper()
 	layer, body, err := n.Admin().OpenLayer(t.Context(), q)

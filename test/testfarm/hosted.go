@@ -10,7 +10,7 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminclient"
 )
 
-// voters returns how many voters the catalog of a farm has.
+// voters returns the expected number of catalog voters for a given number of servers.
 func voters(nodes int) int {
 	switch {
 	case nodes >= 5:
@@ -52,7 +52,7 @@ func catalogIsSettled(nodes []*Node) error {
 	return nil
 }
 
-// Admin returns a client for the node's admin API, with an operator's rights.
+// Admin returns a client for the node's admin API, with operator permissions.
 func (n *Node) Admin() *adminclient.Client {
 	n.farm.t.Helper()
 	c, err := adminclient.New("unix://" + n.Config.AdminSocket)
@@ -67,7 +67,7 @@ func (n *Node) Catalog() (adminapi.CatalogStatus, error) {
 	return n.Admin().CatalogStatus(context.WithoutCancel(n.farm.t.Context()), 5*time.Second)
 }
 
-// Leader returns the node that leads the catalog, as n sees it. It fails the test when there is none.
+// Leader returns the catalog leader according to n. It fails the test if there is none.
 func (n *Node) Leader() *Node {
 	n.farm.t.Helper()
 	s, err := n.Catalog()
@@ -77,7 +77,7 @@ func (n *Node) Leader() *Node {
 	return n.farm.byID(s.Leader)
 }
 
-// Voters returns the catalog's voters, as n sees it, and all other nodes.
+// Voters splits the farm's nodes into catalog voters and non-voters, according to n.
 func (n *Node) Voters() (voters, others []*Node) {
 	n.farm.t.Helper()
 	s, err := n.Catalog()

@@ -22,7 +22,7 @@ const OctetStream = "application/octet-stream"
 type HostedRepository struct {
 	T    *testing.T
 	Node *Node
-	Name string // as in paths, with the prefix
+	Name string // includes the farm.internal/ prefix
 }
 
 func HostedAt(t *testing.T, n *Node, path string) HostedRepository {
@@ -32,7 +32,7 @@ func HostedAt(t *testing.T, n *Node, path string) HostedRepository {
 // At returns the same repository, accessed through another node.
 func (h HostedRepository) At(n *Node) HostedRepository { return HostedRepository{h.T, n, h.Name} }
 
-// Do sends a request for a path below the repository, or for a Location. It fails the test when there is no response.
+// Do sends a request to a repository-relative path or an upload Location. It fails the test on a transport error.
 func (h HostedRepository) Do(method, path string, body io.Reader, header ...string) Reply {
 	h.T.Helper()
 	if !strings.HasPrefix(path, "/v2/") {
@@ -45,11 +45,11 @@ func (h HostedRepository) Do(method, path string, body io.Reader, header ...stri
 	return r
 }
 
-// quorumTimeout is how long a hosted request may be answered 503 in a test that expects another answer.
-// It covers elections.
+// quorumTimeout is how long to retry requests while the catalog has no quorum. It allows time for an election.
 const quorumTimeout = 30 * time.Second
 
-// Want sends a request and fails the test unless the answer has that status. It waits for a quorum of the catalog.
+// Want sends a request and fails the test unless the response has the given status. It retries while the catalog has no
+// quorum.
 func (h HostedRepository) Want(status int, method, path string, body io.Reader, header ...string) Reply {
 	h.T.Helper()
 	r := h.Do(method, path, body, header...)
@@ -66,7 +66,7 @@ func (h HostedRepository) Want(status int, method, path string, body io.Reader, 
 // lacksQuorum reports whether a request failed only because the catalog has no quorum, and can be sent again. It
 // rewinds the body.
 func (h HostedRepository) lacksQuorum(r Reply, body io.Reader) bool {
-	// HEAD has no body.
+	// HEAD responses have no body to inspect.
 	if r.Status != http.StatusServiceUnavailable || r.Size > 0 && !bytes.Contains(r.Body, []byte("no quorum")) {
 		return false
 	}
@@ -159,7 +159,7 @@ func (h HostedRepository) Small(seed uint64, tag string) Document {
 	return m
 }
 
-// Resolved returns the digest of a tag, or "" when there is no such tag. It waits for a quorum of the catalog.
+// Resolved returns the digest that tag resolves to, or "" if the tag does not exist. It waits for a catalog quorum.
 func (h HostedRepository) Resolved(tag string) string {
 	h.T.Helper()
 	path := "/manifests/" + tag
@@ -178,7 +178,7 @@ func (h HostedRepository) Resolved(tag string) string {
 	return r.Header.Get("Docker-Content-Digest")
 }
 
-// PushImage pushes a whole image as a client does. It waits for a quorum of the catalog.
+// PushImage builds and pushes a random image. It retries while the catalog has no quorum.
 func (h HostedRepository) PushImage(tag string, seed uint64, sizes ...int64) *images.Image {
 	h.T.Helper()
 	i, err := images.Random(h.T.TempDir(), seed, sizes...)
@@ -224,7 +224,7 @@ func RestoreCatalog(t *testing.T, f *Farm, how adminapi.Restore) {
 	if _, err := f.Servers()[0].Admin().RestoreCatalog(t.Context(), how); err != nil {
 		t.Fatalf("restore: %v", err)
 	}
-	time.Sleep(10 * time.Second) // the documents promise this time
+	time.Sleep(10 * time.Second) // the documented time for a restore to take effect
 }
 
 func WantAnonymousPushes(t *testing.T, f *Farm, want int) {

@@ -8,11 +8,10 @@ import (
 	"time"
 )
 
-// leftoverLimit is how long a swarm may outlive its test. That covers a peer's silence, and a fetch that has to give up
-// on an upstream that hangs.
+// leftoverLimit is how long a swarm may outlive its test. It allows an unresponsive peer or upstream to time out.
 const leftoverLimit = 5 * time.Minute
 
-// checkLeftovers fails the test unless every live and connected node ends all its swarms (P4).
+// checkLeftovers fails the test if a running, connected node leaks swarms or other transfer resources (P4).
 func (f *Farm) checkLeftovers() {
 	deadline := time.Now().Add(leftoverLimit)
 	for _, n := range f.everAdded {
@@ -29,7 +28,8 @@ func (f *Farm) checkLeftovers() {
 	}
 }
 
-// leftovers describes what the node still keeps for transfers, or returns "". It finds open files only on Linux.
+// leftovers describes the transfer resources that the node still holds, or returns "". It detects open files only on
+// Linux.
 func (n *Node) leftovers() string {
 	if stats := n.Transfer(); stats.Swarms > 0 || stats.Registrations > 0 {
 		return fmt.Sprintf("%d swarms and %d registrations", stats.Swarms, stats.Registrations)

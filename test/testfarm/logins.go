@@ -21,7 +21,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-// SetRights replaces the farm's document of rights.
+// SetRights replaces the farm's permissions document.
 func SetRights(t *testing.T, f *Farm, document string) {
 	t.Helper()
 	WithQuorum(t, f, func(ctx context.Context) (adminapi.Rights, error) {
@@ -29,8 +29,8 @@ func SetRights(t *testing.T, f *Farm, document string) {
 	})
 }
 
-// PassOn sends a request to a server as an agent does, and returns its status. It returns 0 when the call fails. login
-// is "user:password" or "".
+// PassOn relays a request to a server, as an agent does, and returns the HTTP status, or 0 if the RPC fails. login is
+// "user:password" or empty.
 func PassOn(ctx context.Context, server *attacker.Target, login, method, uri string, body []byte) int {
 	head := &relaypb.PassRequest_Head{
 		Method: method, Host: "localhost", Uri: []byte(uri), ContentLength: int64(len(body)),
@@ -42,7 +42,7 @@ func PassOn(ctx context.Context, server *attacker.Target, login, method, uri str
 	if err != nil {
 		return 0
 	}
-	_ = stream.Send(&relaypb.PassRequest{Head: head}) // CloseAndRecv returns the error of a Send
+	_ = stream.Send(&relaypb.PassRequest{Head: head}) // CloseAndRecv reports Send errors
 	_ = stream.Send(&relaypb.PassRequest{Data: body})
 	reply, _ := stream.CloseAndRecv()
 	return int(reply.GetStatus())
@@ -52,7 +52,7 @@ func BasicLogin(login string) string {
 	return "Basic " + base64.StdEncoding.EncodeToString([]byte(login))
 }
 
-// The repositories of a PrivateFarm. alice and the farm's own user may read SecretRepo, and bob may not.
+// Fixtures for PrivateFarm. alice and FarmUser can read SecretRepo; bob cannot.
 const (
 	SecretRepo = "team/secret"
 	OpenRepo   = "library/open"
@@ -60,13 +60,14 @@ const (
 	RememberOf = 300 * time.Millisecond // how long permissions are cached
 )
 
-// PrivateFarm starts a farm whose upstream has private repositories. With credentials, the farm itself may read them.
+// PrivateFarm starts a farm whose upstream has a private repository. If credentials is true, the nodes authenticate as
+// FarmUser.
 func PrivateFarm(t *testing.T, nodes int, credentials bool, change func(i int, c *node.Config)) *Farm {
 	t.Helper()
 	return PrivateFarmAt(t, hub.Config{}, nodes, credentials, change)
 }
 
-// PrivateFarmAt is like PrivateFarm, with a configuration of the upstream.
+// PrivateFarmAt is like PrivateFarm but takes an upstream configuration.
 func PrivateFarmAt(
 	t *testing.T, at hub.Config, nodes int, credentials bool, change func(i int, c *node.Config),
 ) *Farm {
@@ -90,8 +91,7 @@ func PrivateFarmAt(
 	})
 }
 
-// BearerOf gets a token for a user and a repository. It returns an Authorization header for Ask, and nil for the user
-// "".
+// BearerOf requests a pull token and returns it as an Authorization header for Ask. It returns nil if user is empty.
 func BearerOf(t *testing.T, f *Farm, user, repo string) []string {
 	t.Helper()
 	if user == "" {
@@ -116,7 +116,7 @@ func BearerOf(t *testing.T, f *Farm, user, repo string) []string {
 	return []string{"Authorization", "Bearer " + answer.Token}
 }
 
-// SetUser adds a user to the farm through n, or changes the user's password. It waits for a quorum of the catalog.
+// SetUser adds a user to the farm through n, or changes the user's password. It waits for a catalog quorum.
 func SetUser(t *testing.T, f *Farm, n *Node, name, password string) {
 	t.Helper()
 	hash, err := bcrypt.GenerateFromPassword([]byte(password), bcrypt.MinCost)

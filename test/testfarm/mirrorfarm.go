@@ -13,17 +13,17 @@ import (
 	"github.com/pullonce/pullonce/node"
 )
 
-// A MirrorFarm is a small farm whose tests are about one repository, SecretRepo. Paths are relative to it. At first,
-// alice and the farm's own user may read it, and bob may not. The user "" is a client without a login.
+// A MirrorFarm is a small farm for tests that use only SecretRepo. Paths are relative to that repository. Initially,
+// alice and FarmUser can read it and bob cannot. An empty user name means an anonymous client.
 type MirrorFarm struct {
 	*Farm
 	T             *testing.T
-	Server, Agent *Node // the first node and the last one
+	Server, Agent *Node // first and last node
 }
 
 const (
 	MirrorTag    = "manifests/latest"
-	MirrorTagTTL = time.Minute + time.Second // outlasts cached tags, lists and refusals
+	MirrorTagTTL = time.Minute + time.Second // long enough for cached tags, lists and denials to expire
 )
 
 // InMirrorFarm runs test in a farm of one server and one agent. changes apply to both.
@@ -47,7 +47,7 @@ func StartMirrorFarm(t *testing.T, o Options, changes ...func(*node.Config)) Mir
 	return MirrorFarm{f, t, f.Nodes[0], f.Nodes[len(f.Nodes)-1]}
 }
 
-// MirrorLogin gives a node the farm's credential.
+// MirrorLogin configures a node with FarmUser's upstream credentials.
 func MirrorLogin(c *node.Config) {
 	ChangeUpstream(func(u *mirror.Upstream) { u.Client.Username, u.Client.Password = FarmUser, "f-pass" })(c)
 }

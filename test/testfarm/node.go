@@ -23,8 +23,8 @@ import (
 	"github.com/pullonce/pullonce/transfer"
 )
 
-// A Daemon is a *node.Node. With the type itself, every package of tests would compile the generic code behind its
-// fields again, for several seconds.
+// A Daemon is the subset of *node.Node that tests use. With the concrete type, every test package would spend several
+// seconds recompiling the generic code in its fields.
 type Daemon interface {
 	Run(ctx context.Context) error
 	Ready() <-chan struct{}
@@ -38,27 +38,25 @@ type Daemon interface {
 	Transfer() transfer.Stats
 }
 
-// A Node is one host of the farm with its p2pd. It keeps its address and its data directory when it stops and starts
-// again.
+// A Node is a simulated host that runs p2pd. It keeps its address and data directory across restarts.
 type Node struct {
 	Daemon // replaced at each start
 	Config node.Config
 	Host   *simnet.Host
-	// WrapNetwork, if set, can change what the node sees of its network, from the next start on.
+	// WrapNetwork, if set, wraps the node's network. It takes effect at the next start.
 	WrapNetwork func(hostnet.Network) hostnet.Network
 	Disk        *baddisk.Disk
 
 	farm       *Farm
-	process    *simnet.Process // has the sockets of the running node
+	process    *simnet.Process // owns the running node's sockets
 	cancel     context.CancelFunc
 	done       chan error // nil while the node is stopped
 	hasNoPower bool
 }
 
-// Name returns the name that the node has in logs and in the status.
+// Name returns the node's name as shown in logs and status output.
 func (n *Node) Name() string { return n.Config.Name }
 
-// isRunning reports whether the node was started, and not stopped or killed since.
 func (n *Node) isRunning() bool { return n.done != nil }
 
 // Start starts a node that is stopped, and waits until its registry accepts requests.
@@ -108,10 +106,10 @@ func (n *Node) Stop() {
 	}
 }
 
-// stopLimit is far more than a node needs to stop.
+// stopLimit is a generous shutdown timeout.
 const stopLimit = 10 * time.Minute
 
-// wait returns the result of the node's Run. Like the end of a process, it closes the sockets that are left.
+// wait waits for Run to return and then closes any remaining sockets, as a process exit would.
 func (n *Node) wait() error {
 	defer func() {
 		time.Sleep(time.Millisecond) // lets the last bytes leave a fast link
@@ -134,22 +132,21 @@ func (n *Node) Restart() {
 	n.Start()
 }
 
-// Kill ends running nodes at the same instant, as kill -9 does: their connections are reset, and they write nothing
-// more. It returns a few virtual seconds later, when they can be started again.
+// Kill terminates running nodes simultaneously, like kill -9: their connections are reset and nothing more is written
+// to disk. It returns after a few virtual seconds, once they can be restarted.
 func (f *Farm) Kill(nodes ...*Node) {
 	f.t.Helper()
 	f.crash(nodes, false)
 }
 
-// CutPower is like Kill, but the hosts fall silent until their nodes start again, and their blob stores lose all data
-// that was not synced.
+// CutPower is like Kill, but the hosts are unreachable until restarted and their blob stores lose all unsynced data.
 func (f *Farm) CutPower(nodes ...*Node) {
 	f.t.Helper()
 	f.crash(nodes, true)
 }
 
-// crash cannot end goroutines. Instead it copies each data directory while all goroutines are blocked, and lets the
-// node shut down without a network. Then it replaces the directory by the copy.
+// crash simulates a crash. Goroutines cannot be killed, so it snapshots each data directory while they are all blocked,
+// shuts the node down without a network, and restores the snapshot.
 func (f *Farm) crash(nodes []*Node, cutPower bool) {
 	f.t.Helper()
 	const suffix = ".crashed"
@@ -170,7 +167,7 @@ func (f *Farm) crash(nodes []*Node, cutPower bool) {
 		n.Disk.Repair()
 	}
 	for _, n := range nodes {
-		_ = n.wait() // the errors of a dead process do not count
+		_ = n.wait() // errors after the crash are irrelevant
 		n.Disk = &baddisk.Disk{}
 		f.check(os.RemoveAll(n.Config.DataDir))
 		f.check(os.Rename(n.Config.DataDir+suffix, n.Config.DataDir))
@@ -198,7 +195,7 @@ func (n *Node) copyDataDir(to string, cutPower bool) error {
 	})
 }
 
-// NewTokens gives the farm other tokens, as p2pctl init does. Nodes that run keep theirs until ChangeToken.
+// NewTokens generates new join tokens, as p2pctl init does. Existing nodes keep their tokens until ChangeToken.
 func (f *Farm) NewTokens() {
 	secret := token.NewSecret()
 	f.ServerToken, f.AgentToken = secret.ServerToken(), secret.NewAgentToken(time.Time{})
@@ -209,8 +206,7 @@ func (f *Farm) writeToken(path string, t token.Token) {
 	f.check(os.WriteFile(path, []byte(t.Text()+"\n"), 0o600))
 }
 
-// ChangeToken writes another token to the file of a running node, and opens the node again when it asks for that, as
-// p2pd does.
+// ChangeToken replaces a running node's token file and, like p2pd, restarts the node when it returns node.ErrRestart.
 func (n *Node) ChangeToken(t token.Token) {
 	n.farm.t.Helper()
 	n.farm.writeToken(n.Config.Trust.TokenFile, t)

@@ -13,7 +13,7 @@ import (
 	"github.com/pullonce/pullonce/test/hub"
 )
 
-// ChangeUpstream returns a change of a node's configuration that changes its upstream docker.io.
+// ChangeUpstream returns an option that applies change to a node's docker.io upstream.
 func ChangeUpstream(change func(*mirror.Upstream)) func(*node.Config) {
 	return func(c *node.Config) {
 		u := c.Mirror.Upstreams[oci.DockerHub]
@@ -22,7 +22,7 @@ func ChangeUpstream(change func(*mirror.Upstream)) func(*node.Config) {
 	}
 }
 
-// HubAsOther returns an upstream that reads the Hub, for another name than docker.io.
+// HubAsOther returns settings for mirroring the Hub under a name other than docker.io.
 func HubAsOther(c *node.Config) mirror.Upstream {
 	u := c.Mirror.Upstreams[oci.DockerHub]
 	u.Client.URL = "https://registry-1.docker.io"
@@ -37,13 +37,12 @@ func WithRegistryTLS(c *node.Config) {
 
 func RegistryOverTLS(n *Node) string { return n.Host.IP().String() + ":5443" }
 
-// FullDisk makes a node take its disk for one with less free space than it must leave to others. The cache may still
-// have floor bytes.
+// FullDisk makes a node treat its disk as below the free space minimum. The cache can still hold floor bytes.
 func FullDisk(floor int64) func(int, *node.Config) {
 	return func(_ int, c *node.Config) { c.Store.MinFreeBytes, c.Store.Floor = 1<<60, floor }
 }
 
-// WithoutUpstream gives the node a wrong upstream address, and makes it tell the others that it can reach the upstream.
+// WithoutUpstream gives the node an unreachable upstream address while it still advertises upstream access.
 func WithoutUpstream(c *node.Config) {
 	u := c.Mirror.Upstreams[oci.DockerHub]
 	u.Client.URL = "http://127.0.0.1:1"
@@ -51,13 +50,12 @@ func WithoutUpstream(c *node.Config) {
 	c.Egress = node.EgressYes
 }
 
-// SlowDown limits the rate at which the upstream sends a blob, in bytes a second. It returns the fault's id.
+// SlowDown limits the upstream to rate bytes per second for one blob. It returns the fault ID.
 func SlowDown(f *Farm, d oci.Digest, rate int64) string {
 	return f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Ref: d.String(), Do: hub.Slow, Rate: rate})
 }
 
-// WithQuorum calls change again and again until the catalog has a quorum, and returns the result.
-// Any other error fails the test.
+// WithQuorum retries change until the catalog has a quorum, and returns the result. Any other error fails the test.
 func WithQuorum[T any](t *testing.T, f *Farm, change func(context.Context) (T, error)) (result T) {
 	t.Helper()
 	f.Eventually("a quorum", func() bool {

@@ -12,7 +12,7 @@ import (
 	"github.com/pullonce/pullonce/test/images"
 )
 
-// A ScriptedP2pengine speaks the protocol of p2pengine. Its pulls end when the test says so. test/e2e runs the real
+// A ScriptedP2pengine is a fake p2pengine whose pulls complete under the test's control. test/e2e covers the real
 // program.
 type ScriptedP2pengine struct {
 	mu     sync.Mutex
@@ -21,7 +21,7 @@ type ScriptedP2pengine struct {
 	resend context.CancelFunc
 }
 
-// AttachP2pengine starts a ScriptedP2pengine for a node, and returns when the node knows it.
+// AttachP2pengine starts a ScriptedP2pengine and waits until it has registered with the node.
 func AttachP2pengine(t *testing.T, f *Farm, n *Node) *ScriptedP2pengine {
 	e := &ScriptedP2pengine{report: p2pengineapi.Report{
 		Engine: "docker", Images: map[oci.Image]p2pengineapi.ImageState{}, Tags: map[oci.Image]oci.Digest{},
@@ -43,7 +43,7 @@ func AttachP2pengine(t *testing.T, f *Farm, n *Node) *ScriptedP2pengine {
 	return e
 }
 
-// nextReport moves the tags that the orders name, and returns a copy of the report.
+// nextReport applies the tags in the current orders and returns a copy of the report.
 func (e *ScriptedP2pengine) nextReport(resend context.CancelFunc) p2pengineapi.Report {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -95,7 +95,7 @@ func (e *ScriptedP2pengine) Grant() string {
 	return ""
 }
 
-// WebAt returns the name of an image in the repository web, without a tag.
+// WebAt returns a digest reference to i in the Web repository.
 func WebAt(i *images.Image) oci.Image {
 	return oci.Image{
 		Repository: oci.Repository{Upstream: oci.DockerHub, Path: Web}, Digest: oci.MustDigest(i.Digest.String()),

@@ -22,11 +22,11 @@ import (
 
 const (
 	mib     = 1 << 20
-	Mbit    = 125_000 // bytes a second
+	Mbit    = 125_000 // bytes per second
 	AppRepo = "library/app"
 )
 
-// TimeFor returns how long size bytes take at rate bytes a second.
+// TimeFor returns how long size bytes take at rate bytes per second.
 func TimeFor(size, rate int64) time.Duration {
 	return time.Duration(size) * time.Second / time.Duration(rate)
 }
@@ -48,7 +48,7 @@ func PutBlob(t *testing.T, f *Farm, seed uint64, n int, repos ...string) oci.Dig
 	return d
 }
 
-// BytesOwnedBy returns n random bytes whose digest belongs to owner.
+// BytesOwnedBy returns n random bytes whose digest the ring assigns to owner.
 func BytesOwnedBy(f *Farm, owner *Node, seed uint64, n int) []byte {
 	data := RandomBytes(seed, n)
 	_, err := blobstoretest.Tune(data, func(d oci.Digest) bool { return f.Owner(d) == owner })
@@ -67,7 +67,7 @@ func PutData(t *testing.T, f *Farm, repo string, data []byte) oci.Digest {
 	return oci.MustDigest(d.String())
 }
 
-// PutOwnedBy adds a blob of n bytes that belongs to owner to AppRepo.
+// PutOwnedBy adds an n-byte blob to AppRepo, choosing content whose digest the ring assigns to owner.
 func PutOwnedBy(t *testing.T, f *Farm, owner *Node, seed uint64, n int) oci.Digest {
 	t.Helper()
 	return PutData(t, f, AppRepo, BytesOwnedBy(f, owner, seed, n))
@@ -94,7 +94,7 @@ func PutImage(t *testing.T, f *Farm, seed uint64, repo, tag string, sizes ...int
 // UpstreamBytes returns how many bytes of a blob the upstream has sent.
 func UpstreamBytes(f *Farm, d fmt.Stringer) int64 { return f.Hub.Stats().Blobs[d.String()].Bytes }
 
-// WantCopies checks that the upstream has sent the layers of an image at most so many times.
+// WantCopies fails the test if the upstream has sent more than the given number of copies of the image's layers.
 func WantCopies(t *testing.T, f *Farm, i *images.Image, most float64) {
 	t.Helper()
 	var sent, size int64
@@ -107,7 +107,7 @@ func WantCopies(t *testing.T, f *Farm, i *images.Image, most float64) {
 	}
 }
 
-// AtOnce calls all functions at the same time, and reports their errors.
+// AtOnce calls all functions concurrently, and reports their errors.
 func AtOnce(t *testing.T, all ...func() error) {
 	t.Helper()
 	var group sync.WaitGroup
@@ -121,7 +121,7 @@ func AtOnce(t *testing.T, all ...func() error) {
 	group.Wait()
 }
 
-// PullAt pulls a blob through all nodes at the same time.
+// PullAt pulls a blob through all nodes concurrently.
 func PullAt(t *testing.T, repo string, d fmt.Stringer, nodes ...*Node) {
 	t.Helper()
 	var all []func() error
@@ -131,8 +131,7 @@ func PullAt(t *testing.T, repo string, d fmt.Stringer, nodes ...*Node) {
 	AtOnce(t, all...)
 }
 
-// StartPulls calls pull for all nodes in the background. wait reports their errors, and returns how long the slowest
-// took.
+// StartPulls calls pull for each node in the background. wait reports any errors and returns the longest duration.
 func StartPulls(t *testing.T, pull func(*Node) error, nodes ...*Node) (wait func() time.Duration) {
 	start := time.Now()
 	errs, times := make([]error, len(nodes)), make([]time.Duration, len(nodes))
@@ -158,8 +157,8 @@ func BlobPull(t *testing.T, d fmt.Stringer) func(*Node) error {
 	return func(n *Node) error { return n.Pull(t.Context(), AppRepo, d) }
 }
 
-// LayerPulls returns a function that pulls the manifest of an image of AppRepo, and then its layers, several in
-// parallel.
+// LayerPulls returns a function that pulls an image's manifest from AppRepo and then its layers, with the given
+// parallelism.
 func LayerPulls(t *testing.T, i *images.Image, parallel int) func(*Node) error {
 	return func(n *Node) error {
 		r := n.Ask(t.Context(), http.MethodGet, AppRepo+"/manifests/"+i.Digest.String(), AcceptAll...)
@@ -175,7 +174,7 @@ func LayerPulls(t *testing.T, i *images.Image, parallel int) func(*Node) error {
 	}
 }
 
-// AcceptAll are the Accept headers of a client that supports all manifest types.
+// AcceptAll holds the Accept headers for all manifest types.
 var AcceptAll = func() []string {
 	var pairs []string
 	for _, mediaType := range oci.ManifestTypes() {
@@ -184,8 +183,8 @@ var AcceptAll = func() []string {
 	return pairs
 }()
 
-// PullImage pulls an image through a node as an engine does, and checks it. It waits for a quorum of the catalog, which
-// hosted tags need.
+// PullImage is like PullImageOnce but retries while the catalog has no quorum, because resolving a hosted tag requires
+// one.
 func PullImage(ctx context.Context, n *Node, repo, reference string) error {
 	for end := time.Now().Add(quorumTimeout); ; time.Sleep(50 * time.Millisecond) {
 		err := PullImageOnce(ctx, n, repo, reference)
@@ -195,7 +194,8 @@ func PullImage(ctx context.Context, n *Node, repo, reference string) error {
 	}
 }
 
-// PullImageOnce pulls a tag as an engine does: the manifest, a platform's if it is an index, then all blobs at once.
+// PullImageOnce fetches a manifest, then downloads and verifies its blobs concurrently. For an index, it pulls the
+// first entry.
 func PullImageOnce(ctx context.Context, n *Node, repo, reference string) error {
 	r := n.Ask(ctx, http.MethodGet, repo+"/manifests/"+reference, AcceptAll...)
 	if r.Err != nil || r.Status != http.StatusOK {

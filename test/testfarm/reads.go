@@ -71,8 +71,7 @@ func TagTTL(d time.Duration) func(int, *node.Config) {
 	}
 }
 
-// AskForStale requests a tag from a node. It reports an error when the response is not the image's manifest with a
-// Warning header.
+// AskForStale requests a tag and fails the test unless the node returns want's manifest with a Warning header.
 func AskForStale(t *testing.T, n *Node, path string, want *images.Image) {
 	t.Helper()
 	r := n.Ask(t.Context(), http.MethodGet, path, AcceptAll...)

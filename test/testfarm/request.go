@@ -23,7 +23,7 @@ func (n *Node) URL() string { return "http://" + n.Config.Registry.Listen[0] }
 // Client returns an HTTP client on the node's host.
 func (n *Node) Client() *http.Client { return n.farm.Client(n.Host) }
 
-// Get is like Ask with GET, for a test that needs all bytes of a large body.
+// Get is like Ask with GET but returns the entire body.
 func (n *Node) Get(path string, header ...string) (*http.Response, []byte, error) {
 	r, err := n.roundTrip(n.farm.t.Context(), http.MethodGet, path, nil, header)
 	if err != nil {
@@ -56,19 +56,18 @@ func (n *Node) Push(ctx context.Context, image *images.Image, repo, tag string, 
 	return images.PushWith(ctx, n.Client(), image, n.URL(), repo, tag, who)
 }
 
-// A Reply is a response of a node's registry, read to its end.
+// A Reply is a fully read registry response.
 type Reply struct {
 	Status int
 	Header http.Header
-	Size   int64         // of the received body
+	Size   int64         // body bytes received
 	Sum    string        // SHA-256 of the received body in hex
 	Body   []byte        // the first 64 KiB of the body
-	Err    error         // why there is no response, or why the body is incomplete
-	First  time.Duration // until the headers
-	Took   time.Duration // until the end of the body
+	Err    error         // error sending the request or reading the body
+	First  time.Duration // time to receive the headers
+	Took   time.Duration // time to receive the entire response
 }
 
-// maxBody is the size of Reply.Body.
 const maxBody = 64 << 10
 
 // Ask sends a request without a body for a path under /v2/. header is a list of pairs: name, value, name, value.
@@ -77,7 +76,7 @@ func (n *Node) Ask(ctx context.Context, method, path string, header ...string) R
 }
 
 // Send is like Ask, with a body. It sends a Content-Length when body is a *bytes.Reader, *bytes.Buffer or
-// *strings.Reader, and chunks otherwise. The path may begin with /v2/, as in a Location header.
+// *strings.Reader, and uses chunked encoding otherwise. The path may begin with /v2/, as in a Location header.
 func (n *Node) Send(ctx context.Context, method, path string, body io.Reader, header ...string) Reply {
 	return n.send(ctx, method, path, body, header, sha256.New())
 }
@@ -104,7 +103,7 @@ func (p *prefix) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-// Pull reads a whole blob through the node. It fails unless the status is 200 and the bytes are right.
+// Pull downloads a blob through the node. It returns an error unless the status is 200 and the checksum matches.
 func (n *Node) Pull(ctx context.Context, repo string, d fmt.Stringer) error {
 	sum, want := n.farm.checksumOf(d)
 	r := n.send(ctx, http.MethodGet, repo+"/blobs/"+d.String(), nil, nil, sum)
@@ -125,7 +124,7 @@ func (f *Farm) rememberBlob(d fmt.Stringer, data []byte) {
 	f.checksums.Store(d.String(), fmt.Sprintf("%016x", xxhash.Sum64(data)))
 }
 
-// checksumOf returns the cheapest hash whose result for a blob is known, and that result in hex.
+// checksumOf returns the cheapest hash that can verify a blob, and the expected sum in hex.
 func (f *Farm) checksumOf(d fmt.Stringer) (sum hash.Hash, want string) {
 	if known, ok := f.checksums.Load(d.String()); ok {
 		return xxhash.New(), known.(string)

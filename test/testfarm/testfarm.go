@@ -1,6 +1,6 @@
-// Package testfarm runs whole farms in virtual time: real nodes with p2pd's default configuration, TLS included, and a
-// stand-in for Docker Hub. Each node has a host of its own on an in-memory network (simnet) and a disk that can fail
-// (baddisk).
+// Package testfarm runs complete farms in virtual time, using a mock Docker Hub and real nodes with p2pd's default
+// configuration, including TLS. Each [Node] has its own host on an in-memory network (simnet) and a disk with fault
+// injection (baddisk). Create a [Farm] by calling [Start] inside [Test]:
 //
 //	func TestSomething(t *testing.T) {
 //		testfarm.Test(t, func(t *testing.T) {
@@ -16,13 +16,12 @@
 //		})
 //	}
 //
-// Such tests are in the folder farmtest below the package that they are about. Faults come from Farm.Kill,
+// These tests belong in the farmtest subdirectory of the package under test. Inject faults with Farm.Kill,
 // Farm.CutPower, Farm.Network, Farm.Hub, Node.Host and Node.Disk.
 //
-// Computing takes no virtual time, so these tests show that the protocols work and say nothing about CPU cost.
+// Computation takes no virtual time, so the tests verify protocols but cannot measure CPU cost.
 //
-// A Farm belongs to the test's goroutine, which alone adds, stops and starts nodes. Any goroutine may send requests to
-// a node.
+// Only the test's goroutine may add, stop or start nodes. Any goroutine may send requests.
 package testfarm
 
 import (
@@ -52,12 +51,12 @@ import (
 	"github.com/pullonce/pullonce/test/simnet"
 )
 
-// joinName is the DNS name in every node's `join`. It resolves to the servers of Farm.Nodes.
+// joinName is the DNS name in every node's join setting. It resolves to the servers in Farm.Nodes.
 const joinName = "farm.test"
 
-// A Farm is a network with a stand-in for Docker Hub and the nodes that mirror it.
+// A Farm is a network with a mock Docker Hub and the nodes that mirror it.
 type Farm struct {
-	Nodes []*Node // at the start: the servers, then the agents
+	Nodes []*Node // initially servers first, then agents
 	Hub   *hub.Hub
 
 	Network *simnet.Network
@@ -66,31 +65,31 @@ type Farm struct {
 
 	ServerToken, AgentToken token.Token
 
-	// Open opens each node. Default node.Open.
+	// Open creates each node. It defaults to node.Open.
 	Open func(context.Context, node.Config, *slog.Logger) (Daemon, error)
 
 	t         *testing.T
 	dir       string
 	log       *slog.Logger
-	roots     *x509.CertPool // has the Hub's certificate
+	roots     *x509.CertPool // CAs that test clients trust
 	seed      uint64
 	hosts     int // number of hosts in the LAN
-	upstreams int // number of those beside the Hub
+	upstreams int // number of upstream hosts other than HubHost
 	everAdded []*Node
-	expect    int      // servers that Start is going to add
+	expect    int      // number of servers that Start will add
 	checksums sync.Map // by digest; see rememberBlob
 }
 
 // Options describe a farm.
 type Options struct {
 	Servers, Agents int
-	Seed            uint64 // determines the node IDs, and so who owns which blob
+	Seed            uint64 // determines node IDs and therefore blob ownership
 	Hub             hub.Config
 	Change          func(i int, c *node.Config) // changes the configuration of node i before it starts; may be nil
 }
 
-// Start starts a farm inside Test, and waits until it has one ring and a catalog with all its voters. The farm stops
-// when the test ends. If the test has failed, the nodes' logs are saved to a file.
+// Start starts a farm and waits until the ring and catalog have converged. It must be called inside Test. The farm
+// stops when the test ends, and its log file is kept if the test fails.
 func Start(t *testing.T, o Options) *Farm {
 	t.Helper()
 	f := New(t, o.Hub)
@@ -167,7 +166,7 @@ func (f *Farm) startHub(cfg hub.Config) {
 // HubCAFile returns the path of the certificate that clients of the Hub must trust.
 func (f *Farm) HubCAFile() string { return filepath.Join(f.dir, "hub-ca.pem") }
 
-// Client returns an HTTP client on a host, which trusts the Hub.
+// Client returns an HTTP client that dials from the given host and trusts the Hub.
 func (f *Farm) Client(on *simnet.Host) *http.Client {
 	transport := on.Transport()
 	transport.TLSClientConfig = &tls.Config{RootCAs: f.roots, MinVersion: tls.VersionTLS12}
@@ -195,13 +194,13 @@ func (f *Farm) Serve(handler http.HandlerFunc) string {
 	return "http://" + l.Addr().String()
 }
 
-// Add starts one more server. change may be nil. Add does not wait until the others know the node; see Settle.
+// Add starts another server without waiting for it to join; see Settle. change may be nil.
 func (f *Farm) Add(change func(*node.Config)) *Node {
 	f.t.Helper()
 	return f.add(f.ServerToken, f.AddHost(), change)
 }
 
-// AddAgent is Add for a node with the agent token.
+// AddAgent is like Add but starts an agent.
 func (f *Farm) AddAgent(change func(*node.Config)) *Node {
 	f.t.Helper()
 	return f.add(f.AgentToken, f.AddHost(), change)
@@ -220,8 +219,8 @@ func (f *Farm) add(role token.Token, on *simnet.Host, change func(*node.Config))
 	return n
 }
 
-// stopAll checks for leftovers. It then stops all nodes at once, so that none spends time on the departure of the
-// others.
+// stopAll checks for leaks and then stops all nodes concurrently, so that they do not spend time reacting to each
+// other's departure.
 func (f *Farm) stopAll() {
 	for _, n := range f.everAdded {
 		n.Disk.Repair()
@@ -246,7 +245,7 @@ func (f *Farm) Replace(old *Node, on *simnet.Host, change func(*node.Config)) *N
 	return f.add(f.AgentToken, on, change)
 }
 
-// Remove takes a node out of Nodes and out of the name in `join`. It tells the other nodes nothing.
+// Remove removes a node from Nodes and from the join DNS record. It does not stop the node or notify its peers.
 func (f *Farm) Remove(n *Node) {
 	f.Nodes = f.Others(n)
 	f.publishServers()
@@ -294,12 +293,12 @@ func (f *Farm) Servers() []*Node {
 // Agents returns the nodes of f.Nodes that are agents.
 func (f *Farm) Agents() []*Node { return f.Others(f.Servers()...) }
 
-// Others returns all nodes of the farm except those in but.
+// Others returns the farm's nodes, excluding the given ones.
 func (f *Farm) Others(but ...*Node) []*Node {
 	return slices.DeleteFunc(slices.Clone(f.Nodes), func(n *Node) bool { return slices.Contains(but, n) })
 }
 
-// check fails the test on an error of the rig itself.
+// check fails the test on a harness error.
 func (f *Farm) check(err error) {
 	f.t.Helper()
 	if err != nil {
@@ -324,7 +323,6 @@ func tempDir(t *testing.T) string {
 	return dir
 }
 
-// logPattern returns the pattern for the names of a test's log files.
 func logPattern(test string) string {
 	return filepath.Join(os.TempDir(), "pullonce-farm-"+regexp.MustCompile(`\W`).ReplaceAllString(test, "_")+"-*.log")
 }

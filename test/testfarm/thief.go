@@ -21,8 +21,8 @@ type agentThief struct {
 	Forged  attacker.Forgery
 }
 
-// StealMember starts a farm of three servers and an agent, and gives that one to an attacker. Other nodes that call it
-// get the attacker's lies. The node itself still runs, so that gossip and the ring have it.
+// StealMember starts a farm with three servers and a compromised agent. The attacker answers calls to the agent with
+// forged responses. The real node keeps running so that it remains in gossip and in the ring.
 func StealMember(t *testing.T) *agentThief {
 	t.Helper()
 	f := Start(t, Options{Servers: 3, Agents: 1})
@@ -46,7 +46,6 @@ func StealMember(t *testing.T) *agentThief {
 	return thief
 }
 
-// catalog returns the ID of the farm's catalog.
 func (a *agentThief) catalog(t *testing.T) string {
 	t.Helper()
 	s, err := a.Honest[0].Catalog()
@@ -56,12 +55,12 @@ func (a *agentThief) catalog(t *testing.T) string {
 	return s.ID
 }
 
-// ClaimToBeServer replaces the stolen node's gossip by the attacker's, which says that the host is a server. It returns
-// when all other nodes believe that.
+// ClaimToBeServer kills the compromised agent and gossips in its place, claiming to be a server. It returns once all
+// other nodes list it as a server.
 func (a *agentThief) ClaimToBeServer(t *testing.T) {
 	t.Helper()
 	f, stolen := a.Farm, a.stolen
-	secret := f.ServerToken.Secret() // agents have the key that is derived from it
+	secret := f.ServerToken.Secret() // used only for the gossip key, which agents also have
 	cfg := stolen.Config.Gossip
 	cfg.ID, cfg.BootID, cfg.Server, cfg.Egress = stolen.ID(), "attacker", true, true
 	cfg.Key, cfg.Network = secret.GossipKey(), stolen.Host

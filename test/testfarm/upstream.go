@@ -16,7 +16,7 @@ import (
 	"github.com/pullonce/pullonce/test/simnet"
 )
 
-// An Upstream is a registry beside the farm's Hub, with a host and a public address of its own.
+// An Upstream is an additional mock registry with its own host and public address.
 type Upstream struct {
 	*hub.Hub
 	Name   string
@@ -24,7 +24,7 @@ type Upstream struct {
 	CAFile string
 }
 
-// AddUpstream starts a registry with this DNS name. Its CDN is "cdn." and the name. change may be nil.
+// AddUpstream starts a registry with the given DNS name and a CDN at "cdn."+name. change may be nil.
 func (f *Farm) AddUpstream(name string, change func(*hub.Config)) *Upstream {
 	f.t.Helper()
 	f.upstreams++
@@ -50,8 +50,8 @@ func (f *Farm) AddUpstream(name string, change func(*hub.Config)) *Upstream {
 	return u
 }
 
-// AddStorage starts a further server for the blobs of h, and returns its URL for hub.Elsewhere. Its address is public
-// unless on is a host of the LAN; on may be nil. With TLS, clients trust its certificate and nodes do not.
+// AddStorage starts another server for h's blobs and returns its URL for hub.Elsewhere. If on is nil, the server runs
+// on a new host with a public address. With TLS, clients trust its certificate but nodes do not.
 func (f *Farm) AddStorage(h *hub.Hub, on *simnet.Host, withTLS bool) string {
 	f.t.Helper()
 	if on == nil {

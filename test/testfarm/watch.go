@@ -18,7 +18,6 @@ import (
 	"github.com/pullonce/pullonce/ring"
 )
 
-// status returns the node's status from its admin API.
 func (n *Node) status() (adminapi.NodeStatus, error) {
 	n.farm.t.Helper()
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(n.farm.t.Context()), statusTimeout)
@@ -113,7 +112,6 @@ func (f *Farm) LastOwner(d oci.Digest) *Node {
 	return f.byID(view.OwnerWithout(d, lost...))
 }
 
-// byID returns a node of f.Nodes. It fails the test when there is none with that id.
 func (f *Farm) byID(id string) *Node {
 	f.t.Helper()
 	for _, n := range f.Nodes {
@@ -125,7 +123,7 @@ func (f *Farm) byID(id string) *Node {
 	return nil
 }
 
-// eventLimit bounds each wait for an event, in virtual time. A test that waits for a longer timer sleeps for it first.
+// eventLimit is the virtual-time limit for await. Tests that depend on a longer timer must sleep first.
 const eventLimit = 3 * time.Minute
 
 const statusTimeout = 30 * time.Second
@@ -141,7 +139,7 @@ func (f *Farm) Eventually(what string, ok func() bool) {
 	})
 }
 
-// await polls until check returns nil. It polls less and less often, because each poll costs real time.
+// await polls until check returns nil. It backs off because each poll costs real time.
 func (f *Farm) await(what string, check func() error) {
 	f.t.Helper()
 	start := time.Now()
@@ -153,7 +151,7 @@ func (f *Farm) await(what string, check func() error) {
 	}
 }
 
-// AwaitReady waits until a node's /readyz answers 200, as a tool that replaces hosts does.
+// AwaitReady waits until a node's /readyz returns 200, as a rolling replacement would.
 func (f *Farm) AwaitReady(n *Node) {
 	f.t.Helper()
 	f.await(n.Name()+" to be ready", func() error {
@@ -169,7 +167,7 @@ func (f *Farm) AwaitReady(n *Node) {
 	})
 }
 
-// Settle waits until all nodes of f.Nodes are in one ring, and the running ones see each other as alive.
+// Settle waits until all of f.Nodes agree on the ring and the running nodes see each other as alive.
 func (f *Farm) Settle() {
 	f.t.Helper()
 	f.await("one ring", func() error {

@@ -19,7 +19,7 @@ func Pick[T any](usual, long T) T {
 	return usual
 }
 
-// SkipIfShort skips a test under go test -short. Random days and tests that start processes call it.
+// SkipIfShort skips a test under go test -short. It is used by package randomday and by tests that start processes.
 func SkipIfShort(t *testing.T) {
 	t.Helper()
 	if testing.Short() {
@@ -27,8 +27,8 @@ func SkipIfShort(t *testing.T) {
 	}
 }
 
-// Heavy skips a test that costs much CPU time, so that a plain `make test` stays quick. The test runs with CI=true,
-// which .ci/run and GitHub Actions set, at full size, or when -run selects it.
+// Heavy skips a CPU-intensive test so that a plain `make test` stays quick. The test runs with CI=true, which .ci/run
+// and GitHub Actions set, at full size, or when -run selects it.
 func Heavy(t *testing.T) {
 	t.Helper()
 	selected := flag.Lookup("test.run").Value.String() != ""

@@ -1,8 +1,7 @@
-// Command distribution runs the distribution project's registry, version 3, as one process: the
-// real registry behind the Docker Hub stand-in, or a pull-through cache for benchmarks.
-// It has its own module, which keeps its dependencies out of the product's.
+// Command distribution runs version 3 of the CNCF Distribution registry, either as the backend of the mock Docker Hub
+// or as a pull-through cache for benchmarks. It is a separate module to keep its dependencies out of Pullonce.
 //
-// It prints the address that it listens on as its first line of output, and ends on SIGINT or SIGTERM.
+// It prints its listen address as the first line of output and exits on SIGINT or SIGTERM.
 package main
 
 import (
@@ -64,8 +63,8 @@ func run(ctx context.Context, args []string, stdout io.Writer) error {
 	return serve(ctx, ln, app)
 }
 
-// settings is a registry on the file system with deletion on and nothing else that is optional but
-// the descriptor cache, which distribution's own example configuration has on.
+// settings returns the configuration for a registry stored in dir. The only optional features enabled are deletion and
+// the descriptor cache, which Distribution's example configuration also uses.
 func settings(dir string) *configuration.Configuration {
 	config := &configuration.Configuration{Version: configuration.CurrentVersion}
 	config.Storage = configuration.Storage{

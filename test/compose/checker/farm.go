@@ -13,8 +13,8 @@ import (
 
 const askTimeout = 5 * time.Second
 
-// waitFarm waits until the nodes are one farm, and returns their IP addresses. Nodes refuse requests for a host name
-// that they do not know. It fails when ctx is done first.
+// waitFarm waits until the nodes form a single farm or ctx is done. It returns their IP addresses, because nodes reject
+// requests for unknown host names.
 func waitFarm(ctx context.Context, names []string) ([]string, error) {
 	addresses := make([]string, len(names))
 	for i, name := range names {

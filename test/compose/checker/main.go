@@ -1,6 +1,6 @@
-// Command checker tests the farm of docker-compose.test.yml. It pushes an image to the stand-in for Docker Hub and
-// pulls it through all nodes at the same time. The exit code is 0 when every node served the image and the stand-in
-// sent it once.
+// Command checker tests the farm defined in docker-compose.test.yml. It pushes an image to the mock registry and pulls
+// it through all nodes at the same time. The exit code is 0 when every node served the image and the mock registry sent
+// it once.
 package main
 
 import (
@@ -34,7 +34,6 @@ func main() {
 	os.Exit(code)
 }
 
-// options are the command line.
 type options struct {
 	hub, admin     string // URLs
 	user, password string
@@ -85,7 +84,6 @@ func parse(args []string, stderr io.Writer) (options, error) {
 	return o, nil
 }
 
-// check pushes and pulls the image, and prints the results.
 func check(ctx context.Context, o options, stdout io.Writer) error {
 	dir, err := os.MkdirTemp("", "checker")
 	if err != nil {

@@ -60,7 +60,7 @@ func read(ctx context.Context, repo *remote.Repository, blob v1.Descriptor) (int
 	return n, checked.Verify()
 }
 
-// checkOnce returns an error unless the stand-in has sent each blob of the image once, and its manifest once.
+// checkOnce verifies that the mock registry sent the manifest and each blob exactly once.
 func checkOnce(ctx context.Context, admin string, image *images.Image, stdout io.Writer) error {
 	var stats hub.Stats
 	if err := call(ctx, http.MethodGet, admin+"/hub/stats", &stats); err != nil {
@@ -83,7 +83,7 @@ func reset(ctx context.Context, admin string) error {
 	return call(ctx, http.MethodPost, admin+"/hub/reset", nil)
 }
 
-// call sends a request to the stand-in's admin API and decodes the response into answer, unless that is nil.
+// call sends a request to the mock registry's admin API. If answer is non-nil, it receives the decoded response.
 func call(ctx context.Context, method, url string, answer any) error {
 	req, err := http.NewRequestWithContext(ctx, method, url, nil)
 	if err != nil {

@@ -1,7 +1,7 @@
 // Package realregistry builds and runs the distribution project's registry (tools/distribution, a separate module) as a
 // process, for use as the backend of a Hub.
 //
-// A Process may be used by many goroutines at once.
+// Call Build and then Start to obtain a Process, which is safe for concurrent use.
 package realregistry
 
 import (
@@ -19,11 +19,11 @@ import (
 	"time"
 )
 
-// stopTime is how long a process may take to end before it is killed.
+// stopTime is how long a process may take to exit before it is killed.
 const stopTime = 5 * time.Second
 
-// Build compiles the registry into dir and returns the program's path. It looks for the source in
-// the folders above the working directory. A second build takes a second, the first one longer.
+// Build compiles the registry into dir and returns the program's path. It searches the working directory and its
+// parents for the source. Cached builds take about a second.
 func Build(ctx context.Context, dir string) (string, error) {
 	source, err := source()
 	if err != nil {
@@ -55,13 +55,13 @@ func source() (string, error) {
 	}
 }
 
-// Config says how the registry runs.
+// Config configures the registry process.
 type Config struct {
-	Program string // what Build returned
-	Dir     string // keeps the content
+	Program string // path returned by Build
+	Dir     string // storage directory
 }
 
-// Process is a running registry. Close ends it.
+// Process is a running registry. Close stops it.
 type Process struct {
 	cmd     *exec.Cmd
 	address string
@@ -69,7 +69,7 @@ type Process struct {
 	once    sync.Once
 }
 
-// Start starts the registry and returns when it listens.
+// Start starts the registry and waits until it is listening.
 func Start(ctx context.Context, cfg Config) (*Process, error) {
 	cmd := exec.Command(cfg.Program, "-dir", cfg.Dir)
 	cmd.Stderr = os.Stderr
@@ -103,10 +103,10 @@ func Start(ctx context.Context, cfg Config) (*Process, error) {
 	return p, nil
 }
 
-// URL is the registry's base URL.
+// URL returns the registry's base URL.
 func (p *Process) URL() string { return "http://" + p.address }
 
-// Close ends the process and waits for it.
+// Close stops the process and waits for it to exit.
 func (p *Process) Close() {
 	p.once.Do(func() {
 		_ = p.cmd.Process.Signal(syscall.SIGTERM)

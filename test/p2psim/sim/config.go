@@ -13,10 +13,10 @@ type Kind string
 const (
 	Kill Kind = "kill" // the process dies, and its connections are reset
 	Cut  Kind = "cut"  // the host disappears, and its connections time out
-	Lie  Kind = "lie"  // all pieces that the host sends from then on are wrong
+	Lie  Kind = "lie"  // the host starts sending corrupt pieces
 )
 
-// Fault affects one host when the owner has read the share At of the blob.
+// A Fault affects one host once the owner has downloaded the fraction At (0 to 1) of the blob.
 type Fault struct {
 	Kind  Kind
 	Owner bool // affects the owner; otherwise a random other host
@@ -44,7 +44,7 @@ type Config struct {
 	Seed         uint64
 	Outstanding  int
 	Slots        int
-	Neighbours   int // that a host gets when it joins
+	Neighbours   int // number of neighbours assigned to a joining host
 }
 
 // Default returns the configuration for 8 hosts with network links of 10 Gbit/s that pull 1 GiB.
@@ -57,7 +57,7 @@ func Default() Config {
 	}
 }
 
-// Validate returns an error for each value of c that is out of range, joined, or nil.
+// Validate reports all out-of-range values in c as a joined error.
 func (c Config) Validate() error {
 	var bad []error
 	need := func(ok bool, format string, args ...any) {

@@ -17,9 +17,9 @@ func (s *sim) applyFaults(now time.Duration) {
 	}
 }
 
-// applyFault applies a fault to the owner or to a random other live host. With Lie the host sends wrong pieces from now
-// on. With Kill and Cut it is dead, and events are scheduled in which the other hosts detect the loss and, if it was
-// the owner, a successor takes over. It does nothing when no such host is alive.
+// applyFault applies a fault to the owner or to a random other live host. With Lie the host sends corrupt pieces from
+// now on. With Kill and Cut it is dead, and events are scheduled in which the other hosts detect the loss and, if it
+// was the owner, a successor takes over. It does nothing when no such host is alive.
 func (s *sim) applyFault(f Fault, now time.Duration) {
 	if !slices.ContainsFunc(s.hosts[:s.cfg.Hosts], func(h host) bool {
 		return !h.dead && (h.id == s.owner) == f.Owner
@@ -83,9 +83,8 @@ func (s *sim) dropPeer(h *host, dead int32, now time.Duration) {
 	}
 }
 
-// takeover makes a random live host the new owner, and the hosts without a live parent register again. When all have
-// joined, the new owner reads the pieces from the upstream that no live host has. It does nothing when no host is
-// alive.
+// takeover promotes a random live host to owner and makes orphaned hosts register again. Once they have joined, the new
+// owner falls back to the upstream for pieces that no live host has. It does nothing if every host is dead.
 func (s *sim) takeover(now time.Duration) {
 	var live []int32
 	for i := range s.hosts[:s.cfg.Hosts] {
@@ -117,7 +116,7 @@ func (s *sim) takeover(now time.Duration) {
 	}
 }
 
-// readMissing makes h, the new owner, read those pieces from the upstream that no live host has.
+// readMissing makes the new owner h fall back to the upstream for pieces that no live host has.
 func (s *sim) readMissing(h *host, now time.Duration) {
 	missing := h.register.Missing()
 	for i := range s.pieces {

@@ -36,8 +36,7 @@ func (s *sim) deliver(id int32, now time.Duration) {
 	s.act(h, now)
 }
 
-// resetConnection sends a connection reset in response to a message to a killed host. A host that was cut off sends
-// nothing.
+// resetConnection sends a connection reset in response to a message to a killed host. A partitioned host sends nothing.
 func (s *sim) resetConnection(m *message, now time.Duration) {
 	h := &s.hosts[m.to]
 	if !h.dead || !h.resets || m.kind == msgReset {
@@ -48,7 +47,7 @@ func (s *sim) resetConnection(m *message, now time.Duration) {
 }
 
 // handle processes the message with this id at its receiver h, and sends a response if the message needs one. It works
-// on a copy of the message, because new messages may move the slice of messages.
+// on a copy of the message, because new messages may reallocate s.messages.
 func (s *sim) handle(h *host, id int32, now time.Duration) {
 	m := s.messages[id]
 	from := swarm.Peer(m.from)
@@ -103,8 +102,8 @@ func (s *sim) handle(h *host, id int32, now time.Duration) {
 	}
 }
 
-// handleJoin sends neighbours to the sender of m, or delegates it to a child. After the last join that a new owner
-// waits for, that owner starts to read the upstream.
+// handleJoin sends neighbours to the sender of m, or delegates it to a child. A new owner starts its upstream download
+// after the last expected join.
 func (s *sim) handleJoin(h *host, m message, now time.Duration) {
 	if s.admit(h, m.from, now) {
 		sameZone := s.hosts[m.from].zone == h.zone
@@ -119,7 +118,7 @@ func (s *sim) handleJoin(h *host, m message, now time.Duration) {
 	}
 }
 
-// admit reports whether h serves a host itself. Otherwise it has sent the delegation.
+// admit reports whether h serves caller directly. If not, it delegates caller to a child.
 func (s *sim) admit(h *host, caller int32, now time.Duration) bool {
 	if s.hosts[caller].zone != h.zone {
 		h.gateways = append(h.gateways, caller)
@@ -138,7 +137,6 @@ func (s *sim) admit(h *host, caller int32, now time.Duration) bool {
 	return false
 }
 
-// sendPeers sends neighbours to a host.
 func (s *sim) sendPeers(h *host, to int32, peers []swarm.Peer, now time.Duration) {
 	id, a := s.newMessage(msgJoined, h.id, to)
 	a.peers = append(a.peers, peers...)
@@ -158,7 +156,7 @@ func (s *sim) contactNeighbours(h *host, peers []swarm.Peer, now time.Duration) 
 }
 
 // addNeighbour adds the sender of a greeting to h's neighbours, and replies to the greeting unless it was itself a
-// reply. It does nothing when the scheduler refuses another neighbour.
+// reply. It does nothing when the scheduler rejects another neighbour.
 func (s *sim) addNeighbour(h *host, m message, now time.Duration) {
 	offered := m.bitmap
 	if !s.mayRequest(h, m.from) {
@@ -181,7 +179,7 @@ func (s *sim) mayRequest(h *host, from int32) bool {
 }
 
 // handleRequest accepts a request for a piece and starts to send the piece. If h does not have the piece it responds
-// "missing", and "busy" if it has no free upload slot for the sender or its seeder refuses the request.
+// "missing", and "busy" if it has no free upload slot for the sender or its seeder rejects the request.
 func (s *sim) handleRequest(h *host, m message, now time.Duration) {
 	from := swarm.Peer(m.from)
 	if !h.fetcher.Has(int(m.piece)) {
@@ -207,9 +205,9 @@ func (s *sim) handleRequest(h *host, m message, now time.Duration) {
 	s.startFlow(h.id, m.from, m.piece, false, now)
 }
 
-// pieceArrived processes a piece that has arrived completely. The receiver stores a correct new piece; one that it
-// already has counts as wasted. A wrong piece is discarded, and its sender is reported as a liar. The receiver
-// acknowledges a correct scattered piece, and sends its next requests. A dead receiver ignores the piece.
+// pieceArrived handles a fully received piece, unless the receiver is dead. New pieces are stored, and duplicates count
+// as wasted. Corrupt pieces are discarded and their sender is reported. The receiver acknowledges a valid scattered
+// piece and sends its next requests.
 func (s *sim) pieceArrived(id int32, now time.Duration) {
 	fl := s.flows[id]
 	s.freeFlows = append(s.freeFlows, id)
@@ -261,7 +259,7 @@ func (s *sim) packetArrived(fl *flow, at time.Duration) {
 	s.hosts[fl.dst].fetcher.Progress(swarm.Peer(fl.src), int(fl.piece), at)
 }
 
-// reportLiar tells the owner that a peer sent a wrong piece. The owner removes that peer from its register.
+// reportLiar tells the owner that a peer sent a corrupt piece. The owner removes that peer from its register.
 func (s *sim) reportLiar(h *host, liar int32, now time.Duration) {
 	if h.id == s.owner {
 		h.register.Leave(swarm.Peer(liar))

@@ -20,7 +20,7 @@ type host struct {
 	seeder           *swarm.Seeder
 	register         *swarm.Register
 	tree             *swarm.Tree[int32]
-	gateways         []int32      // of other zones that have registered here
+	gateways         []int32      // other zones' gateways registered with this host
 	parent           int32        // the host that it registers with
 	offered          []swarm.Peer // neighbours from delegations, until it has registered
 	up               uplink
@@ -62,11 +62,11 @@ func (s *sim) newHost(id int32) host {
 
 func peer(i int) swarm.Peer { return swarm.Peer(i) }
 
-// rand returns a new generator, whose seed comes from that of the simulation.
+// rand returns a new generator seeded from the simulation's generator.
 func (s *sim) rand() *rand.Rand { return rand.New(rand.NewPCG(s.rng.Uint64(), s.rng.Uint64())) }
 
-// startHost starts a host, unless it is dead. The owner starts to read the upstream, or has the whole blob from the
-// start if the simulation is warm. Other hosts join the swarm.
+// startHost starts a host, unless it is dead. The owner starts downloading from the upstream, or has the whole blob
+// from the start if the simulation is warm. Other hosts join the swarm.
 func (s *sim) startHost(id int32, now time.Duration) {
 	h := &s.hosts[id]
 	if h.dead {
@@ -112,7 +112,7 @@ func (s *sim) openRegister(h *host) {
 	}
 }
 
-// leaderOf returns the host that h registers with first: the owner, or in other zones the gateway. That is the zone's
+// leaderOf returns the host that h registers with first: the owner, or in other zones the gateway, which is the zone's
 // first live host.
 func (s *sim) leaderOf(h *host) int32 {
 	if h.zone == s.hosts[s.owner].zone {
@@ -162,8 +162,8 @@ func (s *sim) updateWanted(h *host) {
 	h.fetcher.SetWanted(h.readOffset, min(h.readOffset+4, s.pieces))
 }
 
-// readUpstream makes the owner start to read the next piece of s.upstreamQueue from the upstream, and skips pieces that
-// it has. It does nothing when the queue is empty or the owner is dead.
+// readUpstream starts downloading the next piece in s.upstreamQueue that the owner lacks. It does nothing if the queue
+// is empty or the owner is dead.
 func (s *sim) readUpstream(now time.Duration) {
 	if len(s.upstreamQueue) == 0 || s.hosts[s.owner].dead {
 		return

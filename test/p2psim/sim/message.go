@@ -27,12 +27,12 @@ const (
 	msgAcked                         // reply: a scattered piece has arrived
 	msgReset                         // the connection was reset
 	msgAccept                        // the piece follows
-	msgReportLiar                    // a peer sent a wrong piece
+	msgReportLiar                    // a peer sent a corrupt piece
 	messageKinds
 )
 
-// message is a message between two hosts. Every message also carries the sender's load and its new pieces. Its number
-// of midstates counts only on a registration.
+// message is a message between two hosts. Every message also carries the sender's load and its new pieces. The midstate
+// count is used only between a host and the parent that it registers with.
 type message struct {
 	kind       messageKind
 	flag       bool // msgRequest: urgent; msgRefuse: already stored

@@ -27,8 +27,8 @@ type uplink struct {
 	busy       bool // an evUplink event is queued
 }
 
-// startFlow starts to send a piece from host src, which may be the upstream, to host dst. scatter says that dst has not
-// requested it.
+// startFlow starts to send a piece from host src, which may be the upstream, to host dst. scatter indicates that dst
+// did not request it.
 func (s *sim) startFlow(src, dst, piece int32, scatter bool, now time.Duration) {
 	id := s.newFlow()
 	s.flows[id] = flow{src: src, dst: dst, piece: piece, scatter: scatter, wrong: src < s.upstream && s.hosts[src].lies}
@@ -37,7 +37,7 @@ func (s *sim) startFlow(src, dst, piece int32, scatter bool, now time.Duration) 
 	s.startUplink(src, now)
 }
 
-// newFlow returns the id of a flow that is not in use. Its fields may have old values.
+// newFlow returns the ID of an unused flow, whose fields may be stale.
 func (s *sim) newFlow() int32 {
 	if n := len(s.freeFlows); n > 0 {
 		id := s.freeFlows[n-1]
@@ -118,7 +118,6 @@ func (s *sim) sendPacket(u *uplink, i int, now time.Duration) {
 	s.flowSent(fl, now+u.packetTime)
 }
 
-// countPacket adds a packet to the counters.
 func (s *sim) countPacket(fl *flow) {
 	q := s.cfg.Piece / packetsPerPiece
 	s.stats.bytes += q
@@ -142,7 +141,7 @@ func (s *sim) stopFlow(src, dst, piece int32, scatter bool) bool {
 	return false
 }
 
-// removeFlow ends the uplink's flow i. Its bytes so far count as wasted.
+// removeFlow aborts the uplink's flow i and counts the bytes already sent as wasted.
 func (s *sim) removeFlow(u *uplink, i int) {
 	id := u.flows[i]
 	u.flows = append(u.flows[:i], u.flows[i+1:]...)

@@ -26,13 +26,12 @@ type event struct {
 }
 
 // queue is a priority queue of events by time: a heap with four children per node, which is faster here than a binary
-// one. Events of the same time keep their order.
+// one. Simultaneous events stay in insertion order.
 type queue struct {
 	events []event
 	seq    uint32
 }
 
-// before reports whether x happens before y.
 func before(x, y *event) bool {
 	if x.at != y.at {
 		return x.at < y.at
@@ -40,7 +39,6 @@ func before(x, y *event) bool {
 	return int32(x.seq-y.seq) < 0
 }
 
-// push adds an event.
 func (q *queue) push(e event) {
 	q.seq++
 	e.seq = q.seq

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// Result contains the measurements of a run. The ratios of time are each host's pull time divided by its bound. The
-// owner is one of the hosts.
+// Result contains the measurements of a run. Mean, P50, P99 and Max summarize the ratio of each host's pull time to its
+// theoretical minimum. The owner counts as a host.
 type Result struct {
 	Hosts int           `json:"hosts"`
 	Bound time.Duration `json:"bound_ns"`
@@ -14,10 +14,10 @@ type Result struct {
 	P50   float64       `json:"p50_ratio"`
 	P99   float64       `json:"p99_ratio"`
 	Max   float64       `json:"max_ratio"`
-	// From its start until the slowest host had the first piece.
+	// First is the longest time that any host waited for the first piece.
 	First         time.Duration `json:"slowest_first_piece_ns"`
 	UpstreamRatio float64       `json:"upstream_ratio"`     // bytes from the upstream ÷ unique bytes
-	CrossRatio    float64       `json:"cross_zone_ratio"`   // bytes that crossed zones ÷ unique bytes × (zones − 1)
+	CrossRatio    float64       `json:"cross_zone_ratio"`   // cross-zone bytes ÷ (unique bytes × (zones − 1))
 	Wasted        float64       `json:"wasted_ratio"`       // unneeded bytes ÷ bytes that hosts sent
 	Overhead      float64       `json:"overhead_ratio"`     // bytes of messages ÷ bytes of pieces
 	PerPiece      float64       `json:"messages_per_piece"` // messages ÷ pieces stored by all hosts
@@ -28,11 +28,10 @@ type Result struct {
 	Duplicates    int64         `json:"duplicate_requests"`
 	Scatters      int64         `json:"pushes"`
 	Lost          int64         `json:"lost_messages"`
-	Accused       int           `json:"hosts_accused"` // peers that sent wrong pieces and were detected
+	Accused       int           `json:"hosts_accused"` // peers that sent corrupt pieces and were detected
 }
 
-// bound returns the shortest possible duration from start until a host that starts then has the blob. It follows from
-// the rates of the hosts and the upstream.
+// bound returns the theoretical minimum pull time for a host that begins at start, given the host and upstream rates.
 func (s *sim) bound(start time.Duration) time.Duration {
 	f := float64(s.pieces) * float64(s.cfg.Piece)
 	host := f / s.cfg.HostRate
@@ -85,7 +84,7 @@ func (s *sim) result() Result {
 	return r
 }
 
-// reportedLiars returns the number of hosts from which at least one other host has received a wrong piece.
+// reportedLiars returns the number of hosts from which at least one other host has received a corrupt piece.
 func (s *sim) reportedLiars() int {
 	n := 0
 	for i := range s.cfg.Hosts {

@@ -17,7 +17,7 @@ type sim struct {
 	owner         int32
 	pieces        int
 	upstreamQueue []int32 // pieces that the owner has not read from the upstream yet
-	awaitedJoins  int     // a new owner reads the upstream after this number of further joins
+	awaitedJoins  int     // joins remaining before a new owner starts its upstream download
 	pendingFaults []Fault
 	unfinished    int // hosts without the whole blob
 
@@ -30,7 +30,7 @@ type sim struct {
 
 	window         int           // unacknowledged packets per flow
 	packetTime     time.Duration // for sending or receiving a packet
-	reportProgress bool          // packets take so long that the scheduler must learn of each
+	reportProgress bool          // packets are slow enough to report each to the scheduler
 
 	stats stats
 }
@@ -46,7 +46,7 @@ type stats struct {
 
 // Run simulates a pull until every live, honest host has the blob, and returns the measurements. It fails when cfg is
 // invalid, when no event is left although hosts are unfinished, or when the simulated time exceeds about 50 times the
-// shortest possible one.
+// theoretical minimum.
 func Run(cfg Config) (Result, error) {
 	if err := cfg.Validate(); err != nil {
 		return Result{}, err
@@ -68,8 +68,7 @@ func Run(cfg Config) (Result, error) {
 	return s.result(), nil
 }
 
-// newSim returns a simulation of cfg, in which the start of each host is scheduled and nothing has happened yet. cfg
-// must be valid.
+// newSim returns a simulation with each host's start event scheduled. cfg must be valid.
 func newSim(cfg Config) *sim {
 	s := &sim{
 		cfg: cfg, rng: rand.New(rand.NewPCG(cfg.Seed, 0)), upstream: int32(cfg.Hosts),
@@ -95,7 +94,6 @@ func newSim(cfg Config) *sim {
 	return s
 }
 
-// step processes one event, which may schedule new ones.
 func (s *sim) step(e event) {
 	switch e.kind {
 	case evUplink:

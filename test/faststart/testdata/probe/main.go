@@ -1,12 +1,12 @@
 //go:build linux
 
-// Command probe is the only program in the containers of the tests.
+// Command probe is the only program in the test containers.
 //
 //	probe                  waits for a signal
 //	probe cat FILE         prints a file
 //	probe write FILE TEXT  writes a file
 //	probe inodes DIR       prints the inode numbers of the files in a directory
-//	probe list PATH...     prints a line for each file below the paths, with all that a program can learn about it
+//	probe list PATH...     prints the metadata and checksum of each file under the paths
 package main
 
 import (
@@ -52,7 +52,7 @@ func list(root string) {
 	firstName := map[inode]string{}
 	check(filepath.Walk(root, func(path string, info fs.FileInfo, err error) error {
 		if os.IsNotExist(err) && path != root {
-			// overlayfs lists the whiteouts of a directory that only one layer has.
+			// overlayfs lists whiteouts if the directory exists in only one layer.
 			fmt.Printf("%q is only a name\n", path)
 			return nil
 		}
@@ -60,7 +60,7 @@ func list(root string) {
 		stat := info.Sys().(*syscall.Stat_t)
 		fmt.Printf("%q %v %d:%d links=%d device=%x xattrs=%q",
 			path, info.Mode(), stat.Uid, stat.Gid, stat.Nlink, stat.Rdev, xattrs(path))
-		// The tests give this name to directories without a tar entry. The engine gives those the time of the pull.
+		// Directories named "implicit" have no tar entry, so the engine sets their mtime to the pull time.
 		if info.Name() != "implicit" {
 			fmt.Printf(" time=%d", info.ModTime().UnixNano())
 		}

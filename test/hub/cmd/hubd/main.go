@@ -1,8 +1,8 @@
-// Command hubd runs the Docker Hub stand-in as a process: for demonstrations, benchmarks and farms
-// of real container engines in network namespaces.
+// Command hubd runs the mock registry as a standalone process for demonstrations, benchmarks and farms of real
+// container engines in network namespaces.
 //
-// Its first line of output is a JSON object with the URLs that it listens on; it ends on SIGINT or
-// SIGTERM. Faults and counters are at the admin API, see hub.Hub.AdminHandler.
+// Its first line of output is a JSON object with the URLs that it listens on; it exits on SIGINT or SIGTERM. The admin
+// API exposes faults and counters; see hub.Hub.AdminHandler.
 package main
 
 import (
@@ -28,7 +28,7 @@ func main() {
 	os.Exit(code)
 }
 
-// run is the program: 0 done, 1 failed, 2 wrong usage.
+// run runs the program and returns its exit code: 0 for success, 1 for failure, 2 for a usage error.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	cfg, err := configure(args, stderr)
 	if errors.Is(err, flag.ErrHelp) {
@@ -57,7 +57,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return 0
 }
 
-// certificate says where TLS comes from.
+// certificate holds the TLS flags.
 type certificate struct{ cert, key, names, ca string }
 
 func configure(args []string, stderr io.Writer) (hub.Config, error) {
@@ -131,7 +131,7 @@ func addPrivate(cfg *hub.Config, text string) error {
 	return nil
 }
 
-// config returns nil if no TLS is asked for.
+// config returns the TLS configuration, or nil if TLS is disabled.
 func (c certificate) config() (*tls.Config, error) {
 	switch {
 	case c.cert != "" && c.names != "":

@@ -1,4 +1,4 @@
-// Command crictl stands in for "crictl rmp --all --force".
+// Command crictl emulates "crictl rmp --all --force".
 package main
 
 import (
