@@ -154,7 +154,7 @@ func (o outcome) waits() {
 // with checks the arguments of the first call.
 func (o outcome) with(want Attempt) {
 	o.s.t.Helper()
-	if got := o.calls[0].attempt; !reflect.DeepEqual(got, want) {
+	if got := o.calls[0].attempt; !reflect.DeepEqual(got, want) { //nolint:govet // causes are sentinel errors
 		o.s.t.Fatalf("attempt = %+v; want %+v", got, want)
 	}
 }
