@@ -77,8 +77,8 @@ func measureStart(ctx context.Context, n *procfarm.Node, blobs int, r *result) e
 	if status.Store.Blobs != blobs {
 		return fmt.Errorf("the node has %d blobs instead of %d", status.Store.Blobs, blobs)
 	}
-	r.add(fmt.Sprintf("CPU time of a node that starts with %d tiny blobs", blobs), "s", seconds)
-	r.add("memory usage of a node that stores many tiny blobs", "MiB", float64(process.RssAnon)/mib)
-	r.add("resident memory (including mapped files) of a node with many tiny blobs", "MiB", float64(process.VmRSS)/mib)
+	r.add(fmt.Sprintf("CPU time used by a node that starts with %d tiny blobs", blobs), "s", seconds)
+	r.add("Memory usage of a node that stores many tiny blobs", "MiB", float64(process.RssAnon)/mib)
+	r.add("Resident memory (including mapped files) of a node with many tiny blobs", "MiB", float64(process.VmRSS)/mib)
 	return nil
 }

@@ -54,23 +54,23 @@ func measureCentral(ctx context.Context, b *bench, r *result) error {
 }
 
 func (c comparison) allAtOnce(ctx context.Context) error {
-	return c.pull(ctx, fmt.Sprintf("cold, %d concurrent hosts", siteHosts), c.hosts...)
+	return c.pull(ctx, fmt.Sprintf("cold pull on %d hosts at once", siteHosts), c.hosts...)
 }
 
 // oneFirst pulls on one host, then on a host with no cached layers, and then on the rest concurrently.
 func (c comparison) oneFirst(ctx context.Context) error {
-	if err := c.pull(ctx, "cold, one host", c.hosts[0]); err != nil {
+	if err := c.pull(ctx, "cold pull on one host", c.hosts[0]); err != nil {
 		return err
 	}
 	empty, err := c.emptyHosts(ctx)
 	if err != nil {
 		return err
 	}
-	if err := c.pull(ctx, "warm, one host", empty[0]); err != nil {
+	if err := c.pull(ctx, "warm pull on one host", empty[0]); err != nil {
 		return err
 	}
 	rest := slices.DeleteFunc(slices.Clone(c.hosts[1:]), func(h *netfarm.Host) bool { return h == empty[0] })
-	return c.pull(ctx, fmt.Sprintf("warm, %d concurrent hosts", len(rest)), rest...)
+	return c.pull(ctx, fmt.Sprintf("warm pull on %d hosts at once", len(rest)), rest...)
 }
 
 // pull measures the same pull through the farm and through the cache, and records both results.
@@ -88,8 +88,9 @@ func (c comparison) pull(ctx context.Context, what string, hosts ...*netfarm.Hos
 	}
 	size := c.image.UniqueBytes()
 	copies := func(r rollout) float64 { return r.upstreamMB * 1e6 / float64(size) }
-	c.result.add("an image of "+megabytes(size)+": "+what, "s", farm.seconds).compare(withCentral, cache.seconds)
-	c.result.add("copies of the image downloaded from the upstream ("+what+")", "copies", copies(farm)).
+	c.result.add("Time for a "+what+" ("+megabytes(size)+" image)", "s", farm.seconds).
+		compare(withCentral, cache.seconds)
+	c.result.add("Copies of the image downloaded from the upstream during a "+what, "copies", copies(farm)).
 		compare(withCentral, copies(cache))
 	return nil
 }

@@ -20,7 +20,7 @@ const (
 const chartStart = `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %[1]d %[2]d" width="%[1]d" ` +
 	`font-family="sans-serif" font-size="12">
 <rect width="%[1]d" height="%[2]d" fill="white"/>
-<text x="10" y="20" fill="#555">Shorter is better. A bar is the median, and its thin line the range of the runs.</text>
+<text x="10" y="20" fill="#555">Shorter is better. Bars show the median, and thin lines show the range.</text>
 `
 
 type bar struct {

@@ -43,8 +43,8 @@ func measureCPU(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
-	r.add("CPU time per GiB transferred (sender plus receiver), encrypted", "s", encrypted)
-	r.add("CPU time per GiB transferred (sender plus receiver), unencrypted", "s", unencrypted)
+	r.add("Combined sender and receiver CPU time to transfer 1 GiB with encryption", "s", encrypted)
+	r.add("Combined sender and receiver CPU time to transfer 1 GiB without encryption", "s", unencrypted)
 	return nil
 }
 
@@ -108,8 +108,8 @@ func measureIdle(ctx context.Context, b *bench, r *result) error {
 				}
 			}
 			share := seconds / float64(len(agents)) / idleTime.Seconds()
-			r.add(fmt.Sprintf("CPU usage of an idle agent in a farm of %d", idleNodes), "% of a core", 100*share)
-			r.add("memory usage of an idle agent", "MiB", median(memory))
+			r.add(fmt.Sprintf("CPU usage of an idle agent in a %d-node farm", idleNodes), "% of a core", 100*share)
+			r.add("Memory usage of an idle agent", "MiB", median(memory))
 			return nil
 		})
 	})
@@ -142,7 +142,7 @@ func measurePuppets(ctx context.Context, b *bench, r *result) error {
 			return err
 		}
 		r.add(fmt.Sprintf("CPU time of a layer's owner while 1,000 emulated nodes pull %d MiB", size/mib), "s", seconds)
-		r.add("peak memory usage of a layer's owner while 1,000 emulated nodes pull the layer", "MiB", peak)
+		r.add("Peak memory usage of a layer's owner while 1,000 emulated nodes pull the layer", "MiB", peak)
 		return nil
 	})
 }

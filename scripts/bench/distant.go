@@ -187,10 +187,10 @@ func (d *distantSite) compare(ctx context.Context, g *engineGroup, sizes []int64
 	if n := second.upstream.BlobBytes; n > 0 {
 		return fmt.Errorf("the second host's pull downloaded %d bytes from the upstream; want 0", n)
 	}
-	label := fmt.Sprintf("%s, %d layers", g.name, len(sizes))
-	what := fmt.Sprintf("first pull from a distant registry: %s, %s", label, megabytes(image.UniqueBytes()))
+	label := fmt.Sprintf("a %d-layer, %s image with %s", len(sizes), megabytes(image.UniqueBytes()), g.name)
+	what := "Cold pull of " + label + " from a distant registry"
 	d.result.add(what, "s", first.seconds).compare("without a farm", direct.seconds)
-	d.result.add("pull on a second host after the farm has cached the image ("+label+")", "s", second.seconds)
+	d.result.add("Warm pull of "+label+" on a second host", "s", second.seconds)
 	return nil
 }
 

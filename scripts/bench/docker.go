@@ -65,10 +65,10 @@ func measureDockerPull(ctx context.Context, b *bench, r *result) error {
 		if err != nil {
 			return err
 		}
-		what := fmt.Sprintf("`docker pull` from a warm peer: %s in %d files, %s compressed",
+		what := fmt.Sprintf("Time for `docker pull` to get a %s image (%d files, %s compressed) from a peer's cache",
 			megabytes(image.Size.Bytes), image.Size.Files, megabytes(image.Image.UniqueBytes()))
 		r.add(what, "s", fromPeer).compare("from a file server on the same host", fromFiles)
-		r.add("`p2pd`'s share of the host's CPU time during `docker pull`", "%", 100*cpu.P2pd/cpu.Host())
+		r.add("Share of the host's CPU time used by `p2pd` during `docker pull`", "%", 100*cpu.P2pd/cpu.Host())
 		return nil
 	})
 }
@@ -86,17 +86,17 @@ type newHost struct {
 func newHosts() []newHost {
 	return []newHost{
 		{name: "ordinary"},
-		{name: "warmed", what: "first `docker run` after `warm --engine`", warmed: true},
+		{name: "warmed", what: "First `docker run` after preloading with `p2pctl warm --engine`", warmed: true},
 		{
-			name: "first", what: "first `docker run` with fast start, before a server has unpacked the image",
+			name: "first", what: "First `docker run` with fast start, before a server has unpacked the image",
 			originals: engineconfig.SkipOriginals,
 		},
 		{
-			name: "keep", what: "first `docker run` with fast start",
+			name: "keep", what: "First `docker run` with fast start",
 			originals: engineconfig.KeepOriginals, mounts: true,
 		},
 		{
-			name: "skip", what: "first `docker run` with fast start and `--original-layers=skip`",
+			name: "skip", what: "First `docker run` with fast start and `--original-layers=skip`",
 			originals: engineconfig.SkipOriginals, mounts: true,
 		},
 	}

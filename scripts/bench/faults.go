@@ -77,7 +77,7 @@ func measureOwnerDies(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
-	what := fmt.Sprintf("%d hosts pull a layer of %s, and the node downloading it fails halfway",
+	what := fmt.Sprintf("Time for %d hosts to pull a %s layer when the node downloading it fails halfway through",
 		siteHosts, megabytes(image.UniqueBytes()))
 	return b.compareFault(r, what, func(withFault bool) (pulled rollout, err error) {
 		err = b.withSite(ctx, image, func(s *site) error {
@@ -120,7 +120,7 @@ func measureDisksStall(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
-	what := fmt.Sprintf("%d hosts pull %s, and all disks stall for %.0f s",
+	what := fmt.Sprintf("Time for %d hosts to pull a %s image when all disks stall for %.0f seconds",
 		siteHosts, megabytes(image.UniqueBytes()), stallTime.Seconds())
 	return b.compareFault(r, what, func(withFault bool) (rollout, error) {
 		return b.pullOnLoopDisk(ctx, r, image, withFault)
@@ -184,7 +184,7 @@ func measureBusyHosts(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
-	what := fmt.Sprintf("%d busy hosts pull %s, with %d%% of a core for each node",
+	what := fmt.Sprintf("Time for %d hosts to pull a %s image when each node is limited to %d%% of a CPU core",
 		busyHosts, megabytes(image.UniqueBytes()), busyPercent)
 	return b.compareFault(r, what, func(busy bool) (pulled rollout, err error) {
 		err = b.withUpstream(image, func(upstream *hub.Hub, cfg procfarm.Config) error {

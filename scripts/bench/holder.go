@@ -43,7 +43,7 @@ func measureOneHolder(ctx context.Context, b *bench, r *result) error {
 		if err != nil {
 			return err
 		}
-		what := fmt.Sprintf("%d hosts pull a layer of %s cached on one host",
+		what := fmt.Sprintf("Time for %d hosts to pull a %s layer that is cached on one other host",
 			len(others), megabytes(image.UniqueBytes()))
 		r.add(what, "s", pull.seconds).compare(atLinkRate, float64(8*image.UniqueBytes())/hostRate)
 		return nil

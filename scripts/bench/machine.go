@@ -28,7 +28,7 @@ func describeMachine() string {
 	var system unix.Sysinfo_t
 	_ = unix.Sysinfo(&system)
 	memory := float64(system.Totalram) * float64(system.Unit) / gib
-	text := fmt.Sprintf("%d %s of %s with %.0f GiB", runtime.NumCPU(), cores, processor, memory)
+	text := fmt.Sprintf("%d %s (%s) and %.0f GiB of memory", runtime.NumCPU(), cores, processor, memory)
 	if runtime.GOARCH == "amd64" && !strings.Contains(string(info), " sha_ni") {
 		text += ", without SHA instructions"
 	}

@@ -75,7 +75,7 @@ func render(docs string, results []*result) (map[string]string, error) {
 	}
 	if svg := chart(results); svg != "" {
 		files[chartFile] = svg
-		block += "\n![The times of the table as bars](" + chartFile + ")\n"
+		block += "\n![Bar chart comparing the measured times with their baselines](" + chartFile + ")\n"
 	}
 
 	page, err := os.ReadFile(filepath.Join(docs, pageFile))
@@ -93,10 +93,10 @@ func render(docs string, results []*result) (map[string]string, error) {
 
 func table(results []*result) string {
 	var text strings.Builder
-	text.WriteString("| | with Pullonce | compared with | `make bench` |\n| --- | --- | --- | --- |\n")
+	text.WriteString("| Measurement | With Pullonce | Baseline | Command |\n| --- | --- | --- | --- |\n")
 	for _, r := range results {
 		for _, w := range r.Rows {
-			fmt.Fprintf(&text, "| %s | **%s** | %s | `ONLY=%s` |\n",
+			fmt.Fprintf(&text, "| %s | **%s** | %s | `make bench ONLY=%s` |\n",
 				w.What, w.format(w.Pullonce), w.comparisons(), r.Figure)
 		}
 	}
@@ -109,11 +109,11 @@ func provenance(results []*result) string {
 	var sources []string
 	names := map[string][]string{}
 	for _, r := range results {
-		runs := "One run"
+		runs := "come from a single run"
 		if n := len(r.Rows[0].Pullonce); n > 1 {
-			runs = fmt.Sprintf("Medians of %d runs", n)
+			runs = fmt.Sprintf("are medians of %d runs", n)
 		}
-		source := fmt.Sprintf("%s at commit %s, on %s", runs, r.Version, r.Machine)
+		source := fmt.Sprintf("%s at commit %s, measured on a machine with %s", runs, r.Version, r.Machine)
 		if names[source] == nil {
 			sources = append(sources, source)
 		}
@@ -121,16 +121,25 @@ func provenance(results []*result) string {
 	}
 	var text strings.Builder
 	for _, source := range sources {
-		text.WriteString(source)
+		text.WriteString("- The results")
 		if len(sources) > 1 {
-			text.WriteString(": " + strings.Join(names[source], ", "))
+			text.WriteString(" for " + joinNames(names[source]))
 		}
-		text.WriteString(".\n")
+		text.WriteString(" " + source + ".\n")
 	}
 	for _, r := range results {
 		for _, warning := range r.Warnings {
-			fmt.Fprintf(&text, "In `%s`, %s.\n", r.Figure, warning)
+			fmt.Fprintf(&text, "- During the `%s` benchmark, %s.\n", r.Figure, warning)
 		}
 	}
-	return text.String() + "[results.jsonl](" + dataFile + ") has every sample.\n"
+	return text.String() + "\nFor the results of individual runs, see [results.jsonl](" + dataFile + ").\n"
+}
+
+// joinNames formats a non-empty list as "a, b and c".
+func joinNames(names []string) string {
+	last := len(names) - 1
+	if last == 0 {
+		return names[0]
+	}
+	return strings.Join(names[:last], ", ") + " and " + names[last]
 }

@@ -76,9 +76,9 @@ func TestTheNewestResultOfAFigureReplacesOnlyItsRows(t *testing.T) {
 	for name, parts := range map[string][]string{
 		pageFile: {
 			"before\n", "after\n", chartFile,
-			"| a pull | **0.50 s** | 4.0 s without a farm | `ONLY=rollout` |\n" +
-				"| a pull | **20.0 s** | 160 s without a farm | `ONLY=cpu` |\n\n",
-			"Medians of 2 runs at commit v3, on a Xeon: `rollout`.\n",
+			"| a pull | **0.50 s** | 4.0 s without a farm | `make bench ONLY=rollout` |\n" +
+				"| a pull | **20.0 s** | 160 s without a farm | `make bench ONLY=cpu` |\n\n",
+			"- The results for `rollout` are medians of 2 runs at commit v3, measured on a machine with a Xeon.\n",
 		},
 		chartFile: {">0.50 s with Pullonce<", ">160 s without a farm<"},
 	} {

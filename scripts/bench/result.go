@@ -75,7 +75,7 @@ func (r *result) warn(text string) {
 // warnIfBusy adds a warning if the CPU has been mostly busy since machineTimes returned the given values.
 func (r *result) warnIfBusy(idleBefore, totalBefore float64) {
 	if idle, total := machineTimes(); idle-idleBefore < minIdle*(total-totalBefore) {
-		r.warn("the machine was less than 25% idle, so its CPU may have limited the pull")
+		r.warn("the machine was less than 25% idle, so the CPU may have been the bottleneck")
 	}
 }
 
@@ -94,7 +94,7 @@ func (w *row) format(values samples) string {
 	return number(median(values)) + " " + w.Unit
 }
 
-// comparisons returns the text of the column "compared with".
+// comparisons returns the text of the Baseline column.
 func (w *row) comparisons() string {
 	var parts []string
 	for _, s := range w.Compared {

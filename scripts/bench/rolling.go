@@ -61,13 +61,13 @@ func measureRolling(ctx context.Context, b *bench, r *result) error {
 			return errNoEmptyHost
 		}
 		bound := float64(8*image.UniqueBytes()) / rollingRate
-		what := "rolling deployment of " + megabytes(image.UniqueBytes())
-		r.add(what+": the first host (cold)", "s", cold.seconds).compare(atLinkRate, bound)
-		r.add("rolling deployment: data received by the first host, relative to the data it needed", "%",
+		what := " in a rolling deployment of a " + megabytes(image.UniqueBytes()) + " image"
+		r.add("Cold pull on the first host"+what, "s", cold.seconds).compare(atLinkRate, bound)
+		r.add("Data received by the first host, as a percentage of the data it needed", "%",
 			100*cold.receivedBytes/cold.lackedBytes)
-		r.add(what+": later hosts (warm)", "s", median(seconds)).compare(atLinkRate, bound)
-		r.add("rolling deployment: slowest pull after the first host", "s", slowest)
-		r.add("rolling deployment: data received by later hosts, relative to the data they needed", "%",
+		r.add("Warm pull on later hosts"+what, "s", median(seconds)).compare(atLinkRate, bound)
+		r.add("Slowest warm pull in a rolling deployment", "s", slowest)
+		r.add("Data received by later hosts, as a percentage of the data they needed", "%",
 			100*received/lacked)
 		return nil
 	})

@@ -51,8 +51,10 @@ func measureRollout(ctx context.Context, b *bench, r *result) error {
 		if err != nil {
 			return err
 		}
-		what := fmt.Sprintf("%d hosts pull an uncached image of %s", siteHosts, megabytes(image.UniqueBytes()))
-		r.add(what, "s", farm.seconds).compare("without a farm", direct.seconds).compare("theoretical minimum", bound)
+		what := fmt.Sprintf("Time for %d hosts to pull an uncached %s image",
+			siteHosts, megabytes(image.UniqueBytes()))
+		r.add(what, "s", farm.seconds).compare("without a farm", direct.seconds).
+			compare("(theoretical minimum)", bound)
 		r.add(fromUpstream, "MB", farm.upstreamMB).compare("without a farm", direct.upstreamMB)
 		return nil
 	})
@@ -62,7 +64,7 @@ func measureRollout(ctx context.Context, b *bench, r *result) error {
 const nodeURL = "http://127.0.0.1:5000"
 
 // fromUpstream is the label of the row that reports a benchmark's upstream traffic.
-const fromUpstream = "total data that all hosts downloaded from the upstream"
+const fromUpstream = "Total data downloaded from the upstream"
 
 // A rollout is the result of one pull on all hosts.
 type rollout struct {

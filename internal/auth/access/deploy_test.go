@@ -114,8 +114,8 @@ func TestARuleThatCannotDoWhatItSaysIsRefused(t *testing.T) {
 	for rule, want := range map[string]string{
 		"{match: docker.io/team/*, who: ci, allow: [read, deploy]}": "only the deploy permission can be granted " +
 			"outside farm.internal/",
-		"{match: team/*, who: ci, allow: deploy}":             "such as farm.internal/team/*",
-		"{match: team/*, who: ci, allow: read}":               "such as farm.internal/team/*",
+		"{match: team/*, who: ci, allow: deploy}":             "as in farm.internal/team/*",
+		"{match: team/*, who: ci, allow: read}":               "as in farm.internal/team/*",
 		"{match: farm.internal, who: ci, allow: read}":        "begin with the registry",
 		"{match: farm.example/team/*, who: [], allow: []}":    "only the deploy permission",
 		"{match: docker.io, who: ci, allow: deploy}":          "begin with the registry",
