@@ -81,7 +81,8 @@ func TestWithoutItsFileTheGuardAcceptsOnlyACatalogThatLinksAllBlobs(t *testing.T
 func TestAnOperatorCanGiveTheBlobsOfAnEarlierCatalogUp(t *testing.T) {
 	f, dir, empty := guardedBlob(t)
 	founded, file := namedCatalog{Catalog: empty, id: "founded"}, filepath.Join(dir, "hosted-catalog")
-	if err := checkAfterRestart(t, dir, f, founded); err == nil || !strings.Contains(err.Error(), "any into "+file) {
+	err := checkAfterRestart(t, dir, f, founded)
+	if err == nil || !strings.Contains(err.Error(), "`any` to the file "+file) {
 		t.Fatalf("Check = %v; want an error that says what to write into %s", err, file)
 	}
 	if err := os.WriteFile(file, []byte("any\n"), 0o600); err != nil {

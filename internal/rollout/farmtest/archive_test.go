@@ -323,7 +323,7 @@ func TestABadArchiveChangesNothing(t *testing.T) {
 			{"no index", good.With("index.json", nil).Tar(t), "no index.json"},
 			{"a false size", withSecond(falseSize), "its descriptor specifies"},
 			{"a layer as a manifest", withSecond(arm.Layers[0].Descriptor), "invalid manifest"},
-			{"one name twice", withSecond(testfarm.NamedAs(amd, testfarm.WebStable)), "two images"},
+			{"one name twice", withSecond(testfarm.NamedAs(amd, testfarm.WebStable)), "two different images"},
 			{"no repository", withSecond(testfarm.NamedAs(amd, "2")), "--name"},
 			{"a bad tag", withSecond(testfarm.NamedAs(amd, testfarm.Web+":-")), "invalid tag"},
 			{"an unknown registry", withSecond(testfarm.NamedAs(amd, "example.com/app:1")), "upstreams"},
