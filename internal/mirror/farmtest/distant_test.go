@@ -174,7 +174,9 @@ func TestPrefetchingSmallLayersDoesNotSaturateASlowLink(t *testing.T) {
 		testfarm.NoError(t, n.Pull(t.Context(), testfarm.AppRepo, i.Config.Digest))
 		longest, err := pullLayers(t, n, i.Layers)
 		testfarm.NoError(t, err)
-		testfarm.WantWithin(t, "the slowest layer", longest, 9*time.Second)
+		// In the worst order of requests, three requested layers share the link with 512 KiB of prefetches.
+		limit := testfarm.TimeFor(3*250<<10+512<<10, testfarm.Mbit) + 2*time.Second
+		testfarm.WantWithin(t, "the slowest layer", longest, limit)
 	})
 }
 
