@@ -1,6 +1,6 @@
 package oci
 
-// ProbePrefix, followed by a random name, forms the path of a nonexistent repository. p2pctl has an engine pull from
+// ProbePrefix and a random name form the path of a nonexistent repository. p2pctl has an engine pull from
 // that repository and then checks whether the node received the request.
 //
 // The check is GET /PATH?ns=REGISTRY on the registry port, which returns 200 if the request arrived and 204 otherwise.

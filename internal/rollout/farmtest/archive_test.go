@@ -311,7 +311,7 @@ func TestABadArchiveChangesNothing(t *testing.T) {
 			archive []byte
 			want    string
 		}{
-			{"no bytes", nil, "no index.json"},
+			{"no bytes", nil, "index.json is missing"},
 			{"no tar file", testfarm.RandomBytes(9133, 8*mib), "not a tar file"},
 			{"cut off", whole[:len(whole)/2], "is truncated"},
 			{"a wrong checksum of gzip", wrongSum, "damaged"},
@@ -320,7 +320,7 @@ func TestABadArchiveChangesNothing(t *testing.T) {
 			{"a layer outside", good.With(layer, nil).With("../"+layer, good[layer]).Tar(t), "lacks " + layer},
 			{"a missing platform", good.With(testfarm.PathInLayout(arm.Digest), nil).Tar(t), "--partial"},
 			{"a file that only the farm has", withSecond(testfarm.NamedAs(old, testfarm.Web+":2")), "lacks"},
-			{"no index", good.With("index.json", nil).Tar(t), "no index.json"},
+			{"no index", good.With("index.json", nil).Tar(t), "index.json is missing"},
 			{"a false size", withSecond(falseSize), "its descriptor specifies"},
 			{"a layer as a manifest", withSecond(arm.Layers[0].Descriptor), "invalid manifest"},
 			{"one name twice", withSecond(testfarm.NamedAs(amd, testfarm.WebStable)), "two different images"},
