@@ -131,7 +131,7 @@ func TestATokenAllowsWhatItSays(t *testing.T) {
 		{"team/app", []string{"else"}, 0},
 		{"team", []string{"*"}, 0},
 		{"team/app/debug", []string{"*"}, 0},
-		{"farm.internal/farm.internal/team/app", []string{"*"}, 0},
+		{"farm.internal/cache/farm.internal/team/app", []string{"*"}, 0},
 		{"", []string{"*"}, 0},
 	} {
 		token := s.token(grant(c.name, c.actions))
