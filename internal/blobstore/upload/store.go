@@ -167,7 +167,7 @@ func (us *Store) Resume(id string) (*Upload, error) {
 		us.release(se)
 		return nil, fmt.Errorf("resume upload %s: %w", id, err)
 	}
-	u.durable = true
+	u.durable = u.saved > 0 // the first save syncs the directory
 	return u, nil
 }
 
