@@ -335,7 +335,7 @@ func (b *blobs) removeHosted(d oci.Digest) {
 // in between must not leave a blob without its hosted flag. The blob is gone from memory even after a disk error. The
 // caller must hold the digest's lock.
 func (b *blobs) remove(d oci.Digest) error {
-	if !b.forget(d) {
+	if !b.forget(d) && b.hidden(d) == nil {
 		return nil
 	}
 	if err := b.dir.Remove(blobPath(d)); err != nil {

@@ -5,6 +5,8 @@ import (
 	"io/fs"
 	"log/slog"
 	"os"
+
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // hideDenied treats a blob as missing after a permission error, so that it is fetched again. The file may be the only
@@ -61,4 +63,11 @@ func (b *blobs) unhide(e *entry) bool {
 	}
 	b.add(e)
 	return true
+}
+
+// hidden returns the entry of a blob that a permission error has hidden, or nil.
+func (b *blobs) hidden(d oci.Digest) *entry {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.denied[d]
 }

@@ -33,6 +33,9 @@ func TestABlobCountsAsMissingOnlyWhileAccessIsDenied(t *testing.T) {
 			if _, err := s.Stat(d); errors.Is(err, oci.ErrNotFound) != wantMissing {
 				t.Errorf("%v: Stat = %v; want ErrNotFound: %t", cause, err, wantMissing)
 			}
+			if err := s.DeleteCached(d); err != nil { // must skip the blob, which is hosted
+				t.Fatal(err)
+			}
 
 			bad.off.Store(true)
 			time.Sleep(time.Minute)
@@ -44,4 +47,28 @@ func TestABlobCountsAsMissingOnlyWhileAccessIsDenied(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestABlobDeletedWhileAccessIsDeniedDoesNotComeBack(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		data := blobstoretest.Data(1, 1000)
+		d := blobstoretest.Digest(data)
+		bad := &fault{err: syscall.EACCES, ops: "open", only: d.Hex()}
+		s := openFaulty(t, bad, nil)
+		defer running(t, s)()
+		if err := s.Put(t.Context(), d, data, pushed); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := s.Open(d); !errors.Is(err, oci.ErrNotFound) {
+			t.Fatalf("Open = %v; want ErrNotFound", err)
+		}
+		if err := s.Delete(d); err != nil {
+			t.Fatal(err)
+		}
+		bad.off.Store(true)
+		time.Sleep(time.Minute)
+		if _, err := s.Stat(d); !errors.Is(err, oci.ErrNotFound) {
+			t.Errorf("Stat after Delete = %v; want ErrNotFound", err)
+		}
+	})
 }

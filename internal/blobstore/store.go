@@ -176,6 +176,9 @@ func (s *Store) DeleteCached(d oci.Digest) error {
 	if m, _ := s.metadata(d); m.Hosted {
 		return nil
 	}
+	if e := s.blobs.hidden(d); e != nil && e.snapshot().Hosted {
+		return nil
+	}
 	return s.deleteLocked(d)
 }
 
