@@ -14,6 +14,7 @@ import (
 
 	"github.com/pullonce/pullonce/internal/admin/adminserver"
 	"github.com/pullonce/pullonce/internal/imageapi"
+	"github.com/pullonce/pullonce/internal/oci"
 )
 
 // refusesImages is a Backend whose commands for images fail.
@@ -75,4 +76,31 @@ func TestAuditLogHasWrongTokensButCannotBeFlooded(t *testing.T) {
 			t.Errorf("audit log = %s, %v; want 7 records of 100 wrong tokens, without the token", log, err)
 		}
 	})
+}
+
+// blocksImages is a Backend whose image commands all report a block of one digest.
+type blocksImages struct {
+	adminserver.Backend
+	digest oci.Digest
+}
+
+func (b blocksImages) RunImageCommand(context.Context, imageapi.Command, imageapi.Request) (imageapi.Result, error) {
+	return imageapi.Result{Blocks: []imageapi.Block{{Digest: b.digest}}}, nil
+}
+
+func TestTheNodeLogIdentifiesTheChangedImage(t *testing.T) {
+	digest, err := oci.ParseDigest("sha256:" + strings.Repeat("a", 64))
+	if err != nil {
+		t.Fatal(err)
+	}
+	cfg := adminserver.Default()
+	cfg.UnixSocket = true
+	var log strings.Builder
+	h := adminserver.New(cfg, blocksImages{newTrustFarm(), digest}, nil, slog.New(slog.NewTextHandler(&log, nil)))
+	get(h, "/v1/images/block", func(r *http.Request) {
+		r.Method, r.Body = http.MethodPost, io.NopCloser(strings.NewReader(`{"images":["app:1"]}`))
+	})
+	if want := "block=" + digest.String(); !strings.Contains(log.String(), want) {
+		t.Errorf("log = %s; want %s", &log, want)
+	}
 }

@@ -238,7 +238,7 @@ func (h *Handler) change(limited limiter, f call) endpoint {
 		for key, values := range r.URL.Query() {
 			attrs = append(attrs, slog.String("with_"+key, values[0]))
 		}
-		if result, ok := response.(*adminapi.ImageResult); ok {
+		if result, ok := response.(*imageResponse); ok {
 			for _, i := range result.Images {
 				attrs = append(attrs, slog.String("image", i.Name.String()))
 			}
