@@ -134,7 +134,7 @@ func blockedText(r imageapi.Result) string {
 		fmt.Fprintf(&out, "blocked %s (listed in the index) in %s\n", d, strings.Join(b.Repositories, ", "))
 	}
 	if b.Incomplete {
-		out.WriteString("The farm could not read the whole manifest. " +
+		out.WriteString("The block may be incomplete. " +
 			"If this is a multi-platform image, also block each platform's digest.\n")
 	}
 	for _, pin := range r.Unpinned {

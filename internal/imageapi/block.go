@@ -18,7 +18,7 @@ type Block struct {
 	Manifests    []oci.Digest `json:"manifests,omitempty"`
 	Repositories []string     `json:"repositories,omitempty"`
 	// Incomplete indicates that child manifests may not all be blocked, because a manifest was unreadable, the index
-	// was too large, or no repository was found.
+	// was too large, or the index was found in no repository or in too many.
 	Incomplete bool `json:"incomplete,omitempty"`
 	// Name is the repository and tag that the operator specified. It is zero for a bare digest.
 	Name   oci.Image `json:"name,omitzero"`

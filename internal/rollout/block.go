@@ -37,8 +37,10 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 	b := imageapi.Block{Digest: image.Digest, Name: image.ByTag(), Reason: q.Reason, Since: time.Now().UTC()}
 	b.Manifests, err = o.listedBy(ctx, image)
 	b.Incomplete = err != nil // a manifest that cannot be read must not prevent the block
+	var allRepositories []string
 	if len(b.Manifests) > 0 {
-		b.Repositories = o.repositoriesOf(ctx, p, image)
+		allRepositories = o.repositoriesOf(ctx, p, image)
+		b.Repositories = slices.Clone(allRepositories[:min(len(allRepositories), maxBlockedRepositories)])
 		b.Incomplete = b.Incomplete || len(b.Repositories) == 0
 	}
 	if i := slices.IndexFunc(p.Blocks, func(old imageapi.Block) bool { return old.Digest == b.Digest }); i >= 0 {
@@ -48,6 +50,9 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 		if b.Incomplete && len(old.Manifests) >= len(b.Manifests) { // the index may have been evicted since
 			b.Manifests, b.Incomplete = old.Manifests, old.Incomplete
 		}
+	}
+	if slices.ContainsFunc(allRepositories, func(name string) bool { return !slices.Contains(b.Repositories, name) }) {
+		b.Incomplete = true
 	}
 	ended := o.plannedWith(ctx, p, b)
 	pins := slices.DeleteFunc(p.sortedPins(), func(pin imageapi.Pin) bool {
@@ -75,8 +80,7 @@ func (o *Operator) repositoriesOf(ctx context.Context, p *imagePlan, image oci.I
 	for _, i := range listed.Images {
 		names = append(names, i.Name.Repository.String())
 	}
-	names = slices.Compact(slices.Sorted(slices.Values(names)))
-	return names[:min(len(names), maxBlockedRepositories)]
+	return slices.Compact(slices.Sorted(slices.Values(names)))
 }
 
 // checkReason returns imageapi.ErrInvalid unless the reason is one short line. It rejects control characters, because

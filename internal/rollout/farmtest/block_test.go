@@ -261,3 +261,26 @@ func TestOnlyAnOperatorOfAServerChangesBlocks(t *testing.T) {
 		}
 	})
 }
+
+func TestABlockIsIncompleteIfTheIndexIsInTooManyRepositories(t *testing.T) {
+	testfarm.Test(t, func(t *testing.T) {
+		f := testfarm.Start(t, testfarm.Options{Servers: 1})
+		index, err := images.Index(testfarm.RandomImage(t, 4820, "amd64"), testfarm.RandomImage(t, 4821, "arm64"))
+		testfarm.NoError(t, err)
+		const limit = 20
+		for count := 1; count <= limit+1; count++ {
+			repo := fmt.Sprintf("team/app%02d", count)
+			testfarm.NoError(t, index.AddTo(f.Hub, repo, "stable"))
+			testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[0], repo, "stable"))
+			if count < limit {
+				continue
+			}
+			b := testfarm.BlockImage(t, f, index.Digest.String()).Blocks[0]
+			if want := count > limit; b.Incomplete != want || len(b.Repositories) != limit {
+				t.Errorf("with %d repositories, the block covers %d and Incomplete = %t; want %d and %t",
+					count, len(b.Repositories), b.Incomplete, limit, want)
+			}
+			testfarm.Operate(t, f, imageapi.Unblock, index.Digest.String(), imageapi.Request{})
+		}
+	})
+}
