@@ -31,8 +31,13 @@ func TestMain(m *testing.M) {
 
 func TestScripts(t *testing.T) {
 	testsize.SkipIfShort(t)
+	runScripts(t, "testdata")
+}
+
+func runScripts(t *testing.T, dir string) {
+	t.Helper()
 	testscript.Run(t, testscript.Params{
-		Dir:                 "testdata",
+		Dir:                 dir,
 		RequireExplicitExec: true,
 		// Replaces the expected output in testdata by the actual one.
 		UpdateScripts: os.Getenv("UPDATE_SCRIPTS") != "",

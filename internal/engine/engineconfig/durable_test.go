@@ -1,3 +1,5 @@
+//go:build system
+
 package engineconfig
 
 import (
@@ -6,9 +8,11 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/pullonce/pullonce/test/needs"
 )
 
-func TestAChangeSyncsItsDirectories(t *testing.T) {
+func TestSystemAChangeSyncsItsDirectories(t *testing.T) {
 	const rootEnv = "PULLONCE_TRACED_ROOT" // set in the traced process
 	if root := os.Getenv(rootEnv); root != "" {
 		change := Change{Root: root, Path: filepath.Join(root, "docker.io", hostsFile), After: Content{"new", true}}
@@ -17,10 +21,8 @@ func TestAChangeSyncsItsDirectories(t *testing.T) {
 		}
 		return
 	}
-	if err := exec.Command("strace", "true").Run(); err != nil {
-		t.Skipf("requires strace: %v", err)
-	}
-	child := exec.Command("strace", "-f", "-y", "-e", "trace=fsync", os.Args[0], "-test.run=^"+t.Name()+"$")
+	strace := needs.Program(t, "strace")
+	child := exec.Command(strace, "-f", "-y", "-e", "trace=fsync", os.Args[0], "-test.run=^"+t.Name()+"$")
 	child.Env = append(os.Environ(), rootEnv+"="+filepath.Join(t.TempDir(), "etc", "certs.d"))
 	trace, err := child.CombinedOutput()
 	if err != nil {
