@@ -26,9 +26,9 @@ type Forgery struct {
 // Lie serves forged responses to peer RPCs until l is closed. The listener replaces the host's real node at its
 // advertised peer address. The responses claim that every tag resolves to the forged manifest and that the attacker
 // leads the catalog, and blob requests return corrupt data.
-func (a *Attacker) Lie(l net.Listener, node *Target, forged Forgery) {
+func (a *Attacker) Lie(l net.Listener, forged Forgery) {
 	s := grpc.NewServer(grpc.Creds(credentials.NewTLS(a.TLS(ProtocolCalls))), grpc.MaxRecvMsgSize(maxMessage))
-	liar := &liar{id: a.ID(), node: node, forged: forged}
+	liar := &liar{id: a.ID(), forged: forged}
 	catalogpb.RegisterCatalogServer(s, liar)
 	peerspb.RegisterPeersServer(s, liar)
 	rolloutpb.RegisterRolloutServer(s, liar)
@@ -47,7 +47,6 @@ type liar struct {
 	transferpb.UnimplementedTransferServer
 
 	id     string
-	node   *Target
 	forged Forgery
 	hellos atomic.Int64
 }

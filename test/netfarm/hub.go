@@ -39,7 +39,7 @@ func (n HubNames) At(h *Host) map[string]netip.Addr {
 func (h *Host) StartHub(ctx context.Context, cfg hub.Config, names HubNames) (*hub.Hub, error) {
 	started, err := h.startHub(ctx, cfg, names)
 	if err != nil {
-		return nil, fmt.Errorf("start the stand-in %s on %s: %w", names.Registry, h.name, err)
+		return nil, fmt.Errorf("start the mock registry %s on %s: %w", names.Registry, h.name, err)
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -33,9 +33,8 @@ func StealMember(t *testing.T) *agentThief {
 		Digest: forged.Digest.String(), MediaType: forged.MediaType, Raw: forged.Raw, Catalog: thief.catalog(t),
 	}
 	l := f.Listen(stolen.Host, ":0")
-	node := stolen.Attacked(thief.Attacker)
 	var lies sync.WaitGroup
-	lies.Go(func() { thief.Lie(l, node, thief.Forged) })
+	lies.Go(func() { thief.Lie(l, thief.Forged) })
 	t.Cleanup(func() { _ = l.Close(); lies.Wait() })
 	stolen.Config.PeerAdvertise = l.Addr().String()
 	stolen.Restart()
