@@ -39,8 +39,8 @@ func (n *Node) attachAdmin(ctx context.Context) error {
 	return n.openMetricsServer(ctx)
 }
 
-// portRetry is the interval between attempts to listen on an address that is in use.
-const portRetry = 2 * time.Second
+// portRetryInterval is the interval between attempts to listen on an address that is in use.
+const portRetryInterval = 2 * time.Second
 
 // An adminServer serves the admin API or the metrics on one address.
 type adminServer struct {
@@ -56,7 +56,7 @@ type adminServer struct {
 func (a *adminServer) serve(ctx context.Context, cfg Config) error {
 	l := a.listener
 	for l == nil {
-		if sleep.For(ctx, portRetry) != nil {
+		if sleep.For(ctx, portRetryInterval) != nil {
 			return nil
 		}
 		l, _ = cfg.listenTCP(ctx, a.address) // on error, keep the alarm and retry
@@ -71,7 +71,7 @@ func (a *adminServer) serve(ctx context.Context, cfg Config) error {
 func (n *Node) listenAdmin(ctx context.Context, server *http.Server, key, configured, service string) error {
 	for _, address := range hostnet.WithLocalhost(configured) {
 		l, err := n.cfg.listenTCP(ctx, address)
-		if isAbsent(address, []string{configured}, err) {
+		if isMissingLoopback(address, []string{configured}, err) {
 			continue
 		}
 		a := &adminServer{server: server, listener: l, address: address}
@@ -118,7 +118,7 @@ func (n *Node) openAdmin(ctx context.Context) error {
 		pages.Mount(api)
 		server := adminserver.NewServer(api, n.log)
 		server.RegisterOnShutdown(pages.Close)
-		server.RegisterOnShutdown(n.rollout.EndPolls)
+		server.RegisterOnShutdown(n.rollout.StopPolls)
 		return server
 	}
 	if n.cfg.AdminListen != "" {
@@ -175,7 +175,7 @@ func (n *Node) openMonitor() {
 	n.audit = &adminserver.AuditLog{Path: filepath.Join(n.cfg.DataDir, auditFile), Guard: n.store.UnlessDiskHangs}
 	n.monitor = monitor.New(filepath.Join(n.cfg.DataDir, savingsFile), monitor.Parts{
 		DirGuard: n.dirGuard,
-		Status:   adminBackend{n}.presentStatus, Members: n.gossip.Members, ClockSkew: n.clockSkew,
+		Status:   adminBackend{n}.baseStatus, Members: n.gossip.Members, ClockSkew: n.clockSkew,
 	}, n.log)
 	n.metrics.MustRegister(n.monitor)
 	n.tasks = append(n.tasks, n.monitor.Run)

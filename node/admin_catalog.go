@@ -45,9 +45,9 @@ func (o adminBackend) BackUpCatalog(ctx context.Context, w io.Writer) error {
 
 // RestoreCatalog replaces the catalog and pauses garbage collection, giving the operator time to notice missing
 // content.
-func (o adminBackend) RestoreCatalog(ctx context.Context, how adminapi.Restore) (adminapi.RestoreReport, error) {
+func (o adminBackend) RestoreCatalog(ctx context.Context, opts adminapi.Restore) (adminapi.RestoreReport, error) {
 	restored, err := o.n.catalog.Restore(ctx, catalog.RestoreOptions{
-		Backup: how.Backup, SetAside: how.SetAside, Empty: how.Empty, Force: how.Force,
+		Backup: opts.Backup, SetAside: opts.SetAside, Empty: opts.Empty, Force: opts.Force,
 		Settings: []catalog.Setting{hosted.CollectionPause()},
 	})
 	if err != nil {
@@ -71,7 +71,7 @@ func (o adminBackend) RestoreCatalog(ctx context.Context, how adminapi.Restore) 
 func (o adminBackend) adminError(err error) error {
 	switch {
 	case errors.Is(err, catalog.ErrNoQuorum):
-		return fmt.Errorf("%w: %s; see p2pctl catalog", adminapi.ErrNoQuorum, o.whyNoQuorum(err))
+		return fmt.Errorf("%w: %s; see p2pctl catalog", adminapi.ErrNoQuorum, o.noQuorumReason(err))
 	case errors.Is(err, catalog.ErrQuorum):
 		return adminapi.ErrHasQuorum
 	case errors.Is(err, catalog.ErrSnapshotInvalid):
@@ -79,15 +79,15 @@ func (o adminBackend) adminError(err error) error {
 	case errors.Is(err, oci.ErrDenied):
 		return adminapi.ErrNotServer
 	case errors.Is(err, oci.ErrTooLarge), errors.Is(err, catalog.ErrNothingToRestore),
-		errors.Is(err, catalog.ErrSilentHolder), errors.Is(err, catalog.ErrUnreadableReplica):
+		errors.Is(err, catalog.ErrHolderUnreachable), errors.Is(err, catalog.ErrUnreadableReplica):
 		return fmt.Errorf("%w: %w", adminapi.ErrInvalid, err)
 	}
 	return err
 }
 
-// whyNoQuorum explains a catalog.ErrNoQuorum error. If the farm has no catalog yet, it reports what the node is waiting
-// for, because err may be just a timeout.
-func (o adminBackend) whyNoQuorum(err error) string {
+// noQuorumReason explains a catalog.ErrNoQuorum error. If the farm has no catalog yet, it reports what the node is
+// waiting for, because err may be just a timeout.
+func (o adminBackend) noQuorumReason(err error) string {
 	if s := o.n.catalog.Status(); s.State == catalog.WaitingForCatalog && s.Catalog == "" {
 		return health.Advise(adminapi.NodeStatus{InPod: o.n.cfg.InPod}, s.Trouble)
 	}

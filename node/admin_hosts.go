@@ -16,7 +16,7 @@ import (
 // MissingHosts implements adminserver.Farm.
 func (o adminBackend) MissingHosts(ctx context.Context) adminapi.MissingHosts {
 	missing, err := o.n.hosts.Missing(ctx)
-	return adminapi.MissingHosts{Hosts: missing, Err: err, Expected: o.n.cfg.Hosts.ExpectsChurn()}
+	return adminapi.MissingHosts{Hosts: missing, Err: err, ChurnExpected: o.n.cfg.Hosts.ExpectsChurn()}
 }
 
 // RemoveNode implements adminserver.Maintenance.
@@ -95,7 +95,7 @@ func (n *Node) openHosts() {
 // hostSettings implements hosts.Settings with the node's catalog.
 type hostSettings struct{ n *Node }
 
-func (s hostSettings) Leads() bool { return s.n.catalog.Status().Leader == s.n.id }
+func (s hostSettings) IsLeader() bool { return s.n.catalog.Status().Leader == s.n.id }
 
 func (s hostSettings) Read(prefix string) ([]catalog.Setting, error) {
 	if s.n.catalog.ID() == "" {

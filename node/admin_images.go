@@ -17,8 +17,8 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// publicTimeout is how long a request waits for the servers to report which hosted repositories are public.
-const publicTimeout = 500 * time.Millisecond
+// publicCheckTimeout is how long a request waits for the servers to report which hosted repositories are public.
+const publicCheckTimeout = 500 * time.Millisecond
 
 // RunImageCommand implements adminserver.Images.
 func (o adminBackend) RunImageCommand(
@@ -64,10 +64,10 @@ func (n *Node) isPublicImage(ctx context.Context, image oci.Image) bool {
 
 // Pins implements adminserver.Farm.
 func (o adminBackend) Pins(ctx context.Context, private bool) (pins []imageapi.Pin, hidden int) {
-	ctx, cancel := context.WithTimeout(ctx, publicTimeout)
+	ctx, cancel := context.WithTimeout(ctx, publicCheckTimeout)
 	defer cancel()
-	hasEnded := func(p imageapi.Pin) bool { return !p.Until.IsZero() && time.Now().After(p.Until) }
-	all := slices.DeleteFunc(o.n.rollout.KnownPins(), hasEnded) // an idle node may still list expired pins
+	isExpired := func(p imageapi.Pin) bool { return !p.Until.IsZero() && time.Now().After(p.Until) }
+	all := slices.DeleteFunc(o.n.rollout.KnownPins(), isExpired) // an idle node may still list expired pins
 	pins = slices.DeleteFunc(all, func(p imageapi.Pin) bool {
 		return !private && !o.knownPublic(ctx, p.Name.Repository)
 	})
@@ -87,7 +87,7 @@ func (o adminBackend) knownPublic(ctx context.Context, repo oci.Repository) bool
 // Pulls implements adminserver.Pulls.
 func (o adminBackend) Pulls(ctx context.Context, id string, q pulls.Query) ([]pulls.Pull, error) {
 	if id == o.n.id {
-		return o.ownPulls(ctx, q), nil
+		return o.localPulls(ctx, q), nil
 	}
 	m, ok := o.n.gossip.Member(id)
 	if !ok {
@@ -102,16 +102,16 @@ func (o adminBackend) Pulls(ctx context.Context, id string, q pulls.Query) ([]pu
 	if err != nil {
 		return nil, shortError(ctx, o.n.cfg.Network, m.PeerAddr, err)
 	}
-	return list[:min(len(list), pulls.Kept)], nil
+	return list[:min(len(list), pulls.MaxHistory)], nil
 }
 
-func (o adminBackend) ownPulls(ctx context.Context, q pulls.Query) []pulls.Pull {
-	ctx, cancel := context.WithTimeout(ctx, publicTimeout)
+func (o adminBackend) localPulls(ctx context.Context, q pulls.Query) []pulls.Pull {
+	ctx, cancel := context.WithTimeout(ctx, publicCheckTimeout)
 	defer cancel()
 	return o.n.pulls.List(q, func(repo oci.Repository) bool { return o.knownPublic(ctx, repo) })
 }
 
 // pullsJSON encodes this host's pulls for another member.
 func (o adminBackend) pullsJSON(ctx context.Context, q pulls.Query) ([]byte, error) {
-	return json.Marshal(o.ownPulls(ctx, q))
+	return json.Marshal(o.localPulls(ctx, q))
 }

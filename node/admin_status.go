@@ -34,9 +34,9 @@ func (o adminBackend) FarmSavings(s *adminapi.FarmStatus) adminapi.Savings {
 	return o.n.monitor.FarmSavings(s)
 }
 
-// presentStatus returns the status of this node, without the savings and the times that package monitor adds. It calls
+// baseStatus returns the status of this node, without the savings and the times that package monitor adds. It calls
 // no other node.
-func (o adminBackend) presentStatus() adminapi.NodeStatus {
+func (o adminBackend) baseStatus() adminapi.NodeStatus {
 	n := o.n
 	self, view := n.gossip.Self(), n.directory.View()
 	owned := 0
@@ -47,7 +47,7 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 	}
 	usage, moved := n.store.Usage(), n.transfers.Stats()
 	s := adminapi.NodeStatus{
-		ID: n.id, Name: self.Name, BootID: n.boot, Version: n.cfg.Version, Zone: n.cfg.Zone,
+		ID: n.id, Name: self.Name, BootID: n.bootID, Version: n.cfg.Version, Zone: n.cfg.Zone,
 		State: string(self.State), Started: n.started, UptimeSeconds: int64(time.Since(n.started).Seconds()),
 		InPod: n.cfg.InPod, OnAnyNode: n.cfg.OnAnyNode, Trust: o.trustStatus(),
 		Addresses: adminapi.Addresses{
@@ -105,7 +105,7 @@ func (o adminBackend) presentStatus() adminapi.NodeStatus {
 func (o adminBackend) hostedStatus() *adminapi.Hosted {
 	n := o.n
 	s, content := n.replicas.Stats(), n.catalog.Local()
-	isOpen := n.takesAnonymousWrites() && len(content.Setting(access.RightsKey)) == 0
+	isOpen := n.allowsAnonymousWrites() && len(content.Setting(access.RightsKey)) == 0
 	usage := n.store.Usage()
 	freeWithoutCache := usage.FreeBytes + usage.Bytes - usage.HostedBytes
 	return &adminapi.Hosted{

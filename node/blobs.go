@@ -40,7 +40,7 @@ func (n *Node) openStore() (err error) {
 			n.tracker.BlobChanged(d)
 		}
 	}
-	cfg.OnSpare = cfg.OnEvict // re-announce the copy, which the owner no longer tracks
+	cfg.OnRetain = cfg.OnEvict // re-announce the copy, which the owner no longer tracks
 	cfg.MayEvict = func(ctx context.Context, digests []oci.Digest) []oci.Digest {
 		if n.tracker == nil {
 			return nil

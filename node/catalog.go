@@ -13,26 +13,26 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout"
 )
 
-// usualServers is the default for catalog.expect when join is configured.
-const usualServers = 3
+// defaultExpectedServers is the default for catalog.expect when join is configured.
+const defaultExpectedServers = 3
 
 // attachCatalog adds the catalog, which holds the servers' replicated state, and the authority that checks credentials
 // and permissions for it.
 func (n *Node) attachCatalog() (err error) {
-	n.authority = access.NewAuthority(n.cfg.Hosted.Prefix, accessSettings{n}, n.takesAnonymousWrites, n.log)
+	n.authority = access.NewAuthority(n.cfg.Hosted.Prefix, accessSettings{n}, n.allowsAnonymousWrites, n.log)
 	cfg := n.cfg.Catalog
 	cfg.Dir = filepath.Join(n.cfg.DataDir, catalogDir)
 	cfg.DirGuard = n.dirGuard
 	cfg.Node, cfg.Server = n.id, n.server
 	if cfg.Expect == 0 && len(n.cfg.Gossip.Seeds) > 0 {
-		cfg.Expect = usualServers
+		cfg.Expect = defaultExpectedServers
 	}
 	var hasSearched func() bool
 	if len(n.cfg.Gossip.Seeds) > 0 {
 		hasSearched = n.gossip.HasSearched
 	}
 	n.catalog, err = catalog.Open(cfg, catalog.Parts{
-		Farm: n.gossip, HasSearched: hasSearched, Authorizer: n.authority,
+		Farm: n.gossip, DiscoveryDone: hasSearched, Authorizer: n.authority,
 		Announce: n.announceVersions, AnnounceWritten: n.announceWritten,
 		Attachment: n.trust.Revocations, RestoreAttachment: n.trust.MergeRevocations,
 		Disk: n.store, Latency: &n.network.Latency, Streams: n.streams, Dial: n.network.DialStream, Conn: n.conn,

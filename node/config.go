@@ -158,9 +158,9 @@ func (c Config) Validate() error {
 	if _, ok := c.Mirror.Upstreams[c.Hosted.Prefix]; ok {
 		bad("hosted prefix %q conflicts with an upstream of the same name", c.Hosted.Prefix)
 	}
-	if c.Hosted.CollectEvery < 0 || c.Hosted.Grace < 0 {
+	if c.Hosted.CollectInterval < 0 || c.Hosted.Grace < 0 {
 		bad("garbage collection interval (%v) and grace period (%v) must not be negative",
-			c.Hosted.CollectEvery, c.Hosted.Grace)
+			c.Hosted.CollectInterval, c.Hosted.Grace)
 	}
 	return errors.Join(errs...)
 }

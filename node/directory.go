@@ -20,8 +20,8 @@ import (
 const (
 	// joinTimeout is how long to wait if the seeds are unreachable or reject this node. Slow seeds get up to
 	// timing.JoinWait.
-	joinTimeout = 3 * time.Second
-	joinCheck   = 250 * time.Millisecond
+	joinTimeout       = 3 * time.Second
+	joinCheckInterval = 250 * time.Millisecond
 )
 
 // A directory tracks the farm's members and recomputes the ring whenever gossip reports a membership change. Other
@@ -102,10 +102,10 @@ func (d *directory) limitJoinWait(ctx context.Context) error {
 			return nil
 		case <-d.joined:
 			return nil
-		case <-time.After(joinCheck):
+		case <-time.After(joinCheckInterval):
 		}
 		if !d.isEnrolling() && !d.gossip.IsExchanging() {
-			idle += joinCheck
+			idle += joinCheckInterval
 		}
 	}
 	return nil

@@ -11,7 +11,7 @@ import (
 // drainer what a server must hand over.
 func (n *Node) openDrain() {
 	parts := n.drainParts
-	parts.Leave, parts.Return, parts.Idle, parts.Grace = n.leaveRing, n.returnToRing, n.transfers.Idle, n.cfg.StopGrace
+	parts.Leave, parts.Rejoin, parts.Idle, parts.Grace = n.leaveRing, n.rejoinRing, n.transfers.Idle, n.cfg.StopGrace
 	n.drainer = drain.New(parts, n.log)
 	n.drainer.Register(n.peerServer)
 }
@@ -21,7 +21,7 @@ func (n *Node) leaveRing(ctx context.Context) error {
 	return n.gossip.Leave(ctx)
 }
 
-func (n *Node) returnToRing() error {
+func (n *Node) rejoinRing() error {
 	defer n.directory.update()
 	return n.gossip.UpdateSelf(func(m *member.Member) { m.State = member.Active })
 }

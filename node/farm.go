@@ -19,7 +19,7 @@ func (n *Node) listenForPeers(ctx context.Context) (member.Member, error) {
 	n.peerListener = l
 	address, err := advertised(n.cfg.PeerAdvertise, l)
 	return member.Member{
-		ID: n.id, BootID: n.boot, PeerAddr: address, Zone: n.cfg.Zone, Name: n.cfg.Name, Server: n.server,
+		ID: n.id, BootID: n.bootID, PeerAddr: address, Zone: n.cfg.Zone, Name: n.cfg.Name, Server: n.server,
 	}, err
 }
 

@@ -37,7 +37,7 @@ func TestTheCacheStandsAlone(t *testing.T) {
 		if got := testfarm.UpstreamBytes(f, layer.Digest); got != layer.Size {
 			t.Errorf("the upstream sent %d bytes; want the layer once: %d", got, layer.Size)
 		}
-		push := f.Nodes[0].Ask(t.Context(), http.MethodPost, "farm.internal/app/blobs/uploads/")
+		push := f.Nodes[0].Request(t.Context(), http.MethodPost, "farm.internal/app/blobs/uploads/")
 		if push.Status != http.StatusMethodNotAllowed {
 			t.Errorf("a push = %d; want 405", push.Status)
 		}

@@ -25,7 +25,7 @@ func (n *Node) attachFastStart() {
 		Mirror: n.mirror, Unpacker: n.unpacker, Pulls: n.pulls,
 	})
 
-	n.cfg.Registry.OnLocalLogin = n.layers.RememberLogin
+	n.cfg.Registry.OnLocalCredentials = n.layers.CacheCredentials
 	n.unpacker.Register(n.peerServer)
 	n.tasks = append(n.tasks, n.unpacker.Run)
 }

@@ -65,9 +65,9 @@ func (n *Node) newPushHandler() *pushapi.Handler {
 	return pushapi.New(n.cfg.Registry, n.hosted, n.policy, nil)
 }
 
-// takesAnonymousWrites reports whether clients may change hosted images while there are no users. A node without any
+// allowsAnonymousWrites reports whether clients may change hosted images while there are no users. A node without any
 // token allows it, so that the first push needs no setup.
-func (n *Node) takesAnonymousWrites() bool { return n.cfg.AnonymousWrites || !n.trust.HasTokens() }
+func (n *Node) allowsAnonymousWrites() bool { return n.cfg.AnonymousWrites || !n.trust.HasTokens() }
 
 // A replicasCatalog implements replicas.Catalog.
 type replicasCatalog struct {
@@ -96,7 +96,7 @@ func (s accessSettings) Setting(ctx context.Context, key string, stale bool) ([]
 		return value, err
 	}
 	servesStaleTags := s.n.hosted.StaleTagsLeft() > 0
-	if servesStaleTags && s.n.catalog.NobodyKnows(key) {
+	if servesStaleTags && s.n.catalog.IsUnsetDuringOutage(key) {
 		return value, fmt.Errorf("%w: %w", access.ErrUnconfirmed, err)
 	}
 	return value, err

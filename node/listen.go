@@ -41,9 +41,9 @@ func addressError(key, address string, err error) error {
 	return &AddressError{key, address, err}
 }
 
-// Busy returns a joined error with an *AddressError for each required address that is in use. Open and Run report only
-// the first conflict. Do not call Busy while a node with this configuration is open.
-func (c Config) Busy(ctx context.Context) error {
+// CheckPorts returns a joined error with an *AddressError for each required address that is in use. Open and Run report
+// only the first conflict. Do not call Busy while a node with this configuration is open.
+func (c Config) CheckPorts(ctx context.Context) error {
 	var errs []error
 	try := func(key, address string, listen func(context.Context, string) (net.Listener, error)) {
 		if strings.HasSuffix(address, ":0") || address == "" {
@@ -65,9 +65,9 @@ func (c Config) Busy(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// isAbsent reports whether err means that the host lacks an address added by hostnet.WithLocalhost. This is safe to
-// ignore: on a host without IPv6, no other user can listen on ::1 either.
-func isAbsent(address string, configured []string, err error) bool {
+// isMissingLoopback reports whether err means that the host lacks an address added by hostnet.WithLocalhost. This is
+// safe to ignore: on a host without IPv6, no other user can listen on ::1 either.
+func isMissingLoopback(address string, configured []string, err error) bool {
 	return err != nil && !errors.Is(err, syscall.EADDRINUSE) && !slices.Contains(configured, address)
 }
 
@@ -115,8 +115,8 @@ func pullAddress(listen []string) string {
 	return listen[0]
 }
 
-// beyondLoopback returns the addresses of the listeners that other hosts can reach.
-func beyondLoopback(listeners ...net.Listener) []string {
+// nonLoopbackAddresses returns the addresses of the listeners that other hosts can reach.
+func nonLoopbackAddresses(listeners ...net.Listener) []string {
 	var open []string
 	for _, l := range listeners {
 		if a, err := netip.ParseAddrPort(l.Addr().String()); err == nil && !a.Addr().Unmap().IsLoopback() {

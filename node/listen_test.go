@@ -41,7 +41,7 @@ func TestBusyNamesAllAddressesInUse(t *testing.T) {
 	}
 	cfg.Registry.Listen, cfg.PeerListen = []string{taken[0]}, "127.0.0.1:0"
 	cfg.Gossip.Listen, cfg.AdminListen = taken[1], taken[2] // the node starts without the admin port
-	err := cfg.Busy(t.Context())
+	err := cfg.CheckPorts(t.Context())
 	if err == nil {
 		t.Fatal("Busy() = nil; want two addresses")
 	}
@@ -54,7 +54,7 @@ func TestBusyNamesAllAddressesInUse(t *testing.T) {
 		t.Errorf("Busy() = %#v; want AddressErrors of EADDRINUSE", err)
 	}
 	cfg.Registry.Listen, cfg.Gossip.Listen, cfg.AdminListen = []string{"127.0.0.1:0"}, "127.0.0.1:0", ""
-	if err := cfg.Busy(t.Context()); err != nil {
+	if err := cfg.CheckPorts(t.Context()); err != nil {
 		t.Errorf("Busy() with free addresses = %v; want nil", err)
 	}
 }

@@ -10,7 +10,7 @@ var (
 	errStarting  = errors.New("the node is starting")
 	errNoPins    = errors.New("this node has not received the farm's pins yet")
 	errNoRecords = errors.New("this server is still copying cached tags from the other servers")
-	errAlone     = errors.New("this node has not joined its farm: none of the configured join addresses is responding")
+	errNotJoined = errors.New("this node has not joined its farm: none of the configured join addresses is responding")
 )
 
 // Ready implements adminserver.Backend. It returns nil when the node is in service. A rolling update proceeds as soon
@@ -21,7 +21,7 @@ func (o adminBackend) Ready() error {
 		return err
 	}
 	if !chans.IsClosed(n.gossip.Joined()) {
-		return errAlone
+		return errNotJoined
 	}
 	if !chans.IsClosed(n.directory.joined) {
 		return errStarting

@@ -32,7 +32,7 @@ func (s *registryServer) listen(ctx context.Context, cfg Config, log *slog.Logge
 	for _, address := range hostnet.WithLocalhost(cfg.Registry.Listen...) {
 		l, err := cfg.listenRegistry(ctx, address)
 		if err != nil {
-			if isAbsent(address, cfg.Registry.Listen, err) {
+			if isMissingLoopback(address, cfg.Registry.Listen, err) {
 				log.Debug("address not available", slog.String("address", address), slog.Any("error", err))
 				continue
 			}
@@ -40,7 +40,7 @@ func (s *registryServer) listen(ctx context.Context, cfg Config, log *slog.Logge
 		}
 		s.listeners = append(s.listeners, l)
 	}
-	if open := beyondLoopback(s.listeners...); len(open) > 0 && cfg.Registry.TLS == nil {
+	if open := nonLoopbackAddresses(s.listeners...); len(open) > 0 && cfg.Registry.TLS == nil {
 		log.Warn("registry is reachable from other hosts without TLS",
 			slog.Any("addresses", open), slog.String("change", "registry.tls"))
 	}
@@ -157,7 +157,7 @@ func (n *Node) openRegistry(ctx context.Context) error {
 	if err := n.openRegistryTLS(); err != nil {
 		return err
 	}
-	n.cfg.Registry.OnUnknownUpstream = n.upstreams.NoteUnmirrored
+	n.cfg.Registry.OnUnknownUpstream = n.upstreams.RecordUnmirrored
 	if n.cfg.Egress != EgressNo && n.cfg.Tracker.UpstreamFallback {
 		n.cfg.Registry.BlobLocation = n.mirror.BlobLocation
 	}

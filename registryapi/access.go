@@ -72,7 +72,7 @@ func (h *Handler) withCaller(r *http.Request) (*http.Request, error) {
 	if err != nil {
 		return r, h.authorizationError(r, err)
 	}
-	c := auth.Caller{Authorization: credential, OwnName: h.usesFarmName(r), Arrived: time.Now()}
+	c := auth.Caller{Authorization: credential, UsesFarmName: h.usesFarmName(r), Arrived: time.Now()}
 	if remote, err := netip.ParseAddrPort(r.RemoteAddr); err == nil {
 		c.Address = remote.Addr()
 	}
@@ -130,7 +130,7 @@ func (h *Handler) authorizationError(r *http.Request, err error) error {
 		return wire.BadRequest(wire.CodeUnauthorized, "malformed Authorization header", "")
 	}
 	if h.usesFarmName(r) {
-		if err := h.cfg.Hosting.Login(r.Context(), auth.Caller{OwnName: true}); err != nil {
+		if err := h.cfg.Hosting.Login(r.Context(), auth.Caller{UsesFarmName: true}); err != nil {
 			return err
 		}
 	}
@@ -144,7 +144,7 @@ func (h *Handler) authorizationError(r *http.Request, err error) error {
 // password. It only sends the Bearer challenge of Config.BaseChallenge, if any.
 func (h *Handler) login(r *http.Request) error {
 	c := auth.CallerOf(r.Context())
-	if c.OwnName {
+	if c.UsesFarmName {
 		ctx, cancel := h.withFirstByteTimeout(r)
 		defer cancel()
 		if err := h.cfg.Hosting.Login(ctx, c); err != nil {
@@ -161,10 +161,10 @@ func (h *Handler) login(r *http.Request) error {
 	return nil
 }
 
-// sendsUpstreamLogin reports whether the client would answer a challenge with its credentials for q's upstream. This is
-// known only if the ns parameter identifies the upstream. Docker Hub is excluded, so that its passwords are never sent
-// to a mirror.
-func (h *Handler) sendsUpstreamLogin(q wire.Request) bool {
+// sendsUpstreamCredentials reports whether the client would answer a challenge with its credentials for q's upstream.
+// This is known only if the ns parameter identifies the upstream. Docker Hub is excluded, so that its passwords are
+// never sent to a mirror.
+func (h *Handler) sendsUpstreamCredentials(q wire.Request) bool {
 	switch q.Repo.Upstream {
 	case "", oci.DockerHub, h.cfg.Names.HostedPrefix:
 		return false
@@ -172,9 +172,10 @@ func (h *Handler) sendsUpstreamLogin(q wire.Request) bool {
 	return q.Repo.Upstream == q.Query.NS
 }
 
-// withholdsLogin reports whether r comes from Docker with the containerd image store, which uses this node as a mirror.
-// That client never sends credentials to a mirror, so a challenge would only make it retry with anonymous tokens.
-func (h *Handler) withholdsLogin(r *http.Request, q wire.Request) bool {
+// withholdsCredentials reports whether r comes from Docker with the containerd image store, which uses this node as a
+// mirror. That client never sends credentials to a mirror, so a challenge would only make it retry with anonymous
+// tokens.
+func (h *Handler) withholdsCredentials(r *http.Request, q wire.Request) bool {
 	if q.Query.NS == "" || q.Repo.Upstream == "" || q.Repo.Upstream == h.cfg.Names.HostedPrefix {
 		return false
 	}

@@ -28,7 +28,7 @@ func basicOf(user string) string {
 // do everything elsewhere, and nobody else may do anything below team.
 func withUsers(t testing.TB) registrytest.HostedSetup {
 	t.Helper()
-	return registrytest.WithRights(t, `
+	return registrytest.WithPermissions(t, `
 rules:
 - {match: farm.internal/team/*, who: alice, allow: [read, write, delete]}
 - {match: farm.internal/team/*, who: bob, allow: read}
@@ -141,7 +141,7 @@ func TestEveryRequestOfAHostedRepositoryIsCheckedAndNoAnswerTellsWhatThereIs(t *
 }
 
 func TestAMountNeedsTheRightToReadWhereItComesFrom(t *testing.T) {
-	server := registrytest.ServeHosted(t, registrytest.WithRights(t,
+	server := registrytest.ServeHosted(t, registrytest.WithPermissions(t,
 		"rules: [{match: farm.internal/team/*, who: alice, allow: [read, write, delete]}]"),
 		registrytest.NewHosted(t, nil))
 	private, _ := pushAs(t, server, basicOf("alice"), "team/app", "1")
@@ -249,7 +249,7 @@ func TestAtItsOwnNameTheFarmAsksWhoItIs(t *testing.T) {
 			t.Error("/v2/ by another scheme: no challenge")
 		}
 	}
-	noUsers := registrytest.ServeHosted(t, registrytest.WithRights(t, ""), registrytest.NewHosted(t, nil))
+	noUsers := registrytest.ServeHosted(t, registrytest.WithPermissions(t, ""), registrytest.NewHosted(t, nil))
 	if a := registrytest.Send(t, noUsers, "farm.internal", "POST", "/v2/app/blobs/uploads/", nil, "Authorization",
 		"Digest x"); a.Status != http.StatusUnauthorized {
 		t.Errorf("push by another scheme to a farm without users: %d; want 401", a.Status)
@@ -435,7 +435,7 @@ func TestTheRegistryLearnsWhoAsks(t *testing.T) {
 	}
 	for i, want := range []auth.Credential{"Basic dXNlcjpwYXNz", ""} {
 		got := registry.got[i].Caller
-		if string(got.Authorization) != string(want) || !got.Local || got.OwnName || !got.Address.IsLoopback() {
+		if string(got.Authorization) != string(want) || !got.Local || got.UsesFarmName || !got.Address.IsLoopback() {
 			t.Errorf("request %d is by %+v; want credential %q over loopback", i, got, string(want))
 		}
 	}
@@ -628,7 +628,7 @@ func TestAManifestIsRefusedWhenItsLoginEndsBeforeItsLastByte(t *testing.T) {
 				return access.Grant{Wrong: true}, true, nil
 			}
 			return access.Grant{User: "alice"}, true, nil
-		}, registrytest.Quiet())
+		}, registrytest.DiscardLogger())
 	server := registrytest.ServeHosted(t, cfg, registrytest.NewHosted(t, nil))
 	index := fmt.Sprintf(`{"schemaVersion":2,"mediaType":%q,"manifests":[]}`, oci.MediaTypeOCIIndex)
 	put := func(arrive func()) int {

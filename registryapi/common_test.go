@@ -15,7 +15,8 @@ func serve(t testing.TB, cfg registryapi.Config, registry registryapi.Registry) 
 	t.Helper()
 	server := httptest.NewUnstartedServer(nil)
 	cfg.Listen = []string{server.Listener.Addr().String()}
-	server.Config = registryapi.NewServer(cfg, registrytest.NewHandler(t, cfg, registry, nil), registrytest.Quiet())
+	server.Config = registryapi.NewServer(cfg, registrytest.NewHandler(t, cfg, registry, nil),
+		registrytest.DiscardLogger())
 	server.Start()
 	t.Cleanup(server.Close)
 	return server

@@ -60,9 +60,9 @@ type Config struct {
 	DefaultUpstreamTokens bool
 	// Grants authorizes pulls initiated by this node. It may be nil.
 	Grants Grants
-	// OnLocalLogin is called when a client on this host has read a manifest with a credential or a grant. It may be
-	// nil.
-	OnLocalLogin func(oci.Repository, auth.Caller)
+	// OnLocalCredentials is called when a client on this host has read a manifest with a credential or a grant. It may
+	// be nil.
+	OnLocalCredentials func(oci.Repository, auth.Caller)
 	// BlobLocation returns a blob's upstream storage URL, so that the client can download it directly after this node
 	// has rejected a redirect. cause is the error from that rejection. If BlobLocation is nil, the client receives the
 	// error.

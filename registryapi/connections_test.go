@@ -54,7 +54,7 @@ func amongAddresses(t *testing.T, limit int, test func(t *testing.T, call func(f
 		cfg, p := registrytest.Config(), registrytest.NewPipes()
 		cfg.MaxConnections = limit
 		server := registryapi.NewServer(cfg, registrytest.NewHandler(t, cfg, registrytest.NewMemory(), nil),
-			registrytest.Quiet())
+			registrytest.DiscardLogger())
 		done := make(chan error)
 		go func() { done <- server.Serve(p) }()
 		var all []net.Conn

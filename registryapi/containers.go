@@ -35,14 +35,14 @@ func (l *containerListener) Accept() (net.Conn, error) {
 		}
 		client := conn.RemoteAddr().(*net.TCPAddr).AddrPort().Addr().Unmap()
 		local := conn.LocalAddr().(*net.TCPAddr).AddrPort().Addr().Unmap()
-		refusal := l.network.CheckOnHost(client, local)
-		if refusal == nil {
+		rejection := l.network.CheckOnHost(client, local)
+		if rejection == nil {
 			return conn, nil
 		}
 		_ = conn.Close()
 		if l.logLimit.Allow() {
 			l.log.Warn("connection rejected: client is not a container on this host",
-				slog.String("client", client.String()), slog.Any("error", refusal))
+				slog.String("client", client.String()), slog.Any("error", rejection))
 		}
 	}
 }
@@ -58,12 +58,12 @@ func (h *Handler) allowsHost(r *http.Request) bool {
 	if h.hosts.allow(r.Host) {
 		return true
 	}
-	return h.isFromContainer(r) && namesHostOfContainer(r.Host)
+	return h.isFromContainer(r) && isContainerHostAlias(r.Host)
 }
 
-// namesHostOfContainer reports whether a Host header is an IP address, or a name that engines use for a container's
+// isContainerHostAlias reports whether a Host header is an IP address, or a name that engines use for a container's
 // host. Neither is vulnerable to DNS rebinding.
-func namesHostOfContainer(host string) bool {
+func isContainerHostAlias(host string) bool {
 	name := strings.ToLower(withoutPort(host))
 	_, err := netip.ParseAddr(name)
 	return err == nil || slices.Contains([]string{"host.docker.internal", "host.containers.internal"}, name)

@@ -23,8 +23,9 @@ func serveContainers(t *testing.T, cfg registrytest.HostedSetup, f *registrytest
 	t.Helper()
 	server := httptest.NewUnstartedServer(nil)
 	cfg.ContainerPort = server.Listener.Addr().(*net.TCPAddr).Port
-	server.Listener = registryapi.ContainerListener(cfg.Config, server.Listener, registrytest.Quiet())
-	server.Config = registryapi.NewServer(cfg.Config, registrytest.NewHostedHandler(t, cfg, f), registrytest.Quiet())
+	server.Listener = registryapi.ContainerListener(cfg.Config, server.Listener, registrytest.DiscardLogger())
+	server.Config = registryapi.NewServer(cfg.Config, registrytest.NewHostedHandler(t, cfg, f),
+		registrytest.DiscardLogger())
 	server.Start()
 	t.Cleanup(server.Close)
 	return server

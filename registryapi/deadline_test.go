@@ -26,7 +26,7 @@ func inBubble(t *testing.T, registry *registrytest.Memory, test func(t *testing.
 		}
 		p := registrytest.NewPipes()
 		server := registryapi.NewServer(registrytest.Config(),
-			registrytest.NewHandler(t, registrytest.Config(), registry, nil), registrytest.Quiet())
+			registrytest.NewHandler(t, registrytest.Config(), registry, nil), registrytest.DiscardLogger())
 		done := make(chan error)
 		go func() { done <- server.Serve(p) }()
 		test(t, p)

@@ -135,7 +135,7 @@ func TestValidateReturnsAllErrors(t *testing.T) {
 	}
 	cfg.StallTimeout, cfg.MaxConnections, cfg.Names.Default = 0, 0, ""
 	cfg.Listen, cfg.Hosts = []string{"nowhere"}, []string{"with:port"}
-	_, err := registryapi.New(cfg, registrytest.NewMemory(), registrytest.Quiet(), nil)
+	_, err := registryapi.New(cfg, registrytest.NewMemory(), registrytest.DiscardLogger(), nil)
 	if err == nil {
 		t.Fatal("New took a configuration with five problems")
 	}

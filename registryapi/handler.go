@@ -73,7 +73,7 @@ func (h *Handler) ServeHTTP(rw http.ResponseWriter, r *http.Request) {
 		ResponseWriter: rw, start: time.Now(), clientTimeout: h.cfg.ClientTimeout,
 		bytesCounter: h.metrics.bytesByKind[wire.KindOther],
 	}
-	w.meter.Note()
+	w.meter.Record()
 	h.metrics.inFlight.Inc()
 	defer h.finish(w, r)
 	w.Header()["Docker-Distribution-Api-Version"] = apiVersion
@@ -129,10 +129,10 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	if err != nil {
 		return h.parseFailure(q, err)
 	}
-	w.anyChallenge = h.sendsUpstreamLogin(q)
+	w.anyChallenge = h.sendsUpstreamCredentials(q)
 	// Docker resolves names with HEAD. Keep that challenge, or Docker would report this node's 401 for a misspelled
 	// name.
-	w.noChallenge = h.withholdsLogin(r, q) && r.Method != http.MethodHead
+	w.noChallenge = h.withholdsCredentials(r, q) && r.Method != http.MethodHead
 	if !h.mayUseCredential(r, q) {
 		r = withoutCredential(r)
 		w.noChallenge = true // credentials would be discarded anyway
@@ -148,7 +148,7 @@ func (h *Handler) serve(w *response, r *http.Request) error {
 	if err = h.authorize(w, r, q); err == nil {
 		err = h.read(w, r, q)
 	}
-	if q.Kind == wire.KindBlob && oci.IsRefusedRedirect(err) && h.redirectToStorage(w, r, q, err) {
+	if q.Kind == wire.KindBlob && oci.IsRejectedRedirect(err) && h.redirectToStorage(w, r, q, err) {
 		return nil
 	}
 	return err

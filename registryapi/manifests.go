@@ -34,7 +34,7 @@ func (h *Handler) manifest(w *response, r *http.Request, q wire.Request) error {
 	if !head && int64(len(m.Raw)) != m.Size {
 		return fmt.Errorf("manifest %s has %d bytes, expected %d", m.Digest, len(m.Raw), m.Size)
 	}
-	h.reportLogin(r, q.Repo)
+	h.reportCredentials(r, q.Repo)
 	h.recordManifest(w, recorder.Response{Result: pulls.OK, Digest: m.Digest, Manifest: m.Raw})
 	etag := etagOf(m.Digest)
 	manifestHeader(w.Header(), m, etag, q.Ref.Tag != "")
@@ -96,11 +96,11 @@ func isExcluded(parameters string) bool {
 	return false
 }
 
-// reportLogin calls Config.OnLocalLogin if r came from this host with credentials or a grant.
-func (h *Handler) reportLogin(r *http.Request, repo oci.Repository) {
+// reportCredentials calls Config.OnLocalCredentials if r came from this host with credentials or a grant.
+func (h *Handler) reportCredentials(r *http.Request, repo oci.Repository) {
 	c := auth.CallerOf(r.Context())
-	hasLogin := c.Authorization != "" || c.Granted
-	if hasLogin && c.Local && !isRelayed(r) && h.cfg.OnLocalLogin != nil {
-		h.cfg.OnLocalLogin(repo, c)
+	hasCreds := c.Authorization != "" || c.Granted
+	if hasCreds && c.Local && !isRelayed(r) && h.cfg.OnLocalCredentials != nil {
+		h.cfg.OnLocalCredentials(repo, c)
 	}
 }

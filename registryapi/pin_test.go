@@ -66,7 +66,7 @@ func (onlyNode) IsHeld(context.Context, oci.Digest) bool { return false }
 // newMirror returns a Mirror that reads Docker Hub at url until the test ends.
 func newMirror(t *testing.T, url string, plan mirror.Policy) *mirror.Mirror {
 	t.Helper()
-	store, err := blobstore.Open(blobstore.Default(t.TempDir()), registrytest.Quiet())
+	store, err := blobstore.Open(blobstore.Default(t.TempDir()), registrytest.DiscardLogger())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -74,7 +74,7 @@ func newMirror(t *testing.T, url string, plan mirror.Policy) *mirror.Mirror {
 	up := mirror.Upstream{Client: upstream.Default()}
 	up.Client.URL = url
 	cfg := mirror.Config{Upstreams: map[string]mirror.Upstream{oci.DockerHub: up}}
-	upstreams, err := mirror.OpenUpstreams(cfg, store, registrytest.Quiet())
+	upstreams, err := mirror.OpenUpstreams(cfg, store, registrytest.DiscardLogger())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -84,7 +84,7 @@ func newMirror(t *testing.T, url string, plan mirror.Policy) *mirror.Mirror {
 	m := mirror.New(cfg, mirror.Parts{
 		Store: store, Upstreams: upstreams, Owners: onlyNode{}, Joined: joined,
 		HasEgress: true, Metrics: prometheus.NewRegistry(),
-	}, registrytest.Quiet())
+	}, registrytest.DiscardLogger())
 	m.AttachPolicy(plan)
 	t.Cleanup(m.Stop)
 	return m

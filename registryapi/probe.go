@@ -13,9 +13,9 @@ import (
 const (
 	maxProbes     = 256
 	probeLifetime = 5 * time.Minute
-	// probeHold delays the response to a probe, so that p2pctl can cancel the pull before the engine falls back to
-	// the upstream.
-	probeHold = 5 * time.Second
+	// probeResponseDelay delays the response to a probe, so that p2pctl can cancel the pull before the engine falls
+	// back to the upstream.
+	probeResponseDelay = 5 * time.Second
 )
 
 // serveProbe handles probes and probe status queries (see oci.ProbePrefix), and reports whether r was one of them.
@@ -37,7 +37,7 @@ func (h *Handler) serveProbe(w http.ResponseWriter, r *http.Request) bool {
 	}
 	// Clone the strings to avoid retaining the whole request line.
 	h.probes.Set(oci.Repository{Upstream: strings.Clone(q.Repo.Upstream), Path: strings.Clone(q.Repo.Path)}, struct{}{})
-	_ = sleep.For(r.Context(), probeHold)
+	_ = sleep.For(r.Context(), probeResponseDelay)
 	wire.NotFound(wire.KindManifest).Write(w)
 	return true
 }

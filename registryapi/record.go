@@ -65,7 +65,7 @@ func (h *Handler) endRecording(w *response) {
 		outcome.Result = pulls.Failed
 	case w.status >= http.StatusBadRequest:
 		outcome.Result = pulls.Refused
-		outcome.NeedsLogin = w.status == http.StatusUnauthorized && !w.pull.hosted
+		outcome.NeedsCredentials = w.status == http.StatusUnauthorized && !w.pull.hosted
 	}
 	if w.status < http.StatusBadRequest {
 		outcome.Bytes = w.bytes

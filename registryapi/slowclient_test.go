@@ -64,7 +64,7 @@ func (w *deadlineExpirer) received(t *testing.T, n int64) {
 func serveSlowClient(t *testing.T, cfg registryapi.Config, handler http.Handler) *httptest.Server {
 	t.Helper()
 	server := httptest.NewUnstartedServer(nil)
-	server.Config = registryapi.NewServer(cfg, handler, registrytest.Quiet())
+	server.Config = registryapi.NewServer(cfg, handler, registrytest.DiscardLogger())
 	server.Config.ConnContext = func(ctx context.Context, conn net.Conn) context.Context {
 		if err := conn.(*net.TCPConn).SetWriteBuffer(smallBuffer); err != nil {
 			t.Error(err)

@@ -73,7 +73,7 @@ func (elsewhere) Addr() net.Addr { return &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1)
 
 func TestOnlyRemoteConnectionsUseTLS(t *testing.T) {
 	certFile, keyFile := writePair(t, t.TempDir(), "registry.example")
-	certificate, err := registryapi.OpenCertificate(certFile, keyFile, registrytest.Quiet())
+	certificate, err := registryapi.OpenCertificate(certFile, keyFile, registrytest.DiscardLogger())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -82,7 +82,7 @@ func TestOnlyRemoteConnectionsUseTLS(t *testing.T) {
 	cfg := registrytest.Config()
 	cfg.Hosts = []string{"registry.example"}
 	cfg.TLS = &tls.Config{GetCertificate: certificate.GetCertificate}
-	server := registryapi.NewServer(cfg, registrytest.NewHandler(t, cfg, registry, nil), registrytest.Quiet())
+	server := registryapi.NewServer(cfg, registrytest.NewHandler(t, cfg, registry, nil), registrytest.DiscardLogger())
 	t.Cleanup(func() { _ = server.Close() })
 	addresses := map[bool]string{}
 	for _, remote := range []bool{false, true} {
@@ -141,14 +141,14 @@ func TestOnlyRemoteConnectionsUseTLS(t *testing.T) {
 func TestAMissingTLSHandshakeTimesOut(t *testing.T) {
 	certFile, keyFile := writePair(t, t.TempDir(), "registry.example")
 	synctest.Test(t, func(t *testing.T) {
-		certificate, err := registryapi.OpenCertificate(certFile, keyFile, registrytest.Quiet())
+		certificate, err := registryapi.OpenCertificate(certFile, keyFile, registrytest.DiscardLogger())
 		if err != nil {
 			t.Fatal(err)
 		}
 		cfg := registrytest.Config()
 		cfg.TLS = &tls.Config{GetCertificate: certificate.GetCertificate}
 		server := registryapi.NewServer(cfg, registrytest.NewHandler(t, cfg, registrytest.NewMemory(), nil),
-			registrytest.Quiet())
+			registrytest.DiscardLogger())
 		p := registrytest.NewPipes()
 		done := make(chan error)
 		go func() { done <- server.Serve(registryapi.Listener(cfg, elsewhere{p})) }()
@@ -175,7 +175,7 @@ func TestAChangedCertificateIsReloaded(t *testing.T) {
 	dir := t.TempDir()
 	certFile, keyFile := writePair(t, dir, "one.example")
 	synctest.Test(t, func(t *testing.T) {
-		c, err := registryapi.OpenCertificate(certFile, keyFile, registrytest.Quiet())
+		c, err := registryapi.OpenCertificate(certFile, keyFile, registrytest.DiscardLogger())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -214,7 +214,8 @@ func TestAChangedCertificateIsReloaded(t *testing.T) {
 			t.Errorf("Reload = %v; want the new one at once", err)
 		}
 	})
-	if _, err := registryapi.OpenCertificate(filepath.Join(dir, "none"), keyFile, registrytest.Quiet()); err == nil {
+	if _, err := registryapi.OpenCertificate(filepath.Join(dir, "none"), keyFile,
+		registrytest.DiscardLogger()); err == nil {
 		t.Error("a certificate that is not there is opened")
 	}
 }

@@ -34,9 +34,9 @@ const nearlyDone = 0.9
 // determines the node's role.
 type blobSwarm struct {
 	*resources
-	digest oci.Digest
-	log    *slog.Logger
-	node   context.Context //nolint:containedctx // ends when the node stops
+	digest  oci.Digest
+	log     *slog.Logger
+	nodeCtx context.Context //nolint:containedctx // ends when the node stops
 
 	life     *lifetime
 	demand   *demand
@@ -60,14 +60,14 @@ type blobSwarm struct {
 	state      state
 	gateway    bool
 	fetchBegan time.Time // zero until the fetching state is entered
-	crawl      crawlWatch
-	download   downloadWatch
+	peerRate   peerRateMonitor
+	download   downloadMonitor
 }
 
 // newBlobSwarm returns a swarm for d. The swarm is idle until run is called, and stops when node is cancelled.
 func newBlobSwarm(node context.Context, r *resources, d oci.Digest) *blobSwarm {
 	s := &blobSwarm{
-		resources: r, digest: d, log: r.log.With(slog.String("digest", d.String())), node: node,
+		resources: r, digest: d, log: r.log.With(slog.String("digest", d.String())), nodeCtx: node,
 		life: &lifetime{}, demand: newDemand(r.isHosted, r.upstreams.Reprioritize),
 		rootPath: &rootPath{self: r.cfg.Self.ID},
 		ticks:    make(chan struct{}, 1), readers: make(chan *upstreamRead), registered: make(chan bool),
@@ -83,7 +83,7 @@ func newBlobSwarm(node context.Context, r *resources, d oci.Digest) *blobSwarm {
 // run drives the state machine and returns once the swarm's files are closed. If non-nil, previous is closed when the
 // blob's previous swarm has closed its files.
 func (s *blobSwarm) run(previous <-chan struct{}) {
-	s.life.end(s.live(previous))
+	s.life.stop(s.runStates(previous))
 	s.local.close()
 	if previous != nil {
 		<-previous
@@ -91,29 +91,29 @@ func (s *blobSwarm) run(previous <-chan struct{}) {
 	close(s.closed)
 }
 
-// live runs each state in turn and returns the error that stopped the swarm.
-func (s *blobSwarm) live(previous <-chan struct{}) error {
-	if err := s.during(opening, func(ctx context.Context) error { return s.open(ctx, previous) }); err != nil {
+// runStates runs each state in turn and returns the error that stopped the swarm.
+func (s *blobSwarm) runStates(previous <-chan struct{}) error {
+	if err := s.runState(opening, func(ctx context.Context) error { return s.open(ctx, previous) }); err != nil {
 		return err
 	}
 	if !s.local.isWhole() && !s.demand.isStarted() {
-		if err := s.during(serving, s.awaitDemand); err != nil {
+		if err := s.runState(serving, s.awaitDemand); err != nil {
 			return err
 		}
 	}
 	if !s.local.isWhole() {
 		s.fetchBegan = time.Now()
-		if err := s.during(fetching, s.fetch); err != nil {
+		if err := s.runState(fetching, s.fetch); err != nil {
 			return err
 		}
 	}
-	_ = s.during(storing, s.commit)
-	return s.during(seeding, func(ctx context.Context) error { return chans.Wait(ctx, nil) })
+	_ = s.runState(storing, s.commit)
+	return s.runState(seeding, func(ctx context.Context) error { return chans.Wait(ctx, nil) })
 }
 
-// during enters state next and runs step. It keeps handling events until step returns, because a step may block on the
-// network or a hung disk.
-func (s *blobSwarm) during(next state, step func(context.Context) error) error {
+// runState enters state next and runs step. It keeps handling events until step returns, because a step may block on
+// the network or a hung disk.
+func (s *blobSwarm) runState(next state, step func(context.Context) error) error {
 	s.enter(next)
 	done := make(chan error)
 	go func() { done <- step(s.life.ctx) }()
@@ -138,7 +138,7 @@ func (s *blobSwarm) during(next state, step func(context.Context) error) error {
 
 // enter changes the state and reports the resulting role to the exchange and the registered nodes.
 func (s *blobSwarm) enter(next state) {
-	s.state, s.download = next, downloadWatch{}
+	s.state, s.download = next, downloadMonitor{}
 	s.rootPath.setOwnPace(pace{})
 	s.local.setRole(exchange.Role{Passive: next < fetching, Root: next >= reading, Gateway: s.gateway})
 	s.rootPath.sendHeartbeats()
@@ -181,7 +181,7 @@ func (s *blobSwarm) commit(context.Context) error {
 // check stops the swarm if it is no longer used. While the blob is incomplete, it also detects a frozen disk and
 // stalled or slow sources, so that the fetch can fail over.
 func (s *blobSwarm) check() {
-	if s.life.hasEnded() { // the current step is blocked on a hung disk
+	if s.life.isStopped() { // the current step is blocked on a hung disk
 		return
 	}
 	x := s.local.current()
@@ -192,18 +192,18 @@ func (s *blobSwarm) check() {
 		}
 	}
 	if x != nil && !s.local.isWhole() {
-		s.checkOldPieces(x)
+		s.checkRestoredPieces(x)
 	}
 	idleFor := timing.Linger
 	if s.state == serving || s.state == seeding {
-		idleFor = timing.ServeFor
+		idleFor = timing.SeedTime
 	}
 	switch {
 	case s.demand.closeIfIdle(idleFor):
-		s.life.end(errAbandoned)
+		s.life.stop(errAbandoned)
 	case s.local.isWhole():
 	case s.store.IsFrozen():
-		_ = s.local.checkDisk(errDiskHangs)
+		_ = s.local.checkDisk(errDiskHung)
 	case s.state == reading:
 		s.checkNeighbours(x)
 		s.checkDownload(x)
@@ -212,10 +212,10 @@ func (s *blobSwarm) check() {
 	}
 }
 
-// checkOldPieces keeps pieces restored from an interrupted download from blocking readers indefinitely.
-func (s *blobSwarm) checkOldPieces(x *exchange.Exchange) {
-	if !s.fetchBegan.IsZero() && time.Since(s.fetchBegan) >= timing.Unproven {
-		s.local.reach(s.local.listed, s.local.released)
+// checkRestoredPieces keeps pieces restored from an interrupted download from blocking readers indefinitely.
+func (s *blobSwarm) checkRestoredPieces(x *exchange.Exchange) {
+	if !s.fetchBegan.IsZero() && time.Since(s.fetchBegan) >= timing.VerificationWait {
+		s.local.markReached(s.local.listed, s.local.released)
 	}
 	if x.Pieces().Full() { // a failed sync may have undone their verification
 		s.local.BlobComplete()
@@ -238,11 +238,11 @@ func (s *blobSwarm) isInUse(x *exchange.Exchange) bool {
 
 // checkNeighbours makes the root fall back to the upstream for pieces that its neighbours have but fail to send.
 func (s *blobSwarm) checkNeighbours(x *exchange.Exchange) {
-	patience := 2*s.peers.Patience() + s.peers.CPUDelay()
+	timeout := 2*s.peers.HedgeDelay() + s.peers.CPUDelay()
 	if s.demand.IsHosted() { // without an upstream, a stall fails the fetch
-		patience = timing.Silence
+		timeout = timing.IdleTimeout
 	}
-	if x != nil && !s.store.Hangs() && time.Since(s.life.meter().Report().Moved) > patience {
+	if x != nil && !s.store.IsHung() && time.Since(s.life.meter().Report().LastProgress) > timeout {
 		x.MarkStalled()
 	}
 	s.reader.Load().CheckGaps()
@@ -254,13 +254,13 @@ func (s *blobSwarm) checkDownload(x *exchange.Exchange) {
 	reader := s.reader.Load()
 	flow := s.upstreams.Flow(s.demand.Access().Repository)
 	if !reader.IsRequesting() || flow.Limited || !s.hasEgress() {
-		s.download = downloadWatch{}
+		s.download = downloadMonitor{}
 	} else {
 		remaining := s.demand.ManifestSize()
 		if x != nil {
 			remaining = x.List.Size() - int64(x.List.Known())*x.List.PieceSize()
 		}
-		s.download.measure(flow, remaining, flow.Patience+s.peers.CPUDelay())
+		s.download.measure(flow, remaining, flow.HedgeDelay+s.peers.CPUDelay())
 	}
 	s.rootPath.setOwnPace(s.download.pace)
 }
@@ -274,24 +274,24 @@ func (s *blobSwarm) checkParent(x *exchange.Exchange) {
 	delay := search.Delay{Node: chain[len(chain)-1]}
 	hasLimit := p.throttled || s.peers.Download.Rate() > 0
 	report := s.life.meter().Report()
-	report.Timeout += timing.Silence // give the root time to report an upstream timeout
+	report.Timeout += timing.IdleTimeout // give the root time to report an upstream timeout
 	switch {
-	case time.Now().After(report.Deadline(timing.Silence)):
+	case time.Now().After(report.Deadline(timing.IdleTimeout)):
 		root, _ := s.members.Lookup(delay.Node)
 		delay.Stalled = oci.FarmError("the node " + root.Label() + " is not sending any data")
 	case p.slowDownload:
 		delay.Rate, delay.InDownload = float64(p.downloadRate), true
 	case x == nil || hasLimit || s.demand.IsHosted(), s.exchanges.IsBacklogged():
 		// In these cases a low rate is not the root's fault. A backlog, for example, delays this node's own requests.
-		s.crawl = crawlWatch{}
+		s.peerRate = peerRateMonitor{}
 		return
 	default:
-		var crawls bool
-		if delay.Rate, crawls = s.crawl.measure(s.resources, x); !crawls {
+		var isSlow bool
+		if delay.Rate, isSlow = s.peerRate.measure(s.resources, x); !isSlow {
 			return
 		}
 	}
-	if delay.Stalled == nil && !delay.IsUpstreamUnresponsive() && s.peers.IsShortOfCPU() {
+	if delay.Stalled == nil && !delay.IsUpstreamUnresponsive() && s.peers.IsCPUStarved() {
 		return // this host may be the bottleneck
 	}
 	select {

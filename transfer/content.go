@@ -92,14 +92,14 @@ func (c *content) close() {
 	data.close()
 }
 
-// ReadPiece returns piece i of list in a buffer that the caller must recycle. It returns exchange.ErrOtherList if list
-// has been replaced.
+// ReadPiece returns piece i of list in a buffer that the caller must recycle. It returns exchange.ErrListReplaced if
+// list has been replaced.
 func (c *content) ReadPiece(ctx context.Context, list *piece.List, i int) (*[]byte, error) {
 	c.files.RLock()
 	defer c.files.RUnlock()
 	current, data := c.get()
 	if current != list {
-		return nil, fmt.Errorf("read piece %d of %s: %w", i, c.digest, exchange.ErrOtherList)
+		return nil, fmt.Errorf("read piece %d of %s: %w", i, c.digest, exchange.ErrListReplaced)
 	}
 	_, n := list.Bounds(i)
 	buf := c.r.buffers.Get(n)
@@ -144,7 +144,7 @@ func (c *content) WritePiece(list *piece.List, i int, parts ...[]byte) error {
 	defer c.files.RUnlock()
 	current, data := c.get()
 	if current != list || data.partial == nil {
-		return exchange.ErrOtherList
+		return exchange.ErrListReplaced
 	}
 	return c.checkDisk(data.partial.WritePiece(i, parts...))
 }

@@ -25,7 +25,7 @@ type demand struct {
 
 	mu       sync.Mutex
 	accesses []ingest.Access // repositories and tokens to try, in order
-	refused  int             // number of failed accesses, and the index of the current one
+	rejected int             // number of failed accesses, and the index of the current one
 	// Repositories that the upstream or the catalog has confirmed to this node as containing the blob.
 	confirmed []oci.Repository
 	size      int64 // size in bytes from the manifest; 0 if unknown
@@ -43,8 +43,8 @@ func newDemand(hosted func(oci.Repository) bool, onWanted func()) *demand {
 func (d *demand) add(w Want) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	allRefused := len(d.accesses) > 0 && d.refused >= len(d.accesses)
-	if d.closed || (allRefused && !w.serveOnly) {
+	allRejected := len(d.accesses) > 0 && d.rejected >= len(d.accesses)
+	if d.closed || (allRejected && !w.serveOnly) {
 		return false
 	}
 	d.users++
@@ -54,11 +54,11 @@ func (d *demand) add(w Want) bool {
 	if !slices.Contains(d.accesses, w.access()) {
 		d.accesses = append(d.accesses, w.access())
 	}
-	ownClient := w.node == ""
-	if d.size == 0 || (ownClient && w.Size > 0) {
+	isLocalClient := w.node == ""
+	if d.size == 0 || (isLocalClient && w.Size > 0) {
 		d.size = w.Size
 	}
-	if ownClient && d.hosted(w.Repository) {
+	if isLocalClient && d.hosted(w.Repository) {
 		d.addConfirmed(w.Repository) // the caller has checked the catalog
 	}
 	chans.CloseOnce(d.started)
@@ -117,7 +117,7 @@ func (d *demand) Access() ingest.Access {
 	if len(d.accesses) == 0 {
 		return ingest.Access{}
 	}
-	return d.accesses[min(d.refused, len(d.accesses)-1)]
+	return d.accesses[min(d.rejected, len(d.accesses)-1)]
 }
 
 // IsHosted reports whether the blob is fetched through a repository that has no upstream.
@@ -136,12 +136,12 @@ func (d *demand) nextAccess(err error) bool {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for d.refused++; d.refused < len(d.accesses); d.refused++ {
-		next := d.accesses[d.refused]
+	for d.rejected++; d.rejected < len(d.accesses); d.rejected++ {
+		next := d.accesses[d.rejected]
 		failsAlike := func(earlier ingest.Access) bool {
 			return earlier.Repository == next.Repository && (hasFailed || hasSameCredential(earlier, next))
 		}
-		if !slices.ContainsFunc(d.accesses[:d.refused], failsAlike) {
+		if !slices.ContainsFunc(d.accesses[:d.rejected], failsAlike) {
 			return true
 		}
 	}
@@ -149,8 +149,8 @@ func (d *demand) nextAccess(err error) bool {
 }
 
 func hasSameCredential(a, b ingest.Access) bool {
-	usesLocalLogins := func(a ingest.Access) bool { return a.Node == "" && !a.Anonymous }
-	return a.Token == b.Token && usesLocalLogins(a) == usesLocalLogins(b)
+	usesLocalCreds := func(a ingest.Access) bool { return a.Node == "" && !a.Anonymous }
+	return a.Token == b.Token && usesLocalCreds(a) == usesLocalCreds(b)
 }
 
 // isRepositoryError reports whether err is specific to the repository or the client's permissions, so that the fetch

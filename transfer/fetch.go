@@ -20,28 +20,28 @@ import (
 var errNoEgress = oci.FarmError("no node with access to the upstream can be reached")
 
 // fetch blocks until every piece has been received and verified. The search chooses between another node's swarm
-// (fetchFrom) and the upstream (fetchHere). If the upstream request fails for one client, fetch tries the next client's
-// repository and credentials.
+// (fetchFrom) and the upstream (fetchLocally). If the upstream request fails for one client, fetch tries the next
+// client's repository and credentials.
 func (s *blobSwarm) fetch(ctx context.Context) error {
 	if s.local.isUnconfirmed() && s.blocklist.refuted.Has(s.digest) { // probably the same corrupt list
-		s.local.piecesDoNotLeadToDigest(s.local.current().List)
+		s.local.rejectCorruptList(s.local.current().List)
 		return s.life.failure()
 	}
 	var localErr error // RunSearch waits for Local
 	request := search.Request{
 		Remote: s.fetchFrom, Progress: s.local.pieceCount, Delays: s.delays,
 		Local: func(ctx context.Context, a search.Attempt) error {
-			localErr = s.fetchHere(ctx, a)
+			localErr = s.fetchLocally(ctx, a)
 			return localErr
 		},
 		// The owner tries its successor on behalf of all nodes that have registered with it.
 		SecondTry: func(err error, isLocal bool) bool { return isLocal && errors.Is(err, oci.ErrServerStatus) },
 	}
-	staysHere := false
+	localOnly := false
 	for !s.local.isWhole() {
-		request.Without, request.Hosted = s.blocklist.about(s.digest), s.demand.IsHosted()
+		request.Without, request.Hosted = s.blocklist.nodesFor(s.digest), s.demand.IsHosted()
 		request.Owner = s.thisNode
-		if !staysHere {
+		if !localOnly {
 			request.Owner = s.ownerOf(ctx, s.digest, s.demand.Access())
 		}
 		localErr = nil
@@ -54,7 +54,7 @@ func (s *blobSwarm) fetch(ctx context.Context) error {
 		}
 		// After a 403, each registered node fails over on its own. Also failing over on its behalf would cause a
 		// request storm.
-		staysHere = errors.Is(localErr, oci.ErrDenied) && s.demand.Access().Node != ""
+		localOnly = errors.Is(localErr, oci.ErrDenied) && s.demand.Access().Node != ""
 	}
 	return nil
 }
@@ -89,7 +89,7 @@ func (r *resources) ownerOf(ctx context.Context, d oci.Digest, a ingest.Access) 
 // may be specific to m are converted so that the search fails over to another source.
 func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []string) error {
 	// m cannot fetch the blob and has already requested it from this node.
-	if s.blocklist.unable.Has(suspect{s.digest, m.ID}) {
+	if s.blocklist.unable.Has(blobNode{s.digest, m.ID}) {
 		return search.ErrDeclined
 	}
 	token, tokenErr := s.pullToken(ctx, s.demand.Access())
@@ -116,19 +116,19 @@ func (s *blobSwarm) fetchFrom(ctx context.Context, m member.Member, without []st
 	return err
 }
 
-// fetchHere fetches the blob as its owner or in the owner's place. It reuses the pieces that peers have and downloads
-// the rest from the upstream. It implements search.Request.Local.
-func (s *blobSwarm) fetchHere(ctx context.Context, a search.Attempt) error {
+// fetchLocally fetches the blob as its owner or in the owner's place. It reuses the pieces that peers have and
+// downloads the rest from the upstream. It implements search.Request.Local.
+func (s *blobSwarm) fetchLocally(ctx context.Context, a search.Attempt) error {
 	if a.Trial != nil {
-		return s.tryUpstream(ctx, *a.Trial, a.Slow)
+		return s.runTrial(ctx, *a.Trial, a.Slow)
 	}
 	if err := s.store.CheckWritable(); err != nil {
 		return s.local.checkDisk(err)
 	}
 	claim, err := s.tracker.Claim(ctx, tracker.ClaimRequest{
 		Digest: s.digest, HasPieces: s.local.current() != nil, Without: a.Without, Final: a.Final,
-		Everybody: s.demand.IsHosted(),
-		Avoid:     slices.Concat(s.blocklist.about(s.digest), a.Stalled),
+		QueryAll: s.demand.IsHosted(),
+		Avoid:    slices.Concat(s.blocklist.nodesFor(s.digest), a.Stalled),
 	})
 	if err != nil {
 		return err
@@ -137,10 +137,10 @@ func (s *blobSwarm) fetchHere(ctx context.Context, a search.Attempt) error {
 		claim.Release(false)
 		return errNoEgress
 	}
-	for _, id := range s.leftBehind(a) {
+	for _, id := range s.replacedNodes(a) {
 		s.announceTakeOver(id, false)
 	}
-	if err := s.local.continueWith(claim.Found); err != nil {
+	if err := s.local.resumeFrom(claim.Partials); err != nil {
 		claim.Release(false)
 		return err
 	}
@@ -182,7 +182,7 @@ type readerTarget struct{ local *localBlob }
 func (t readerTarget) Exchange() *exchange.Exchange   { return t.local.current() }
 func (t readerTarget) Whole() <-chan struct{}         { return t.local.whole }
 func (t readerTarget) UseList(list *piece.List) error { return t.local.useList(list, "") }
-func (t readerTarget) Refute(list *piece.List)        { t.local.piecesDoNotLeadToDigest(list) }
+func (t readerTarget) Refute(list *piece.List)        { t.local.rejectCorruptList(list) }
 
 func (t readerTarget) IsOwnList(list *piece.List) bool {
 	return t.local.listSender() == "" && !t.local.content.isRestored(list)

@@ -133,14 +133,14 @@ const maxRetries = 3
 // do runs an operation, and retries it after errors that a different source or a pass-through can fix.
 func (h *Handle) do(ctx context.Context, operation func(context.Context) error) error {
 	// Extend the client's timeout so that the search decides when a source has failed.
-	defer progress.From(ctx).Open(timing.GiveUp)()
+	defer progress.From(ctx).Open(timing.StallTimeout)()
 	for retries := 0; ; retries++ {
 		err := h.try(ctx, operation)
 		if err == nil || ctx.Err() != nil {
 			return err
 		}
 		if retries >= maxRetries || !h.prepareRetry(err) {
-			return explain(h.want.Digest, err)
+			return wrapLocalError(h.want.Digest, err)
 		}
 	}
 }
@@ -168,7 +168,7 @@ func (h *Handle) try(ctx context.Context, operation func(context.Context) error)
 	case errors.Is(err, context.Canceled), errors.Is(err, blobstore.ErrClosed):
 		return cmp.Or(s.life.failure(), err)
 	case errors.Is(err, blobstore.ErrDropped):
-		return cmp.Or[error](s.life.failure(), exchange.ErrOtherList)
+		return cmp.Or[error](s.life.failure(), exchange.ErrListReplaced)
 	}
 	return err
 }
@@ -186,7 +186,7 @@ func (h *Handle) prepareRetry(err error) bool {
 		}
 		h.leaveSwarm()
 		return true
-	case errors.Is(err, errPieceLost) && h.sentOnlyProven():
+	case errors.Is(err, errPieceLost) && h.sentOnlyVerified():
 		return h.rejoin()
 	case h.sent:
 		return false
@@ -194,7 +194,7 @@ func (h *Handle) prepareRetry(err error) bool {
 		h.through.close()
 		h.through = newPassThrough(h.manager, h.want)
 		return true
-	case errors.Is(err, exchange.ErrOtherList):
+	case errors.Is(err, exchange.ErrListReplaced):
 		h.closeReader()
 		h.swarm.local.content.files.RLock() // wait until the new list is in place
 		defer h.swarm.local.content.files.RUnlock()
@@ -205,8 +205,8 @@ func (h *Handle) prepareRetry(err error) bool {
 	return false
 }
 
-// sentOnlyProven reports whether all bytes sent to the client have been verified against the digest.
-func (h *Handle) sentOnlyProven() bool {
+// sentOnlyVerified reports whether all bytes sent to the client have been verified against the digest.
+func (h *Handle) sentOnlyVerified() bool {
 	return !h.sent || h.list == h.swarm.local.current().List
 }
 
@@ -221,12 +221,12 @@ func (h *Handle) rejoin() bool {
 	return true
 }
 
-// explain wraps errors that only concern this node, such as a cancelled fetch, in errEnded, which is an
+// wrapLocalError wraps errors that only concern this node, such as a cancelled fetch, in errAborted, which is an
 // oci.ErrUnavailable.
-func explain(d oci.Digest, err error) error {
+func wrapLocalError(d oci.Digest, err error) error {
 	for _, local := range []error{blobstore.ErrClosed, errAbandoned, context.Canceled, context.DeadlineExceeded} {
 		if errors.Is(err, local) {
-			return fmt.Errorf("fetch %s: %w: %v", d, errEnded, err) //nolint:errorlint // not the client's context
+			return fmt.Errorf("fetch %s: %w: %v", d, errAborted, err) //nolint:errorlint // not the client's context
 		}
 	}
 	return err

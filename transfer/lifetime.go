@@ -15,11 +15,11 @@ import (
 var (
 	// errAbandoned stops a swarm that has no users.
 	errAbandoned = errors.New("all clients have stopped waiting for the blob")
-	// errEnded is returned to clients when this node aborts their fetch.
-	errEnded = oci.FarmError("this node stopped the download")
+	// errAborted is returned to clients when this node aborts their fetch.
+	errAborted = oci.FarmError("this node stopped the download")
 	// errPieceLost stops a swarm whose partial file lost a piece after the digest was verified. Its clients continue in
 	// a new swarm.
-	errPieceLost = fmt.Errorf("%w: a piece of the blob is corrupt on disk", errEnded)
+	errPieceLost = fmt.Errorf("%w: a piece of the blob is corrupt on disk", errAborted)
 )
 
 // A lifetime holds a swarm's context and the error that stopped it. Any component may stop the swarm.
@@ -31,10 +31,10 @@ type lifetime struct {
 	err error
 }
 
-// end stops the swarm without blocking. Waiters receive the error from the first call.
-func (l *lifetime) end(err error) {
+// stop stops the swarm without blocking. Waiters receive the error from the first call.
+func (l *lifetime) stop(err error) {
 	if errors.Is(err, context.Canceled) {
-		err = errEnded // it was cancelled by this node, not by the client that gets the error
+		err = errAborted // it was cancelled by this node, not by the client that gets the error
 	}
 	l.mu.Lock()
 	l.err = cmp.Or(l.err, err)
@@ -42,14 +42,14 @@ func (l *lifetime) end(err error) {
 	l.cancel()
 }
 
-func (l *lifetime) hasEnded() bool { return l.ctx.Err() != nil }
+func (l *lifetime) isStopped() bool { return l.ctx.Err() != nil }
 
 // failure returns the error that stopped the swarm, or nil if it is still running.
 func (l *lifetime) failure() error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.err == nil && l.hasEnded() {
-		return errEnded
+	if l.err == nil && l.isStopped() {
+		return errAborted
 	}
 	return l.err
 }

@@ -16,7 +16,7 @@ import (
 	"github.com/pullonce/pullonce/transfer/search"
 )
 
-var errDiskHangs = fmt.Errorf("%w: %w", blobstore.ErrNotStored, blobstore.ErrHangs)
+var errDiskHung = fmt.Errorf("%w: %w", blobstore.ErrNotStored, blobstore.ErrHung)
 
 // A localBlob is this node's copy of a blob: its piece list, its data, and the exchange that transfers its pieces. It
 // replaces all three together when the list changes, and stops the swarm if the list turns out to be corrupt.
@@ -32,7 +32,7 @@ type localBlob struct {
 	sized  chan struct{} // size is set; needs no I/O, so clients get headers even if the disk hangs
 	listed chan struct{} // the piece list and exchange exist
 	// released is closed once the list and its pieces may be served to clients and registered nodes. A restored list is
-	// withheld until a parent sends the same midstates, the digest is verified, or timing.Unproven elapses.
+	// withheld until a parent sends the same midstates, the digest is verified, or timing.VerificationWait elapses.
 	released chan struct{}
 	whole    chan struct{} // this process has verified every piece
 
@@ -95,8 +95,8 @@ func (b *localBlob) setRole(r exchange.Role) {
 	}
 }
 
-// reach marks steps as reached by closing their channels. It is idempotent.
-func (b *localBlob) reach(steps ...chan struct{}) {
+// markReached marks steps as reached by closing their channels. It is idempotent.
+func (b *localBlob) markReached(steps ...chan struct{}) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for _, step := range steps {
@@ -115,7 +115,7 @@ func (b *localBlob) BlobComplete() {
 		}
 		return
 	}
-	b.reach(b.listed, b.released, b.whole)
+	b.markReached(b.listed, b.released, b.whole)
 }
 
 // verify checks the pieces left by an earlier download once the partial blob is complete. The store reports corrupt
@@ -123,16 +123,16 @@ func (b *localBlob) BlobComplete() {
 func (b *localBlob) verify(partial *blobstore.Partial) {
 	partial.Verify()
 	if _, data := b.content.get(); data.partial == partial && partial.IsVerified() {
-		b.reach(b.listed, b.released, b.whole)
+		b.markReached(b.listed, b.released, b.whole)
 	}
 }
 
-// noteMidstates records that a parent has sent the first n midstates of list.
-func (b *localBlob) noteMidstates(list *piece.List, n int) {
+// recordMidstates records that a parent has sent the first n midstates of list.
+func (b *localBlob) recordMidstates(list *piece.List, n int) {
 	b.rootBytes.Store(int64(n) * list.PieceSize())
 	if b.isUnconfirmed() && len(list.Midstates(n+1)) == 0 {
 		b.isConfirmed.Store(true)
-		b.reach(b.released)
+		b.markReached(b.released)
 	}
 }
 
@@ -150,7 +150,7 @@ func (b *localBlob) NeedsNeighbours() { b.rootPath.requestNeighbours() }
 func (b *localBlob) checkDisk(err error) error {
 	if errors.Is(err, blobstore.ErrNotStored) {
 		b.unstorable.Add(b.digest)
-		b.life.end(err)
+		b.life.stop(err)
 		chans.Notify(b.diskFailed)
 	}
 	return err
@@ -181,9 +181,9 @@ func (b *localBlob) openStored() error {
 // node that sent the list, or "" if it was issued locally.
 func (b *localBlob) useList(list *piece.List, from string) error {
 	b.size.Store(list.Size())
-	b.reach(b.sized)
+	b.markReached(b.sized)
 	err := b.openPartial(list, from)
-	if errors.Is(err, blobstore.ErrWhole) { // the blob was stored concurrently
+	if errors.Is(err, blobstore.ErrAlreadyComplete) { // the blob was stored concurrently
 		return b.openWhole()
 	}
 	return b.checkDisk(err)
@@ -247,7 +247,7 @@ func (b *localBlob) replace(list *piece.List, from string, data blobData) error 
 	if b.closed {
 		b.mu.Unlock()
 		data.close()
-		return errEnded
+		return errAborted
 	}
 	if _, have := b.content.get(); have.isWhole() {
 		b.mu.Unlock()
@@ -265,14 +265,14 @@ func (b *localBlob) replace(list *piece.List, from string, data blobData) error 
 	old.close()
 	b.group.Go(x.Run)
 	b.size.Store(list.Size())
-	b.reach(b.sized, b.listed)
+	b.markReached(b.sized, b.listed)
 	switch {
 	case data.isWhole():
-		b.reach(b.released, b.whole)
+		b.markReached(b.released, b.whole)
 	case x.Pieces().Full():
 		b.verify(data.partial)
 	case !b.content.isRestored(list):
-		b.reach(b.released)
+		b.markReached(b.released)
 	}
 	return nil
 }
@@ -315,9 +315,9 @@ func (b *localBlob) close() {
 		x.Close()
 	}
 	cause := b.life.failure()
-	if falseList, ok := errors.AsType[*search.CorruptPeerDataError](cause); ok {
+	if corrupt, ok := errors.AsType[*search.CorruptPeerDataError](cause); ok {
 		b.log.Error("piece checksums from a peer do not match the blob's digest, discarding the downloaded pieces",
-			slog.String("peer", falseList.Node))
+			slog.String("peer", corrupt.Node))
 	}
 	if _, data := b.content.get(); data.partial != nil && !b.isWhole() {
 		discard(data.partial, cause)

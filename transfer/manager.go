@@ -26,11 +26,11 @@ type Manager struct {
 	transferpb.UnimplementedTransferServer
 	*resources
 
-	setImpaired   func(bool)
-	registrations atomic.Int64        // number of active Register calls
-	passing       *semaphore.Weighted // limits the bytes buffered for pass-through
-	started       chan struct{}       // signalled when a swarm starts
-	running       chan struct{}       // closed when Run has begun
+	setImpaired       func(bool)
+	registrations     atomic.Int64        // number of active Register calls
+	passThroughBudget *semaphore.Weighted // limits the bytes buffered for pass-through
+	started           chan struct{}       // signalled when a swarm starts
+	running           chan struct{}       // closed when Run has begun
 
 	mu     sync.Mutex
 	ctx    context.Context           //nolint:containedctx // of Run: swarms outlive the requests that started them
@@ -45,8 +45,9 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Manager, error) {
 	r := newResources(cfg, parts, log)
 	return &Manager{
 		resources: r, setImpaired: parts.SetImpaired,
-		passing: semaphore.NewWeighted(cfg.Budget),
-		started: make(chan struct{}, 1), running: make(chan struct{}), latest: make(map[oci.Digest]*blobSwarm),
+		passThroughBudget: semaphore.NewWeighted(cfg.Budget),
+		started:           make(chan struct{}, 1), running: make(chan struct{}),
+		latest: make(map[oci.Digest]*blobSwarm),
 	}, nil
 }
 
@@ -135,7 +136,7 @@ func (mgr *Manager) swarm(w Want) (s *blobSwarm, err error) {
 	mgr.mu.Lock()
 	defer mgr.mu.Unlock()
 	s = mgr.latest[w.Digest]
-	if s == nil || s.life.hasEnded() || !s.demand.add(w) {
+	if s == nil || s.life.isStopped() || !s.demand.add(w) {
 		if s, err = mgr.startSwarm(w); err != nil {
 			return nil, err
 		}
@@ -176,7 +177,7 @@ func (mgr *Manager) startSwarm(w Want) (*blobSwarm, error) {
 // checkStorable returns blobstore.ErrNotStored if the disk is frozen or recently rejected the blob.
 func (mgr *Manager) checkStorable(d oci.Digest) error {
 	if mgr.store.IsFrozen() {
-		return errDiskHangs
+		return errDiskHung
 	}
 	if _, err := mgr.store.Stat(d); err != nil && mgr.unstorable.Has(d) {
 		return fmt.Errorf("blob %s: %w", d, blobstore.ErrNotStored)
@@ -188,7 +189,7 @@ func (mgr *Manager) checkStorable(d oci.Digest) error {
 func (mgr *Manager) find(d oci.Digest) *blobSwarm {
 	mgr.mu.Lock()
 	defer mgr.mu.Unlock()
-	if s := mgr.latest[d]; s != nil && !s.life.hasEnded() {
+	if s := mgr.latest[d]; s != nil && !s.life.isStopped() {
 		return s
 	}
 	return nil
@@ -237,11 +238,11 @@ func (mgr *Manager) Corrupted(d oci.Digest, i int) {
 	}
 	// The next swarm will reload the blob's state from the store.
 	if s.local.content.IsWhole() || i < 0 {
-		s.life.end(errEnded)
+		s.life.stop(errAborted)
 		return
 	}
 	if s.local.isWhole() {
-		s.life.end(errPieceLost)
+		s.life.stop(errPieceLost)
 		return
 	}
 	if x := s.local.current(); x != nil {
@@ -253,7 +254,7 @@ func (mgr *Manager) Corrupted(d oci.Digest, i int) {
 // from an open file, and announces the change to the blob's owner.
 func (mgr *Manager) Deleted(d oci.Digest) {
 	if s := mgr.find(d); s != nil && s.local.isWhole() {
-		s.life.end(errEnded)
+		s.life.stop(errAborted)
 	}
 	mgr.tracker.BlobChanged(d)
 }

@@ -51,7 +51,7 @@ func newManager(tb testing.TB, size int, disk *baddisk.Disk) (_ *Manager, farm *
 
 	cfg, log := Default(), slog.New(slog.DiscardHandler)
 	cfg.Self = farm.all[0]
-	identity := must(must(certs.New()).Identity(cfg.Self.ID, peers.ProtocolCalls))
+	identity := must(must(certs.New()).Identity(cfg.Self.ID, peers.ProtocolGRPC))
 	network := must(peers.New(peers.Config{Self: cfg.Self}, identity, peers.Options{}, log))
 	tb.Cleanup(network.Close)
 	storeConfig := blobstore.Default(tb.TempDir())

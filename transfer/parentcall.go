@@ -28,7 +28,7 @@ type parentCall struct {
 	rootPath *rootPath
 	local    *localBlob
 	stored   <-chan struct{} // closed once the store has accepted or rejected the blob
-	opened   chan<- bool     // receives the result of isDistant when the stream opens
+	opened   chan<- bool     // receives the result of isCrossZone when the stream opens
 
 	link   *parent
 	stream transferpb.Transfer_RegisterClient
@@ -54,7 +54,7 @@ func (c *parentCall) register(ctx context.Context, without []string, token strin
 	}
 
 	c.rootPath.add(c.link)
-	c.opened <- c.isDistant()
+	c.opened <- c.isCrossZone()
 	ended := make(chan error, 1)
 	c.group.Go(func() {
 		err := c.receive(streamCtx)
@@ -65,7 +65,7 @@ func (c *parentCall) register(ctx context.Context, without []string, token strin
 	return c.report(ctx, ended)
 }
 
-func (c *parentCall) isDistant() bool { return c.parent.Zone != c.cfg.Self.Zone }
+func (c *parentCall) isCrossZone() bool { return c.parent.Zone != c.cfg.Self.Zone }
 
 // open starts the stream and sends the first request: the blob, this node, and the pieces that it has.
 func (c *parentCall) open(ctx context.Context, without []string, token string) error {
@@ -91,7 +91,7 @@ func (c *parentCall) open(ctx context.Context, without []string, token string) e
 	if q.Delegated {
 		q.Neighbours += int32(len(c.rootPath.offeredNeighbours()))
 	} else {
-		q.OtherHolders = int32(c.countNear(c.rootPath.offeredNeighbours(), c.parent.ID))
+		q.OtherHolders = int32(c.countInZone(c.rootPath.offeredNeighbours(), c.parent.ID))
 	}
 	return c.stream.Send(q)
 }
@@ -155,15 +155,15 @@ func (c *parentCall) handle(ctx context.Context, r *transferpb.RegisterReply) er
 	case r.GetError() != nil:
 		err := peers.DecodeError(r.GetError(), c.parent.Label(), c.local.digest)
 		if oci.IsMismatch(err) {
-			c.local.parentCallsListFalse(c.parent.ID)
+			c.local.handleCorruptListReport(c.parent.ID)
 		}
 		return err
 	case r.GetRedirect() != "":
-		return c.moved(r)
+		return c.handleRedirect(r)
 	case c.local.isWhole():
 		return nil
 	case r.GetProgress() != nil:
-		return c.noteHeartbeat(r)
+		return c.recordHeartbeat(r)
 	case r.GetIsInline():
 		return c.receiveInline(ctx, r.GetInline())
 	case r.GetList() != nil:
@@ -184,15 +184,15 @@ func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 	}
 	if err := c.x.AddMidstates(int(r.GetMidstatesFrom()), r.GetMidstates()); err != nil {
 		if c.local.yieldsToParent(c.x.List) {
-			c.local.piecesDoNotLeadToDigest(c.x.List)
+			c.local.rejectCorruptList(c.x.List)
 		}
 		return fmt.Errorf("%w: %w", search.ErrDeclined, err)
 	}
 	if from := int(r.GetMidstatesFrom()); from > 0 {
-		c.local.noteMidstates(c.x.List, from-1+len(r.GetMidstates())/c.local.digest.New().Size())
+		c.local.recordMidstates(c.x.List, from-1+len(r.GetMidstates())/c.local.digest.New().Size())
 	}
 	if len(r.GetMidstates()) > 0 {
-		c.life.meter().Note()
+		c.life.meter().Record()
 	}
 	if offered := append(r.GetNeighbours(), c.rootPath.takeNeighbours()...); len(offered) > 0 {
 		c.x.OfferNeighbours(offered)
@@ -200,12 +200,12 @@ func (c *parentCall) extendSwarm(r *transferpb.RegisterReply) error {
 	return nil
 }
 
-// noteHeartbeat records the progress and the chain of waiting nodes in the parent's heartbeat. It returns a MovedError
-// to this node itself if it must break a cycle of waiting nodes.
-func (c *parentCall) noteHeartbeat(r *transferpb.RegisterReply) error {
+// recordHeartbeat records the progress and the chain of waiting nodes in the parent's heartbeat. It returns a
+// MovedError to this node itself if it must break a cycle of waiting nodes.
+func (c *parentCall) recordHeartbeat(r *transferpb.RegisterReply) error {
 	c.life.meter().Add(codec.DecodeProgress(r.GetProgress()))
-	breaksCycle := c.rootPath.noteChain(c.link, r.GetWaitsFor(), pace{
-		throttled:    r.GetThrottled() || c.isDistant(),
+	breaksCycle := c.rootPath.recordChain(c.link, r.GetWaitsFor(), pace{
+		throttled:    r.GetThrottled() || c.isCrossZone(),
 		slowDownload: r.SlowDownload != nil, downloadRate: r.GetSlowDownload(),
 	})
 	if breaksCycle && !c.local.isRoot() {
@@ -235,9 +235,9 @@ func (c *parentCall) useList(h *transferpb.ListHeader) error {
 	return nil
 }
 
-// moved converts a redirect to a MovedError. It also merges the parent's members, because the redirect may come from
-// another ring.
-func (c *parentCall) moved(r *transferpb.RegisterReply) error {
+// handleRedirect converts a redirect to a MovedError. It also merges the parent's members, because the redirect may
+// come from another ring.
+func (c *parentCall) handleRedirect(r *transferpb.RegisterReply) error {
 	if len(r.GetMembers()) > 0 {
 		c.members.Merge(r.GetMembers())
 	}
@@ -249,7 +249,7 @@ func (c *parentCall) moved(r *transferpb.RegisterReply) error {
 		c.tracker.Forget(c.local.digest, c.parent.ID)
 		c.rootPath.addTried(c.parent.ID)
 	}
-	if slices.Contains(c.blocklist.about(c.local.digest), r.GetRedirect()) {
+	if slices.Contains(c.blocklist.nodesFor(c.local.digest), r.GetRedirect()) {
 		return fmt.Errorf("%w: the request was redirected to a node that previously sent corrupt data",
 			search.ErrDeclined)
 	}
@@ -263,7 +263,7 @@ func (c *parentCall) receiveInline(ctx context.Context, data []byte) error {
 	c.traffic.Origins.Add(d, c.parent.ID, n)
 	c.traffic.AddReceived(n, c.parent.Zone)
 	wait := c.peers.Download.Spend(n)
-	c.life.meter().Add(progress.Report{Moved: time.Now().Add(wait)})
+	c.life.meter().Add(progress.Report{LastProgress: time.Now().Add(wait)})
 	if err := sleep.For(ctx, wait); err != nil {
 		return err
 	}

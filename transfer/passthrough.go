@@ -34,7 +34,7 @@ type passThrough struct {
 
 	index int // index of the piece in data, or -1
 	data  []byte
-	held  int64 // bytes that were acquired from Manager.passing
+	held  int64 // bytes that were acquired from Manager.passThroughBudget
 
 	sender     string    // node that sent the last piece; "" for the upstream
 	upstream   io.Reader // open upstream response, or nil
@@ -108,7 +108,7 @@ func (p *passThrough) loadPiece(ctx context.Context, i int) (err error) {
 		off, n = p.list.Bounds(i)
 	}
 	p.dropPiece()
-	if err := p.manager.passing.Acquire(ctx, n); err != nil {
+	if err := p.manager.passThroughBudget.Acquire(ctx, n); err != nil {
 		return err
 	}
 	p.held = n
@@ -131,7 +131,7 @@ func (p *passThrough) loadPiece(ctx context.Context, i int) (err error) {
 		p.deletePartial()
 		return p.blame(err)
 	}
-	progress.From(ctx).Note()
+	progress.From(ctx).Record()
 	p.index, p.data = i, c.data
 	return nil
 }
@@ -190,7 +190,7 @@ func (p *passThrough) fetch(ctx context.Context, off, n int64) (chunk, error) {
 	p.closeUpstream()
 
 	e, d, hosted := p.manager, p.want.Digest, p.manager.isHosted(p.want.Repository)
-	owner, avoided := e.ownerOf(ctx, d, p.want.access()), e.blocklist.about(d)
+	owner, avoided := e.ownerOf(ctx, d, p.want.access()), e.blocklist.nodesFor(d)
 	var first firstChunk
 	err := e.tracker.RunSearch(ctx, search.Request{
 		Owner: func(view *ring.View, without []string) string {
@@ -257,7 +257,7 @@ func (p *passThrough) closeUpstream() {
 }
 
 func (p *passThrough) dropPiece() {
-	p.manager.passing.Release(p.held)
+	p.manager.passThroughBudget.Release(p.held)
 	p.index, p.data, p.held = -1, nil, 0
 }
 
@@ -290,7 +290,7 @@ func (mgr *Manager) readInOrder(ctx context.Context, w Want, off, n int64) (chun
 // readStored returns n bytes from off, or fewer at the end, of a whole blob in the store.
 func (mgr *Manager) readStored(ctx context.Context, d oci.Digest, off, n int64) (chunk, error) {
 	if mgr.store.IsFrozen() {
-		return chunk{}, errDiskHangs
+		return chunk{}, errDiskHung
 	}
 	blob, err := mgr.store.Open(d)
 	if err != nil {

@@ -22,7 +22,7 @@ func (r *resources) proxy() ingest.OpenFunc {
 	}
 	return func(ctx context.Context, a ingest.Access, d oci.Digest, off, n int64) (ingest.Body, error) {
 		w := Want{Repository: a.Repository, Digest: d, Anonymous: a.Anonymous, node: a.Node, token: a.Token}
-		return r.openThrough(ctx, m, w, off, n)
+		return r.openViaProxy(ctx, m, w, off, n)
 	}
 }
 
@@ -45,8 +45,8 @@ func (r *resources) egressProxy() (proxy member.Member, ok bool) {
 	return proxy, ok
 }
 
-// openThrough is like ingest.Upstream.Blob, but reads through the node proxy.
-func (r *resources) openThrough(
+// openViaProxy is like ingest.Upstream.Blob, but reads through the node proxy.
+func (r *resources) openViaProxy(
 	ctx context.Context, proxy member.Member, w Want, off, n int64,
 ) (ingest.Body, error) {
 	reader := &proxyReader{off: off, end: off + n}
@@ -54,8 +54,8 @@ func (r *resources) openThrough(
 		reader.end = piece.MaxBlobSize
 	}
 	reader.request = func(off, n int64) (chunk, error) {
-		defer progress.From(ctx).Open(timing.GiveUp)()
-		defer progress.From(ctx).Note()
+		defer progress.From(ctx).Open(timing.StallTimeout)()
+		defer progress.From(ctx).Record()
 		return r.requestRange(ctx, proxy, w, transferpb.RangeRequest_MODE_UPSTREAM, off, n)
 	}
 	size, err := reader.fill()

@@ -49,10 +49,10 @@ func (mgr *Manager) Register(stream transferpb.Transfer_RegisterServer) error {
 	defer done()
 	mgr.registrations.Add(1)
 	defer mgr.registrations.Add(-1)
-	mgr.tracker.Heard(q.GetNode().GetId(), q.GetRingHash())
+	mgr.tracker.RecordContact(q.GetNode().GetId(), q.GetRingHash())
 	mgr.tracker.Forget(d, append(q.GetTried(), q.GetNode().GetId())...) // the sender does not have the blob either
 	if q.GetList() != nil && mgr.find(d) == nil {
-		mgr.tracker.AddPart(d, q.GetNode().GetId())
+		mgr.tracker.AddPartialHolder(d, q.GetNode().GetId())
 	}
 	if q.GetRefuted() {
 		mgr.blocklist.refuted.Add(d)
@@ -92,7 +92,7 @@ func (mgr *Manager) swarmFor(
 		return nil, moved, nil
 	}
 	if cannotFetch(q) {
-		mgr.blocklist.unable.Add(suspect{d, q.GetNode().GetId()})
+		mgr.blocklist.unable.Add(blobNode{d, q.GetNode().GetId()})
 	}
 	s, err = mgr.swarm(Want{
 		Repository: repo, Digest: d, Size: max(0, q.GetSize()), Ahead: q.GetAhead(), node: q.GetNode().GetId(),
@@ -165,25 +165,25 @@ func (mgr *Manager) upstreamNodeFor(d oci.Digest, repo oci.Repository, q *transf
 	caller, self := q.GetNode().GetId(), mgr.cfg.Self.ID
 	view := mgr.members.View()
 	owner := view.OwnerWithout(d, slices.Concat(q.GetLost(), mgr.tracker.Lost())...)
-	cameBack := slices.Contains(q.GetTried(), self)
+	alreadyTried := slices.Contains(q.GetTried(), self)
 	// A successor has received no announcements and must query all members. If it does not even know the sender, it may
 	// be missing other new members too, so the sender runs that query instead.
 	_, knowsCaller := mgr.members.Lookup(caller)
 	isSuccessor := owner == self && view.Owner(d) != self
-	if isSuccessor && !knowsCaller && !cameBack && !cannotFetch(q) {
+	if isSuccessor && !knowsCaller && !alreadyTried && !cannotFetch(q) {
 		return caller
 	}
 	if owner != self {
 		// While rings differ, a node may be redirected in a loop, in which case this node locates the blob itself.
-		if cameBack && owner != caller && slices.Contains(q.GetTried(), owner) {
+		if alreadyTried && owner != caller && slices.Contains(q.GetTried(), owner) {
 			return ""
 		}
 		return owner
 	}
 	// No node in this zone wants the blob, so let the caller's zone download it. If that fails, its gateway registers
 	// here again.
-	if m, _ := view.Member(caller); m.Egress && mgr.isInOtherZone(caller) && !mgr.isHosted(repo) && !cameBack {
-		mgr.tracker.AddPart(d, caller)
+	if m, _ := view.Member(caller); m.Egress && mgr.isInOtherZone(caller) && !mgr.isHosted(repo) && !alreadyTried {
+		mgr.tracker.AddPartialHolder(d, caller)
 		return caller
 	}
 	return ""
@@ -194,12 +194,12 @@ func (r *resources) isInOtherZone(node string) bool {
 	return ok && m.Zone != r.cfg.Self.Zone
 }
 
-// countNear counts the nodes that are live members of this zone, excluding this node and except.
-func (r *resources) countNear(nodes []string, except string) (count int) {
+// countInZone counts the nodes that are live members of this zone, excluding this node and except.
+func (r *resources) countInZone(nodes []string, except string) (count int) {
 	for _, id := range nodes {
 		m, ok := r.members.Lookup(id)
-		isNear := ok && m.Alive() && m.Zone == r.cfg.Self.Zone
-		if isNear && id != except && id != r.cfg.Self.ID {
+		inZone := ok && m.Alive() && m.Zone == r.cfg.Self.Zone
+		if inZone && id != except && id != r.cfg.Self.ID {
 			count++
 		}
 	}
@@ -238,7 +238,7 @@ func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest)
 	}
 	if err := r.await(ctx, r.swarm.local.released); err != nil {
 		if _, isCorrupt := errors.AsType[*search.CorruptPeerDataError](err); isCorrupt {
-			err = errEnded // the peer never saw the corrupt list, so it can just register again
+			err = errAborted // the peer never saw the corrupt list, so it can just register again
 		}
 		return sendError(r.stream, err)
 	}
@@ -251,7 +251,7 @@ func (r *registration) serve(ctx context.Context, q *transferpb.RegisterRequest)
 	}
 	defer r.child.Remove()
 	close(r.joined)
-	return r.talk(ctx)
+	return r.sendLoop(ctx)
 }
 
 // await sends heartbeats until step is closed. If the registration is interrupted first, it returns the cause.
@@ -303,7 +303,7 @@ func sendError(stream transferpb.Transfer_RegisterServer, err error) error {
 	if errors.Is(err, blobstore.ErrNotStored) {
 		return stream.Send(&transferpb.RegisterReply{Declined: true})
 	}
-	for _, leaving := range []error{context.Canceled, ErrStopped, errAbandoned, errEnded} {
+	for _, leaving := range []error{context.Canceled, ErrStopped, errAbandoned, errAborted} {
 		if errors.Is(err, leaving) {
 			return status.Error(codes.Unavailable, "leaving")
 		}
@@ -324,7 +324,7 @@ func (r *registration) sendInline(ctx context.Context) error {
 	defer r.manager.buffers.Put(buf)
 	n := int64(len(*buf))
 	if wait := r.manager.peers.Upload.Spend(n); wait > 0 {
-		r.swarm.life.meter().Add(progress.Report{Moved: time.Now().Add(wait)})
+		r.swarm.life.meter().Add(progress.Report{LastProgress: time.Now().Add(wait)})
 		ready := make(chan struct{})
 		timer := time.AfterFunc(wait, func() { close(ready) })
 		defer timer.Stop()
@@ -340,8 +340,8 @@ func (r *registration) sendInline(ctx context.Context) error {
 func (r *registration) join(q *transferpb.RegisterRequest) error {
 	x := r.swarm.local.current()
 	holders := r.manager.otherHolders(r.swarm.digest, "", q)
-	near := max(int(q.GetOtherHolders()), r.manager.countNear(holders, r.node))
-	child, neighbours, err := x.AddChild(q, near)
+	inZone := max(int(q.GetOtherHolders()), r.manager.countInZone(holders, r.node))
+	child, neighbours, err := x.AddChild(q, inZone)
 	if err != nil {
 		return err
 	}
@@ -362,9 +362,9 @@ func (r *registration) newMidstates() *transferpb.RegisterReply {
 	return &transferpb.RegisterReply{MidstatesFrom: int32(from), Midstates: states}
 }
 
-// talk sends a registered node the queued replies, midstates as they become known, and heartbeats, until the
+// sendLoop sends a registered node the queued replies, midstates as they become known, and heartbeats, until the
 // registration ends.
-func (r *registration) talk(ctx context.Context) error {
+func (r *registration) sendLoop(ctx context.Context) error {
 	for {
 		grown := r.x.List.Grown()
 		if reply := r.newMidstates(); len(reply.GetMidstates()) > 0 {
@@ -389,9 +389,9 @@ func (r *registration) talk(ctx context.Context) error {
 		case <-r.handover.done:
 			return sendError(r.stream, &search.MovedError{Node: r.handover.to})
 		case <-r.x.Done():
-			return sendError(r.stream, cmp.Or[error](r.swarm.life.failure(), errEnded))
+			return sendError(r.stream, cmp.Or[error](r.swarm.life.failure(), errAborted))
 		case <-r.child.Replies.Closed():
-			return sendError(r.stream, cmp.Or[error](r.swarm.life.failure(), errEnded))
+			return sendError(r.stream, cmp.Or[error](r.swarm.life.failure(), errAborted))
 		}
 	}
 }
@@ -417,7 +417,7 @@ func (r *registration) readReports(release func()) {
 		}
 		select {
 		case <-r.joined:
-			r.child.NoteReport(q)
+			r.child.HandleReport(q)
 			if q.GetComplete() {
 				r.manager.tracker.AddHolder(r.swarm.digest, r.node)
 			}

@@ -51,9 +51,9 @@ func newResources(cfg Config, parts Parts, log *slog.Logger) *resources {
 	r := &resources{
 		cfg: cfg, store: parts.Store, peers: parts.Peers, members: parts.Members, log: log,
 		tracker: parts.Tracker, hosted: parts.Hosted, credentials: parts.Credentials, connections: parts.Connections,
-		trials:     trialGate{turn: semaphore.NewWeighted(1)},
+		trials:     trialGate{sem: semaphore.NewWeighted(1)},
 		diskFailed: make(chan struct{}, 1),
-		blocklist:  newBlocklist(parts.Tracker), unstorable: recent.NewSet[oci.Digest](timing.Remember),
+		blocklist:  newBlocklist(parts.Tracker), unstorable: recent.NewSet[oci.Digest](timing.HintTTL),
 		traffic: traffic.New(cfg.Self.Zone),
 	}
 	r.upstreams = ingest.New(cfg.Budget, ingest.Parts{
@@ -118,7 +118,7 @@ func (mgr *Manager) Stats() Stats {
 		Scatters: c.Scatters.Load(), Busy: c.Busy.Load(),
 		Duplicates: c.Duplicates.Load(), Mismatches: c.Mismatches.Load(), FalseLists: c.FalseLists.Load(),
 		Trials: c.Trials.Load(), Takeovers: c.Takeovers.Load(), PassedThrough: c.PassedThrough.Load(),
-		Fallbacks: mgr.tracker.Fallbacks(), Lost: network.Lost, RefusedConnections: network.Refused,
+		Fallbacks: mgr.tracker.Fallbacks(), Lost: network.Lost, RefusedConnections: network.Rejected,
 		Registrations: int(mgr.registrations.Load()),
 	}
 	for _, b := range mgr.swarms() {

@@ -9,8 +9,8 @@ import (
 	"github.com/pullonce/pullonce/transfer/exchange"
 )
 
-// maxWaits limits the chain of waiting nodes that a node reports.
-const maxWaits = 16
+// maxWaitChain limits the chain of waiting nodes that a node reports.
+const maxWaitChain = 16
 
 // A rootPath is a node's view of its path to the swarm's root, the node that is downloading from the upstream or has
 // the whole blob.
@@ -34,8 +34,8 @@ type parent struct {
 	more  chan struct{}           // signalled when this node needs more neighbours
 
 	// Guarded by rootPath.mu.
-	waits []string // nodes the parent is waiting for, nearest first
-	pace  pace
+	waitsFor []string // nodes the parent is waiting for, nearest first
+	pace     pace
 }
 
 // A pace explains why pieces arrive slowly from the root. The zero value means that no cause is known.
@@ -66,13 +66,13 @@ func (r *rootPath) remove(p *parent) {
 }
 
 // leave cancels the registration with node id and reports whether it existed.
-func (r *rootPath) leave(id string, why error) bool {
+func (r *rootPath) leave(id string, cause error) bool {
 	p := r.find(id)
 	if p == nil {
 		return false
 	}
 	r.remove(p)
-	p.leave(why)
+	p.leave(cause)
 	return true
 }
 
@@ -94,8 +94,8 @@ func (r *rootPath) chain() (ids []string, _ pace) {
 		return nil, pace{}
 	}
 	newest := r.parents[len(r.parents)-1]
-	ids = append([]string{newest.id}, newest.waits...)
-	return ids[:min(len(ids), maxWaits)], newest.pace
+	ids = append([]string{newest.id}, newest.waitsFor...)
+	return ids[:min(len(ids), maxWaitChain)], newest.pace
 }
 
 // parent returns the ID of the newest parent, or "" if there is none.
@@ -106,18 +106,18 @@ func (r *rootPath) parent() string {
 	return ""
 }
 
-// noteChain records a parent's reported path to the root. While rings differ, nodes may wait for each other in a cycle.
-// noteChain reports whether this node has the lowest ID in such a cycle and must therefore break it.
-func (r *rootPath) noteChain(p *parent, waits []string, current pace) (breaksCycle bool) {
-	waits = waits[:min(len(waits), maxWaits)]
-	if i := slices.Index(waits, r.self); i >= 0 {
-		waits = waits[:i+1]
-		breaksCycle = min(p.id, slices.Min(waits)) == r.self
+// recordChain records a parent's reported path to the root. While rings differ, nodes may wait for each other in a
+// cycle. recordChain reports whether this node has the lowest ID in such a cycle and must therefore break it.
+func (r *rootPath) recordChain(p *parent, waitsFor []string, current pace) (breaksCycle bool) {
+	waitsFor = waitsFor[:min(len(waitsFor), maxWaitChain)]
+	if i := slices.Index(waitsFor, r.self); i >= 0 {
+		waitsFor = waitsFor[:i+1]
+		breaksCycle = min(p.id, slices.Min(waitsFor)) == r.self
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if !slices.Equal(p.waits, waits) || p.pace != current {
-		p.waits, p.pace = waits, current
+	if !slices.Equal(p.waitsFor, waitsFor) || p.pace != current {
+		p.waitsFor, p.pace = waitsFor, current
 		r.broadcast()
 	}
 	return breaksCycle

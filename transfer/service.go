@@ -115,7 +115,7 @@ func (mgr *Manager) Exchange(stream transferpb.Transfer_ExchangeServer) error {
 }
 
 // servingSwarm returns the swarm for a blob requested by a peer, starting a serve-only swarm if the blob is wholly or
-// partly on disk. It waits up to timing.MaxPatience for the piece list, which the peer may have received first. It
+// partly on disk. It waits up to timing.MaxHedgeDelay for the piece list, which the peer may have received first. It
 // returns nil if the blob is unknown or the wait fails.
 func (mgr *Manager) servingSwarm(ctx context.Context, digest string) *blobSwarm {
 	d, err := oci.ParseDigest(digest)
@@ -133,7 +133,7 @@ func (mgr *Manager) servingSwarm(ctx context.Context, digest string) *blobSwarm 
 		}
 		s.demand.release()
 	}
-	ctx, cancel := context.WithTimeout(ctx, timing.MaxPatience)
+	ctx, cancel := context.WithTimeout(ctx, timing.MaxHedgeDelay)
 	defer cancel()
 	if s.life.await(ctx, s.local.listed) != nil {
 		return nil

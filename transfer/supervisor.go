@@ -11,12 +11,12 @@ import (
 )
 
 const (
-	// crawlRate is the rate, in bytes per second, below which a node waiting for pieces also tries the successor. With
-	// a higher threshold, a busy LAN or a distant upstream would trigger futile trials.
-	crawlRate = 4 << 20
-	// minCrawlBytes is the minimum sample size for measuring a rate. A source that sends nothing is treated as
+	// slowRateThreshold is the rate, in bytes per second, below which a node waiting for pieces also tries the
+	// successor. With a higher threshold, a busy LAN or a distant upstream would trigger futile trials.
+	slowRateThreshold = 4 << 20
+	// minRateSampleBytes is the minimum sample size for measuring a rate. A source that sends nothing is treated as
 	// unresponsive or stalled instead.
-	minCrawlBytes = 64 << 10
+	minRateSampleBytes = 64 << 10
 )
 
 // supervise runs periodic work until ctx is done. It triggers a check of each swarm about every timing.Tick, so that
@@ -40,7 +40,7 @@ func (mgr *Manager) supervise(ctx context.Context) {
 			announced = impaired
 			mgr.setImpaired(impaired)
 		}
-		if time.Since(lastCleanUp) >= timing.Remember {
+		if time.Since(lastCleanUp) >= timing.HintTTL {
 			lastCleanUp = time.Now()
 			mgr.closeUnused()
 		}
@@ -51,9 +51,9 @@ func (mgr *Manager) supervise(ctx context.Context) {
 // awaitTick blocks until the next check is due. It records the timer's latency as a measure of CPU contention.
 func (mgr *Manager) awaitTick(ctx context.Context, isIdle bool) {
 	// Check less often on a busy host, because each wake-up takes CPU from the nodes this node is waiting for.
-	period, started := max(timing.Tick, mgr.peers.Patience()/4, mgr.peers.CPUDelay()/4), (<-chan struct{})(nil)
+	period, started := max(timing.Tick, mgr.peers.HedgeDelay()/4, mgr.peers.CPUDelay()/4), (<-chan struct{})(nil)
 	if isIdle {
-		period, started = timing.Remember, mgr.started
+		period, started = timing.HintTTL, mgr.started
 	}
 	due := time.Now().Add(period)
 	select {
@@ -61,13 +61,13 @@ func (mgr *Manager) awaitTick(ctx context.Context, isIdle bool) {
 	case <-started:
 	case <-mgr.diskFailed:
 	case <-time.After(period):
-		mgr.peers.NotePause(time.Since(due))
+		mgr.peers.RecordPause(time.Since(due))
 	}
 }
 
-// A crawlWatch measures throughput while this node waits for pieces that the root has already downloaded. A slow
+// A peerRateMonitor measures throughput while this node waits for pieces that the root has already downloaded. A slow
 // upstream does not cause such waits, because each piece is available immediately after its midstate.
-type crawlWatch struct {
+type peerRateMonitor struct {
 	since    time.Time // zero while no such piece is missing
 	received int64     // total bytes received at that time, across all blobs
 }
@@ -75,60 +75,60 @@ type crawlWatch struct {
 // measure returns the download rate since its last result, in bytes per second, and whether it is too slow. It returns
 // 0, false if the sample is still too small or this node has caught up with the root. The rate covers all blobs,
 // because they share the network link.
-func (w *crawlWatch) measure(r *resources, x *exchange.Exchange) (rate float64, crawls bool) {
+func (w *peerRateMonitor) measure(r *resources, x *exchange.Exchange) (rate float64, isSlow bool) {
 	if !x.LagsBehindRoot() {
-		*w = crawlWatch{}
+		*w = peerRateMonitor{}
 		return 0, false
 	}
-	now := crawlWatch{since: time.Now(), received: r.peers.Received() + r.traffic.UpstreamBytes.Load()}
+	now := peerRateMonitor{since: time.Now(), received: r.peers.Received() + r.traffic.UpstreamBytes.Load()}
 	if w.since.IsZero() {
 		*w = now
 	}
 	before := *w
-	waited, patience := now.since.Sub(before.since), timing.MinPatience+r.peers.CPUDelay()
-	if waited < patience || now.received-before.received < minCrawlBytes {
+	waited, timeout := now.since.Sub(before.since), timing.MinHedgeDelay+r.peers.CPUDelay()
+	if waited < timeout || now.received-before.received < minRateSampleBytes {
 		return 0, false
 	}
 	*w = now
 	rate = float64(now.received-before.received) / waited.Seconds()
-	isNearlyDone := float64(x.MissingBytes()) < rate*patience.Seconds()
-	return rate, rate < crawlRate && !isNearlyDone
+	isNearlyDone := float64(x.MissingBytes()) < rate*timeout.Seconds()
+	return rate, rate < slowRateThreshold && !isNearlyDone
 }
 
 // minTrialRemainder is the minimum remaining download time that justifies a trial. A trial runs for a second, so it
 // adds at most 5% on a link shared by all hosts.
 const minTrialRemainder = 20 * time.Second
 
-// A downloadWatch measures a root's download from the upstream.
-type downloadWatch struct {
-	pace          pace      // the latest result
-	since, moved  time.Time // when the measurement began, and when a byte last arrived
-	before, bytes int64     // Flow.Bytes at those times
+// A downloadMonitor measures a root's download from the upstream.
+type downloadMonitor struct {
+	pace                pace      // the latest result
+	since, lastProgress time.Time // when the measurement began, and when a byte last arrived
+	before, bytes       int64     // Flow.Bytes at those times
 }
 
 // measure updates w.pace. remaining is the number of bytes left to download, and patience is the measurement interval.
-func (w *downloadWatch) measure(flow ingest.Flow, remaining int64, patience time.Duration) {
+func (w *downloadMonitor) measure(flow ingest.Flow, remaining int64, timeout time.Duration) {
 	now, bytes := time.Now(), flow.Bytes
-	restart := downloadWatch{since: now, moved: now, before: bytes, bytes: bytes}
-	isSilent := w.pace == pace{slowDownload: true}
-	hasMoved := bytes > w.bytes
-	isFast := float64(bytes-w.before) >= crawlRate*patience.Seconds()
+	restart := downloadMonitor{since: now, lastProgress: now, before: bytes, bytes: bytes}
+	isUnresponsive := w.pace == pace{slowDownload: true}
+	hasProgressed := bytes > w.bytes
+	isFast := float64(bytes-w.before) >= slowRateThreshold*timeout.Seconds()
 	if w.since.IsZero() { // earlier requests may have shown a broken path already
-		restart.moved = now.Add(-flow.Silence)
+		restart.lastProgress = now.Add(-flow.UnresponsiveFor)
 	}
-	if w.since.IsZero() || isFast || (isSilent && hasMoved) {
+	if w.since.IsZero() || isFast || (isUnresponsive && hasProgressed) {
 		*w = restart
 		return
 	}
-	if hasMoved {
-		w.moved, w.bytes = now, bytes
+	if hasProgressed {
+		w.lastProgress, w.bytes = now, bytes
 	}
 	switch took := now.Sub(w.since); {
-	case now.Sub(w.moved) >= patience:
+	case now.Sub(w.lastProgress) >= timeout:
 		w.pace = pace{slowDownload: true}
-	case took >= patience:
+	case took >= timeout:
 		rate := max(1, float64(bytes-w.before)/took.Seconds())
-		restart.moved = w.moved
+		restart.lastProgress = w.lastProgress
 		if float64(remaining) > rate*minTrialRemainder.Seconds() {
 			restart.pace = pace{slowDownload: true, downloadRate: int64(rate)}
 		}

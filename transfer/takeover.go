@@ -21,9 +21,9 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// continueWith resumes a download from the partial copies in found. It adopts the piece list with the most midstates
+// resumeFrom resumes a download from the partial copies in found. It adopts the piece list with the most midstates
 // and connects to the holders.
-func (b *localBlob) continueWith(found []tracker.Holding) error {
+func (b *localBlob) resumeFrom(found []tracker.Holding) error {
 	if len(b.tracker.Distrusted(b.digest)) > 0 {
 		// A corrupt list may have spread through the swarm. Start over rather than inherit it from each node in turn.
 		return nil
@@ -67,16 +67,16 @@ func (b *localBlob) continueWith(found []tracker.Holding) error {
 			elsewhere.Set(i)
 		}
 	}
-	x.SetElsewhere(elsewhere)
+	x.SetPeerPieces(elsewhere)
 	b.log.Info("taking over a download from another node",
 		slog.Int("midstates", best.Known()), slog.Int("nodes", len(nodes)))
 	x.Connect(nodes)
 	return nil
 }
 
-// leftBehind returns the nodes that this one replaces: the ring's owner if the search has skipped it, and the root of a
-// swarm that this node is still registered in.
-func (s *blobSwarm) leftBehind(a search.Attempt) []string {
+// replacedNodes returns the nodes that this one replaces: the ring's owner if the search has skipped it, and the root
+// of a swarm that this node is still registered in.
+func (s *blobSwarm) replacedNodes(a search.Attempt) []string {
 	if !s.hasEgress() && !s.demand.IsHosted() { // without egress, this node cannot replace another
 		return nil
 	}
@@ -105,7 +105,7 @@ func (s *blobSwarm) announceTakeOver(id string, outrun bool) {
 	s.group.Go(func() {
 		for {
 			m, ok := s.members.Lookup(id)
-			if !ok || m.State == member.Left || s.sendTakeOver(s.node, m, request) == nil {
+			if !ok || m.State == member.Left || s.sendTakeOver(s.nodeCtx, m, request) == nil {
 				return
 			}
 			if sleep.For(s.life.ctx, timing.Heartbeat) != nil || !s.local.isRoot() {
@@ -120,7 +120,7 @@ func (r *resources) sendTakeOver(ctx context.Context, to member.Member, request 
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, timing.Silence)
+	ctx, cancel := context.WithTimeout(ctx, timing.IdleTimeout)
 	defer cancel()
 	_, err = transferpb.NewTransferClient(conn).TakeOver(ctx, request)
 	return err
@@ -135,7 +135,7 @@ func (mgr *Manager) TakeOver(ctx context.Context, q *transferpb.TakeOverRequest)
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, "malformed digest")
 	}
-	mgr.tracker.AddPart(d, q.GetNode())
+	mgr.tracker.AddPartialHolder(d, q.GetNode())
 	if s := mgr.find(d); s != nil {
 		reader := s.reader.Load()
 		if reader != nil {

@@ -23,20 +23,20 @@ import (
 // and that the delay persists (ADR 45).
 
 const (
-	// trialGain is how many times faster than the swarm the upstream must be for a successor to take over. A second
-	// connection on a shared network link gets at most as much as the first.
-	trialGain = 3
+	// minTrialSpeedup is how many times faster than the swarm the upstream must be for a successor to take over. A
+	// second connection on a shared network link gets at most as much as the first.
+	minTrialSpeedup = 3
 	// confirmTime is how long a swarm must stay slow before a trial.
 	confirmTime = 3 * time.Second
-	// maxWriteTime is the time it takes to write blockSize bytes at crawlRate.
-	maxWriteTime = time.Second * blockSize / crawlRate
+	// maxWriteTime is the time it takes to write blockSize bytes at slowRateThreshold.
+	maxWriteTime = time.Second * blockSize / slowRateThreshold
 )
 
 var errTrialLost = errors.New("the upstream is not significantly faster than peers")
 
-// tryUpstream runs a trial, or returns search.ErrNoTrial. If the upstream is clearly faster than the swarm, this node
+// runTrial runs a trial, or returns search.ErrNoTrial. If the upstream is clearly faster than the swarm, this node
 // takes over from the slow nodes. Otherwise the download is cancelled with errTrialLost.
-func (s *blobSwarm) tryUpstream(ctx context.Context, delay search.Delay, slow []string) error {
+func (s *blobSwarm) runTrial(ctx context.Context, delay search.Delay, slow []string) error {
 	if s.trials.isPaused(delay) || !s.confirmDelay(ctx, delay) {
 		return search.ErrNoTrial
 	}
@@ -65,9 +65,9 @@ func (s *blobSwarm) tryUpstream(ctx context.Context, delay search.Delay, slow []
 	defer cancel(nil)
 	// The last piece cancels ctx just before the reader counts it, so use a separate context.
 	reading, readEnded := context.WithCancel(context.WithoutCancel(ctx))
-	var judge sync.WaitGroup
-	judge.Go(func() {
-		won := s.judgeTrial(reading, delay, reader)
+	var evaluation sync.WaitGroup
+	evaluation.Go(func() {
+		won := s.evaluateTrial(reading, delay, reader)
 		end(won || s.local.isWhole()) // a trial cut short by the blob's completion is not a loss
 		if won {
 			reader.SetTrial(false)
@@ -83,7 +83,7 @@ func (s *blobSwarm) tryUpstream(ctx context.Context, delay search.Delay, slow []
 	})
 	err = s.readUpstream(ctx, claim, reader)
 	readEnded()
-	judge.Wait()
+	evaluation.Wait()
 	return err
 }
 
@@ -95,12 +95,12 @@ func (s *blobSwarm) confirmDelay(ctx context.Context, delay search.Delay) bool {
 		return false
 	}
 	if delay.IsUpstreamUnresponsive() {
-		start, patience := time.Now(), min(timing.MinPatience+4*writeTime+s.peers.CPUDelay(), timing.MaxPatience)
-		return s.awaitDelay(ctx, delay, patience) && !s.life.meter().Report().Moved.After(start)
+		start, timeout := time.Now(), min(timing.MinHedgeDelay+4*writeTime+s.peers.CPUDelay(), timing.MaxHedgeDelay)
+		return s.awaitDelay(ctx, delay, timeout) && !s.life.meter().Report().LastProgress.After(start)
 	}
 
-	before, inAllBefore := s.deliveredBytes(delay), s.traffic.ReceivedBytes.Load()
-	if !s.awaitDelay(ctx, delay, confirmTime) || writeTime > maxWriteTime || s.peers.IsShortOfCPU() {
+	before, totalBefore := s.deliveredBytes(delay), s.traffic.ReceivedBytes.Load()
+	if !s.awaitDelay(ctx, delay, confirmTime) || writeTime > maxWriteTime || s.peers.IsCPUStarved() {
 		return false
 	}
 	delivered := s.deliveredBytes(delay) - before
@@ -108,9 +108,9 @@ func (s *blobSwarm) confirmDelay(ctx context.Context, delay search.Delay) bool {
 		return false // waiting is cheaper than a second download
 	}
 	if !delay.InDownload { // all blobs share this node's network link
-		delivered = s.traffic.ReceivedBytes.Load() - inAllBefore
+		delivered = s.traffic.ReceivedBytes.Load() - totalBefore
 	}
-	limit := min(2*delay.Rate, crawlRate) * confirmTime.Seconds()
+	limit := min(2*delay.Rate, slowRateThreshold) * confirmTime.Seconds()
 	return float64(delivered-blockSize) <= limit // one piece may have been nearly complete before
 }
 
@@ -122,7 +122,7 @@ func (s *blobSwarm) awaitDelay(ctx context.Context, delay search.Delay, duration
 		if sleep.For(ctx, step) != nil || !s.isDelayed(delay) {
 			return false
 		}
-		s.peers.NotePause(time.Since(due))
+		s.peers.RecordPause(time.Since(due))
 	}
 	return true
 }
@@ -148,13 +148,13 @@ func (s *blobSwarm) deliveredBytes(delay search.Delay) int64 {
 	return s.traffic.Origins.PeerBytes(s.digest)
 }
 
-// judgeTrial blocks until a trial is decided and reports whether this node won. ctx is cancelled when the trial's
+// evaluateTrial blocks until a trial is decided and reports whether this node won. ctx is cancelled when the trial's
 // download stops.
 //
 // It compares the pieces that the trial has verified and stored with the pieces that the swarm delivered in the same
 // period. The raw byte count serves only to abandon a hopeless trial early, because a single piece takes a long time on
 // a slow link.
-func (s *blobSwarm) judgeTrial(ctx context.Context, delay search.Delay, reader *ingest.Reader) (won bool) {
+func (s *blobSwarm) evaluateTrial(ctx context.Context, delay search.Delay, reader *ingest.Reader) (won bool) {
 	before := s.deliveredBytes(delay)
 	for {
 		isOver := sleep.For(ctx, timing.Tick) != nil
@@ -166,12 +166,12 @@ func (s *blobSwarm) judgeTrial(ctx context.Context, delay search.Delay, reader *
 			before = s.deliveredBytes(delay)
 		}
 		stored, delivered := reader.Stored(), s.deliveredBytes(delay)-before
-		isPromising := float64(arrived) > trialGain*delay.Rate*took.Seconds()
-		isUndecided := took < timing.MinPatience || (isPromising && stored == 0)
+		isPromising := float64(arrived) > minTrialSpeedup*delay.Rate*took.Seconds()
+		isUndecided := took < timing.MinHedgeDelay || (isPromising && stored == 0)
 		if isUndecided && !isOver {
 			continue
 		}
-		won = isPromising && stored > trialGain*delivered
+		won = isPromising && stored > minTrialSpeedup*delivered
 		s.log.Info("tried the upstream as an alternative source because the download from peers was slow",
 			slog.String("peer", delay.Node), slog.Bool("faster", won),
 			slog.Int64("swarm_bytes", delivered), slog.Int64("upstream_bytes", stored))
@@ -182,13 +182,13 @@ func (s *blobSwarm) judgeTrial(ctx context.Context, delay search.Delay, reader *
 // A trialGate serializes a node's trials and enforces a pause after a lost trial. Neither restriction applies if the
 // root is receiving no data, because little can then be downloaded twice.
 type trialGate struct {
-	turn     *semaphore.Weighted
+	sem      *semaphore.Weighted
 	lastLost atomic.Pointer[time.Time]
 }
 
 func (g *trialGate) isPaused(delay search.Delay) bool {
 	lost := g.lastLost.Load()
-	return !delay.IsUpstreamUnresponsive() && lost != nil && time.Since(*lost) < timing.TrialPause
+	return !delay.IsUpstreamUnresponsive() && lost != nil && time.Since(*lost) < timing.TrialBackoff
 }
 
 // begin waits for earlier trials and reports whether a new trial may start. If so, the caller must call end.
@@ -196,17 +196,17 @@ func (g *trialGate) begin(ctx context.Context, delay search.Delay) (end func(won
 	if delay.IsUpstreamUnresponsive() {
 		return func(bool) {}, true
 	}
-	if g.turn.Acquire(ctx, 1) != nil {
+	if g.sem.Acquire(ctx, 1) != nil {
 		return nil, false
 	}
 	if g.isPaused(delay) {
-		g.turn.Release(1)
+		g.sem.Release(1)
 		return nil, false
 	}
 	return func(won bool) {
 		if !won {
 			g.lastLost.Store(new(time.Now()))
 		}
-		g.turn.Release(1)
+		g.sem.Release(1)
 	}, true
 }

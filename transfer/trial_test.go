@@ -20,7 +20,7 @@ func TestABusyHostStartsNoTrialBecauseOfARate(t *testing.T) {
 	}{
 		"a quiet host":                       {rootRate: 1000, want: true},
 		"short of CPU":                       {rootRate: 1000, pause: 200 * time.Millisecond},
-		"a slow disk":                        {rootRate: 1000, diskRate: crawlRate / 2},
+		"a slow disk":                        {rootRate: 1000, diskRate: slowRateThreshold / 2},
 		"short of CPU, beside a silent root": {pause: 200 * time.Millisecond, want: true},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -29,7 +29,7 @@ func TestABusyHostStartsNoTrialBecauseOfARate(t *testing.T) {
 				mgr, _ := newManager(t, 2, disk)
 				s := newBlobSwarm(t.Context(), mgr.resources, oci.FromBytes(oci.SHA256, nil))
 				s.rootPath.add(&parent{id: "n1", pace: pace{slowDownload: true, downloadRate: c.rootRate}})
-				mgr.peers.NotePause(c.pause)
+				mgr.peers.RecordPause(c.pause)
 				disk.Limit(c.diskRate)
 
 				delay := search.Delay{Node: "n1", Rate: float64(c.rootRate), InDownload: true}

@@ -34,7 +34,7 @@ type app struct {
 	timeout         time.Duration // limit for the whole command; 0 means no limit
 
 	client         *adminclient.Client // for the node selected by the flags or the environment
-	named          func(string) string // replaces host IDs with names; see nameHosts
+	withHostNames  func(string) string // replaces host IDs with names; see hostNameReplacer
 	stdout, stderr io.Writer
 }
 
@@ -118,7 +118,7 @@ func (a *app) command(f func(ctx context.Context, args []string) error) func(*co
 			ctx, cancel = context.WithTimeout(ctx, a.timeout)
 			defer cancel()
 		}
-		a.named = a.nameHosts(ctx)
+		a.withHostNames = a.hostNameReplacer(ctx)
 		err := f(ctx, args)
 		if _, ok := errors.AsType[*exitError](err); ok || err == nil {
 			return err
@@ -134,8 +134,8 @@ func (a *app) command(f func(ctx context.Context, args []string) error) func(*co
 			}
 			return &exitError{exitUnreachable, err}
 		}
-		refused, ok := errors.AsType[*adminapi.Error](err)
-		notAllowed := ok && (refused.Status == http.StatusForbidden || refused.Status == http.StatusUnauthorized)
+		apiErr, ok := errors.AsType[*adminapi.Error](err)
+		notAllowed := ok && (apiErr.Status == http.StatusForbidden || apiErr.Status == http.StatusUnauthorized)
 		overHTTP := a.client.RequireSocket() != nil
 		if overHTTP && (notAllowed || errors.Is(err, adminclient.ErrNeedsSocket)) {
 			err = fmt.Errorf("%w; use sudo or --socket to connect through the node's Unix socket, "+

@@ -63,7 +63,7 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 	}
 	if len(r.Blocks) == 0 {
 		if to == "" {
-			return a.refuseBlock(ctx, r.Pins)
+			return a.rejectBlock(ctx, r.Pins)
 		}
 		if late = a.rollBackAll(ctx, r.Pins, to); late != nil && !errors.Is(late, errDegraded) {
 			if errors.Is(late, errSameDigest) {
@@ -86,8 +86,8 @@ func (a *app) block(ctx context.Context, q imageapi.Request, to string) error {
 	return cmp.Or(a.print(r, blockedText(r.Result)+a.hostWarnings(r.Failed)), late, degradedIf(len(r.Failed) > 0))
 }
 
-// refuseBlock prints each pinned tag's history and returns a usage error that asks for --to or --no-rollback.
-func (a *app) refuseBlock(ctx context.Context, pins []imageapi.Pin) error {
+// rejectBlock prints each pinned tag's history and returns a usage error that asks for --to or --no-rollback.
+func (a *app) rejectBlock(ctx context.Context, pins []imageapi.Pin) error {
 	for _, pin := range pins {
 		r, err := a.imageCommand(ctx, imageapi.History, imageapi.Request{Images: []string{pin.Name.String()}})
 		if err == nil {
@@ -198,7 +198,7 @@ func (a *app) inspectedBlockText(r imageapi.Result) string {
 	}
 	var hosts []string
 	for _, id := range r.RunsOn {
-		hosts = append(hosts, printable(a.named(id)))
+		hosts = append(hosts, printable(a.withHostNames(id)))
 	}
 	slices.Sort(hosts)
 	if len(hosts) == 0 {

@@ -36,15 +36,16 @@ func (a *app) catalogStatus(ctx context.Context, _ []string) error {
 	if err != nil {
 		return err
 	}
-	return cmp.Or(a.print(s, catalogText(s, a.named, useColour(a.stdout))), degradedIf(s.Degraded))
+	return cmp.Or(a.print(s, catalogText(s, a.withHostNames, useColour(a.stdout))), degradedIf(s.Degraded))
 }
 
 // catalogText formats the state of the catalog: a summary, a table of the voters, the problems, and
 // advice for the operator. colour highlights the problems.
-func catalogText(s adminapi.CatalogStatus, named func(id string) string, colour bool) string {
+func catalogText(s adminapi.CatalogStatus, withHostNames func(id string) string, colour bool) string {
 	var out strings.Builder
-	out.WriteString(printable(named(catalogLine(s))) + "\n")
-	out.WriteString(printable(fmt.Sprintf("node %s: %s, applied index %d", named(s.Self), s.State, s.Applied)) + "\n")
+	out.WriteString(printable(withHostNames(catalogLine(s))) + "\n")
+	self := withHostNames(s.Self)
+	out.WriteString(printable(fmt.Sprintf("node %s: %s, applied index %d", self, s.State, s.Applied)) + "\n")
 	if len(s.Voters) > 0 {
 		out.WriteString("\n" + voterTable(s).String())
 	}

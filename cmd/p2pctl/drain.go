@@ -13,10 +13,10 @@ import (
 )
 
 const (
-	// drainPoll is the interval at which the progress of a drain is polled.
-	drainPoll = 250 * time.Millisecond
-	// drainSilence is how long a draining node may be unresponsive before the command fails.
-	drainSilence = 30 * time.Second
+	// drainPollInterval is the interval at which the progress of a drain is polled.
+	drainPollInterval = 250 * time.Millisecond
+	// drainResponseTimeout is how long a draining node may be unresponsive before the command fails.
+	drainResponseTimeout = 30 * time.Second
 )
 
 func newNodeDrain(a *app) *cobra.Command {
@@ -63,7 +63,7 @@ func (a *app) cancelDrain(ctx context.Context, id string) error {
 	if err != nil {
 		return err
 	}
-	return a.print(d, printable(fmt.Sprintf("node %s is in service", a.named(d.Node)))+"\n")
+	return a.print(d, printable(fmt.Sprintf("node %s is in service", a.withHostNames(d.Node)))+"\n")
 }
 
 // drainNode starts draining a node and, if wait is set, blocks until its host can be shut down. An empty id means the
@@ -76,20 +76,20 @@ func (a *app) drainNode(ctx context.Context, id string, wait bool) error {
 	if !wait {
 		return a.print(d,
 			printable(fmt.Sprintf(
-				"node %s is draining: run p2pctl node drain to wait until it finishes", a.named(d.Node)))+"\n")
+				"node %s is draining: run p2pctl node drain to wait until it finishes", a.withHostNames(d.Node)))+"\n")
 	}
 	if d, err = a.awaitDrain(ctx, id, d); err != nil {
 		return err
 	}
 	if d.Failed != "" {
-		return fmt.Errorf("node %s stays in service: %s", a.named(d.Node), a.named(d.Failed))
+		return fmt.Errorf("node %s stays in service: %s", a.withHostNames(d.Node), a.withHostNames(d.Failed))
 	}
 	if !d.Drained {
 		return fmt.Errorf("node %s is back in service: the drain was cancelled, or p2pd restarted",
-			a.named(d.Node))
+			a.withHostNames(d.Node))
 	}
 	return a.print(d,
-		printable(fmt.Sprintf("node %s is out of service: its host can be shut down", a.named(d.Node)))+"\n")
+		printable(fmt.Sprintf("node %s is out of service: its host can be shut down", a.withHostNames(d.Node)))+"\n")
 }
 
 // awaitDrain polls until the drain d completes, fails or is cancelled, and returns its final state.
@@ -102,13 +102,13 @@ func (a *app) awaitDrain(ctx context.Context, id string, d adminapi.NodeDrain) (
 			shown = d.Waiting
 			a.inform("waiting until %s", shown)
 		}
-		if err := sleep.For(ctx, drainPoll); err != nil {
+		if err := sleep.For(ctx, drainPollInterval); err != nil {
 			return d, err
 		}
-		next, err := a.client.Drained(ctx, id, a.queryTimeout())
+		next, err := a.client.DrainProgress(ctx, id, a.queryTimeout())
 		if err == nil {
 			d, lastResponse = next, time.Now()
-		} else if time.Since(lastResponse) > drainSilence {
+		} else if time.Since(lastResponse) > drainResponseTimeout {
 			return d, err
 		}
 	}

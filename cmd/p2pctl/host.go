@@ -177,11 +177,11 @@ type setupPlan struct {
 	effects []string
 	done    string                      // success message
 	routes  func() []engineconfig.Route // returns the routes that apply detected; may be nil
-	// unreached lists the upstreams that the farm cannot reach. failure is set if one of them is explicitly configured
-	// and the engine can reach it with its own settings.
-	unreached []engineconfig.Unreached
-	failure   error
-	skipped   []engineconfig.Route // registries that keep their existing mirror
+	// unreachable lists the upstreams that the farm cannot reach. failure is set if one of them is explicitly
+	// configured and the engine can reach it with its own settings.
+	unreachable []engineconfig.UnreachableUpstream
+	failure     error
+	skipped     []engineconfig.Route // registries that keep their existing mirror
 	// restartsDocker indicates that the effects apply even if no file changes.
 	restartsDocker bool
 }
@@ -220,7 +220,7 @@ func (a *app) mirrorSetup(
 		routes, err = e.Apply(ctx, m, changes)
 		if m.NotRunning { // without a test pull, routes through the farm are unverified
 			routes = slices.DeleteFunc(routes, func(r engineconfig.Route) bool {
-				return r.Reach != engineconfig.NotAtAll
+				return r.Reach != engineconfig.BypassesFarm
 			})
 		}
 		return err
@@ -249,8 +249,8 @@ func (a *app) reservePorts(ctx context.Context, m engineconfig.Mirror) error {
 func (a *app) checkUpstreams(
 	ctx context.Context, e engineconfig.Engine, m engineconfig.Mirror, withProxy bool,
 ) (_ engineconfig.Mirror, plan setupPlan, err error) {
-	plan.unreached, err = e.CheckUpstreams(ctx, m, withProxy)
-	for _, u := range plan.unreached {
+	plan.unreachable, err = e.CheckUpstreams(ctx, m, withProxy)
+	for _, u := range plan.unreachable {
 		if u.Fix == "" || !slices.Contains(m.Upstreams, u.Registry) {
 			continue
 		}
@@ -262,9 +262,9 @@ func (a *app) checkUpstreams(
 		}
 		plan.failure = cmp.Or(plan.failure, err)
 	}
-	existing := e.ExistingMirrors(ctx, m, plan.unreached, withProxy)
+	existing := e.ExistingMirrors(ctx, m, plan.unreachable, withProxy)
 	_, _ = fmt.Fprint(a.stderr, existingMirrorsText(e.Name, existing))
-	m = plan.skipExistingMirrors(m.Without(plan.unreached), existing)
+	m = plan.skipExistingMirrors(m.Without(plan.unreachable), existing)
 	return m, plan, cmp.Or(err, ctx.Err())
 }
 
@@ -273,7 +273,7 @@ func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 	if p.routes != nil {
 		routes = slices.Concat(p.routes(), p.skipped)
 	}
-	for _, u := range p.unreached {
+	for _, u := range p.unreachable {
 		at := slices.IndexFunc(routes, func(r engineconfig.Route) bool { return r.Registry == u.Registry })
 		if at < 0 {
 			at, routes = len(routes), append(routes, engineconfig.Route{Registry: u.Registry})
@@ -281,7 +281,7 @@ func (p setupPlan) allRoutes() (routes []engineconfig.Route) {
 		if u.Fix == "" {
 			routes[at].Unchecked = u.Cause
 		} else {
-			routes[at].Reach, routes[at].Reason = engineconfig.NotAtAll, "the node cannot reach it: "+u.Fix
+			routes[at].Reach, routes[at].Reason = engineconfig.BypassesFarm, "the node cannot reach it: "+u.Fix
 		}
 	}
 	return routes
@@ -351,7 +351,7 @@ func (a *app) mirror(ctx context.Context, given engineconfig.Mirror) (engineconf
 		probes, _ := a.client.Probe(ctx) // best effort; the test through the farm still runs
 		return probes.Upstreams
 	})
-	m.OwnProblem = func(registry string) string { return problems()[registry] }
+	m.LocalProblem = func(registry string) string { return problems()[registry] }
 	return m, err
 }
 
@@ -377,7 +377,7 @@ if a check fails, and 3 if there are only warnings.`,
 			if err != nil {
 				return err
 			}
-			return a.examine(ctx, engines, image)
+			return a.runDoctor(ctx, engines, image)
 		}),
 	}
 	cmd.Flags().StringSliceVar(&names, "engines", nil,
@@ -412,11 +412,11 @@ func selectEngines(names []string) ([]engineconfig.Engine, error) {
 	}), nil
 }
 
-// examine runs the p2pctl doctor checks and prints results as they become available.
-func (a *app) examine(ctx context.Context, engines []engineconfig.Engine, image string) error {
+// runDoctor runs the p2pctl doctor checks and prints results as they become available.
+func (a *app) runDoctor(ctx context.Context, engines []engineconfig.Engine, image string) error {
 	n, err := a.client.Node(ctx, a.queryTimeout())
 	if _, isDown := errors.AsType[*adminclient.UnreachableError](err); isDown {
-		return cmp.Or(a.examineService(ctx), err)
+		return cmp.Or(a.diagnoseService(ctx), err)
 	}
 	if err != nil {
 		return err
@@ -448,11 +448,11 @@ func (a *app) examine(ctx context.Context, engines []engineconfig.Engine, image 
 		return err
 	}
 	report(doctor.Farm(n, probes, catalog)...)
-	return cmp.Or(a.print(doctorResults{header, all}, ""), doctorVerdict(all))
+	return cmp.Or(a.print(doctorResults{header, all}, ""), doctorExitError(all))
 }
 
-// examineService prints possible reasons why p2pd.service is down. It does nothing if the service is not installed.
-func (a *app) examineService(ctx context.Context) error {
+// diagnoseService prints possible reasons why p2pd.service is down. It does nothing if the service is not installed.
+func (a *app) diagnoseService(ctx context.Context) error {
 	state := engineconfig.ServiceState(ctx)
 	if state == "" {
 		return nil
@@ -494,8 +494,8 @@ func resultText(r doctor.Result, colour bool) string {
 	return text
 }
 
-// doctorVerdict maps results to an exit code: exitFailed if any check failed, or exitDegraded for warnings only.
-func doctorVerdict(results []doctor.Result) error {
+// doctorExitError maps results to an exit code: exitFailed if any check failed, or exitDegraded for warnings only.
+func doctorExitError(results []doctor.Result) error {
 	has := func(level doctor.Level) bool {
 		return slices.ContainsFunc(results, func(r doctor.Result) bool { return r.Level == level })
 	}

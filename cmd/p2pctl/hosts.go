@@ -106,9 +106,9 @@ func (a *app) resolveNode(ctx context.Context, text string) (string, error) {
 	return cmp.Or(id, text), nil
 }
 
-// nameHosts returns a function that replaces the IDs of hosts in a text with their names. The function queries the node
-// on first use, and leaves the IDs unchanged if that fails.
-func (a *app) nameHosts(ctx context.Context) func(string) string {
+// hostNameReplacer returns a function that replaces the IDs of hosts in a text with their names. The function queries
+// the node on first use, and leaves the IDs unchanged if that fails.
+func (a *app) hostNameReplacer(ctx context.Context) func(string) string {
 	names := sync.OnceValue(func() *strings.Replacer {
 		list, _ := a.client.Hosts(ctx, a.queryTimeout())
 		return member.NameReplacer(list.Hosts)

@@ -125,7 +125,7 @@ func newImageInspect(a *app) *cobra.Command {
 				"image  %s\nkind   %s\ntags   %s\nsize   %s: %s shared with other images, %s unique\nhosts  %s\n",
 				i.Name.ByDigest(), i.Kind, strings.Join(tags, ", "), formatSize(i.Bytes), formatSize(i.SharedBytes),
 				formatSize(i.Bytes-i.SharedBytes),
-				cmp.Or(printable(a.named(hosts)), "no host has all layers"))
+				cmp.Or(printable(a.withHostNames(hosts)), "no host has all layers"))
 			if i.Kept {
 				text += "warm   indefinitely\n"
 			} else if !i.WarmUntil.IsZero() {
@@ -151,7 +151,7 @@ func (a *app) enginesText(r imageapi.Result) string {
 				s.tag = shortDigest(d)
 			}
 		}
-		hosts[s] = append(hosts[s], a.named(e.ID))
+		hosts[s] = append(hosts[s], a.withHostNames(e.ID))
 	}
 	if len(hosts) == 0 {
 		return ""
@@ -206,7 +206,7 @@ func (a *app) historyText(r imageapi.Result) string {
 		} else if p.Removed {
 			state = "removed"
 		}
-		t.add(a.digestText(p.Digest), at, p.User, a.named(p.Node), state)
+		t.add(a.digestText(p.Digest), at, p.User, a.withHostNames(p.Node), state)
 	}
 	return t.String() + pinLines(r.Pins)
 }

@@ -68,14 +68,14 @@ func (a *app) initDirectory(dir string) error {
 			"%s exists, but the matching %s is missing: restore the missing file, or use another directory",
 			agentPath, serverTokenFile)
 	}
-	server, err := keepToken(serverPath, token.NewSecret().ServerToken())
+	server, err := loadOrCreateToken(serverPath, token.NewSecret().ServerToken())
 	if err != nil {
 		return err
 	}
 	if !server.IsServer() {
 		return fmt.Errorf("%s does not contain a server token", serverPath)
 	}
-	agent, err := keepToken(agentPath, server.Secret().NewAgentToken(time.Time{}))
+	agent, err := loadOrCreateToken(agentPath, server.Secret().NewAgentToken(time.Time{}))
 	if err != nil {
 		return err
 	}
@@ -91,9 +91,9 @@ func exists(path string) bool {
 	return err == nil
 }
 
-// keepToken writes fresh to path unless the file exists, and returns the token in the file. It creates the file
+// loadOrCreateToken writes fresh to path unless the file exists, and returns the token in the file. It creates the file
 // atomically, with a hard link, so that concurrent runs agree on one farm.
-func keepToken(path string, fresh token.Token) (token.Token, error) {
+func loadOrCreateToken(path string, fresh token.Token) (token.Token, error) {
 	if !exists(path) {
 		temp, err := os.CreateTemp(filepath.Dir(path), ".token") // with mode 0600
 		if err != nil {
@@ -111,7 +111,7 @@ func keepToken(path string, fresh token.Token) (token.Token, error) {
 	if err := atomicfile.SyncDir(filepath.Dir(path)); err != nil {
 		return token.Token{}, err
 	}
-	text, err := readOwnFile(path)
+	text, err := readTrustedFile(path)
 	if err != nil {
 		return token.Token{}, err
 	}
@@ -122,10 +122,10 @@ func keepToken(path string, fresh token.Token) (token.Token, error) {
 	return kept, nil
 }
 
-// readOwnFile reads a file only if it is owned by the current user, root, or the user who ran sudo. A file with any
+// readTrustedFile reads a file only if it is owned by the current user, root, or the user who ran sudo. A file with any
 // other owner could have been planted by an attacker with write access to the directory. Symbolic links are rejected
 // too, because they could point to a file whose contents the attacker knows.
-func readOwnFile(path string) ([]byte, error) {
+func readTrustedFile(path string) ([]byte, error) {
 	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NOFOLLOW|syscall.O_NONBLOCK, 0)
 	if errors.Is(err, syscall.ELOOP) {
 		return nil, fmt.Errorf("%s is a symbolic link, which another user may have planted: use a regular file", path)

@@ -26,8 +26,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// joinWait limits each wait after the node starts: for membership, for connectivity, and for catalog voters.
-const joinWait = 15 * time.Second
+// joinTimeout limits each wait after the node starts: for membership, for connectivity, and for catalog voters.
+const joinTimeout = 15 * time.Second
 
 type joinOptions struct {
 	setupOptions
@@ -127,12 +127,12 @@ func (a *app) join(ctx context.Context, seeds []string, o joinOptions) error {
 		return err
 	}
 	if check.Accepted {
-		_ = retryFor(ctx, joinWait, a.checkJoined) // reportJoin reports any failure
+		_ = retryFor(ctx, joinTimeout, a.checkJoined) // reportJoin reports any failure
 	}
 	if err := a.setUpEngines(ctx, engines, o); err != nil {
 		return fmt.Errorf("the node is running, but %w", err)
 	}
-	isFirstServer := tok.IsServer() && check.HasSelf && !check.Accepted && check.Refusal == nil
+	isFirstServer := tok.IsServer() && check.HasSelf && !check.Accepted && check.Rejection == nil
 	return a.reportJoin(ctx, isFirstServer, o.expect)
 }
 
@@ -152,17 +152,17 @@ func (a *app) runsWith(ctx context.Context, tok token.Token, seeds []string) boo
 func (a *app) reportJoin(ctx context.Context, isFirstServer bool, expect int) error {
 	problem := a.checkJoined(ctx)
 	if problem == nil {
-		problem = retryFor(ctx, joinWait, func(context.Context) error { return a.checkPorts(ctx) })
+		problem = retryFor(ctx, joinTimeout, func(context.Context) error { return a.checkPorts(ctx) })
 	}
 	if problem == nil {
-		_ = retryFor(ctx, joinWait, a.checkVoters) // the summary reports any problem that remains
+		_ = retryFor(ctx, joinTimeout, a.checkVoters) // the summary reports any problem that remains
 	}
 	s, err := a.client.BriefStatus(ctx, a.queryTimeout())
 	if err != nil {
 		return err
 	}
 	summary := s.Summary
-	if isFirstServer && errors.Is(problem, errAlone) {
+	if isFirstServer && errors.Is(problem, errNoPeers) {
 		summary, problem = firstServerSummary(expect), nil
 	}
 	err = a.print(s, printable(plural(s.Totals.Members, "member")+". "+summary)+"\n")
@@ -333,9 +333,9 @@ func (a *app) checkSeeds(
 		return check, usageError("--expect 1 is for a single-server farm, but the seed %s is another host: "+
 			"list only this host's interface addresses as seeds, or set --expect to the number of servers", check.Other)
 	}
-	problem := check.Closed
+	problem := check.PeerPortErr
 	if !check.Accepted {
-		problem = check.Refusal
+		problem = check.Rejection
 	}
 	switch {
 	case problem != nil && !tok.IsServer():
@@ -373,16 +373,16 @@ func (a *app) printJoinPlan(plan engineconfig.Join, engines []engineconfig.Engin
 	return a.print(result, result.Diff+"* "+strings.Join(result.Effects, "\n* ")+"\nNothing has changed.\n")
 }
 
-var errAlone = errors.New(
+var errNoPeers = errors.New(
 	"its node has not reached another member yet: check that the seed addresses are correct and that port " +
 		strconv.Itoa(gossip.DefaultPort) + " is open on the seeds. The node will keep trying")
 
-// checkJoined returns errAlone until the node has finished joining and knows at least one other member.
+// checkJoined returns errNoPeers until the node has finished joining and knows at least one other member.
 func (a *app) checkJoined(ctx context.Context) error {
 	list, err := a.client.Hosts(ctx, a.queryTimeout())
 	isJoining := func(m member.Member) bool { return m.ID == list.Self && m.State == member.Joining }
 	if err == nil && (len(list.Hosts) < 2 || slices.ContainsFunc(list.Hosts, isJoining)) {
-		return errAlone
+		return errNoPeers
 	}
 	return err
 }
@@ -397,7 +397,7 @@ func (a *app) setUpEngines(ctx context.Context, engines []engineconfig.Engine, o
 	var failures []error // keep going, so that the remaining engines still get the mirror
 	for _, e := range engines {
 		for _, step := range o.stepsFor(e) {
-			if err := steps.setUpAfterAsking(ctx, e.Name, step); err != nil {
+			if err := steps.confirmAndSetUp(ctx, e.Name, step); err != nil {
 				failures = append(failures, fmt.Errorf("%s is not fully set up: %w", e.Name, err))
 				break
 			}
@@ -424,15 +424,15 @@ func (o joinOptions) stepsFor(e engineconfig.Engine) []setupOptions {
 	if o.proxy && e.Name == "docker" {
 		steps = append(steps, setupOptions{proxy: true, yes: o.yes, wait: o.wait})
 	}
-	if _, canStartFast := e.FastStart(); canStartFast && o.fastStart {
+	if _, supportsFastStart := e.FastStart(); supportsFastStart && o.fastStart {
 		steps = append(steps, fastStart)
 	}
 	return steps
 }
 
-// setUpAfterAsking runs one setup step. Unless --yes is set, it asks for confirmation before restarting the engine for
+// confirmAndSetUp runs one setup step. Unless --yes is set, it asks for confirmation before restarting the engine for
 // fast start or a config.toml change.
-func (a *app) setUpAfterAsking(ctx context.Context, engine string, o setupOptions) error {
+func (a *app) confirmAndSetUp(ctx context.Context, engine string, o setupOptions) error {
 	plan, err := a.planSetup(ctx, engine, o)
 	if err != nil {
 		return err

@@ -19,11 +19,11 @@ import (
 const (
 	// imageUser is p2pd's UID and GID in the container image.
 	imageUser = 65532
-	// apiWait is how long a pod waits for the API server before it starts without its zone or its label.
-	apiWait = 30 * time.Second
-	// cleanWait is how long an uninstall waits for nodes, which may be down.
-	cleanWait = 2 * time.Minute
-	kubePoll  = 500 * time.Millisecond
+	// kubeAPITimeout is how long a pod waits for the API server before it starts without its zone or its label.
+	kubeAPITimeout = 30 * time.Second
+	// cleanupTimeout is how long an uninstall waits for nodes, which may be down.
+	cleanupTimeout = 2 * time.Minute
+	retryInterval  = 500 * time.Millisecond
 )
 
 // newKube returns the hidden commands that the Helm chart's pods run. They are part of p2pctl because the image has no
@@ -68,7 +68,7 @@ func retryFor(ctx context.Context, limit time.Duration, try func(context.Context
 	defer cancel()
 	for {
 		err := try(ctx)
-		if err == nil || sleep.For(ctx, kubePoll) != nil {
+		if err == nil || sleep.For(ctx, retryInterval) != nil {
 			return err
 		}
 	}
@@ -88,14 +88,14 @@ func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) err
 			"the Secret %s exists, but the matching Secret %s is missing: restore the missing Secret, or delete both",
 			agentSecret, serverSecret)
 	}
-	server, err := keepTokenSecret(ctx, client, serverSecret, token.NewSecret().ServerToken())
+	server, err := loadOrCreateTokenSecret(ctx, client, serverSecret, token.NewSecret().ServerToken())
 	if err != nil {
 		return err
 	}
 	if !server.IsServer() {
 		return fmt.Errorf("the Secret %s does not contain a server token", serverSecret)
 	}
-	agent, err := keepTokenSecret(ctx, client, agentSecret, server.Secret().NewAgentToken(time.Time{}))
+	agent, err := loadOrCreateTokenSecret(ctx, client, agentSecret, server.Secret().NewAgentToken(time.Time{}))
 	if err != nil {
 		return err
 	}
@@ -107,8 +107,10 @@ func makeTokenSecrets(ctx context.Context, serverSecret, agentSecret string) err
 	return nil
 }
 
-// keepTokenSecret returns the token in a Secret. If the Secret does not exist, it is created with fresh.
-func keepTokenSecret(ctx context.Context, client *kube.Client, secret string, fresh token.Token) (token.Token, error) {
+// loadOrCreateTokenSecret returns the token in a Secret. If the Secret does not exist, it is created with fresh.
+func loadOrCreateTokenSecret(
+	ctx context.Context, client *kube.Client, secret string, fresh token.Token,
+) (token.Token, error) {
 	text, err := client.Token(ctx, secret)
 	if errors.Is(err, kube.ErrNotFound) {
 		return fresh, client.CreateToken(ctx, secret, fresh.Text())
@@ -171,14 +173,14 @@ func (a *app) checkReady(ctx context.Context) error {
 	return nil
 }
 
-// awaitDaemonSet waits up to cleanWait until the DaemonSet's pods are ready. A timeout is only reported, because a node
-// that is down must not block the uninstall.
+// awaitDaemonSet waits up to cleanupTimeout until the DaemonSet's pods are ready. A timeout is only reported, because a
+// node that is down must not block the uninstall.
 func (a *app) awaitDaemonSet(ctx context.Context, name string) error {
 	client, err := openKube()
 	if err != nil {
 		return err
 	}
-	if err := retryFor(ctx, cleanWait, func(ctx context.Context) error {
+	if err := retryFor(ctx, cleanupTimeout, func(ctx context.Context) error {
 		return client.CheckDaemonSet(ctx, name)
 	}); err != nil {
 		a.inform("cleanup did not finish on some nodes: %v", err)

@@ -14,8 +14,8 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// serversWait is how long a pod waits for a server address, because all pods start concurrently on installation.
-const serversWait = 10 * time.Second
+// endpointsTimeout is how long a pod waits for a server address, because all pods start concurrently on installation.
+const endpointsTimeout = 10 * time.Second
 
 func newKubePrepare(a *app) *cobra.Command {
 	var node, label, dataDir, runDir, dataLabel, service string
@@ -24,7 +24,7 @@ func newKubePrepare(a *app) *cobra.Command {
 		Args: cobra.ExactArgs(2),
 		RunE: a.command(func(ctx context.Context, args []string) error {
 			// runDir must be group-writable, because this container cannot bypass file permissions.
-			if err := errors.Join(giveToImageUser(dataDir, 0o700), giveToImageUser(runDir, 0o770)); err != nil {
+			if err := errors.Join(chownToImageUser(dataDir, 0o700), chownToImageUser(runDir, 0o770)); err != nil {
 				return err
 			}
 			config, err := os.ReadFile(args[0])
@@ -34,7 +34,7 @@ func newKubePrepare(a *app) *cobra.Command {
 			if err := moveLabel(ctx, node, dataLabel); err != nil {
 				a.inform("cannot label the Node, so this server may be rescheduled to a Node without its data: %v", err)
 			}
-			var facts clusterFacts
+			var facts clusterInfo
 			if facts.zone, err = zoneOf(ctx, node, label); err != nil {
 				a.inform("starting without a zone: %v", err)
 			}
@@ -59,15 +59,15 @@ func newKubePrepare(a *app) *cobra.Command {
 	return cmd
 }
 
-// clusterFacts are the parts of the configuration that Helm cannot know.
-type clusterFacts struct {
+// clusterInfo are the parts of the configuration that Helm cannot know.
+type clusterInfo struct {
 	zone       string
 	servers    []string // server addresses, so that the node can join before cluster DNS is available
 	resolvConf []byte   // the pod's resolv.conf, which lists the cluster DNS server
 }
 
 // addTo returns file, the content of p2pd.yaml, with the facts merged in.
-func (f clusterFacts) addTo(file []byte) ([]byte, error) {
+func (f clusterInfo) addTo(file []byte) ([]byte, error) {
 	config := map[string]any{}
 	if err := yaml.Unmarshal(file, &config); err != nil {
 		return nil, err
@@ -99,8 +99,8 @@ func firstNameserver(resolvConf []byte) string {
 	return ""
 }
 
-// endpointsOf returns the addresses of a Service's endpoints, retrying for up to serversWait. It returns nil if service
-// is "".
+// endpointsOf returns the addresses of a Service's endpoints, retrying for up to endpointsTimeout. It returns nil if
+// service is "".
 func endpointsOf(ctx context.Context, service string) (addresses []string, err error) {
 	if service == "" {
 		return nil, nil
@@ -109,16 +109,16 @@ func endpointsOf(ctx context.Context, service string) (addresses []string, err e
 	if err != nil {
 		return nil, err
 	}
-	err = retryFor(ctx, serversWait, func(ctx context.Context) (err error) {
+	err = retryFor(ctx, endpointsTimeout, func(ctx context.Context) (err error) {
 		addresses, err = client.Endpoints(ctx, service)
 		return err
 	})
 	return addresses, err
 }
 
-// giveToImageUser makes p2pd the owner of a hostPath directory. The kubelet creates such directories as root and does
+// chownToImageUser makes p2pd the owner of a hostPath directory. The kubelet creates such directories as root and does
 // not apply fsGroup to them.
-func giveToImageUser(dir string, mode fs.FileMode) error {
+func chownToImageUser(dir string, mode fs.FileMode) error {
 	if dir == "" {
 		return nil
 	}
@@ -142,10 +142,13 @@ func moveLabel(ctx context.Context, node, label string) error {
 	if err != nil {
 		return err
 	}
-	return retryFor(ctx, apiWait, func(ctx context.Context) error { return client.MoveLabel(ctx, node, key, value) })
+	return retryFor(ctx, kubeAPITimeout, func(ctx context.Context) error {
+		return client.MoveLabel(ctx, node, key, value)
+	})
 }
 
-// zoneOf returns the value of a label on the Kubernetes Node, retrying for up to apiWait. It returns "" if label is "".
+// zoneOf returns the value of a label on the Kubernetes Node, retrying for up to kubeAPITimeout. It returns "" if label
+// is "".
 func zoneOf(ctx context.Context, node, label string) (zone string, err error) {
 	if label == "" {
 		return "", nil
@@ -154,7 +157,7 @@ func zoneOf(ctx context.Context, node, label string) (zone string, err error) {
 	if err != nil {
 		return "", err
 	}
-	err = retryFor(ctx, apiWait, func(ctx context.Context) (err error) {
+	err = retryFor(ctx, kubeAPITimeout, func(ctx context.Context) (err error) {
 		zone, err = client.NodeLabel(ctx, node, label)
 		return err
 	})

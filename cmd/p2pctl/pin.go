@@ -114,8 +114,8 @@ func newUnpin(a *app) *cobra.Command {
 // invalid, it returns a usage error.
 func (a *app) imageCommand(ctx context.Context, c imageapi.Command, q imageapi.Request) (adminapi.ImageResult, error) {
 	r, err := a.client.RunImageCommand(ctx, c, q)
-	if refused, ok := errors.AsType[*adminapi.Error](err); ok && refused.Status == http.StatusBadRequest {
-		return r, usageError("%s", refused.Message)
+	if apiErr, ok := errors.AsType[*adminapi.Error](err); ok && apiErr.Status == http.StatusBadRequest {
+		return r, usageError("%s", apiErr.Message)
 	}
 	return r, err
 }
@@ -133,13 +133,13 @@ func (a *app) showImageCommand(
 	}
 	if c == imageapi.SetPin {
 		return cmp.Or(a.print(r, text(r.Result)+a.hostWarnings(slices.Concat(r.Failed, engineWarnings(r.Result)))),
-			pinVerdict(r.Result))
+			pinExitError(r.Result))
 	}
 	return cmp.Or(a.print(r, text(r.Result)+a.hostWarnings(r.Failed)), degradedIf(len(r.Failed) > 0))
 }
 
-// pinVerdict returns errDegraded if a pin is not in effect on some host.
-func pinVerdict(r imageapi.Result) error {
+// pinExitError returns errDegraded if a pin is not in effect on some host.
+func pinExitError(r imageapi.Result) error {
 	bypassesNode := func(e imageapi.Engine) bool { return e.NoMirror }
 	return degradedIf(len(r.Failed) > 0 || slices.ContainsFunc(r.Engines, bypassesNode))
 }
@@ -191,7 +191,7 @@ func (a *app) hostWarnings(hosts []imageapi.Host) string {
 	}
 	var out strings.Builder
 	for _, group := range groups {
-		out.WriteString(warningText(a.nameGroup(group)+": "+hostState(group[0]), useColour(a.stdout)))
+		out.WriteString(warningText(a.joinHostNames(group)+": "+hostState(group[0]), useColour(a.stdout)))
 	}
 	return "\n" + out.String() + more
 }
@@ -210,11 +210,11 @@ func groupHosts(hosts []imageapi.Host) (groups [][]imageapi.Host) {
 	return groups
 }
 
-// nameGroup formats the hosts' names with joinNames.
-func (a *app) nameGroup(hosts []imageapi.Host) string {
+// joinHostNames formats the hosts' names with joinNames.
+func (a *app) joinHostNames(hosts []imageapi.Host) string {
 	var names []string
 	for _, h := range hosts {
-		names = append(names, a.named(h.ID))
+		names = append(names, a.withHostNames(h.ID))
 	}
 	return joinNames(names)
 }

@@ -13,16 +13,16 @@ import (
 func (a *app) privateWarnings(pinned imageapi.Result) string {
 	var out strings.Builder
 	for _, i := range pinned.Images {
-		if i.Private && !dockerSendsLogin(i) {
+		if i.Private && !dockerSendsCredentials(i) {
 			out.WriteString("\n" + warningText(privateWarning(i.Name), useColour(a.stdout)))
 		}
 	}
 	return out.String()
 }
 
-// dockerSendsLogin reports whether Docker is configured to send its credentials for i to the node. It assumes that all
-// hosts have the same proxy setting as this host.
-func dockerSendsLogin(i imageapi.Image) bool { return i.Bearer || engineconfig.UsesProxy() }
+// dockerSendsCredentials reports whether Docker is configured to send its credentials for i to the node. It assumes
+// that all hosts have the same proxy setting as this host.
+func dockerSendsCredentials(i imageapi.Image) bool { return i.Bearer || engineconfig.UsesProxy() }
 
 func privateWarning(image oci.Image) string {
 	upstream := image.Repository.Upstream

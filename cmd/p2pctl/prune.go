@@ -60,7 +60,7 @@ const maxRepoLinks = 100
 // garbageText formats the result of a garbage collection: a summary, a table of the members, a table
 // of the removed repository links, and a warning for each member that failed.
 func (a *app) garbageText(r adminapi.GarbageReport) string {
-	named, colour := a.named, useColour(a.stdout)
+	withHostNames, colour := a.withHostNames, useColour(a.stdout)
 	var out strings.Builder
 	action := "removed"
 	if r.DryRun {
@@ -68,7 +68,7 @@ func (a *app) garbageText(r adminapi.GarbageReport) string {
 	}
 	fmt.Fprintf(&out, "%s %s (%s) and %s\n\n",
 		action, plural(r.Blobs, "blob replica"), formatSize(r.Bytes), plural(r.Unused, "unused repository link"))
-	out.WriteString(garbageTable(r, named).String())
+	out.WriteString(garbageTable(r, withHostNames).String())
 	if len(r.RepoLinks) > 0 {
 		t := newTable("REPOSITORY", "DIGEST", ">BYTES")
 		for _, l := range r.RepoLinks[:min(len(r.RepoLinks), maxRepoLinks)] {
@@ -85,7 +85,7 @@ func (a *app) garbageText(r adminapi.GarbageReport) string {
 	separator := "\n"
 	for _, n := range r.Nodes {
 		if n.Error != "" {
-			out.WriteString(separator + warningText(named(n.ID)+": "+n.Error, colour))
+			out.WriteString(separator + warningText(withHostNames(n.ID)+": "+n.Error, colour))
 			separator = ""
 		}
 	}
@@ -94,11 +94,12 @@ func (a *app) garbageText(r adminapi.GarbageReport) string {
 
 // garbageTable returns a table of the removed and the kept blobs, with a row for each member. If there are several
 // members, the last row has the totals.
-func garbageTable(r adminapi.GarbageReport, named func(string) string) *table {
+func garbageTable(r adminapi.GarbageReport, withHostNames func(string) string) *table {
 	t := newTable("HOST", ">BLOBS", ">BYTES", ">TOO NEW", ">IN USE")
 	tooNew, kept := 0, 0
 	for _, n := range r.Nodes {
-		t.add(named(n.ID), strconv.Itoa(n.Blobs), formatSize(n.Bytes), strconv.Itoa(n.Young), strconv.Itoa(n.Kept))
+		t.add(withHostNames(n.ID), strconv.Itoa(n.Blobs), formatSize(n.Bytes), strconv.Itoa(n.Young),
+			strconv.Itoa(n.Kept))
 		tooNew += n.Young
 		kept += n.Kept
 	}

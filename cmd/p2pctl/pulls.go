@@ -55,7 +55,7 @@ The names of private images are shown only over the unix socket.`,
 				return fmt.Errorf("%s is not among the recent pulls on %s; see the node's log for older pulls",
 					q.ID, cmp.Or(node, "this host"))
 			}
-			return a.print(list, a.named(pullText(list.Pulls[0])))
+			return a.print(list, a.withHostNames(pullText(list.Pulls[0])))
 		}),
 	}
 	cmd.Flags().StringVar(&node, "node", "", "show pulls on the host with this name or ID")

@@ -19,8 +19,8 @@ func TestJoinOfTheThirdServerWaitsForTheVoters(t *testing.T) {
 		time.Sleep(time.Minute)
 		var out strings.Builder
 		a := &app{client: f.Add(nil).Admin(), stdout: &out, stderr: &out}
-		a.named = a.nameHosts(t.Context())
-		testfarm.NoError(t, retryFor(t.Context(), joinWait, a.checkJoined))
+		a.withHostNames = a.hostNameReplacer(t.Context())
+		testfarm.NoError(t, retryFor(t.Context(), joinTimeout, a.checkJoined))
 		const want = "3 members. All is well.\n"
 		if err := a.reportJoin(t.Context(), false, 0); err != nil || out.String() != want {
 			t.Errorf("reportJoin() = %v and printed %q; want %q", err, &out, want)

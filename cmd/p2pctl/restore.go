@@ -17,7 +17,7 @@ import (
 )
 
 func newRestore(a *app) *cobra.Command {
-	var how adminapi.Restore
+	var opts adminapi.Restore
 	cmd := &cobra.Command{
 		Use:   "restore [FILE]",
 		Short: "Replace a catalog that is lost, or has permanently lost its quorum",
@@ -33,19 +33,19 @@ lost. With --empty, it discards all users, pins and pushed images.
 
 The command lists the new catalog's users and pins. Review them if a server was compromised.`,
 		Args: cobra.MaximumNArgs(1),
-		RunE: a.command(func(ctx context.Context, args []string) error { return a.restore(ctx, args, how) }),
+		RunE: a.command(func(ctx context.Context, args []string) error { return a.restore(ctx, args, opts) }),
 	}
-	cmd.Flags().BoolVar(&how.Force, "force", false, "replace the catalog even if it is working and contains user data")
-	cmd.Flags().BoolVar(&how.SetAside, "set-aside", false,
+	cmd.Flags().BoolVar(&opts.Force, "force", false, "replace the catalog even if it is working and contains user data")
+	cmd.Flags().BoolVar(&opts.SetAside, "set-aside", false,
 		"restore the catalog that the servers had before their token changed")
-	cmd.Flags().BoolVar(&how.Empty, "empty", false, "start with an empty catalog: no users, pins or pushed images")
+	cmd.Flags().BoolVar(&opts.Empty, "empty", false, "start with an empty catalog: no users, pins or pushed images")
 	return cmd
 }
 
 // restore replaces the farm's catalog and prints a summary of the new one. args holds the path of a backup, or is
 // empty.
-func (a *app) restore(ctx context.Context, args []string, how adminapi.Restore) error {
-	sources := slices.DeleteFunc([]bool{len(args) > 0, how.SetAside, how.Empty}, func(chosen bool) bool {
+func (a *app) restore(ctx context.Context, args []string, opts adminapi.Restore) error {
+	sources := slices.DeleteFunc([]bool{len(args) > 0, opts.SetAside, opts.Empty}, func(chosen bool) bool {
 		return !chosen
 	})
 	if len(sources) > 1 {
@@ -57,12 +57,12 @@ func (a *app) restore(ctx context.Context, args []string, how adminapi.Restore) 
 			return err
 		}
 		defer func() { _ = backup.Close() }()
-		how.Backup = backup
+		opts.Backup = backup
 	}
 	stop := a.progress("restoring", nil)
-	report, err := a.client.RestoreCatalog(ctx, how)
+	report, err := a.client.RestoreCatalog(ctx, opts)
 	stop()
-	if refused, ok := errors.AsType[*adminapi.Error](err); ok && refused.Status == http.StatusConflict {
+	if apiErr, ok := errors.AsType[*adminapi.Error](err); ok && apiErr.Status == http.StatusConflict {
 		return fmt.Errorf("%w; use --force to replace the catalog and discard its images, pins and users", err)
 	}
 	if err != nil {

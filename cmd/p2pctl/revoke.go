@@ -55,20 +55,20 @@ func (a *app) revokeNode(ctx context.Context, node string, force bool) error {
 		a.inform("an attacker can still rejoin with this node's token: give the remaining hosts a new token from "+
 			"p2pctl token create, then run p2pctl token rm %s", r.OpenToken)
 	}
-	a.explainUsers(ctx, r.ID)
-	a.explainMissed(r.Missed)
+	a.reportExposedUsers(ctx, r.ID)
+	a.reportMissed(r.Missed)
 	return nil
 }
 
-func (a *app) explainMissed(members int) {
+func (a *app) reportMissed(members int) {
 	if members > 0 {
 		a.inform("%s did not respond and will receive the change later from other members", plural(members, "member"))
 	}
 }
 
-// explainUsers prints the users who have logged in through the revoked node id, because an attacker may have seen their
-// passwords.
-func (a *app) explainUsers(ctx context.Context, id string) {
+// reportExposedUsers prints the users who have logged in through the revoked node id, because an attacker may have seen
+// their passwords.
+func (a *app) reportExposedUsers(ctx context.Context, id string) {
 	list, err := a.client.UsersThrough(ctx, id, a.queryTimeout())
 	switch {
 	case err != nil: // unlike revocation, this query needs a catalog quorum

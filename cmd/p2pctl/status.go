@@ -17,9 +17,9 @@ import (
 )
 
 const (
-	// status --watch polls at an interval of watchEvery, or watchPerMember per member if that is longer.
-	watchEvery, watchPerMember = 2 * time.Second, 2 * time.Millisecond
-	// In a farm with more than adminapi.BriefMembers members, status shows worstHosts rows, and warningsPerKind
+	// status --watch polls at an interval of watchInterval, or watchIntervalPerMember per member if that is longer.
+	watchInterval, watchIntervalPerMember = 2 * time.Second, 2 * time.Millisecond
+	// In a farm with more than adminapi.MaxBriefMembers members, status shows worstHosts rows, and warningsPerKind
 	// warnings of each kind.
 	worstHosts, warningsPerKind = 20, 3
 )
@@ -96,7 +96,7 @@ func (a *app) watchStatus(ctx context.Context, s adminapi.FarmStatus, view statu
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(max(watchEvery, watchPerMember*time.Duration(s.Totals.Members))):
+		case <-time.After(max(watchInterval, watchIntervalPerMember*time.Duration(s.Totals.Members))):
 			s, failure = a.farmStatus(ctx, view)
 		}
 	}
@@ -122,7 +122,7 @@ func (v statusView) text(s adminapi.FarmStatus) string {
 		line("", false)
 	}
 	members, warnings := s.Members, s.Warnings
-	isBrief := !v.all && s.Totals.Members > adminapi.BriefMembers
+	isBrief := !v.all && s.Totals.Members > adminapi.MaxBriefMembers
 	if isBrief {
 		members, warnings = s.Worst(worstHosts), foldWarnings(warnings)
 	} else {

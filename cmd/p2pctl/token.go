@@ -88,12 +88,12 @@ ID is the part of the token between the first two dots. You can also pass the wh
 
 // removeToken revokes an agent token, given as its ID or in full, and prints the agents that this locks out.
 func (a *app) removeToken(ctx context.Context, id string, yes bool) error {
-	if whole, err := token.Parse(id); err == nil {
-		if whole.IsServer() {
+	if parsed, err := token.Parse(id); err == nil {
+		if parsed.IsServer() {
 			return errors.New(
 				"the server token cannot be removed: generate new tokens with p2pctl init, and give them to all hosts")
 		}
-		id = whole.ID()
+		id = parsed.ID()
 	}
 	if !token.IsID(id) { // do not echo the argument, which may be part of a secret
 		return usageError("the argument is neither an agent token nor a token ID")
@@ -116,7 +116,7 @@ func (a *app) removeToken(ctx context.Context, id string, yes bool) error {
 	} else {
 		a.inform("check that the token ID is correct: the farm keeps no list of tokens and cannot detect a typo")
 	}
-	a.explainMissed(r.Missed)
+	a.reportMissed(r.Missed)
 	return nil
 }
 

@@ -19,8 +19,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// warmFor is the default time for which warmed images are protected from eviction.
-const warmFor = 2 * time.Hour
+// defaultWarmTTL is the default time for which warmed images are protected from eviction.
+const defaultWarmTTL = 2 * time.Hour
 
 // switchGrace is the extra time that a tag switch gets after --timeout, because interrupting it would leave the outcome
 // unknown.
@@ -94,7 +94,7 @@ func (o warmOptions) request(images []string) (imageapi.Request, error) {
 		Images: images, Hosts: o.hosts, Platforms: o.platforms, Engine: o.engine, Parallel: o.parallel, Hold: o.pin,
 		FollowPins: o.keep && !o.pin,
 	}
-	q.Seconds = cmp.Or(o.until, warmFor).Seconds()
+	q.Seconds = cmp.Or(o.until, defaultWarmTTL).Seconds()
 	number, isShare := strings.CutSuffix(o.wait, "%")
 	percent, err := strconv.ParseFloat(number, 64)
 	q.Percent = percent
@@ -126,9 +126,9 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	} else if err != nil {
 		return err
 	}
-	a.named("") // cache the host names now, because Ctrl-C cancels all requests
+	a.withHostNames("") // cache the host names now, because Ctrl-C cancels all requests
 	if !started.Started {
-		return a.refusedWarm(started, q.Percent)
+		return a.reportWarmFailure(started, q.Percent)
 	}
 	q.Images = nil
 	for _, i := range started.Images {
@@ -143,7 +143,7 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 	if err != nil {
 		r.Pins = a.release(ctx, q, r.Pins)
 		if errors.Is(err, errTooFewHosts) {
-			return a.refusedWarm(r, q.Percent)
+			return a.reportWarmFailure(r, q.Percent)
 		}
 		if waiting.Err() != nil {
 			err = fmt.Errorf("fewer than %s of the hosts are ready; no tags were changed", o.wait)
@@ -152,33 +152,33 @@ func (a *app) warm(ctx context.Context, images []string, o warmOptions) error {
 			readyLine(r.Result)+"\n"+pinLines(r.Pins)+a.hostWarnings(slices.Concat(r.Hosts, r.Failed))), err)
 	}
 	text := a.hostWarnings(slices.Concat(r.Hosts, r.Failed, engineWarnings(r.Result)))
-	var verdict error
+	var exitErr error
 	if o.pin {
 		q.Seconds = o.until.Seconds()
 		if text, err = a.switchTags(ctx, q, &r); err != nil {
 			a.release(ctx, q, started.Pins)
 			return err
 		}
-		verdict = switchVerdict(r.Result, o.engine)
+		exitErr = switchExitError(r.Result, o.engine)
 	}
 	if o.keep && !o.pin {
-		verdict = a.keep(waiting, images, q, &r)
+		exitErr = a.keep(waiting, images, q, &r)
 	}
 	if o.keep && o.pin {
 		if err := a.keep(ctx, images, q, &r); err != nil {
-			verdict = &exitError{exitDegraded, err} // exit code 1 would imply that no tag was switched
+			exitErr = &exitError{exitDegraded, err} // exit code 1 would imply that no tag was switched
 		}
 	}
-	return cmp.Or(a.print(r, warmedText(r.Result, o.engine)+text), verdict)
+	return cmp.Or(a.print(r, warmedText(r.Result, o.engine)+text), exitErr)
 }
 
-// refusedWarm prints why too few hosts can preload the images, and returns an error. If all failed hosts report the
-// same permanent error, it returns only that error.
-func (a *app) refusedWarm(r adminapi.ImageResult, percent float64) error {
-	if final := finalHosts(r.Result); hasTooFewHosts(r.Result, percent) && len(groupHosts(final)) == 1 {
+// reportWarmFailure prints why too few hosts can preload the images, and returns an error. If all failed hosts report
+// the same permanent error, it returns only that error.
+func (a *app) reportWarmFailure(r adminapi.ImageResult, percent float64) error {
+	if final := permanentlyFailedHosts(r.Result); hasTooFewHosts(r.Result, percent) && len(groupHosts(final)) == 1 {
 		cause := final[0].Error
 		if len(final) < len(r.Hosts) && !r.Started { // once started, other hosts may be about to fail too
-			cause = a.nameGroup(final) + ": " + cause
+			cause = a.joinHostNames(final) + ": " + cause
 		}
 		return cmp.Or(a.print(r, ""), errors.New(cause))
 	}
@@ -227,24 +227,24 @@ func (a *app) switchTags(ctx context.Context, q imageapi.Request, r *adminapi.Im
 	return missedPinLine(r.Result) + warnings, nil
 }
 
-// switchVerdict returns errDegraded if a pin is not in effect on some host or, with inEngines, if an engine still has
+// switchExitError returns errDegraded if a pin is not in effect on some host or, with inEngines, if an engine still has
 // the old digest.
-func switchVerdict(r imageapi.Result, inEngines bool) error {
+func switchExitError(r imageapi.Result, inEngines bool) error {
 	if inEngines && len(engineWarnings(r)) > 0 { // with --engine, no host should still need to pull
 		return errDegraded
 	}
-	return pinVerdict(r)
+	return pinExitError(r)
 }
 
 var errTooFewHosts = errors.New("too few hosts can preload the images")
 
 // hasTooFewHosts reports whether permanent errors make the required percentage of ready hosts unattainable.
 func hasTooFewHosts(r imageapi.Result, percent float64) bool {
-	final := len(finalHosts(r))
+	final := len(permanentlyFailedHosts(r))
 	return final > 0 && !imageapi.Enough(len(r.Hosts)-final, len(r.Hosts), percent)
 }
 
-func finalHosts(r imageapi.Result) []imageapi.Host {
+func permanentlyFailedHosts(r imageapi.Result) []imageapi.Host {
 	return slices.DeleteFunc(slices.Clone(r.Hosts), func(h imageapi.Host) bool { return !h.Final })
 }
 
@@ -253,7 +253,10 @@ func finalHosts(r imageapi.Result) []imageapi.Host {
 func (a *app) awaitHosts(
 	ctx context.Context, q imageapi.Request, last adminapi.ImageResult,
 ) (adminapi.ImageResult, error) {
-	display := &warmDisplay{w: a.stderr, named: a.named, terminal: isTerminal(a.stderr), shown: map[string]bool{}}
+	display := &warmDisplay{
+		w: a.stderr, withHostNames: a.withHostNames, terminal: isTerminal(a.stderr),
+		shown: map[string]bool{},
+	}
 	defer display.erase()
 	for _, i := range last.Images {
 		a.inform("warming %s on %s", i.Name, plural(len(last.Hosts), "host"))
@@ -331,18 +334,18 @@ func hostState(h imageapi.Host) string {
 
 const (
 	maxBars, barWidth = 16, 24
-	// progressEvery is the interval between progress lines when stderr is not a terminal.
-	progressEvery = 5 * time.Second
+	// progressInterval is the interval between progress lines when stderr is not a terminal.
+	progressInterval = 5 * time.Second
 )
 
 // A warmDisplay shows the progress of hosts: as bars on a terminal, and otherwise as lines.
 type warmDisplay struct {
-	w        io.Writer
-	named    func(id string) string
-	terminal bool
-	lines    int             // number of lines currently drawn on the terminal
-	shown    map[string]bool // errors already printed
-	printed  time.Time
+	w             io.Writer
+	withHostNames func(id string) string
+	terminal      bool
+	lines         int             // number of lines currently drawn on the terminal
+	shown         map[string]bool // errors already printed
+	printed       time.Time
 }
 
 // show prints any new host errors, followed by the progress. Only the slowest maxBars hosts get a progress bar.
@@ -352,11 +355,11 @@ func (d *warmDisplay) show(r imageapi.Result) {
 		isNew := h.Error != "" && !d.shown[h.Error]
 		if isNew && !h.Final && len(d.shown) < maxNamedHosts { // permanent errors are printed with the result
 			d.shown[h.Error] = true
-			_, _ = fmt.Fprintf(d.w, "p2pctl: %s\n", printable(d.named(h.ID)+": "+h.Error))
+			_, _ = fmt.Fprintf(d.w, "p2pctl: %s\n", printable(d.withHostNames(h.ID)+": "+h.Error))
 		}
 	}
 	if !d.terminal {
-		if time.Since(d.printed) >= progressEvery && slices.ContainsFunc(r.Hosts, func(h imageapi.Host) bool {
+		if time.Since(d.printed) >= progressInterval && slices.ContainsFunc(r.Hosts, func(h imageapi.Host) bool {
 			return h.Total > 0
 		}) {
 			d.printed = time.Now()
@@ -373,7 +376,8 @@ func (d *warmDisplay) show(r imageapi.Result) {
 		hosts = hosts[:maxBars]
 	}
 	for _, h := range hosts { // at most 78 columns: erase cannot handle lines that wrap
-		_, _ = fmt.Fprintf(d.w, "%-28.28s %s%s %.24s\n", printable(d.named(h.ID)), strings.Repeat("█", filled(h)),
+		_, _ = fmt.Fprintf(d.w, "%-28.28s %s%s %.24s\n", printable(d.withHostNames(h.ID)),
+			strings.Repeat("█", filled(h)),
 			strings.Repeat("░", barWidth-filled(h)), printable(hostState(h)))
 	}
 	_, _ = fmt.Fprintln(d.w, readyLine(r))

@@ -54,7 +54,7 @@ func (d *deployment) failLayer(image *images.Image, method string, status int) (
 func (d *deployment) warm(ctx context.Context, timeout time.Duration) (string, error) {
 	var out strings.Builder
 	a := &app{client: d.Nodes[0].Admin(), stdout: &out, stderr: &out}
-	a.named = a.nameHosts(ctx)
+	a.withHostNames = a.hostNameReplacer(ctx)
 	err := a.warm(ctx, []string{webStable}, warmOptions{hosts: "all", wait: "95%", pin: true, timeout: timeout})
 	return out.String(), err
 }
@@ -68,7 +68,7 @@ func (d *deployment) command(c imageapi.Command, q imageapi.Request) (imageapi.R
 func (d *deployment) wantTagAt(want *images.Image) {
 	d.t.Helper()
 	for _, n := range d.Nodes {
-		r := n.Ask(d.t.Context(), http.MethodHead, web+"/manifests/stable", "Accept", v1.MediaTypeImageManifest,
+		r := n.Request(d.t.Context(), http.MethodHead, web+"/manifests/stable", "Accept", v1.MediaTypeImageManifest,
 			"Accept", v1.MediaTypeImageIndex, "Accept", images.DockerManifestList)
 		if got := r.Header.Get("Docker-Content-Digest"); got != want.Digest.String() {
 			d.t.Errorf("%s resolves the tag to %q; want %s", n.Name(), got, want.Digest)

@@ -31,7 +31,7 @@ import (
 
 // Exit codes.
 const (
-	exitDone   = 0
+	exitOK     = 0
 	exitFailed = 1
 	exitUsage  = 2 // invalid arguments or configuration; restarting will not help
 )
@@ -56,7 +56,7 @@ func main() {
 	os.Exit(code)
 }
 
-// run executes p2pd until it finishes or ctx is cancelled, and prints any error to stderr. It returns exitDone on
+// run executes p2pd until it finishes or ctx is cancelled, and prints any error to stderr. It returns exitOK on
 // success; exitUsage for invalid arguments, configuration or trust setup, or a port conflict on first start; and
 // exitFailed otherwise.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
@@ -66,7 +66,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	cmd.SetErr(stderr)
 	err := cmd.ExecuteContext(ctx)
 	if err == nil {
-		return exitDone
+		return exitOK
 	}
 	_, _ = fmt.Fprintln(stderr, "p2pd:", err)
 	if _, bad := errors.AsType[*config.Error](err); bad ||
@@ -143,10 +143,10 @@ func runNode(
 	}
 	probing := cfg // a copy for port checks, whose sockets the manager does not retain
 	probing.Node.ListenRegistry = func(network, address string) (net.Listener, error) {
-		return manager.listenAnew(ctx, network, address)
+		return manager.newListener(ctx, network, address)
 	}
 	if manager.socket != "" && engineconfig.HasNeverReserved() {
-		if err := probing.Node.Busy(ctx); err != nil {
+		if err := probing.Node.CheckPorts(ctx); err != nil {
 			return errors.Join(err, errFirstStart)
 		}
 	}
@@ -169,7 +169,7 @@ func runNode(
 	if err != nil {
 		manager.release()
 	}
-	return explain(ctx, probing, err)
+	return annotateStartupError(ctx, probing, err)
 }
 
 // load returns the configuration from the flags of cmd, the environment and the file. The error is a *config.Error.
@@ -195,27 +195,27 @@ func serve(
 	if err != nil {
 		return err
 	}
-	greet(stdout, n, cfg.Node)
+	printBanner(stdout, n, cfg.Node)
 	debug.SetGCPercent(gcPercent)
 	defer runtime.KeepAlive(make([]byte, gcBallast))
 	r.reload = func() { manager.reload(n, n.Reload) }
 	watching, stop := context.WithCancel(ctx)
 	var watchers sync.WaitGroup
 	watchers.Go(func() { r.run(watching) })
-	watchers.Go(func() { manager.follow(watching, n) })
+	watchers.Go(func() { manager.monitor(watching, n) })
 	defer watchers.Wait()
 	defer stop()
 	return n.Run(ctx)
 }
 
-// explain adds detail to a startup error: the process that has locked the data directory, or the full list of addresses
-// in use. Other errors are returned unchanged. The node must be closed.
-func explain(ctx context.Context, cfg config.Config, err error) error {
+// annotateStartupError adds detail to a startup error: the process that has locked the data directory, or the full list
+// of addresses in use. Other errors are returned unchanged. The node must be closed.
+func annotateStartupError(ctx context.Context, cfg config.Config, err error) error {
 	if locked, ok := errors.AsType[*blobstore.LockedError](err); ok {
 		return fmt.Errorf("another p2pd (pid %d) is already using the data directory %s", locked.PID, locked.Dir)
 	}
 	if _, ok := errors.AsType[*node.AddressError](err); ok {
-		if all := cfg.Node.Busy(ctx); all != nil {
+		if all := cfg.Node.CheckPorts(ctx); all != nil {
 			return all
 		}
 	}

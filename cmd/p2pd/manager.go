@@ -21,11 +21,11 @@ import (
 )
 
 const (
-	// storedName is the name of the registry's sockets in systemd's file descriptor store.
-	storedName = "registry"
-	// maxRestart is how long clients may wait for a process that is starting. After that, their connections are closed
-	// so that they fall back to the upstream. dockerd waits for 15 s.
-	maxRestart = 10 * time.Second
+	// fdStoreName is the name of the registry's sockets in systemd's file descriptor store.
+	fdStoreName = "registry"
+	// restartTimeout is how long clients may wait for a process that is starting. After that, their connections are
+	// closed so that they fall back to the upstream. dockerd waits for 15 s.
+	restartTimeout = 10 * time.Second
 )
 
 // A serviceManager tells systemd the state of this process (sd_notify(3)), and keeps the registry's listening sockets
@@ -44,7 +44,8 @@ type serviceManager struct {
 }
 
 // newServiceManager takes over the previous process's listening sockets from systemd's store. They are closed unless
-// listen is called within maxRestart. Without systemd, sockets are preserved only while this process reopens its node.
+// listen is called within restartTimeout. Without systemd, sockets are preserved only while this process reopens its
+// node.
 func newServiceManager(log *slog.Logger) *serviceManager {
 	m := &serviceManager{socket: os.Getenv("NOTIFY_SOCKET"), log: log, sockets: make(map[string]*net.TCPListener)}
 	for _, file := range activation.Files(true) {
@@ -54,8 +55,8 @@ func newServiceManager(log *slog.Logger) *serviceManager {
 			m.sockets[l.Addr().String()] = tcp
 		}
 	}
-	m.send("FDSTOREREMOVE=1\nFDNAME=" + storedName)
-	m.timer = time.AfterFunc(maxRestart, m.closeSockets)
+	m.send("FDSTOREREMOVE=1\nFDNAME=" + fdStoreName)
+	m.timer = time.AfterFunc(restartTimeout, m.closeSockets)
 	return m
 }
 
@@ -67,7 +68,7 @@ func (m *serviceManager) listen(ctx context.Context, network, address string) (n
 	defer m.mu.Unlock()
 	m.timer.Stop()
 	if m.sockets[address] == nil {
-		l, err := m.listenAnew(ctx, network, address)
+		l, err := m.newListener(ctx, network, address)
 		if err != nil {
 			return nil, err
 		}
@@ -88,14 +89,14 @@ func (m *serviceManager) listen(ctx context.Context, network, address string) (n
 	return net.FileListener(duplicate)
 }
 
-// listenAnew is like net.Listen, but also works on a port that "p2pd reserve" has reserved.
-func (m *serviceManager) listenAnew(ctx context.Context, network, address string) (net.Listener, error) {
-	return (&net.ListenConfig{Control: m.sharePort}).Listen(ctx, network, address)
+// newListener is like net.Listen, but also works on a port that "p2pd reserve" has reserved.
+func (m *serviceManager) newListener(ctx context.Context, network, address string) (net.Listener, error) {
+	return (&net.ListenConfig{Control: m.setReusePort}).Listen(ctx, network, address)
 }
 
-// sharePort lets a socket share its port with other sockets of the same user. It does so only under systemd, because
+// setReusePort lets a socket share its port with other sockets of the same user. It does so only under systemd, because
 // elsewhere it would merely hide a second node on the port.
-func (m *serviceManager) sharePort(_, _ string, socket syscall.RawConn) (err error) {
+func (m *serviceManager) setReusePort(_, _ string, socket syscall.RawConn) (err error) {
 	if m.socket == "" {
 		return nil
 	}
@@ -112,7 +113,7 @@ func (m *serviceManager) sharePort(_, _ string, socket syscall.RawConn) (err err
 
 // release closes the sockets and removes them from systemd's store. It is called when no node can serve.
 func (m *serviceManager) release() {
-	m.send("FDSTOREREMOVE=1\nFDNAME=" + storedName)
+	m.send("FDSTOREREMOVE=1\nFDNAME=" + fdStoreName)
 	m.closeSockets()
 }
 
@@ -134,10 +135,10 @@ func (m *serviceManager) closeSockets() {
 	clear(m.sockets)
 }
 
-// follow waits until n is ready, then notifies systemd and passes it the registry sockets. If the watchdog is enabled,
+// monitor waits until n is ready, then notifies systemd and passes it the registry sockets. If the watchdog is enabled,
 // follow sends heartbeats until ctx is done. It skips them while the registry is unresponsive, so that systemd restarts
 // the process.
-func (m *serviceManager) follow(ctx context.Context, n *node.Node) {
+func (m *serviceManager) monitor(ctx context.Context, n *node.Node) {
 	if m.socket == "" {
 		return
 	}
@@ -184,7 +185,7 @@ func (m *serviceManager) ready(addresses []string) {
 			_ = raw.Control(func(fd uintptr) { kept = append(kept, int(fd)) })
 		}
 	}
-	m.send(daemon.SdNotifyReady+"\nFDSTORE=1\nFDNAME="+storedName, kept...)
+	m.send(daemon.SdNotifyReady+"\nFDSTORE=1\nFDNAME="+fdStoreName, kept...)
 }
 
 // reload calls f to reload credentials, notifying systemd before and after.

@@ -10,7 +10,7 @@ import (
 // The name localhost stands in for [::] on a host without IPv6: the socket reports another address than was asked for.
 func TestAnInheritedSocketIsFoundUnderItsActualAddress(t *testing.T) {
 	m := &serviceManager{socket: "systemd", timer: time.NewTimer(time.Hour)}
-	inherited, err := m.listenAnew(t.Context(), "tcp4", "127.0.0.1:0")
+	inherited, err := m.newListener(t.Context(), "tcp4", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}

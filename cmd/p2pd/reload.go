@@ -15,11 +15,11 @@ import (
 )
 
 const (
-	// settleTime is how long the watched directories must be quiet before the files are checked, because programs
+	// debounceDelay is how long the watched directories must be quiet before the files are checked, because programs
 	// replace a file in several steps.
-	settleTime = 200 * time.Millisecond
-	// maxSettleTime is the longest delay between a change and the check of the files.
-	maxSettleTime = 2 * time.Second
+	debounceDelay = 200 * time.Millisecond
+	// maxDebounceDelay is the longest delay between a change and the check of the files.
+	maxDebounceDelay = 2 * time.Second
 )
 
 // A reloader calls reload after SIGHUP, and when one of the files changes.
@@ -39,9 +39,9 @@ func (r *reloader) run(ctx context.Context) {
 }
 
 // follow calls r.reload on SIGHUP and whenever one of r.files changes, until ctx is done. Events are debounced: the
-// files are checked settleTime after the last event, but no later than maxSettleTime after the first.
+// files are checked debounceDelay after the last event, but no later than maxDebounceDelay after the first.
 func (r *reloader) follow(ctx context.Context, changes <-chan fsnotify.Event) {
-	quiet := time.NewTimer(settleTime)
+	quiet := time.NewTimer(debounceDelay)
 	quiet.Stop()
 	defer quiet.Stop()
 	before := filesum.Of(r.files...)
@@ -60,9 +60,9 @@ func (r *reloader) follow(ctx context.Context, changes <-chan fsnotify.Event) {
 				continue
 			}
 			if deadline.IsZero() {
-				deadline = time.Now().Add(maxSettleTime)
+				deadline = time.Now().Add(maxDebounceDelay)
 			}
-			if wait := min(settleTime, time.Until(deadline)); wait > 0 {
+			if wait := min(debounceDelay, time.Until(deadline)); wait > 0 {
 				quiet.Reset(wait)
 			}
 		case <-quiet.C:
@@ -75,9 +75,9 @@ func (r *reloader) follow(ctx context.Context, changes <-chan fsnotify.Event) {
 	}
 }
 
-func (r *reloader) reloadFor(ctx context.Context, why string) {
+func (r *reloader) reloadFor(ctx context.Context, reason string) {
 	r.reload()
-	r.log.LogAttrs(ctx, slog.LevelInfo, "credentials reloaded", slog.String("reason", why))
+	r.log.LogAttrs(ctx, slog.LevelInfo, "credentials reloaded", slog.String("reason", reason))
 }
 
 // reportChanges warns about configuration changes that need a restart, so that the operator does not assume that the

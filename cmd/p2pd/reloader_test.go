@@ -31,7 +31,7 @@ func TestAFileInABusyFolderIsReadAnew(t *testing.T) {
 		write(t, secret, "the second one")
 		for range 100 { // ten seconds in which the folder is never quiet
 			changes <- fsnotify.Event{Name: "another file"}
-			time.Sleep(settleTime / 2)
+			time.Sleep(debounceDelay / 2)
 		}
 		time.Sleep(time.Minute)
 		cancel()
@@ -63,10 +63,10 @@ func TestAFolderThatIsQuietIsNotWaitedForLong(t *testing.T) {
 			write(t, secret, "another one"[:4+i])
 			changes <- fsnotify.Event{}
 			changed := time.Now()
-			time.Sleep(settleTime)
+			time.Sleep(debounceDelay)
 			synctest.Wait()
-			if len(read) != i+1 || read[i].Sub(changed) != settleTime {
-				t.Fatalf("change %d: read %v; want it %v later", i, read, settleTime)
+			if len(read) != i+1 || read[i].Sub(changed) != debounceDelay {
+				t.Fatalf("change %d: read %v; want it %v later", i, read, debounceDelay)
 			}
 			time.Sleep(time.Minute)
 		}

@@ -58,19 +58,19 @@ type container struct {
 	imageName string // as specified when the container was created
 }
 
-// usualSockets lists the default engine sockets. Docker comes first because Docker hosts also run containerd.
-var usualSockets = []string{"/run/docker.sock", "/run/containerd/containerd.sock", "/run/podman/podman.sock"}
+// defaultSockets lists the default engine sockets. Docker comes first because Docker hosts also run containerd.
+var defaultSockets = []string{"/run/docker.sock", "/run/containerd/containerd.sock", "/run/podman/podman.sock"}
 
 // connectEngine returns the driver for the engine that listens on socket. If socket is "", it uses the first of
-// usualSockets that exists.
+// defaultSockets that exists.
 func connectEngine(ctx context.Context, socket, hostsDir string) (driver, error) {
 	if socket == "" {
-		i := slices.IndexFunc(usualSockets, exists)
+		i := slices.IndexFunc(defaultSockets, exists)
 		if i < 0 {
 			return nil, fmt.Errorf("no container engine socket found at %s: start the engine, or set --engine-socket",
-				strings.Join(usualSockets, ", "))
+				strings.Join(defaultSockets, ", "))
 		}
-		socket = usualSockets[i]
+		socket = defaultSockets[i]
 	}
 	d, httpErr := connectDockerAPI(ctx, socket)
 	if httpErr == nil {

@@ -42,7 +42,7 @@ func main() {
 type options struct {
 	socket       string
 	nodeUsers    []int
-	engineSocket string // defaults to the first of usualSockets that exists
+	engineSocket string // defaults to the first of defaultSockets that exists
 	hostsDir     string // defaults to containerd's config_path
 	space        spaceCheck
 	fastStart    bool

@@ -51,13 +51,13 @@ func (p podman) inspect(ctx context.Context, name string) (image, error) {
 // such as pullonce-9c1e0f3a77b2. The tag is needed because Podman resolves repository@digest only for images that have
 // a name in that repository, and its API cannot add a digest reference.
 func (p podman) pull(ctx context.Context, s setup, wanted oci.Image, grant string) error {
-	login, err := json.Marshal(map[string]string{"username": "p2pengine", "password": grant})
+	creds, err := json.Marshal(map[string]string{"username": "p2pengine", "password": grant})
 	if err != nil {
 		return err
 	}
 	name := s.grantName(wanted)
 	query := url.Values{"reference": {name}, "tlsVerify": {"false"}, "quiet": {"true"}}
-	header := http.Header{"X-Registry-Auth": {base64.URLEncoding.EncodeToString(login)}}
+	header := http.Header{"X-Registry-Auth": {base64.URLEncoding.EncodeToString(creds)}}
 	if err := p.post(ctx, libpod+"/images/pull", query, header); err != nil {
 		return err
 	}

@@ -23,12 +23,12 @@ const (
 	callTimeout = 30 * time.Second
 	// pullTimeout cancels a hung pull, so that it does not block other images.
 	pullTimeout = time.Hour
-	// nodeRetry is the delay before a failed request for orders is retried.
-	nodeRetry = 2 * time.Second
+	// nodeRetryDelay is the delay before a failed request for orders is retried.
+	nodeRetryDelay = 2 * time.Second
 	// The delay after a failed pull doubles from minBackoff to maxBackoff.
 	minBackoff, maxBackoff = 5 * time.Second, time.Minute
-	// setupLifetime is how long a setup is cached. Querying it is slow, because the engine runs several subprocesses.
-	setupLifetime = time.Minute
+	// setupTTL is how long a setup is cached. Querying it is slow, because the engine runs several subprocesses.
+	setupTTL = time.Minute
 )
 
 // A node is the local p2pd, which issues the orders.
@@ -46,13 +46,13 @@ type worker struct {
 	space   spaceCheck
 	log     *slog.Logger
 
-	engine    driver // nil until an engine has responded
-	setup     setup
-	described time.Time // when setup was read
-	orders    p2pengineapi.Orders
-	pull      *pull // nil if no pull is in flight
-	failures  map[oci.Image]failure
-	problem   string // most recently logged problem
+	engine      driver // nil until an engine has responded
+	setup       setup
+	setupReadAt time.Time // when setup was read
+	orders      p2pengineapi.Orders
+	pull        *pull // nil if no pull is in flight
+	failures    map[oci.Image]failure
+	problem     string // most recently logged problem
 }
 
 // A pull is an in-flight image pull, which runs in its own goroutine.
@@ -87,7 +87,7 @@ func (w *worker) run(ctx context.Context) {
 			// Drop stale orders, which would revert tags that an operator sets manually while the node is down.
 			w.orders = p2pengineapi.Orders{}
 			w.logProblem(err.Error())
-			_ = sleep.For(ctx, nodeRetry)
+			_ = sleep.For(ctx, nodeRetryDelay)
 		}
 	}
 	if w.pull != nil {
@@ -187,7 +187,7 @@ func (w *worker) reconcile(ctx context.Context) (p2pengineapi.Report, error) {
 
 // refreshSetup connects to the engine, and rereads the setup if it has expired.
 func (w *worker) refreshSetup(ctx context.Context) error {
-	if time.Since(w.described) < setupLifetime {
+	if time.Since(w.setupReadAt) < setupTTL {
 		return nil
 	}
 	m, err := w.node.mirror(ctx)
@@ -207,7 +207,7 @@ func (w *worker) refreshSetup(ctx context.Context) error {
 	if s.registry, err = netip.ParseAddrPort(m.Address); err != nil {
 		return err
 	}
-	w.setup, w.described = s, time.Now()
+	w.setup, w.setupReadAt = s, time.Now()
 	return nil
 }
 

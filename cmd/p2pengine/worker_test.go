@@ -215,7 +215,7 @@ func TestATagIsLeftAloneWhileTheNodeIsDown(t *testing.T) {
 			t.Error("the tag has moved without a node")
 		}
 		h.locked(func() { h.nodeErr = nil })
-		pass(nodeRetry)
+		pass(nodeRetryDelay)
 		if h.images[stable] != pinned {
 			t.Error("the tag has not moved back with the node")
 		}

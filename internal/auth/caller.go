@@ -12,10 +12,10 @@ type Caller struct {
 	Authorization Credential
 	// Local reports whether the request came over loopback.
 	Local bool
-	// OwnName reports whether the client used the farm's own name for this registry. Only then may the farm challenge
-	// it for a password, because under any other name the client may be using the farm as a mirror and would send its
-	// password for the mirrored registry.
-	OwnName bool
+	// UsesFarmName reports whether the client used the farm's own name for this registry. Only then may the farm
+	// challenge it for a password, because under any other name the client may be using the farm as a mirror and would
+	// send its password for the mirrored registry.
+	UsesFarmName bool
 	// Granted reports whether the client presented the grant of this host's p2pengine for the repository of its
 	// request.
 	Granted bool

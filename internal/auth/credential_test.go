@@ -68,7 +68,7 @@ func TestWithoutAClientTheCallerIsTheNodeItself(t *testing.T) {
 	if c := auth.CallerOf(t.Context()); c != (auth.Caller{Local: true}) {
 		t.Errorf("CallerOf without a caller = %+v; want nobody, over loopback", c)
 	}
-	want := auth.Caller{Authorization: "Bearer a", OwnName: true}
+	want := auth.Caller{Authorization: "Bearer a", UsesFarmName: true}
 	if c := auth.CallerOf(auth.WithCaller(t.Context(), want)); c != want {
 		t.Errorf("CallerOf = %+v; want %+v", c, want)
 	}

@@ -37,7 +37,7 @@ func (p Permission) Err() error {
 // Permissions briefly caches which credential may read which repository of an upstream. Grants and rejections have
 // separate size limits, so a flood of invalid credentials cannot evict a grant.
 type Permissions struct {
-	granted, refused *lru.Cache[permissionKey, timedPermission]
+	granted, denied *lru.Cache[permissionKey, timedPermission]
 }
 
 type permissionKey struct {
@@ -55,7 +55,7 @@ func NewPermissions(limit int) *Permissions {
 	limit = max(1, limit)
 	return &Permissions{
 		granted: lru.New[permissionKey, timedPermission](limit, 0),
-		refused: lru.New[permissionKey, timedPermission](limit, 0),
+		denied:  lru.New[permissionKey, timedPermission](limit, 0),
 	}
 }
 
@@ -65,7 +65,7 @@ func (p *Permissions) Get(credential Key, repo oci.Repository) (permission Permi
 	now, key := time.Now(), permissionKey{credential, repo}
 	found, ok := p.granted.Get(key)
 	if !ok {
-		found, ok = p.refused.Get(key)
+		found, ok = p.denied.Get(key)
 	}
 	return found.permission, ok && now.Before(found.freshUntil), ok
 }
@@ -74,22 +74,22 @@ func (p *Permissions) Get(credential Key, repo oci.Repository) (permission Permi
 func (p *Permissions) Grant(credential Key, repo oci.Repository, ttl, stale time.Duration) {
 	now, key := time.Now(), permissionKey{credential, repo}
 	p.granted.SetFor(key, timedPermission{Granted, now.Add(ttl)}, ttl+max(0, stale))
-	p.refused.Remove(key)
+	p.denied.Remove(key)
 }
 
-// Refuse caches for ttl how the upstream rejected a credential for repo, replacing any earlier permission. It panics if
+// Deny caches for ttl how the upstream rejected a credential for repo, replacing any earlier permission. It panics if
 // how is Granted.
-func (p *Permissions) Refuse(credential Key, repo oci.Repository, how Permission, ttl time.Duration) {
+func (p *Permissions) Deny(credential Key, repo oci.Repository, how Permission, ttl time.Duration) {
 	if how == Granted {
-		panic("access: Refuse must not be called with Granted")
+		panic("access: Deny must not be called with Granted")
 	}
 	until, key := time.Now().Add(ttl), permissionKey{credential, repo}
 	p.granted.Remove(key)
-	p.refused.SetFor(key, timedPermission{how, until}, ttl)
+	p.denied.SetFor(key, timedPermission{how, until}, ttl)
 }
 
 // Forget drops the cached permission of a credential for repo.
 func (p *Permissions) Forget(credential Key, repo oci.Repository) {
 	p.granted.Remove(permissionKey{credential, repo})
-	p.refused.Remove(permissionKey{credential, repo})
+	p.denied.Remove(permissionKey{credential, repo})
 }

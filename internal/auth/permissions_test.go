@@ -45,7 +45,7 @@ func TestARefusalEndsAPermission(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p, k := auth.NewPermissions(10), auth.NewSecret().KeyOf("Bearer a")
 		p.Grant(k, app, time.Minute, time.Hour)
-		p.Refuse(k, app, auth.Denied, time.Minute)
+		p.Deny(k, app, auth.Denied, time.Minute)
 		permission, fresh, known := p.Get(k, app)
 		if !errors.Is(permission.Err(), oci.ErrDenied) || !fresh || !known {
 			t.Errorf("Get after a refusal = %v, %v, %v; want denied, fresh", permission, fresh, known)
@@ -54,7 +54,7 @@ func TestARefusalEndsAPermission(t *testing.T) {
 		if permission, _, known := p.Get(k, app); known {
 			t.Errorf("Get after the refusal has expired = %v; want nothing, nothing stale either", permission)
 		}
-		p.Refuse(k, app, auth.NotFound, time.Minute)
+		p.Deny(k, app, auth.NotFound, time.Minute)
 		p.Grant(k, app, time.Minute, 0)
 		if permission, _, _ := p.Get(k, app); permission != auth.Granted {
 			t.Errorf("Get after a new permission = %v; want Granted", permission)
@@ -86,7 +86,7 @@ func TestWrongCredentialsPushOutNoPermission(t *testing.T) {
 	good := secret.KeyOf("Bearer good")
 	p.Grant(good, app, time.Hour, 0)
 	for i := range 100_000 {
-		p.Refuse(secret.KeyOf(auth.Credential(fmt.Sprintf("Bearer %d", i))), app, auth.Denied, time.Hour)
+		p.Deny(secret.KeyOf(auth.Credential(fmt.Sprintf("Bearer %d", i))), app, auth.Denied, time.Hour)
 	}
 	if permission, fresh, _ := p.Get(good, app); permission != auth.Granted || !fresh {
 		t.Errorf("Get after 100,000 refusals = %v, %v; want it granted", permission, fresh)
@@ -122,7 +122,7 @@ func TestPermissionsFromManyGoroutines(t *testing.T) {
 				case 0:
 					p.Grant(k, app, time.Minute, 0)
 				case 1:
-					p.Refuse(k, app, auth.Unauthorized, time.Minute)
+					p.Deny(k, app, auth.Unauthorized, time.Minute)
 				case 2:
 					p.Forget(k, app)
 				default:

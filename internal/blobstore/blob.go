@@ -66,7 +66,7 @@ func (b *Blob) ReadPiece(ctx context.Context, i int, buf []byte) (int, error) {
 		}
 	}
 	if err := b.blobs.dir.ReadAt(b.file, buf[:n], off); err != nil {
-		b.blobs.checker.distrust(b.entry)
+		b.blobs.checker.markUnverified(b.entry)
 		return 0, fmt.Errorf("read piece %d of %s: %w", i, b.Digest(), err)
 	}
 	return int(n), nil

@@ -387,7 +387,7 @@ func (b *blobs) changeMetadata(d oci.Digest, change func(metadata) metadata) (fo
 		return false, nil
 	}
 	if err = b.setMetadata(e, after); err != nil && after.Hosted == before.Hosted {
-		b.rememberMetadata(e, after, stamp{})
+		b.cacheMetadata(e, after, stamp{})
 		return true, nil
 	}
 	return true, err
@@ -405,17 +405,17 @@ func (b *blobs) setMetadata(e *entry, m metadata) error {
 		err = b.dir.SyncDir(blobDir(e.digest))
 	}
 	if err != nil {
-		b.rememberMetadata(e, e.snapshot(), stamp{}) // the file may already have been replaced
+		b.cacheMetadata(e, e.snapshot(), stamp{}) // the file may already have been replaced
 		b.alarm.raise("cannot write metadata", err)
 		return fmt.Errorf("change metadata of blob %s: %w: %w", e.digest, ErrNotStored, err)
 	}
-	b.rememberMetadata(e, m, b.stampOf(metadataPath(e.digest)))
+	b.cacheMetadata(e, m, b.stampOf(metadataPath(e.digest)))
 	return nil
 }
 
-// rememberMetadata sets the metadata of e in memory and in the index. file is the stamp of the file that contains m, or
+// cacheMetadata sets the metadata of e in memory and in the index. file is the stamp of the file that contains m, or
 // zero if unknown.
-func (b *blobs) rememberMetadata(e *entry, m metadata, file stamp) {
+func (b *blobs) cacheMetadata(e *entry, m metadata, file stamp) {
 	e.mu.Lock()
 	e.metadata, e.stamp, e.stampedAt = m, file, time.Now()
 	e.mu.Unlock()

@@ -51,9 +51,9 @@ type Config struct {
 	MayEvict func(context.Context, []oci.Digest) []oci.Digest
 	// OnEvict is called after a whole blob was evicted, or found deleted. It must not block. No lock is held.
 	OnEvict func(oci.Digest)
-	// OnSpare is like OnEvict, but for a blob that MayEvict approved and that is kept anyway, because it was pinned or
+	// OnRetain is like OnEvict, but for a blob that MayEvict approved and that is kept anyway, because it was pinned or
 	// stored again in the meantime. It is also called when access to a blob is no longer denied.
-	OnSpare func(oci.Digest)
+	OnRetain func(oci.Digest)
 	// OnCorrupt is called when a corrupt piece is found on disk; the remaining pieces are kept as a partial blob. piece
 	// is -1 if the entire blob was deleted or access to it is denied. No lock is held, so OnCorrupt may call the store.
 	OnCorrupt func(d oci.Digest, piece int)

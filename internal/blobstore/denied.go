@@ -38,8 +38,8 @@ func (b *blobs) hide(e *entry) bool {
 // retryDenied restores hidden blobs once an operator has corrected their permissions.
 func (b *blobs) retryDenied() {
 	for _, e := range b.list(b.denied) {
-		if b.unhide(e) && b.cfg.OnSpare != nil {
-			b.cfg.OnSpare(e.digest)
+		if b.unhide(e) && b.cfg.OnRetain != nil {
+			b.cfg.OnRetain(e.digest)
 		}
 	}
 }

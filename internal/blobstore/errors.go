@@ -9,15 +9,15 @@ import (
 
 // Errors that callers distinguish with errors.Is.
 var (
-	// ErrWhole reports that the blob is already whole: open it with Store.Open.
-	ErrWhole = errors.New("blob is already complete")
-	// ErrOtherList reports that the partial blob is open with a different piece list. Call Drop or Fail on it first.
-	ErrOtherList = errors.New("partial blob is already open with a different list of piece checksums")
+	// ErrAlreadyComplete reports that the blob is already whole: open it with Store.Open.
+	ErrAlreadyComplete = errors.New("blob is already complete")
+	// ErrListConflict reports that the partial blob is open with a different piece list. Call Drop or Fail on it first.
+	ErrListConflict = errors.New("partial blob is already open with a different list of piece checksums")
 	// ErrNotStored reports that the bytes were valid but not stored: the disk is full, broken or read-only, or the
 	// budget is too small.
 	ErrNotStored = disk.ErrNotStored
-	// ErrHangs reports that the disk is not responding; see Store.Hangs. Such an error also matches ErrNotStored.
-	ErrHangs = disk.ErrHangs
+	// ErrHung reports that the disk is not responding; see Store.IsHung. Such an error also matches ErrNotStored.
+	ErrHung = disk.ErrHung
 	// ErrDropped reports that the partial blob was dropped.
 	ErrDropped = errors.New("partial blob was dropped")
 	// ErrIncomplete reports that pieces of the partial blob are missing.

@@ -36,11 +36,11 @@ func TestOnlyPartialBlobsWaitForADiskThatHangs(t *testing.T) {
 		bad.Freeze()
 		small := []byte("small")
 		if err := s.Put(t.Context(), oci.FromBytes(oci.SHA256, small), small, blobstore.Origin{}); !errors.Is(err,
-			blobstore.ErrHangs) {
-			t.Errorf("Put = %v; want ErrHangs", err)
+			blobstore.ErrHung) {
+			t.Errorf("Put = %v; want ErrHung", err)
 		}
-		if _, err := s.StartUpload(oci.Repository{}, oci.SHA256); !errors.Is(err, blobstore.ErrHangs) {
-			t.Errorf("StartUpload = %v; want ErrHangs", err)
+		if _, err := s.StartUpload(oci.Repository{}, oci.SHA256); !errors.Is(err, blobstore.ErrHung) {
+			t.Errorf("StartUpload = %v; want ErrHung", err)
 		}
 		opened := make(chan error)
 		go func() {
@@ -66,8 +66,8 @@ func TestOnlyPartialBlobsWaitForADiskThatHangs(t *testing.T) {
 			t.Errorf("OpenPartial = %v; want it to wait for the repair", err)
 		}
 		synctest.Wait()
-		if _, err := s.Stat(oci.FromBytes(oci.SHA256, small)); s.Hangs() || err != nil {
-			t.Errorf("after the repair: Hangs = %v, Stat of the first blob = %v; want false, nil", s.Hangs(), err)
+		if _, err := s.Stat(oci.FromBytes(oci.SHA256, small)); s.IsHung() || err != nil {
+			t.Errorf("after the repair: IsHung = %v, Stat of the first blob = %v; want false, nil", s.IsHung(), err)
 		}
 	})
 }
@@ -77,13 +77,13 @@ func TestALongOperationOnADiskThatAnswersIsNoHang(t *testing.T) {
 		s, bad := openOnBadDisk(t)
 		defer s.WatchDisk()()
 		time.Sleep(time.Minute)
-		if s.Hangs() {
+		if s.IsHung() {
 			t.Error("the disk hangs, although probes get through")
 		}
 		bad.Freeze()
 		time.Sleep(3 * time.Second)
 		synctest.Wait()
-		if !s.Hangs() {
+		if !s.IsHung() {
 			t.Fatal("the disk froze during the operation, and does not hang")
 		}
 	})
@@ -93,8 +93,8 @@ func TestTheWriteOfAnotherPackageDoesNotWaitForADiskThatHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, bad := openOnBadDisk(t)
 		bad.Freeze()
-		if err := s.UnlessDiskHangs(func() error { bad.AwaitThaw(); return nil }); !errors.Is(err, blobstore.ErrHangs) {
-			t.Errorf("UnlessDiskHangs = %v; want ErrHangs", err)
+		if err := s.UnlessDiskHangs(func() error { bad.AwaitThaw(); return nil }); !errors.Is(err, blobstore.ErrHung) {
+			t.Errorf("UnlessDiskHangs = %v; want ErrHung", err)
 		}
 	})
 }

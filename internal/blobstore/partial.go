@@ -26,17 +26,17 @@ type Partial struct {
 	saving  iolock.Mutex  // serializes writes to the state file
 	writer  chan struct{} // semaphore held while a piece is written; see writeAt
 
-	mu       sync.Mutex
-	set      *pieceSet
-	metadata metadata
-	dirty    bool  // the state file is out of date
-	err      error // set by Fail or Drop
-	whole    bool  // committed
+	mu        sync.Mutex
+	set       *pieceSet
+	metadata  metadata
+	dirty     bool  // the state file is out of date
+	err       error // set by Fail or Drop
+	committed bool  // committed
 	// detached is set once the Partial is committed, failed, dropped or closed, and no longer owns its files.
 	detached bool
 	changed  chan struct{} // closed on the next change; nil if there are no waiters
 
-	users  int  // reference count; guarded by store.mu
+	refs   int  // reference count; guarded by store.mu
 	closed bool // the last reference was released; guarded by store.mu
 }
 
@@ -116,7 +116,7 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 	p.writing.RLock()
 	defer p.writing.RUnlock()
 	p.mu.Lock()
-	done, err := p.whole || p.set.verified.Has(i), p.err
+	done, err := p.committed || p.set.verified.Has(i), p.err
 	p.mu.Unlock()
 	switch {
 	case err != nil:
@@ -125,11 +125,11 @@ func (p *Partial) WritePiece(i int, parts ...[]byte) error {
 		return nil
 	}
 	err = p.writeAt(off, parts)
-	if err != nil && p.store.space.Relieve(err, p.list.Digest()) {
+	if err != nil && p.store.space.ReclaimIfFull(err, p.list.Digest()) {
 		err = p.writeAt(off, parts)
 	}
 	if err != nil {
-		return p.store.refuse(err)
+		return p.store.reject(err)
 	}
 	p.recordVerified(i)
 	return nil
@@ -173,7 +173,7 @@ func (p *Partial) ReadPiece(i int, buf []byte) (int, error) {
 	}
 	if err := p.store.dir.ReadAt(p.file, buf[:n], off); err != nil {
 		if !errors.Is(err, os.ErrClosed) {
-			p.losePiece(i, err)
+			p.discardPiece(i, err)
 		}
 		return 0, fmt.Errorf("read piece %d of %s: %w", i, p.list.Digest(), err)
 	}
@@ -202,8 +202,8 @@ func (p *Partial) readResumed(i int, buf []byte) error {
 	return p.list.Check(i, buf)
 }
 
-// recordResumed records the result of readResumed. It marks piece i as verified if err is nil, and calls losePiece for
-// any error other than os.ErrClosed.
+// recordResumed records the result of readResumed. It marks piece i as verified if err is nil, and calls discardPiece
+// for any error other than os.ErrClosed.
 func (p *Partial) recordResumed(i int, err error) {
 	if err == nil {
 		p.recordVerified(i)
@@ -213,7 +213,7 @@ func (p *Partial) recordResumed(i int, err error) {
 	resumed := p.set.resumed.Has(i)
 	p.mu.Unlock()
 	if resumed && !errors.Is(err, os.ErrClosed) { // a concurrent Close does not indicate corruption
-		p.losePiece(i, err)
+		p.discardPiece(i, err)
 	}
 }
 
@@ -239,11 +239,11 @@ func (p *Partial) verifyNext(from int) (next int) {
 	return i + 1
 }
 
-// losePiece marks a corrupt or unreadable piece as missing so that it is fetched again, logs the cause and calls
+// discardPiece marks a corrupt or unreadable piece as missing so that it is fetched again, logs the cause and calls
 // Config.OnCorrupt. It does nothing if the piece is already missing or the blob is whole.
-func (p *Partial) losePiece(i int, cause error) {
+func (p *Partial) discardPiece(i int, cause error) {
 	p.mu.Lock()
-	removed := !p.whole && p.set.remove(i)
+	removed := !p.committed && p.set.remove(i)
 	if removed {
 		p.dirty = true
 		p.notify()

@@ -19,8 +19,8 @@ func (p *Partial) Commit(o Origin) error {
 	p.Verify()
 	p.writing.Lock()
 	defer p.writing.Unlock()
-	whole, err := p.checkCommit()
-	if err == nil && !whole {
+	committed, err := p.checkCommit()
+	if err == nil && !committed {
 		err = p.install(o)
 	}
 	if err != nil {
@@ -30,11 +30,11 @@ func (p *Partial) Commit(o Origin) error {
 }
 
 // checkCommit reports whether the blob is already whole. It returns an error if the blob cannot be committed.
-func (p *Partial) checkCommit() (whole bool, err error) {
+func (p *Partial) checkCommit() (committed bool, err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
-	case p.whole:
+	case p.committed:
 		return true, nil
 	case p.err != nil:
 		return false, p.err
@@ -72,7 +72,7 @@ func (p *Partial) install(o Origin) error {
 	}
 	disk.DropWriteAccess(p.file) // readers keep the file open, and p2pengine will not link it if open for writing
 	p.mu.Lock()
-	p.whole, p.detached, p.dirty = true, true, false
+	p.committed, p.detached, p.dirty = true, true, false
 	p.notify()
 	p.mu.Unlock()
 	ps.removeOpen(p) // after install, so that lookups never miss the blob
@@ -88,7 +88,7 @@ func (p *Partial) Fail(err error) {
 	defer p.writing.Unlock()
 	defer p.store.locks.lock(p.list.Digest())()
 	_ = p.save() // save raises an alarm on failure
-	if st, ended := p.end(cmp.Or(err, ErrClosed)); ended {
+	if st, ended := p.abort(cmp.Or(err, ErrClosed)); ended {
 		p.store.addClosed(st, time.Now())
 	}
 }
@@ -103,7 +103,7 @@ func (p *Partial) Drop() {
 	defer ps.locks.lock(d)()
 	p.saving.Lock()
 	defer p.saving.Unlock()
-	if _, ended := p.end(ErrDropped); ended {
+	if _, ended := p.abort(ErrDropped); ended {
 		p.logNotRemoved(ps.removeFiles(d))
 		return
 	}
@@ -116,12 +116,12 @@ func (p *Partial) Drop() {
 	}
 }
 
-// end fails readers with err, detaches p from its files and returns its final state. It does nothing and returns false
-// if p was already committed or aborted.
-func (p *Partial) end(err error) (last partialState, ended bool) {
+// abort fails readers with err, detaches p from its files and returns its final state. It does nothing and returns
+// false if p was already committed or aborted.
+func (p *Partial) abort(err error) (last partialState, ended bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.whole || p.err != nil {
+	if p.committed || p.err != nil {
 		return partialState{}, false
 	}
 	last = p.state()
@@ -133,7 +133,7 @@ func (p *Partial) end(err error) (last partialState, ended bool) {
 
 // Close releases the caller's reference. Stored pieces remain on disk for the next OpenPartial or FindPartial.
 func (p *Partial) Close() {
-	if !p.removeUser() {
+	if !p.unref() {
 		return
 	}
 	unlock := p.store.locks.lock(p.list.Digest())
@@ -142,12 +142,12 @@ func (p *Partial) Close() {
 	p.store.space.Trim(oci.Digest{}) // concurrent downloads may have overfilled the cache
 }
 
-// removeUser decrements the reference count and reports whether it reached zero.
-func (p *Partial) removeUser() bool {
+// unref decrements the reference count and reports whether it reached zero.
+func (p *Partial) unref() bool {
 	p.store.mu.Lock()
 	defer p.store.mu.Unlock()
-	p.users--
-	return p.users <= 0
+	p.refs--
+	return p.refs <= 0
 }
 
 // release saves and closes a Partial that has no users left, unless it was reopened in the meantime. It deletes the
@@ -155,12 +155,12 @@ func (p *Partial) removeUser() bool {
 func (p *Partial) release() {
 	ps := p.store
 	ps.mu.Lock()
-	if p.users > 0 || p.closed {
+	if p.refs > 0 || p.closed {
 		ps.mu.Unlock()
 		return
 	}
 	p.closed = true
-	ended := ps.ended
+	ended := ps.storeClosed
 	ps.mu.Unlock()
 	ps.removeOpen(p)
 	if !ended {

@@ -26,7 +26,7 @@ func (p *Partial) OpenReader() (*PartialReader, error) {
 		return nil, fmt.Errorf("read partial blob %s: %w", p.list.Digest(), err)
 	}
 	p.store.mu.Lock()
-	p.users++
+	p.refs++
 	p.store.mu.Unlock()
 	return &PartialReader{partial: p, file: f}, nil
 }
@@ -69,7 +69,7 @@ func (r *PartialReader) writeNext(ctx context.Context, w io.Writer, end int64) e
 	end = min(end, readable, r.next+copyStep)
 	if err := copyRange(ctx, w, r.file, r.next, end-r.next); err != nil {
 		if fileFailed(err) {
-			r.partial.distrust(r.next, end)
+			r.partial.markUnverified(r.next, end)
 		}
 		return err
 	}
@@ -87,19 +87,19 @@ func (r *PartialReader) Close() error {
 	return err
 }
 
-// distrust marks the pieces overlapping [off, end) for reverification. It is called after a sendfile error, which does
-// not identify the bad piece. If the blob has since been committed, the entire blob is reverified.
-func (p *Partial) distrust(off, end int64) {
+// markUnverified marks the pieces overlapping [off, end) for reverification. It is called after a sendfile error, which
+// does not identify the bad piece. If the blob has since been committed, the entire blob is reverified.
+func (p *Partial) markUnverified(off, end int64) {
 	if e, err := p.store.blobs.find(p.list.Digest()); err == nil {
-		p.store.blobs.checker.distrust(e)
+		p.store.blobs.checker.markUnverified(e)
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.whole {
+	if p.committed {
 		return
 	}
 	for i := int(off / p.list.PieceSize()); i <= int((end-1)/p.list.PieceSize()); i++ {
-		p.set.distrust(i)
+		p.set.markUnverified(i)
 	}
 	p.notify()
 }

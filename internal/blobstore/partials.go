@@ -30,13 +30,13 @@ type partials struct {
 	log     *slog.Logger
 
 	corrupted  *atomic.Int64 // number of corrupt pieces found since startup
-	refusing   atomic.Bool   // the last blob could not be stored
+	rejecting  atomic.Bool   // the last blob could not be stored
 	unverified chan *Partial // work queue for verifyResumed
 
-	mu     sync.RWMutex // lock order: Partial.mu before mu
-	open   map[oci.Digest]*Partial
-	closed map[oci.Digest]*closedPartial
-	ended  bool // the store is closed
+	mu          sync.RWMutex // lock order: Partial.mu before mu
+	open        map[oci.Digest]*Partial
+	closed      map[oci.Digest]*closedPartial
+	storeClosed bool // the store is closed
 }
 
 // A closedPartial is an immutable summary of a partial blob that is not open.
@@ -50,17 +50,17 @@ type closedPartial struct {
 // Partial, and each must close it. Previously stored pieces are kept if they are all consistent with l. If the blob is
 // already open with the same list ID, l's midstates are merged into its list.
 //
-// It returns ErrWhole if the blob is already whole, ErrOtherList if it is open with a different list, ErrClosed if the
-// store is closed, and ErrNotStored if the disk cannot store the blob.
+// It returns ErrAlreadyComplete if the blob is already whole, ErrListConflict if it is open with a different list,
+// ErrClosed if the store is closed, and ErrNotStored if the disk cannot store the blob.
 func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 	d := l.Digest()
 	release, noSpace := ps.reserve(l) // before the lock, since eviction locks other blobs
 	defer release()
 	if noSpace != nil {
-		return nil, ps.refuse(noSpace)
+		return nil, ps.reject(noSpace)
 	}
 	defer ps.locks.lock(d)()
-	p, err := ps.openAgain(d)
+	p, err := ps.acquireOpen(d)
 	if p != nil {
 		err = p.addList(l)
 	}
@@ -71,7 +71,7 @@ func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 		return p, nil
 	}
 	if _, err := ps.blobs.find(d); err == nil {
-		return nil, fmt.Errorf("open partial blob %s: %w", d, ErrWhole)
+		return nil, fmt.Errorf("open partial blob %s: %w", d, ErrAlreadyComplete)
 	}
 	p = newPartial(ps, l)
 	if ps.takeClosed(d) {
@@ -79,17 +79,17 @@ func (ps *partials) OpenPartial(l *piece.List) (*Partial, error) {
 	}
 	if p.file == nil {
 		if err := p.createFile(); err != nil {
-			return nil, ps.refuse(err)
+			return nil, ps.reject(err)
 		}
 	}
-	ps.refusing.Store(false)
+	ps.rejecting.Store(false)
 	ps.add(p)
 	return p, nil
 }
 
-// refuse raises the alarm for a blob that cannot be stored, and returns cause wrapped in ErrNotStored.
-func (ps *partials) refuse(cause error) error {
-	ps.refusing.Store(true)
+// reject raises the alarm for a blob that cannot be stored, and returns cause wrapped in ErrNotStored.
+func (ps *partials) reject(cause error) error {
+	ps.rejecting.Store(true)
 	ps.alarm.raise("streaming without caching", cause)
 	return fmt.Errorf("%w: %w", ErrNotStored, cause)
 }
@@ -99,13 +99,13 @@ func (ps *partials) CheckWritable() error {
 	release, err := ps.space.Reserve(1, oci.Digest{})
 	release()
 	if err != nil {
-		return ps.refuse(err)
+		return ps.reject(err)
 	}
 	return nil
 }
 
 // Unwritable reports whether the disk is hung, or has not recovered from failing to store a blob. It never blocks.
-func (ps *partials) Unwritable() bool { return ps.dir.Hangs() || ps.refusing.Load() }
+func (ps *partials) Unwritable() bool { return ps.dir.IsHung() || ps.rejecting.Load() }
 
 // reserve reserves disk space for the blob's missing bytes, evicting other blobs if necessary. The caller must call
 // release, even after an error.
@@ -129,7 +129,7 @@ func (ps *partials) reserve(l *piece.List) (release func(), err error) {
 // Partial.
 func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 	defer ps.locks.lock(d)()
-	if p, err := ps.openAgain(d); err != nil || p != nil {
+	if p, err := ps.acquireOpen(d); err != nil || p != nil {
 		return p, err
 	}
 	if ps.takeClosed(d) {
@@ -146,16 +146,16 @@ func (ps *partials) FindPartial(d oci.Digest) (*Partial, error) {
 	return nil, fmt.Errorf("partial blob %s: %w", d, oci.ErrNotFound)
 }
 
-// openAgain returns the open Partial of d with its reference count incremented, or nil if it is not open.
-func (ps *partials) openAgain(d oci.Digest) (*Partial, error) {
+// acquireOpen returns the open Partial of d with its reference count incremented, or nil if it is not open.
+func (ps *partials) acquireOpen(d oci.Digest) (*Partial, error) {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
-	if ps.ended {
+	if ps.storeClosed {
 		return nil, ErrClosed
 	}
 	p := ps.open[d]
 	if p != nil {
-		p.users++
+		p.refs++
 	}
 	return p, nil
 }
@@ -173,7 +173,7 @@ func (ps *partials) takeClosed(d oci.Digest) bool {
 // verified in the background.
 func (ps *partials) add(p *Partial) {
 	ps.mu.Lock()
-	p.users = 1
+	p.refs = 1
 	ps.open[p.list.Digest()] = p
 	ps.mu.Unlock()
 	if p.set.resumed.Count() > 0 {
@@ -327,7 +327,7 @@ func (ps *partials) save() {
 // close saves all open partial blobs and makes subsequent opens fail.
 func (ps *partials) close() {
 	ps.mu.Lock()
-	ps.ended = true
+	ps.storeClosed = true
 	ps.mu.Unlock()
 	ps.save()
 }
@@ -440,7 +440,7 @@ func (ps *partials) DiskUsage() (u eviction.Usage) {
 	for _, p := range ps.allOpen() {
 		u.Cached += p.Size()
 		u.Oversize += ps.cfg.oversize(p.Size())
-		u.Promised += p.Size() - p.diskBytes()
+		u.Unwritten += p.Size() - p.diskBytes()
 	}
 	return u
 }

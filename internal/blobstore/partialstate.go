@@ -119,7 +119,7 @@ func (p *Partial) save() error {
 func (p *Partial) syncFailed(cause error) {
 	p.mu.Lock()
 	for i := p.set.verified.Next(0); i >= 0; i = p.set.verified.Next(i + 1) {
-		p.set.distrust(i)
+		p.set.markUnverified(i)
 	}
 	p.notify()
 	p.mu.Unlock()
@@ -142,17 +142,17 @@ func (p *Partial) createFile() error {
 	return nil
 }
 
-// addList merges l's midstates into p's list. It returns ErrOtherList if the IDs differ, or another error if the
+// addList merges l's midstates into p's list. It returns ErrListConflict if the IDs differ, or another error if the
 // midstates conflict. On error it releases the caller's reference, so the caller must not close p. The caller must hold
 // the digest's lock.
 func (p *Partial) addList(l *piece.List) error {
 	var err error
 	if l.ID() != p.list.ID() {
-		err = ErrOtherList
+		err = ErrListConflict
 	} else if states := l.Midstates(1); len(states) > 0 && l != p.list {
 		err = p.list.Extend(1, states)
 	}
-	if err != nil && p.removeUser() {
+	if err != nil && p.unref() {
 		p.release()
 	}
 	return err
@@ -166,7 +166,7 @@ func (p *Partial) resume() {
 	if err == nil && st.list.ID() == p.list.ID() {
 		_ = p.list.Extend(1, st.list.Midstates(1)) // fits detects conflicts below
 	}
-	if err == nil && st.fits(p.list) {
+	if err == nil && st.compatibleWith(p.list) {
 		f, err := ps.dir.Open(partialPath(d, dataSuffix), os.O_RDWR)
 		if err == nil {
 			if info, err := f.Stat(); err == nil && info.Size() == p.list.Size() {
@@ -181,10 +181,10 @@ func (p *Partial) resume() {
 	_ = ps.removeFiles(d)
 }
 
-// fits reports whether a download with list l may resume from the stored file: the sizes must match, and so must the
-// midstates up to the end of every stored piece. Otherwise pieces of two lists could complete a blob whose digest was
-// never verified, or a piece of l could overwrite one that a client is still reading.
-func (st partialState) fits(l *piece.List) bool {
+// compatibleWith reports whether a download with list l may resume from the stored file: the sizes must match, and so
+// must the midstates up to the end of every stored piece. Otherwise pieces of two lists could complete a blob whose
+// digest was never verified, or a piece of l could overwrite one that a client is still reading.
+func (st partialState) compatibleWith(l *piece.List) bool {
 	if st.list.Size() != l.Size() || st.list.PieceSize() != l.PieceSize() {
 		return false
 	}

@@ -55,8 +55,8 @@ func (s *pieceSet) remove(i int) bool {
 	return verified || resumed
 }
 
-// distrust marks a verified piece to be verified again.
-func (s *pieceSet) distrust(i int) {
+// markUnverified marks a verified piece to be verified again.
+func (s *pieceSet) markUnverified(i int) {
 	if s.verified.Clear(i) {
 		s.resumed.Set(i)
 	}

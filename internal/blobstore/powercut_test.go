@@ -20,7 +20,7 @@ func TestAPowerCutAfterPutLosesNeitherTheBlobNorItsMetadata(t *testing.T) {
 	}
 	for _, name := range []string{blobFile(dir, d), metadataFile(dir, d)} {
 		after := readFile(t, name)
-		bad.AfterPowerCut(name, after)
+		bad.ZeroUnsynced(name, after)
 		if !bytes.Equal(after, readFile(t, name)) {
 			t.Errorf("%s was not synced", name)
 		}

@@ -68,7 +68,7 @@ func (r *Reader) WriteRange(ctx context.Context, w io.Writer, off, n int64) erro
 		return nil
 	}
 	if fileFailed(err) {
-		r.blob.blobs.checker.distrust(r.blob.entry)
+		r.blob.blobs.checker.markUnverified(r.blob.entry)
 	}
 	return fmt.Errorf("read blob %s: %w", r.blob.Digest(), err)
 }

@@ -54,8 +54,8 @@ func (s *Store) wakeEviction() {
 func (s *Store) save() {
 	defer s.dir.Watch()() // index I/O bypasses s.dir
 	s.partials.save()
-	if s.index.Damaged() {
-		if err := s.refillIndex(); err != nil {
+	if s.index.IsCorrupt() {
+		if err := s.rebuildIndex(); err != nil {
 			s.alarm.raise("cannot recreate the index", err)
 			return
 		}
@@ -66,9 +66,9 @@ func (s *Store) save() {
 	}
 }
 
-// refillIndex replaces a damaged index file with a new one, and writes all whole blobs and the piece lists that are in
+// rebuildIndex replaces a damaged index file with a new one, and writes all whole blobs and the piece lists that are in
 // memory to it. All other records are lost.
-func (s *Store) refillIndex() error {
+func (s *Store) rebuildIndex() error {
 	if err := s.index.Recreate(); err != nil {
 		return err
 	}
@@ -94,16 +94,16 @@ func (s *Store) cleanUp(ctx context.Context) {
 	s.blobs.retryDenied()
 	s.blobs.refreshHardLinks()
 	s.space.Evict(ctx)
-	if s.alarm.message() != "" && s.diskWorks() {
+	if s.alarm.message() != "" && s.isDiskWritable() {
 		s.alarm.clear()
-		s.partials.refusing.Store(false)
+		s.partials.rejecting.Store(false)
 	}
 	s.index.FlushIfFull()
 }
 
-// diskWorks reports whether a new blob could be stored. It checks the free space, writes and deletes a small file, and
-// opens the index again if necessary.
-func (s *Store) diskWorks() bool {
+// isDiskWritable reports whether a new blob could be stored. It checks the free space, writes and deletes a small file,
+// and opens the index again if necessary.
+func (s *Store) isDiskWritable() bool {
 	if s.space.Full() {
 		return false
 	}

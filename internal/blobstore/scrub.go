@@ -13,8 +13,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-// scrubPause is how long the scrubber sleeps when every blob is verified.
-const scrubPause = 10 * time.Minute
+// scrubIdleDelay is how long the scrubber sleeps when every blob is verified.
+const scrubIdleDelay = 10 * time.Minute
 
 // A scrubber verifies whole blobs in the background, to detect corruption even in blobs that are never read.
 type scrubber struct {
@@ -27,7 +27,7 @@ type scrubber struct {
 // run verifies each whole blob after startup and then once per Config.ScrubInterval, until ctx is done.
 func (s *scrubber) run(ctx context.Context) error {
 	for {
-		pause := scrubPause
+		pause := scrubIdleDelay
 		for _, e := range s.blobs.all() {
 			if s.blobs.checker.verified(e) {
 				continue

@@ -76,14 +76,14 @@ func newStore(cfg Config, log *slog.Logger, dir *disk.Dir) *Store {
 		MaxCached: cfg.MaxBytes, MaxHosted: cfg.MaxHosted, MinFreeCached: cfg.MinFreeBytes,
 		MinFreeHosted: cfg.MinFreeHosted,
 		HighMark:      cfg.HighMark, LowMark: cfg.LowMark, Floor: cfg.Floor, MinFreeFloor: cfg.MinFreeFloor,
-		Free: dir.Free, MayEvict: cfg.MayEvict, OnEvict: cfg.OnEvict, OnSpare: cfg.OnSpare, Wake: s.wakeEviction,
+		Free: dir.Free, MayEvict: cfg.MayEvict, OnEvict: cfg.OnEvict, OnRetain: cfg.OnRetain, Wake: s.wakeEviction,
 	}, log)
 	buffers := newPieceBuffers()
 	s.blobs = &blobs{
 		cfg: cfg, dir: dir, index: x, locks: s.locks, alarm: s.alarm, log: log,
 		checker: &checker{
 			dir: dir, index: x, buffers: buffers, issuer: cfg.Issuer, interval: cfg.ScrubInterval,
-			onCorrupt: s.takeOutOfService,
+			onCorrupt: s.handleCorruption,
 		},
 		manifests:  newManifestCache(cfg.ManifestCache),
 		entries:    make(map[oci.Digest]*entry),
@@ -139,9 +139,9 @@ func (s *Store) Close() error {
 	return s.closeError
 }
 
-// Hangs reports, without blocking, whether the disk is hung. While it is, Put and new uploads fail, and I/O on partial
+// IsHung reports, without blocking, whether the disk is hung. While it is, Put and new uploads fail, and I/O on partial
 // blobs blocks.
-func (s *Store) Hangs() bool { return s.dir.Hangs() }
+func (s *Store) IsHung() bool { return s.dir.IsHung() }
 
 // IsFrozen reports whether the disk has hung for Config.FreezeTimeout, so that waiting for it is pointless. It never
 // blocks.
@@ -154,10 +154,10 @@ func (s *Store) TimeWrite(n int) (time.Duration, error) { return s.dir.TimeWrite
 // when the operation ends.
 func (s *Store) WatchDisk() (done func()) { return s.dir.Watch() }
 
-// UnlessDiskHangs returns the result of work, which writes to the same disk, or ErrHangs as soon as the disk hangs.
+// UnlessDiskHangs returns the result of work, which writes to the same disk, or ErrHung as soon as the disk hangs.
 // work may then continue in the background.
 func (s *Store) UnlessDiskHangs(work func() error) error {
-	return s.dir.Unless(func() error {
+	return s.dir.RunUnlessHung(func() error {
 		defer s.dir.Watch()()
 		return work()
 	}, nil)
@@ -211,7 +211,7 @@ func (s *Store) put(d oci.Digest, data []byte, o Origin) error {
 			return fmt.Errorf("put blob %s: %w", d, err)
 		}
 	}
-	err := s.dir.Unless(func() error {
+	err := s.dir.RunUnlessHung(func() error {
 		if found, err := s.addOrigin(d, o); found {
 			return err
 		}
@@ -246,7 +246,7 @@ func (s *Store) write(l *piece.List, data []byte, o Origin) error {
 	defer s.space.Trim(l.Digest()) // concurrent writes may overfill the cache
 	defer release()
 	temp, err := s.dir.WriteTemp(partialDir, data)
-	if err != nil && s.space.Relieve(err, l.Digest()) {
+	if err != nil && s.space.ReclaimIfFull(err, l.Digest()) {
 		temp, err = s.dir.WriteTemp(partialDir, data)
 	}
 	if err != nil {
@@ -279,10 +279,10 @@ func (s *Store) commitFile(l *piece.List, file string, o Origin) error {
 	return nil
 }
 
-// takeOutOfService handles a whole blob whose piece i is corrupt: it demotes the blob, logs the corruption and calls
+// handleCorruption handles a whole blob whose piece i is corrupt: it demotes the blob, logs the corruption and calls
 // Config.OnCorrupt. cause is the read error, or nil for a hash mismatch. If several readers report the same piece, only
 // the first report has an effect.
-func (s *Store) takeOutOfService(v *verification, i int, cause error) {
+func (s *Store) handleCorruption(v *verification, i int, cause error) {
 	d := v.list.Digest()
 	if !s.demote(v, i) {
 		return
@@ -334,7 +334,7 @@ type digestLocks struct {
 
 type digestLock struct {
 	iolock.Mutex
-	users int // holders and waiters; guarded by digestLocks.mu
+	refs int // holders and waiters; guarded by digestLocks.mu
 }
 
 func newDigestLocks() *digestLocks { return &digestLocks{inUse: make(map[oci.Digest]*digestLock)} }
@@ -347,7 +347,7 @@ func (ls *digestLocks) lock(d oci.Digest) (unlock func()) {
 		l = &digestLock{}
 		ls.inUse[d] = l
 	}
-	l.users++
+	l.refs++
 	ls.mu.Unlock()
 
 	l.Lock()
@@ -355,8 +355,8 @@ func (ls *digestLocks) lock(d oci.Digest) (unlock func()) {
 		l.Unlock()
 		ls.mu.Lock()
 		defer ls.mu.Unlock()
-		l.users--
-		if l.users == 0 {
+		l.refs--
+		if l.refs == 0 {
 			delete(ls.inUse, d)
 		}
 	}

@@ -56,11 +56,11 @@ func (s *Store) ResumeUpload(id string) (*Upload, error) {
 // openUpload calls open and wraps its result in an Upload. It returns ErrNotStored instead of waiting for a hung disk.
 func (s *Store) openUpload(open func() (*upload.Upload, error)) (*Upload, error) {
 	var u *upload.Upload
-	err := s.dir.Unless(func() (err error) {
+	err := s.dir.RunUnlessHung(func() (err error) {
 		u, err = open()
 		return err
 	}, func() { _ = u.Close() })
-	if errors.Is(err, ErrHangs) {
+	if errors.Is(err, ErrHung) {
 		return nil, fmt.Errorf("open upload: %w: %w", ErrNotStored, err)
 	}
 	if err != nil {

@@ -26,7 +26,7 @@ type Usage struct {
 // Usage returns the store's current disk usage and alarm.
 func (s *Store) Usage() Usage {
 	u := Usage{MaxBytes: s.cfg.MaxBytes, Oversize: s.space.LastOversize(), Alarm: s.alarm.message()}
-	if s.Hangs() {
+	if s.IsHung() {
 		u.Alarm = "the disk that holds " + s.cfg.Dir + " is unresponsive, so this node cannot store blobs"
 	}
 	s.blobs.mu.RLock()
@@ -58,8 +58,8 @@ func (s *Store) MakeRoom(n int64) error {
 	return err
 }
 
-// ArrivedBytes returns how many bytes of a partial blob are on disk. It returns 0 unless the blob is being fetched.
-func (s *Store) ArrivedBytes(d oci.Digest) int64 {
+// ReceivedBytes returns how many bytes of a partial blob are on disk. It returns 0 unless the blob is being fetched.
+func (s *Store) ReceivedBytes(d oci.Digest) int64 {
 	s.partials.mu.RLock()
 	p := s.partials.open[d]
 	s.partials.mu.RUnlock()

@@ -116,8 +116,9 @@ func (c *checker) verified(e *entry) bool {
 	return v != nil && v.doneAt.Load() != 0 && !v.expired()
 }
 
-// distrust forces the next reader to reverify e. It is called after a read error, which may not identify the bad piece.
-func (c *checker) distrust(e *entry) {
+// markUnverified forces the next reader to reverify e. It is called after a read error, which may not identify the bad
+// piece.
+func (c *checker) markUnverified(e *entry) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.verification = nil

@@ -20,8 +20,8 @@ import (
 
 // The files in Config.Dir that SetAside writes.
 const (
-	setAsideFile = "set-aside.backup" // on a server
-	setAsideNote = "set-aside"        // empty, on an agent
+	setAsideFile       = "set-aside.backup" // on a server
+	setAsideMarkerFile = "set-aside"        // empty, on an agent
 )
 
 // hasSetAside reports whether this node has set aside a catalog that users had written to. On an agent, a backup from
@@ -32,14 +32,14 @@ func hasSetAside(cfg Config) bool {
 		return err == nil
 	}
 	hasBackup := cfg.Server && exists(setAsideFile)
-	return hasBackup || exists(setAsideNote)
+	return hasBackup || exists(setAsideMarkerFile)
 }
 
 // Backup writes the whole catalog and Parts.Attachment to w, in the format that Restore reads. The backup includes
 // every write that was acknowledged before the call. It returns ErrNoQuorum without a leader, and oci.ErrDenied on an
 // agent.
 func (c *Catalog) Backup(ctx context.Context, w io.Writer) error {
-	r, err := c.caughtUp(ctx)
+	r, err := c.awaitCatchUp(ctx)
 	if err != nil {
 		return err
 	}
@@ -54,7 +54,7 @@ func (c *Catalog) Backup(ctx context.Context, w io.Writer) error {
 // Latest returns the content of this server's replica, including every write that was acknowledged before the call. It
 // returns the same errors as Backup.
 func (c *Catalog) Latest(ctx context.Context) (View, error) {
-	r, err := c.caughtUp(ctx)
+	r, err := c.awaitCatchUp(ctx)
 	if err != nil {
 		return View{}, err
 	}
@@ -70,9 +70,9 @@ func (c *Catalog) Local() View {
 	return state.NewView()
 }
 
-// caughtUp blocks until this server's replica has applied every write that was acknowledged before the call, and
+// awaitCatchUp blocks until this server's replica has applied every write that was acknowledged before the call, and
 // returns the replica.
-func (c *Catalog) caughtUp(ctx context.Context) (*replica, error) {
+func (c *Catalog) awaitCatchUp(ctx context.Context) (*replica, error) {
 	if !c.cfg.Server {
 		return nil, errAgent
 	}
@@ -85,7 +85,7 @@ func (c *Catalog) caughtUp(ctx context.Context) (*replica, error) {
 		return nil, err
 	}
 	// A follower learns of the latest commit only with the leader's next message.
-	catchingUp, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Heartbeat+c.cfg.Patience)
+	catchingUp, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.Heartbeat+c.cfg.QuorumTimeout)
 	defer cancel()
 	return r, r.awaitIndex(catchingUp, index)
 }
@@ -108,7 +108,7 @@ func SetAside(dir string) error {
 	if view.Written() {
 		err = writeSetAside(dir, catalog, view)
 	} else if id.Written { // the compromised server may have held the only replica
-		err = atomicfile.Write(filepath.Join(dir, setAsideNote), nil, 0o600)
+		err = atomicfile.Write(filepath.Join(dir, setAsideMarkerFile), nil, 0o600)
 	}
 	if err != nil {
 		return fmt.Errorf("cannot back up the previous catalog: %w", err)

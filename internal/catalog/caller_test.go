@@ -30,7 +30,7 @@ func calledBy(ctx context.Context, id string) context.Context {
 func TestAStreamInAnothersNameIsRefused(t *testing.T) {
 	for id, refused := range map[string]bool{"a": false, "mallory": true, "": true} {
 		synctest.Test(t, func(t *testing.T) {
-			l := newLayer("c", "rb", Config{Node: "b"}, Parts{Disk: unwatchedDisk{}})
+			l := newStreamLayer("c", "rb", Config{Node: "b"}, Parts{Disk: unwatchedDisk{}})
 			defer l.Close()
 			here, there := net.Pipe()
 			defer here.Close()
@@ -41,7 +41,7 @@ func TestAStreamInAnothersNameIsRefused(t *testing.T) {
 			}()
 			done := make(chan error, 1)
 			go func() {
-				done <- receive(t.Context(), certified{there, id}, time.Second, func() *layer { return l })
+				done <- receive(t.Context(), certified{there, id}, time.Second, func() *streamLayer { return l })
 			}()
 			preface := &catalogpb.Preface{
 				Protocol: 1, Catalog: "c", FromNode: "a", FromRaft: "ra", ToNode: "b", ToRaft: "rb",
@@ -66,7 +66,7 @@ func TestAStreamToAnotherNodeThanWasMeantIsClosed(t *testing.T) {
 		here, there := net.Pipe()
 		defer there.Close()
 		dial := func(context.Context, string) (net.Conn, error) { return certified{here, "mallory"}, nil }
-		l := newLayer("c", "ra", Config{Node: "a"}, Parts{Disk: unwatchedDisk{}, Dial: dial, Farm: oneMember{}})
+		l := newStreamLayer("c", "ra", Config{Node: "a"}, Parts{Disk: unwatchedDisk{}, Dial: dial, Farm: oneMember{}})
 		defer l.Close()
 		if c, err := l.Dial(replicaAddress("rb", "b"), time.Second); err == nil {
 			_ = c.Close()

@@ -25,7 +25,7 @@ type Catalog struct {
 	cfg     Config
 	parts   Parts
 	log     *slog.Logger
-	meters  meters
+	metrics requestMetrics
 	members *members      // the other servers and their latest replies
 	local   *localReplica // this node's own replica
 	voters  *voterManager // active while this node is the leader
@@ -87,7 +87,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Catalog, error) {
 	ms := &members{cfg: cfg, parts: parts, replies: map[string]cachedReply{}}
 	l := newLocalReplica(cfg, parts, log, id, ms.confirm)
 	c := &Catalog{
-		cfg: cfg, parts: parts, log: log, meters: newMeters(), members: ms, local: l,
+		cfg: cfg, parts: parts, log: log, metrics: newRequestMetrics(), members: ms, local: l,
 		voters: &voterManager{cfg: cfg, farm: parts.Farm, log: log, local: l, members: ms, due: make(chan struct{}, 1)},
 		outage: openOutage(cfg.Dir), pollNow: make(chan struct{}, 1),
 	}
@@ -111,7 +111,7 @@ func (c *Catalog) Register(s grpc.ServiceRegistrar) {
 // if the data directory is replaced.
 func (c *Catalog) Run(ctx context.Context, observer Observer) error {
 	c.observer = observer
-	defer time.AfterFunc(startPatience, func() { c.starting.Store(false) }).Stop()
+	defer time.AfterFunc(startupGrace, func() { c.starting.Store(false) }).Stop()
 	c.local.resume(ctx)
 	<-c.local.changing
 	group, ctx := errgroup.WithContext(ctx)

@@ -11,8 +11,8 @@ import (
 // maxClockOffset is the maximum clock skew tolerated between servers.
 const maxClockOffset = 5 * time.Minute
 
-// ErrWrongClock means that this server's clock disagrees with a majority of the servers.
-var ErrWrongClock = errors.New(
+// ErrClockSkew means that this server's clock disagrees with a majority of the servers.
+var ErrClockSkew = errors.New(
 	"this server's clock differs from the clocks of most servers: check its time synchronisation")
 
 // clocks detects clock skew between servers. Pins and retention periods expire by the leader's clock, so a leader whose
@@ -34,9 +34,9 @@ func (c *clocks) record(node string, date time.Time) {
 	c.readings[node] = clockReading{date, time.Now()}
 }
 
-// isWrong reports whether a majority of servers agree on a time that differs from the local time. It discards readings
+// isSkewed reports whether a majority of servers agree on a time that differs from the local time. It discards readings
 // from nodes that are not in servers.
-func (c *clocks) isWrong(servers []string) bool {
+func (c *clocks) isSkewed(servers []string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var offsets []time.Duration
@@ -59,15 +59,15 @@ func (c *clocks) isWrong(servers []string) bool {
 	return false
 }
 
-func (r *replica) hasWrongClock() bool { return r.clocks.isWrong(nodesOf(r.wireServers())) }
+func (r *replica) hasClockSkew() bool { return r.clocks.isSkewed(nodesOf(r.wireServers())) }
 
-// Now returns the local time, or ErrWrongClock. It queries the other servers first, because a follower normally polls
+// Now returns the local time, or ErrClockSkew. It queries the other servers first, because a follower normally polls
 // only the leader.
 func (c *Catalog) Now(ctx context.Context) (time.Time, error) {
 	c.members.helloAll(ctx, c.serversToPoll(true))
 	now := c.cfg.now()
-	if r := c.local.current(); r != nil && r.hasWrongClock() {
-		return now, ErrWrongClock
+	if r := c.local.current(); r != nil && r.hasClockSkew() {
+		return now, ErrClockSkew
 	}
 	return now, ctx.Err()
 }

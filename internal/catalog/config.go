@@ -39,31 +39,31 @@ type Config struct {
 	Lease time.Duration
 	// RPC is the timeout of one Raft RPC. Default 2 s.
 	RPC time.Duration
-	// CallTimeout is the timeout of one call to another node. Default 700 ms. CallTimeout, Patience and VoterGone grow
-	// on busy hosts; see Parts.Latency.
+	// CallTimeout is the timeout of one call to another node. Default 700 ms. CallTimeout, QuorumTimeout and
+	// VoterTimeout grow on busy hosts; see Parts.Latency.
 	CallTimeout time.Duration
-	// Patience is how long a read or a write waits while a majority of the voters is unreachable. Default 1.8 s, so
-	// that a client gets its error within 2 s when there is no quorum.
-	Patience time.Duration
+	// QuorumTimeout is how long a read or a write waits while a majority of the voters is unreachable. Default 1.8 s,
+	// so that a client gets its error within 2 s when there is no quorum.
+	QuorumTimeout time.Duration
 	// Election is how much longer a read or a write waits while a majority is reachable and can therefore elect a
 	// leader. Default 6.5 s, so that a pull gets a response within the registry's 10 s.
 	Election time.Duration
 	// Poll is the interval at which nodes poll each other's state. Default 1 s.
 	Poll time.Duration
-	// VoterGone is how long a voter may be unresponsive before the leader replaces it. Default 5.5 s, so that the
+	// VoterTimeout is how long a voter may be unresponsive before the leader replaces it. Default 5.5 s, so that the
 	// replacement can vote within 10 s.
-	VoterGone time.Duration
-	// ServerGone is how long an unresponsive server remains in the Raft configuration if no other server replaces it.
-	// Default 1 h.
-	ServerGone time.Duration
-	// Settled is how long a server must be up before it replaces a voter to spread the voters over zones. Default 1
-	// min.
-	Settled time.Duration
-	// SnapshotEvery is the interval between checks for whether a snapshot is due. Default 30 s. SnapshotAfter is the
-	// number of new entries that triggers a snapshot. Default 8,192. Trailing is the number of log entries retained for
-	// slow voters. Default 10,240.
-	SnapshotEvery           time.Duration
-	SnapshotAfter, Trailing uint64
+	VoterTimeout time.Duration
+	// ServerTimeout is how long an unresponsive server remains in the Raft configuration if no other server replaces
+	// it. Default 1 h.
+	ServerTimeout time.Duration
+	// StabilizationTime is how long a server must be up before it replaces a voter to spread the voters over zones.
+	// Default 1 min.
+	StabilizationTime time.Duration
+	// SnapshotInterval is the interval between checks for whether a snapshot is due. Default 30 s. SnapshotThreshold is
+	// the number of new entries that triggers a snapshot. Default 8,192. TrailingLogs is the number of log entries
+	// retained for slow voters. Default 10,240.
+	SnapshotInterval                time.Duration
+	SnapshotThreshold, TrailingLogs uint64
 	// NoSync disables fsync. It is for tests only, because a power failure may lose acknowledged writes.
 	NoSync bool
 	// BeforeSync is called before entries are written to disk, to simulate a slow disk. If it returns an error, the
@@ -74,10 +74,10 @@ type Config struct {
 // Default returns the default configuration. The caller must still set Dir, Node and Server.
 func Default() Config {
 	return Config{
-		Heartbeat: 2 * time.Second, Lease: 2 * time.Second, Election: 6500 * time.Millisecond,
-		RPC: 2 * time.Second, CallTimeout: 700 * time.Millisecond, Patience: 1800 * time.Millisecond, Poll: time.Second,
-		VoterGone: 5500 * time.Millisecond, ServerGone: time.Hour, Settled: time.Minute,
-		SnapshotEvery: 30 * time.Second, SnapshotAfter: 8192, Trailing: 10240,
+		Heartbeat: 2 * time.Second, Lease: 2 * time.Second, Election: 6500 * time.Millisecond, Poll: time.Second,
+		RPC: 2 * time.Second, CallTimeout: 700 * time.Millisecond, QuorumTimeout: 1800 * time.Millisecond,
+		VoterTimeout: 5500 * time.Millisecond, ServerTimeout: time.Hour, StabilizationTime: time.Minute,
+		SnapshotInterval: 30 * time.Second, SnapshotThreshold: 8192, TrailingLogs: 10240,
 	}
 }
 
@@ -97,10 +97,10 @@ func (c Config) Validate() error {
 		}
 	}
 	for name, d := range map[string]time.Duration{
-		"heartbeat": c.Heartbeat, "lease": c.Lease, "rpc": c.RPC, "call timeout": c.CallTimeout, "patience": c.Patience,
-		"poll":     c.Poll,
-		"election": c.Election, "voter gone": c.VoterGone, "settled": c.Settled, "server gone": c.ServerGone,
-		"snapshot every": c.SnapshotEvery,
+		"heartbeat": c.Heartbeat, "lease": c.Lease, "rpc": c.RPC, "call timeout": c.CallTimeout,
+		"quorum timeout": c.QuorumTimeout, "poll": c.Poll, "election": c.Election, "voter timeout": c.VoterTimeout,
+		"stabilization time": c.StabilizationTime, "server timeout": c.ServerTimeout,
+		"snapshot interval": c.SnapshotInterval,
 	} {
 		if d < 5*time.Millisecond {
 			errs = append(errs, fmt.Errorf("the catalog timing setting %q is %v, but must be at least 5ms", name, d))
@@ -129,9 +129,9 @@ type Parts struct {
 	Latency *latency.Meter
 	// Disk monitors the disk that holds Config.Dir. If nil, hangs are not detected.
 	Disk Disk
-	// HasSearched reports whether the node has completed its initial farm discovery, which must precede bootstrapping a
-	// catalog. If nil, discovery is assumed to be complete.
-	HasSearched func() bool
+	// DiscoveryDone reports whether the node has completed its initial farm discovery, which must precede bootstrapping
+	// a catalog. If nil, discovery is assumed to be complete.
+	DiscoveryDone func() bool
 	// Attachment returns other farm state that belongs in a backup: the revocations. Restore passes it to
 	// RestoreAttachment before it replaces the catalog. Both may be nil.
 	Attachment        func() []byte
@@ -150,13 +150,13 @@ type Parts struct {
 type Disk interface {
 	// WatchDisk monitors one operation. The caller must call done when the operation completes.
 	WatchDisk() (done func())
-	Hangs() bool
+	IsHung() bool
 }
 
 type unwatchedDisk struct{}
 
 func (unwatchedDisk) WatchDisk() func() { return func() {} }
-func (unwatchedDisk) Hangs() bool       { return false }
+func (unwatchedDisk) IsHung() bool      { return false }
 
 // Farm lists the farm's members. Its methods are called often and must not block.
 type Farm interface {

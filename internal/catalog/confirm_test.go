@@ -27,7 +27,7 @@ func TestALeaderThatWasReplacedUnawaresGivesNoStaleAnswer(t *testing.T) {
 		}
 		n.split([]string{"a"}, []string{"b", "c", "d", "e"})
 		n.until(6*time.Second, "a write to another leader", func() bool { return all[1].set("k", "new") == nil })
-		if !old.leads() {
+		if !old.isLeader() {
 			t.Error("the old leader has noticed; want one that has not")
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)

@@ -10,7 +10,8 @@
 // snapshot of the content. Start with Open and Catalog.Run in catalog.go, then see:
 //
 //   - poll.go and route.go, which find the leader, and version.go, which lets idle agents skip polling.
-//   - found.go, which bootstraps or selects a catalog, and lost.go, which detects the loss of a catalog with user data.
+//   - bootstrap.go, which bootstraps or selects a catalog, and lost.go, which detects the loss of a catalog with user
+//     data.
 //   - leader.go and query.go, which forward writes and reads to the leader, and grant.go, which verifies credentials.
 //   - plan.go and voters.go, which manage Raft membership, and quorum.go, which decides when a server may be stopped.
 //   - inspect.go, which verifies a replica's files, and heal.go, which restarts or replaces a failed replica.

@@ -21,33 +21,33 @@ import (
 type Authorizer interface {
 	// Grant returns the permissions for the credentials in login, which is empty for an anonymous client. node is the
 	// member that received the credentials. Invalid credentials are not an error; see access.Grant.
-	Grant(ctx context.Context, node string, login auth.Credential) (access.Grant, error)
+	Grant(ctx context.Context, node string, creds auth.Credential) (access.Grant, error)
 }
 
-// loginPatience is the timeout of Grant. Hashing a password takes a fraction of a second, and longer during concurrent
+// grantTimeout is the timeout of Grant. Hashing a password takes a fraction of a second, and longer during concurrent
 // logins.
-const loginPatience = 8 * time.Second
+const grantTimeout = 8 * time.Second
 
-// startPatience is how long a starting node delays its clients' requests while it looks for the leader.
-const startPatience = 5 * time.Second
+// startupGrace is how long a starting node delays its clients' requests while it looks for the leader.
+const startupGrace = 5 * time.Second
 
 // Grant returns the permissions that a client's credentials grant on hosted repositories. A server verifies the
 // credentials locally and sets isLocal. An agent calls any server, which does not require a quorum, and returns
 // ErrNoQuorum if none responds.
-func (c *Catalog) Grant(ctx context.Context, login auth.Credential) (g access.Grant, isLocal bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, loginPatience)
+func (c *Catalog) Grant(ctx context.Context, creds auth.Credential) (g access.Grant, isLocal bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, grantTimeout)
 	defer cancel()
 	c.awaitStart(ctx)
 	if err := c.checkLost(); err != nil {
 		return g, false, err
 	}
 	if c.cfg.Server {
-		g, err = c.parts.Authorizer.Grant(ctx, c.cfg.Node, login)
+		g, err = c.parts.Authorizer.Grant(ctx, c.cfg.Node, creds)
 		return g, true, err
 	}
 	err = c.atAnyServer(ctx,
 		func(ctx context.Context, client catalogpb.CatalogClient, catalog string) (*catalogpb.Redirect, error) {
-			reply, err := client.Grant(ctx, &catalogpb.GrantRequest{Catalog: catalog, Credential: string(login)})
+			reply, err := client.Grant(ctx, &catalogpb.GrantRequest{Catalog: catalog, Credential: string(creds)})
 			if err != nil {
 				return nil, fmt.Errorf("%w: %w", errNotLeader, err) // fail over to another server
 			}
@@ -59,13 +59,13 @@ func (c *Catalog) Grant(ctx context.Context, login auth.Credential) (g access.Gr
 	return g, false, err
 }
 
-// awaitStart blocks until this node has found the leader for the first time, or has run for startPatience. Until then
+// awaitStart blocks until this node has found the leader for the first time, or has run for startupGrace. Until then
 // the node cannot distinguish an outage from servers that gossip has not found yet. All requests for hosted content
 // wait here, because they begin with Grant.
 func (c *Catalog) awaitStart(ctx context.Context) {
 	for c.starting.Load() && !c.hasLeader(c.route()) {
 		c.pollVoters()
-		if sleep.For(ctx, retryPause) != nil {
+		if sleep.For(ctx, retryDelay) != nil {
 			return
 		}
 	}
@@ -79,15 +79,15 @@ func (s *server) Grant(ctx context.Context, p *catalogpb.GrantRequest) (*catalog
 	if err := s.catalog.checkLost(); err != nil {
 		return &catalogpb.GrantReply{Redirect: s.catalog.redirectOf(err)}, nil
 	}
-	var login auth.Credential
+	var creds auth.Credential
 	if text := p.GetCredential(); text != "" {
 		var err error
-		if login, err = auth.ParseCredential(text); err != nil {
+		if creds, err = auth.ParseCredential(text); err != nil {
 			return nil, status.Error(codes.InvalidArgument, err.Error())
 		}
 	}
 	caller, _ := peerid.From(ctx)
-	g, err := s.catalog.parts.Authorizer.Grant(ctx, caller, login)
+	g, err := s.catalog.parts.Authorizer.Grant(ctx, caller, creds)
 	if err != nil {
 		return nil, wireError(err)
 	}

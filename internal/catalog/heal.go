@@ -27,14 +27,14 @@ func (f *failure) isDamage() bool { return f != nil && errors.Is(f.err, errDamag
 // supervise keeps this server's replica running until ctx is done. It restarts a replica that breaks, retries one that
 // cannot start, and replaces a damaged one as soon as that is safe (ADR 8).
 func (c *Catalog) supervise(ctx context.Context) error {
-	pauses := backoff.NewExponentialBackOff()
+	retryBackoff := backoff.NewExponentialBackOff()
 	var nextStart time.Time
 	for {
 		var broken <-chan error
 		r := c.local.current()
 		if r != nil {
 			broken = r.store.broken
-			pauses.Reset()
+			retryBackoff.Reset()
 		}
 		var err error
 		select {
@@ -45,13 +45,13 @@ func (c *Catalog) supervise(ctx context.Context) error {
 		case <-time.After(c.cfg.Poll):
 			if c.local.failure() != nil && time.Now().After(nextStart) {
 				c.retryStart(ctx)
-				nextStart = time.Now().Add(pauses.NextBackOff())
+				nextStart = time.Now().Add(retryBackoff.NextBackOff())
 			}
 			err = c.replaceFailed(ctx)
 		}
 		if err != nil && ctx.Err() == nil {
 			c.log.LogAttrs(ctx, slog.LevelError, "cannot repair the catalog replica", slog.Any("error", err))
-			_ = sleep.For(ctx, pauses.NextBackOff())
+			_ = sleep.For(ctx, retryBackoff.NextBackOff())
 		}
 	}
 }
@@ -76,16 +76,16 @@ func (c *Catalog) replaceFailed(ctx context.Context) error {
 	}
 	next := identity{Raft: newName(), Catalog: id.Catalog, Written: id.Written || failed.written}
 	if isReplaced || id.Catalog == "" || !next.Written {
-		next.Catalog = bestCatalog(c.sightings())
+		next.Catalog = bestCatalog(c.visibleCatalogs())
 	}
-	if !c.othersHaveAll(ctx, next) {
+	if !c.quorumCaughtUp(ctx, next) {
 		return nil
 	}
 	return c.local.change(ctx, func() error {
 		if c.local.failure() != failed { // superseded by a concurrent restore
 			return nil
 		}
-		if err := c.local.moveReplicaAside(ctx); err != nil {
+		if err := c.local.quarantineReplica(ctx); err != nil {
 			return err
 		}
 		// Save the name before join creates the log. With its old name and an empty log, the replica could vote twice.
@@ -96,9 +96,9 @@ func (c *Catalog) replaceFailed(ctx context.Context) error {
 	})
 }
 
-// othersHaveAll reports whether a quorum of the voters of id's catalog, without this server, can write and has applied
+// quorumCaughtUp reports whether a quorum of the voters of id's catalog, without this server, can write and has applied
 // the leader's whole log. It waits briefly, because followers apply an entry only with the leader's next message.
-func (c *Catalog) othersHaveAll(ctx context.Context, id identity) bool {
+func (c *Catalog) quorumCaughtUp(ctx context.Context, id identity) bool {
 	leader := c.helloLeader(ctx, id.Catalog)
 	lacksContent := id.Written && !leader.GetWritten()
 	if leader == nil || lacksContent {
@@ -141,13 +141,13 @@ func quorumHasApplied(leader *catalogpb.HelloReply, replies map[string]*catalogp
 		reply := replies[s.GetNode()]
 		hasApplied := reply.GetTerm() == leader.GetTerm() && reply.GetApplied() >= leader.GetLast()
 		voters++
-		complete += b2i(works(reply, s) && hasApplied)
+		complete += b2i(isReplicaHealthy(reply, s) && hasApplied)
 	}
 	return complete >= quorumOf(voters)
 }
 
-// failureTrouble returns Status.Trouble for the state Failed: the server, the file and the next step.
-func (c *Catalog) failureTrouble(f *failure, hasLeader bool) string {
+// failureProblem returns Status.Trouble for the state Failed: the server, the file and the next step.
+func (c *Catalog) failureProblem(f *failure, hasLeader bool) string {
 	next := "Start any missing servers. If none can be recovered, run `p2pctl catalog restore`"
 	switch {
 	case !f.isDamage():

@@ -307,7 +307,7 @@ func TestARestoreBringsBackEverythingOfASingleServerWithAnIntactLog(t *testing.T
 		a.reports("is damaged", "catalog restore")
 		a.restore(RestoreOptions{})
 		n.isFilled(a)
-		if covers, err := a.catalog.Covers(t.Context(), old); !covers || len(a.movedAside()) != 2 {
+		if covers, err := a.catalog.Replaces(t.Context(), old); !covers || len(a.movedAside()) != 2 {
 			t.Errorf("Covers = %v, %v, with %v moved aside; want true, and the old files", covers, err, a.movedAside())
 		}
 	})

@@ -15,8 +15,8 @@ import (
 	catalogpb "github.com/pullonce/pullonce/proto/catalog"
 )
 
-// retryPause is the delay between attempts to find a leader.
-const retryPause = 50 * time.Millisecond
+// retryDelay is the delay between attempts to find a leader.
+const retryDelay = 50 * time.Millisecond
 
 // Apply sends an action to the leader and waits until it is applied. Only servers may call it, after checking the
 // client's permissions. login identifies the client to the Observer; it is empty for anonymous clients and for the
@@ -24,7 +24,7 @@ const retryPause = 50 * time.Millisecond
 //
 // If the catalog rejects the action, Result.Err holds the reason. Apply returns ErrNoQuorum if no leader responds in
 // time. If the error also matches ErrUncertain, the action may have been applied or may be applied later.
-func (c *Catalog) Apply(ctx context.Context, login auth.Credential, action Action) (Result, error) {
+func (c *Catalog) Apply(ctx context.Context, creds auth.Credential, action Action) (Result, error) {
 	if !c.cfg.Server {
 		return Result{}, errAgent
 	}
@@ -32,7 +32,7 @@ func (c *Catalog) Apply(ctx context.Context, login auth.Credential, action Actio
 	if err := command.Check(); err != nil {
 		return Result{}, err
 	}
-	user := c.userOf(ctx, login, action)
+	user := c.userOf(ctx, creds, action)
 	began := time.Now()
 	var result Result
 	var raw []byte
@@ -55,7 +55,7 @@ func (c *Catalog) Apply(ctx context.Context, login auth.Credential, action Actio
 		}
 		return reply.GetRedirect(), err
 	})
-	c.meters.observe(kindWrite, began, err)
+	c.metrics.observe(kindWrite, began, err)
 	return result, err
 }
 
@@ -69,32 +69,33 @@ type remoteCall func(ctx context.Context, client catalogpb.CatalogClient, catalo
 // atLeader executes one request on the leader: it calls local if this node is the leader, and otherwise remote with a
 // client for the leader. It returns their error, or ErrNoQuorum if it finds no leader before ctx is done.
 //
-// While a majority of the voters is reachable, it waits for an election, for at most Config.Patience plus
-// Config.Election. Without a majority it gives up after Config.Patience, and later calls fail fast until the outage
-// ends.
+// While a majority of the voters is reachable, it waits for an election, for at most Config.QuorumTimeout plus
+// Config.Election. Without a majority it gives up after Config.QuorumTimeout, and later calls fail fast until the
+// outage ends.
 func (c *Catalog) atLeader(ctx context.Context, local localCall, remote remoteCall) error {
 	if c.outage.ongoing() && c.updateOutage() {
 		c.pollVoters()
 		return fmt.Errorf("%w: a majority of the voters is unreachable", ErrNoQuorum)
 	}
 	ctx, cancel := c.parts.Latency.CancelWhen(ctx, func(ran time.Duration) bool {
-		if c.isSilent(ran, c.members.majorityRepliedAt(c.route(), c.local.current() != nil)) {
+		if c.hasTimedOut(ran, c.members.majorityRepliedAt(c.route(), c.local.current() != nil)) {
 			c.outage.begin()
 			return true
 		}
-		return ran >= c.cfg.Patience+c.cfg.Election
+		return ran >= c.cfg.QuorumTimeout+c.cfg.Election
 	})
 	defer cancel()
 	return c.findLeader(ctx, local, remote)
 }
 
-// isSilent reports whether a request has timed out: both its duration (ran) and the time since the last reply (replied)
-// have reached Config.Patience. Once ran reaches a quarter of Config.Poll, it also calls pollVoters.
-func (c *Catalog) isSilent(ran time.Duration, replied time.Time) bool {
+// hasTimedOut reports whether a request has timed out: both its duration (ran) and the time since the last reply
+// (replied) have reached Config.QuorumTimeout. Once ran reaches a quarter of Config.PollInterval, it also calls
+// pollVoters.
+func (c *Catalog) hasTimedOut(ran time.Duration, replied time.Time) bool {
 	if ran >= c.cfg.Poll/4 { // most requests complete sooner
 		c.pollVoters()
 	}
-	return min(ran, time.Since(replied)) >= c.parts.Latency.Extend(c.cfg.Patience)
+	return min(ran, time.Since(replied)) >= c.parts.Latency.Extend(c.cfg.QuorumTimeout)
 }
 
 // updateOutage ends an outage if the voters respond again or have a new leader. It reports whether the outage
@@ -120,7 +121,7 @@ func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remote
 		if err := c.checkLost(); err != nil {
 			return err
 		}
-		if r := c.local.current(); r != nil && r.leads() {
+		if r := c.local.current(); r != nil && r.isLeader() {
 			if err := local(ctx, r); !errors.Is(err, errNotLeader) {
 				return err
 			}
@@ -146,7 +147,7 @@ func (c *Catalog) findLeader(ctx context.Context, local localCall, remote remote
 				continue
 			}
 		}
-		if sleep.For(ctx, retryPause) != nil {
+		if sleep.For(ctx, retryDelay) != nil {
 			return noQuorum(ctx, last)
 		}
 	}
@@ -226,7 +227,7 @@ func (c *Catalog) leading(catalog string) (*replica, error) {
 		return nil, err
 	}
 	r := c.local.current()
-	if r == nil || r.catalog != catalog || !r.leads() {
+	if r == nil || r.catalog != catalog || !r.isLeader() {
 		return nil, errNotLeader
 	}
 	return r, nil

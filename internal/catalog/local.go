@@ -63,7 +63,7 @@ func (l *localReplica) current() *replica {
 	return r
 }
 
-func (l *localReplica) layer() *layer {
+func (l *localReplica) layer() *streamLayer {
 	if r := l.current(); r != nil {
 		return r.layer
 	}
@@ -156,7 +156,7 @@ func (l *localReplica) start(ctx context.Context, id identity) (*replica, *failu
 
 // dropCoveredDamage removes the damaged snapshots and entries of a replica that is complete without them.
 func (l *localReplica) dropCoveredDamage(ctx context.Context, in *inspection) error {
-	if err := l.moveAside(ctx, in.snapshots.damaged); err != nil {
+	if err := l.quarantine(ctx, in.snapshots.damaged); err != nil {
 		return err
 	}
 	if in.badEntries == nil {
@@ -274,35 +274,35 @@ func (l *localReplica) preserve(ctx context.Context) error {
 			return err
 		}
 	}
-	return l.moveReplicaAside(ctx)
+	return l.quarantineReplica(ctx)
 }
 
-// moveReplicaAside preserves a failed replica's files before the replica is replaced.
-func (l *localReplica) moveReplicaAside(ctx context.Context) error {
-	return l.moveAside(ctx, stateFiles(l.cfg.Dir))
+// quarantineReplica preserves a failed replica's files before the replica is replaced.
+func (l *localReplica) quarantineReplica(ctx context.Context) error {
+	return l.quarantine(ctx, stateFiles(l.cfg.Dir))
 }
 
-// moveAside moves files to a new directory below Config.Dir.
-func (l *localReplica) moveAside(ctx context.Context, paths []string) error {
+// quarantine moves files to a new directory below Config.Dir.
+func (l *localReplica) quarantine(ctx context.Context, paths []string) error {
 	if len(paths) == 0 {
 		return nil
 	}
 	if err := l.cfg.DirGuard.Check(); err != nil {
 		return err
 	}
-	aside, err := os.MkdirTemp(l.cfg.Dir, "damaged-"+time.Now().UTC().Format("20060102-150405-"))
+	quarantineDir, err := os.MkdirTemp(l.cfg.Dir, "damaged-"+time.Now().UTC().Format("20060102-150405-"))
 	if err != nil {
 		return err
 	}
 	for _, path := range paths {
-		if err := os.Rename(path, filepath.Join(aside, filepath.Base(path))); err != nil {
-			_ = os.Remove(aside) // succeeds only if the directory is empty
+		if err := os.Rename(path, filepath.Join(quarantineDir, filepath.Base(path))); err != nil {
+			_ = os.Remove(quarantineDir) // succeeds only if the directory is empty
 			return err
 		}
 	}
 	l.log.LogAttrs(ctx, slog.LevelWarn, "moved damaged catalog files to a separate directory",
-		slog.String("directory", aside))
-	return errors.Join(atomicfile.SyncDir(aside), atomicfile.SyncDir(l.cfg.Dir))
+		slog.String("directory", quarantineDir))
+	return errors.Join(atomicfile.SyncDir(quarantineDir), atomicfile.SyncDir(l.cfg.Dir))
 }
 
 // stateFiles returns the paths of the log and the snapshot directory in dir, omitting any that do not exist.

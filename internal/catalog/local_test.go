@@ -48,7 +48,7 @@ func TestNoStepWritesToAReplacedDirectory(t *testing.T) {
 		"start":              failed.err,
 		"reset":              l.reset(),
 		"join":               l.join(t.Context(), id),
-		"moveAside":          l.moveAside(t.Context(), []string{filepath.Join(dir, logFile)}),
+		"quarantine":         l.quarantine(t.Context(), []string{filepath.Join(dir, logFile)}),
 		"writeFirstSnapshot": writeFirstSnapshot(cfg, id, state.NewView()),
 	} {
 		if !errors.Is(err, dirguard.ErrReplaced) {

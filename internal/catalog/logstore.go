@@ -89,8 +89,8 @@ func (s *logStore) requestRestart(cause error) {
 	}
 }
 
-// noteDamage requests a restart if err matches errDamaged, and returns err.
-func (s *logStore) noteDamage(err error) error {
+// reportDamage requests a restart if err matches errDamaged, and returns err.
+func (s *logStore) reportDamage(err error) error {
 	if errors.Is(err, errDamaged) {
 		s.requestRestart(err)
 	}
@@ -101,7 +101,7 @@ func (s *logStore) noteDamage(err error) error {
 // after a panic reads the damaged page again in another goroutine.
 func (s *logStore) transact(writable bool, use func(*bolt.Tx) error) error {
 	if err := classify(s.path, boltcheck.CheckSize(s.path)); errors.Is(err, errDamaged) {
-		return s.noteDamage(err)
+		return s.reportDamage(err)
 	}
 	tx, err := s.db.Begin(writable)
 	if err != nil {
@@ -114,8 +114,8 @@ func (s *logStore) transact(writable bool, use func(*bolt.Tx) error) error {
 		}
 		return tx.Commit()
 	})
-	if errors.Is(err, boltcheck.ErrDamaged) || errors.Is(err, errBadEntry) {
-		return s.noteDamage(classify(s.path, err))
+	if errors.Is(err, boltcheck.ErrCorrupt) || errors.Is(err, errBadEntry) {
+		return s.reportDamage(classify(s.path, err))
 	}
 	return err
 }
@@ -123,18 +123,18 @@ func (s *logStore) transact(writable bool, use func(*bolt.Tx) error) error {
 func (s *logStore) view(read func(*bolt.Tx) error) error { return s.transact(false, read) }
 
 // update runs change in one write transaction and returns its error. After an error it blocks for a while; see
-// noteWrite.
+// recordWrite.
 func (s *logStore) update(change func(*bolt.Tx) error) error {
 	done := s.disk.WatchDisk()
 	err := s.transact(true, change)
 	done()
-	return s.noteWrite(err)
+	return s.recordWrite(err)
 }
 
-// noteWrite records err, the result of a write, in s.failed and returns it. After an error it first sleeps for 1.5
+// recordWrite records err, the result of a write, in s.failed and returns it. After an error it first sleeps for 1.5
 // times Config.RPC, so that the leader sees a timeout instead of a rejection. Rejections would make raft send ever
 // older entries, down to a snapshot that the voter cannot connect to its log, in an endless loop.
-func (s *logStore) noteWrite(err error) error {
+func (s *logStore) recordWrite(err error) error {
 	if err == nil {
 		s.failed.Store(nil)
 		return nil
@@ -254,7 +254,7 @@ func (s *logStore) StoreLogs(entries []*raft.Log) error {
 		err := s.beforeWrite()
 		done()
 		if err != nil {
-			return s.noteWrite(err)
+			return s.recordWrite(err)
 		}
 	}
 	err := s.update(func(tx *bolt.Tx) error {

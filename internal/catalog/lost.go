@@ -61,40 +61,40 @@ func (c *Catalog) isLost() bool {
 	if leader := c.members.recentReplies()[rt.leader]; leader != nil && leader.GetCatalog() == rt.catalog {
 		return leader.GetLost()
 	}
-	if !c.cfg.Server && len(c.sightings()) == 0 {
+	if !c.cfg.Server && len(c.visibleCatalogs()) == 0 {
 		return false // an ordinary outage
 	}
 	if c.local.failure() != nil {
 		return false // this server may still have it
 	}
-	if c.ID() == "" && c.silentHolder() != "" {
+	if c.ID() == "" && c.unreachableHolder() != "" {
 		return false // bootstrapping is blocked while another server is unreachable
 	}
 	return len(c.missingCatalogs()) > 0 || c.awaitsSetAside()
 }
 
-// witnesses returns the members that remember a written catalog. It includes those that are gone, because they may only
-// be rebooting.
-func (c *Catalog) witnesses() []member.Member {
+// membersWithWrittenCatalog returns the members that remember a written catalog. It includes those that are gone,
+// because they may only be rebooting.
+func (c *Catalog) membersWithWrittenCatalog() []member.Member {
 	return slices.DeleteFunc(c.parts.Farm.Members(), func(m member.Member) bool {
 		return m.WrittenCatalog == "" || m.State == member.Left
 	})
 }
 
-// silentHolder returns the name of a live server that announces a missing catalog but does not respond, or "".
-func (c *Catalog) silentHolder() string {
+// unreachableHolder returns the name of a live server that announces a missing catalog but does not respond, or "".
+func (c *Catalog) unreachableHolder() string {
 	missing := c.missingCatalogs()
-	for _, m := range c.witnesses() {
-		isSilent := m.ID != c.cfg.Node && c.members.repliedAt(m.ID).IsZero()
-		if m.Server && m.Alive() && isSilent && missing[m.WrittenCatalog] != "" {
+	for _, m := range c.membersWithWrittenCatalog() {
+		isUnresponsive := m.ID != c.cfg.Node && c.members.repliedAt(m.ID).IsZero()
+		if m.Server && m.Alive() && isUnresponsive && missing[m.WrittenCatalog] != "" {
 			return m.Label()
 		}
 	}
 	return ""
 }
 
-// lostTrouble returns Status.Trouble for the state Lost.
-func (c *Catalog) lostTrouble() string {
+// lostProblem returns Status.Trouble for the state Lost.
+func (c *Catalog) lostProblem() string {
 	names := slices.Sorted(maps.Values(c.missingCatalogs()))
 	if len(names) == 0 || !c.seesWrittenCatalog() {
 		return ErrLost.Error()
@@ -107,14 +107,14 @@ func (c *Catalog) lostTrouble() string {
 }
 
 func (c *Catalog) seesWrittenCatalog() bool {
-	return slices.ContainsFunc(c.sightings(), func(s sighting) bool { return s.written })
+	return slices.ContainsFunc(c.visibleCatalogs(), func(s catalogSummary) bool { return s.written })
 }
 
 // missingCatalogs returns the IDs of the catalogs that nodes remember, that no server has, and that no operator has
 // replaced. Each maps to the name of one such node, a live one if possible.
 func (c *Catalog) missingCatalogs() map[string]string {
 	missing := map[string]string{}
-	for _, m := range c.witnesses() {
+	for _, m := range c.membersWithWrittenCatalog() {
 		isBetter := missing[m.WrittenCatalog] == "" || m.Alive()
 		if isCatalogID(m.WrittenCatalog) && isBetter {
 			missing[m.WrittenCatalog] = m.Label()
@@ -133,18 +133,18 @@ func (c *Catalog) missingCatalogs() map[string]string {
 // lets a former standalone node become a server of a farm that is in use.
 func (c *Catalog) awaitsSetAside() bool {
 	hasSetAside := func(m member.Member) bool { return m.WrittenCatalog == setAsideMark }
-	return !c.seesWrittenCatalog() && slices.ContainsFunc(c.witnesses(), hasSetAside)
+	return !c.seesWrittenCatalog() && slices.ContainsFunc(c.membersWithWrittenCatalog(), hasSetAside)
 }
 
-// rememberWritten records on disk and in gossip that users have written to this node's catalog, if they have. It must
+// recordWritten records on disk and in gossip that users have written to this node's catalog, if they have. It must
 // be called within localReplica.change.
-func (c *Catalog) rememberWritten() error {
+func (c *Catalog) recordWritten() error {
 	id := c.local.identity()
-	isWritten := slices.ContainsFunc(c.sightings(), func(s sighting) bool { return s.own && s.written })
-	isNews := isWritten && !id.Written
+	isWritten := slices.ContainsFunc(c.visibleCatalogs(), func(s catalogSummary) bool { return s.own && s.written })
+	isChanged := isWritten && !id.Written
 	id.Written = id.Written || isWritten
 	c.announceWritten(id) // even if the disk is full
-	if isNews {
+	if isChanged {
 		return c.local.setIdentity(id)
 	}
 	return nil

@@ -27,8 +27,8 @@ type members struct {
 
 const (
 	maxConcurrentHellos = 16
-	// staleAfter is the age at which a cached reply expires, as a multiple of Config.Poll. Most nodes poll once in 4
-	// times Config.Poll.
+	// staleAfter is the age at which a cached reply expires, as a multiple of Config.PollInterval. Most nodes poll once
+	// in 4 times Config.PollInterval.
 	staleAfter = 10
 )
 
@@ -109,7 +109,7 @@ func (ms *members) liveServers() []string {
 	return ids
 }
 
-func (ms *members) drains() bool {
+func (ms *members) isDraining() bool {
 	self, _ := ms.parts.Farm.Member(ms.cfg.Node)
 	return self.State == member.Draining
 }
@@ -188,7 +188,7 @@ func (ms *members) majorityRepliedAt(rt route, hasReplica bool) time.Time {
 		case !s.GetVoter():
 		case s.GetNode() == ms.cfg.Node && hasReplica:
 			times = append(times, time.Now())
-		case keeps(cached.reply, s) && cached.reply.GetProblem() == "":
+		case hostsReplica(cached.reply, s) && cached.reply.GetProblem() == "":
 			times = append(times, cached.at)
 		default:
 			times = append(times, time.Time{})
@@ -212,8 +212,9 @@ func (ms *members) recentReplies() map[string]*catalogpb.HelloReply {
 	return replies
 }
 
-// forgetOld deletes the cached replies that are more than ten polls old, unless gossip confirms that they are current.
-func (ms *members) forgetOld() {
+// expireReplies deletes the cached replies that are more than ten polls old, unless gossip confirms that they are
+// current.
+func (ms *members) expireReplies() {
 	for node := range ms.recentReplies() {
 		if ms.isUnchanged(node) {
 			continue

@@ -14,15 +14,15 @@ const (
 	kindRead  = "read"
 )
 
-// meters holds the metrics for this node's catalog requests.
-type meters struct {
+// requestMetrics holds the metrics for this node's catalog requests.
+type requestMetrics struct {
 	seconds  *prometheus.HistogramVec
 	timeouts *prometheus.CounterVec
 }
 
-// newMeters returns the request metrics with every series initialized to zero.
-func newMeters() meters {
-	m := meters{
+// newRequestMetrics returns the request metrics with every series initialized to zero.
+func newRequestMetrics() requestMetrics {
+	m := requestMetrics{
 		seconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "p2pd_catalog_request_seconds",
 			Help: "Duration of this node's requests to the catalog, by kind. " +
@@ -43,7 +43,7 @@ func newMeters() meters {
 
 // observe records a completed request. ErrNoQuorum counts as a timeout; any other outcome is added to the duration
 // histogram.
-func (m meters) observe(kind string, began time.Time, err error) {
+func (m requestMetrics) observe(kind string, began time.Time, err error) {
 	if errors.Is(err, ErrNoQuorum) {
 		m.timeouts.WithLabelValues(kind).Inc()
 		return
@@ -59,8 +59,8 @@ type collector struct{ catalog *Catalog }
 
 // Describe implements prometheus.Collector.
 func (m collector) Describe(ch chan<- *prometheus.Desc) {
-	m.catalog.meters.seconds.Describe(ch)
-	m.catalog.meters.timeouts.Describe(ch)
+	m.catalog.metrics.seconds.Describe(ch)
+	m.catalog.metrics.timeouts.Describe(ch)
 	for _, g := range m.gauges(Status{}) {
 		ch <- g.desc()
 	}
@@ -70,8 +70,8 @@ func (m collector) Describe(ch chan<- *prometheus.Desc) {
 // Collect implements prometheus.Collector. It reports request metrics, Catalog.Status and the local replica's item
 // counts without making network calls.
 func (m collector) Collect(ch chan<- prometheus.Metric) {
-	m.catalog.meters.seconds.Collect(ch)
-	m.catalog.meters.timeouts.Collect(ch)
+	m.catalog.metrics.seconds.Collect(ch)
+	m.catalog.metrics.timeouts.Collect(ch)
 	s := m.catalog.Status()
 	for _, g := range m.gauges(s) {
 		ch <- prometheus.MustNewConstMetric(g.desc(), prometheus.GaugeValue, float64(g.value))

@@ -220,7 +220,7 @@ func (f *fakeNode) start() {
 	f.net.t.Helper()
 	cfg := Default()
 	cfg.Dir, cfg.Node, cfg.NoSync = f.dir(), f.id, true
-	cfg.SnapshotAfter, cfg.SnapshotEvery, cfg.Trailing = 100, 5*time.Second, 20
+	cfg.SnapshotThreshold, cfg.SnapshotInterval, cfg.TrailingLogs = 100, 5*time.Second, 20
 	cfg.BeforeSync = f.sync
 	if f.pace > 0 {
 		cfg.Heartbeat, cfg.Lease = f.pace, f.pace

@@ -11,8 +11,8 @@ import (
 
 const (
 	// leaderSeenFile is an empty file in Config.Dir whose modification time records when a leader was last known.
-	leaderSeenFile  = "leader-seen"
-	leaderSeenEvery = time.Minute // minimum interval between file updates
+	leaderSeenFile     = "leader-seen"
+	leaderSeenInterval = time.Minute // minimum interval between file updates
 )
 
 // An outage records that a majority of the voters is unreachable, so that requests fail fast instead of waiting. It
@@ -77,7 +77,7 @@ func (o *outage) leaderSeen() time.Time {
 // save writes to disk when a leader was last known, at most once a minute. Only one goroutine calls it. It ignores
 // errors, which only make the node overestimate the age of its state after a restart.
 func (o *outage) save(guard dirguard.Guard) {
-	if seen := o.leaderSeen(); seen.Sub(o.saved) >= leaderSeenEvery && guard.Check() == nil {
+	if seen := o.leaderSeen(); seen.Sub(o.saved) >= leaderSeenInterval && guard.Check() == nil {
 		o.saved = seen
 		_ = os.WriteFile(o.path, nil, 0o600)
 		_ = os.Chtimes(o.path, seen, seen)

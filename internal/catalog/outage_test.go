@@ -193,8 +193,9 @@ func TestARestartedVoterKnowsASettingThatIsOnlyInItsLog(t *testing.T) {
 		}
 		leader.start()
 		_, _ = leader.catalog.Setting(t.Context(), "rights", false) // finds no quorum
-		if set, other := leader.catalog.NobodyKnows("rights"), leader.catalog.NobodyKnows("other"); set || !other {
-			t.Errorf("NobodyKnows = %v for a setting, %v for a missing one; want false and true", set, other)
+		set, other := leader.catalog.IsUnsetDuringOutage("rights"), leader.catalog.IsUnsetDuringOutage("other")
+		if set || !other {
+			t.Errorf("IsUnsetDuringOutage = %v for a setting, %v for a missing one; want false and true", set, other)
 		}
 	})
 }

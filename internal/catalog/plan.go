@@ -12,42 +12,42 @@ type replicaStatus struct {
 	since            time.Time // when its node started
 	voter            bool
 	self             bool
-	silent           bool // it is not responding
-	gone             bool // unresponsive for Config.VoterGone, or its disk is not writable
+	unresponsive     bool // it is not responding
+	gone             bool // unresponsive for Config.VoterTimeout, or its disk is not writable
 	obsolete         bool // gone, and not expected back
 	leaving          bool // its node is draining
-	near             bool // it has nearly caught up with the leader
-	settled          bool // its node has been up for Config.Settled
+	caughtUp         bool // it has nearly caught up with the leader
+	stable           bool // its node has been up for Config.StabilizationTime
 }
 
 // stays reports whether the replica is expected to remain available, even if it is briefly unresponsive.
 func (s replicaStatus) stays() bool { return !s.gone && !s.leaving }
 
-// works reports whether the replica is responding and is expected to stay.
-func (s replicaStatus) works() bool { return s.stays() && !s.silent }
+// isHealthy reports whether the replica is responding and is expected to stay.
+func (s replicaStatus) isHealthy() bool { return s.stays() && !s.unresponsive }
 
-// A move is one change to Raft's configuration. The zero move changes nothing.
-type move struct {
-	kind       moveKind
+// A configChange is one change to Raft's configuration. The zero move changes nothing.
+type configChange struct {
+	kind       changeKind
 	name, node string // the affected replica
 }
 
-type moveKind int
+type changeKind int
 
 const (
-	stay     moveKind = iota
-	add               // add the replica as a non-voter
-	promote           // make it a voter
-	demote            // make it a non-voter
-	remove            // remove it
-	handOver          // make it the leader
+	noChange           changeKind = iota
+	add                           // add the replica as a non-voter
+	promote                       // make it a voter
+	demote                        // make it a non-voter
+	remove                        // remove it
+	transferLeadership            // make it the leader
 )
 
-func (k moveKind) String() string {
+func (k changeKind) String() string {
 	return [...]string{"stay", "add", "promote", "demote", "remove", "hand over"}[k]
 }
 
-func (k moveKind) of(s replicaStatus) move { return move{k, s.name, s.node} }
+func (k changeKind) of(s replicaStatus) configChange { return configChange{k, s.name, s.node} }
 
 // votersFor returns how many voters a farm with that many servers should have. It is never four, because four voters
 // tolerate no more failures than three.
@@ -63,30 +63,30 @@ func votersFor(servers int) int {
 
 // plan returns the leader's next change to Raft's configuration, or the zero move. It never returns a change that would
 // leave the responsive voters without a majority.
-func plan(servers []replicaStatus) move {
+func plan(servers []replicaStatus) configChange {
 	m := choose(servers)
 	voters, responsive := 0, 0
 	for _, s := range servers {
-		if s.name == m.name && m.kind != handOver {
+		if s.name == m.name && m.kind != transferLeadership {
 			s.voter = m.kind == promote
 		}
 		voters += b2i(s.voter)
-		responsive += b2i(s.voter && !s.silent)
+		responsive += b2i(s.voter && !s.unresponsive)
 	}
 	if responsive <= voters/2 {
-		return move{}
+		return configChange{}
 	}
 	return m
 }
 
 // choose returns the most urgent change to the configuration, without checking that it keeps the quorum.
-func choose(servers []replicaStatus) move {
+func choose(servers []replicaStatus) configChange {
 	voters := filter(servers, func(s replicaStatus) bool { return s.voter })
 	staying := filter(voters, replicaStatus.stays)
-	working := filter(voters, replicaStatus.works)
-	spares := filter(servers, func(s replicaStatus) bool { return !s.voter && s.works() && s.near })
+	working := filter(voters, replicaStatus.isHealthy)
+	spares := filter(servers, func(s replicaStatus) bool { return !s.voter && s.isHealthy() && s.caughtUp })
 	// A briefly unresponsive server does not change the number of voters.
-	fewest := votersFor(len(filter(servers, replicaStatus.works)))
+	fewest := votersFor(len(filter(servers, replicaStatus.isHealthy)))
 	most := votersFor(len(filter(servers, replicaStatus.stays)))
 
 	// Remove a lost voter before promoting its replacement, because a fourth voter would raise the quorum.
@@ -107,21 +107,21 @@ func choose(servers []replicaStatus) move {
 	leaving := filter(voters, func(s replicaStatus) bool { return s.leaving })
 	if len(leaving) > 0 && len(working) > len(voters)/2 {
 		if leaving[0].self {
-			return handOver.of(working[0])
+			return transferLeadership.of(working[0])
 		}
 		return demote.of(leaving[0])
 	}
 	if len(working) < len(staying) { // the rest can wait until all voters respond
-		return move{}
+		return configChange{}
 	}
 	if len(staying) > most {
 		return demote.of(surplus(staying))
 	}
-	settled := filter(spares, func(s replicaStatus) bool { return s.settled })
-	if len(settled) > 0 && improvesSpread(staying, best(staying, settled).zone) {
-		return promote.of(best(staying, settled)) // the next move demotes the extra voter
+	stable := filter(spares, func(s replicaStatus) bool { return s.stable })
+	if len(stable) > 0 && improvesSpread(staying, best(staying, stable).zone) {
+		return promote.of(best(staying, stable)) // the next move demotes the extra voter
 	}
-	return move{}
+	return configChange{}
 }
 
 func filter(servers []replicaStatus, keep func(replicaStatus) bool) []replicaStatus {
@@ -130,16 +130,16 @@ func filter(servers []replicaStatus, keep func(replicaStatus) bool) []replicaSta
 
 // best returns the spare from the zone with the fewest voters; among equals, the one that has been up longest.
 func best(voters, spares []replicaStatus) replicaStatus {
-	return slices.MinFunc(spares, byNeed(voters))
+	return slices.MinFunc(spares, byVoterPriority(voters))
 }
 
 // surplus returns the newest voter in the zone with the most voters, but never this leader.
 func surplus(voters []replicaStatus) replicaStatus {
-	return slices.MaxFunc(filter(voters, func(s replicaStatus) bool { return !s.self }), byNeed(voters))
+	return slices.MaxFunc(filter(voters, func(s replicaStatus) bool { return !s.self }), byVoterPriority(voters))
 }
 
-// byNeed returns a comparison function that sorts the best candidates for voting first.
-func byNeed(voters []replicaStatus) func(a, b replicaStatus) int {
+// byVoterPriority returns a comparison function that sorts the best candidates for voting first.
+func byVoterPriority(voters []replicaStatus) func(a, b replicaStatus) int {
 	zones := countZones(voters)
 	return func(a, b replicaStatus) int {
 		return cmp.Or(cmp.Compare(zones[a.zone], zones[b.zone]), a.since.Compare(b.since), cmp.Compare(a.node, b.node))

@@ -26,7 +26,7 @@ func (c *Catalog) poll(ctx context.Context) error {
 			servers = slices.DeleteFunc(servers, c.members.isUnchanged)
 		}
 		c.members.helloAll(ctx, servers)
-		c.members.forgetOld() // after polling, so that an agent keeps the old reply until the new one arrives
+		c.members.expireReplies() // after polling, so that an agent keeps the old reply until the new one arrives
 		err := c.chooseCatalog(ctx)
 		if errors.Is(err, dirguard.ErrReplaced) {
 			return err // The node must restart to read the new directory.
@@ -45,7 +45,7 @@ func (c *Catalog) poll(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(c.pollPause(rt, followed)):
+		case <-time.After(c.pollDelay(rt, followed)):
 			pollAll = c.outage.ongoing()
 		case <-c.pollNow:
 			pollAll = true
@@ -56,24 +56,24 @@ func (c *Catalog) poll(ctx context.Context) error {
 	}
 }
 
-// pollPause returns the delay before the next polling round. followed indicates whether this node was following a
+// pollDelay returns the delay before the next polling round. followed indicates whether this node was following a
 // leader before the last round.
-func (c *Catalog) pollPause(rt route, followed bool) time.Duration {
+func (c *Catalog) pollDelay(rt route, followed bool) time.Duration {
 	pause := c.cfg.Poll
 	switch {
 	case c.follows(rt):
 		pause *= 4
 	case followed:
-		return retryPause
+		return retryDelay
 	}
 	if c.cfg.Server || len(rt.servers) == 0 {
 		return pause
 	}
-	spread := pausePerMember * time.Duration(len(c.parts.Farm.Members()))
+	spread := delayPerMember * time.Duration(len(c.parts.Farm.Members()))
 	return max(pause, spread/2+rand.N(spread+1))
 }
 
-// pollVoters makes this node poll all servers soon, but at most twice per Config.Poll. It does not block.
+// pollVoters makes this node poll all servers soon, but at most twice per Config.PollInterval. It does not block.
 func (c *Catalog) pollVoters() {
 	chans.Notify(c.pollNow)
 }
@@ -110,24 +110,25 @@ func (c *Catalog) maintain(ctx context.Context) error {
 		case <-tick.C:
 		}
 		if r := c.local.current(); r != nil {
-			r.setCalm(c.isCalm(r))
+			r.setSlowHeartbeats(c.canSlowHeartbeats(r))
 			r.saveApplied()
 		}
 		c.updateOutage()
 		c.outage.save(c.cfg.DirGuard)
-		c.voters.rememberLeader()
+		c.voters.recordLeader()
 		c.voters.wake()
 	}
 }
 
-// calmBelow is the timeout extension (see Parts.Latency) at which the farm's hosts are considered busy. It corresponds
-// to a recent delay of 50 ms.
-const calmBelow = 200 * time.Millisecond
+// busyThreshold is the timeout extension (see Parts.Latency) at which the farm's hosts are considered busy. It
+// corresponds to a recent delay of 50 ms.
+const busyThreshold = 200 * time.Millisecond
 
-// isCalm reports whether r is the leader, all other voters are responding, and no recent response was slow.
-func (c *Catalog) isCalm(r *replica) bool {
-	isSilentVoter := func(s *catalogpb.Server) bool {
+// canSlowHeartbeats reports whether r is the leader, all other voters are responding, and no recent response was slow.
+func (c *Catalog) canSlowHeartbeats(r *replica) bool {
+	isUnresponsiveVoter := func(s *catalogpb.Server) bool {
 		return s.GetVoter() && s.GetNode() != c.cfg.Node && c.members.repliedAt(s.GetNode()).IsZero()
 	}
-	return r.leads() && c.parts.Latency.Extend(0) < calmBelow && !slices.ContainsFunc(r.wireServers(), isSilentVoter)
+	return r.isLeader() && c.parts.Latency.Extend(0) < busyThreshold &&
+		!slices.ContainsFunc(r.wireServers(), isUnresponsiveVoter)
 }

@@ -21,7 +21,7 @@ import (
 // stale, this node's replica or any server does, and recent writes may be missing. It returns ErrNoQuorum if no server
 // responds in time, and oci.ErrDenied if an agent queries settings.
 func (c *Catalog) query(ctx context.Context, q *catalogpb.Query, stale bool) (*catalogpb.QueryResult, error) {
-	if isAboutSettings(q) && !c.cfg.Server {
+	if isSettingsQuery(q) && !c.cfg.Server {
 		return nil, errAgent
 	}
 	if err := c.checkLost(); err != nil {
@@ -43,7 +43,7 @@ func (c *Catalog) query(ctx context.Context, q *catalogpb.Query, stale bool) (*c
 		ctx, cancel := c.parts.Latency.WithTimeout(ctx, c.cfg.CallTimeout)
 		defer cancel()
 		call := client.Query
-		if isAboutSettings(q) {
+		if isSettingsQuery(q) {
 			call = client.QuerySettings
 		}
 		reply, err := call(ctx, &catalogpb.QueryRequest{Catalog: catalog, Stale: stale, Query: q})
@@ -62,12 +62,12 @@ func (c *Catalog) query(ctx context.Context, q *catalogpb.Query, stale bool) (*c
 	if mayUseOwn && err != nil {
 		return own.machine.View().Query(q)
 	}
-	c.meters.observe(kindRead, began, err)
+	c.metrics.observe(kindRead, began, err)
 	return result, err
 }
 
-// isAboutSettings reports whether q reads settings. Only servers may do that, because settings include password hashes.
-func isAboutSettings(q *catalogpb.Query) bool {
+// isSettingsQuery reports whether q reads settings. Only servers may do that, because settings include password hashes.
+func isSettingsQuery(q *catalogpb.Query) bool {
 	return q.GetKind() == catalogpb.Query_KIND_SETTING || q.GetKind() == catalogpb.Query_KIND_SETTINGS
 }
 
@@ -85,10 +85,10 @@ func (c *Catalog) isBehind(r *replica) bool {
 	return false
 }
 
-// NobodyKnows reports whether the catalog has no quorum, and neither this node's replica nor its log has the setting
-// with the given key. It returns false if a reachable node knows a leader or has applied more of the log, or if the log
-// cannot be read.
-func (c *Catalog) NobodyKnows(key string) bool {
+// IsUnsetDuringOutage reports whether the catalog has no quorum, and neither this node's replica nor its log has the
+// setting with the given key. It returns false if a reachable node knows a leader or has applied more of the log, or if
+// the log cannot be read.
+func (c *Catalog) IsUnsetDuringOutage(key string) bool {
 	r := c.local.current()
 	if r == nil || c.lost.Load() || !c.outage.ongoing() || c.route().leader != "" || c.isBehind(r) {
 		return false
@@ -110,12 +110,12 @@ func (c *Catalog) atAnyServer(ctx context.Context, remote remoteCall) error {
 	c.awaitVoters(ctx)
 	last := errors.New("no server can be reached")
 	for _, node := range c.serversByProgress(c.route()) {
-		isKnownSilent := c.outage.ongoing() && c.members.repliedAt(node).IsZero()
-		if node == c.cfg.Node || isKnownSilent {
+		isKnownUnresponsive := c.outage.ongoing() && c.members.repliedAt(node).IsZero()
+		if node == c.cfg.Node || isKnownUnresponsive {
 			continue
 		}
 		call, cancel := c.parts.Latency.CancelWhen(ctx, func(ran time.Duration) bool {
-			return c.isSilent(ran, c.members.repliedAt(node))
+			return c.hasTimedOut(ran, c.members.repliedAt(node))
 		})
 		_, last = c.callServer(call, node, remote)
 		cancel()
@@ -127,13 +127,13 @@ func (c *Catalog) atAnyServer(ctx context.Context, remote remoteCall) error {
 }
 
 // awaitVoters blocks while this node has discovered servers but no voters, as happens at startup, or until ctx is done.
-// After Config.Patience it records an outage. During an outage it returns immediately.
+// After Config.QuorumTimeout it records an outage. During an outage it returns immediately.
 func (c *Catalog) awaitVoters(ctx context.Context) {
 	for began := time.Now(); len(c.route().servers) == 0 && !c.outage.ongoing() && len(c.members.liveServers()) > 0; {
-		if c.isSilent(time.Since(began), time.Time{}) {
+		if c.hasTimedOut(time.Since(began), time.Time{}) {
 			c.outage.begin()
 		}
-		if sleep.For(ctx, retryPause) != nil {
+		if sleep.For(ctx, retryDelay) != nil {
 			return
 		}
 	}
@@ -142,7 +142,7 @@ func (c *Catalog) awaitVoters(ctx context.Context) {
 // queryAsLeader executes q on r as a linearizable read, or returns errNotLeader. While the farm has a second catalog,
 // it rejects KIND_HOLDS_ALL with ErrTwoCatalogs, because that catalog may need the digests.
 func (c *Catalog) queryAsLeader(ctx context.Context, r *replica, q *catalogpb.Query) (*catalogpb.QueryResult, error) {
-	if q.GetKind() == catalogpb.Query_KIND_HOLDS_ALL && c.hasRival() {
+	if q.GetKind() == catalogpb.Query_KIND_HOLDS_ALL && c.hasConflictingCatalog() {
 		return nil, ErrTwoCatalogs
 	}
 	view, err := r.read(ctx)
@@ -169,7 +169,7 @@ func (r *replica) read(ctx context.Context) (state.View, error) {
 
 // Query serves a query from any node, except a query for settings.
 func (s *server) Query(ctx context.Context, p *catalogpb.QueryRequest) (*catalogpb.QueryReply, error) {
-	if isAboutSettings(p.GetQuery()) {
+	if isSettingsQuery(p.GetQuery()) {
 		return nil, status.Error(codes.PermissionDenied, "settings can only be read with QuerySettings")
 	}
 	return s.query(ctx, p), nil
@@ -192,7 +192,7 @@ func (s *server) query(ctx context.Context, p *catalogpb.QueryRequest) *catalogp
 	case r == nil || r.catalog != p.GetCatalog() || r.isEmpty():
 	case p.GetStale():
 		result, err = r.machine.View().Query(p.GetQuery())
-	case r.leads():
+	case r.isLeader():
 		result, err = s.catalog.queryAsLeader(ctx, r, p.GetQuery())
 	}
 	if err != nil {

@@ -60,7 +60,7 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 		return ErrNoQuorum
 	}
 	own := replies[c.cfg.Node]
-	isListed := slices.ContainsFunc(servers, func(s *catalogpb.Server) bool { return keeps(own, s) })
+	isListed := slices.ContainsFunc(servers, func(s *catalogpb.Server) bool { return hostsReplica(own, s) })
 	if !isListed || own.GetLast() < replies[leader].GetCommit() {
 		return errCatchingUp
 	}
@@ -69,14 +69,14 @@ func (c *Catalog) checkReady(ctx context.Context) error {
 	for _, s := range servers {
 		reply := replies[s.GetNode()]
 		voters += b2i(s.GetVoter())
-		if !works(reply, s) {
+		if !isReplicaHealthy(reply, s) {
 			continue
 		}
 		working++
 		workingVoters += b2i(s.GetVoter())
 		// A voter that has missed the latest configuration change would not vote for the new voter.
-		isInStep := reply.GetLeader() == leader && configurationOf(reply.GetServers()) == configurationOf(servers)
-		if s.GetVoter() && !isInStep {
+		isInSync := reply.GetLeader() == leader && configurationOf(reply.GetServers()) == configurationOf(servers)
+		if s.GetVoter() && !isInSync {
 			return errors.New("a change of catalog voters is in progress")
 		}
 	}
@@ -101,10 +101,10 @@ func (c *Catalog) CanLose(id string) error {
 		return nil
 	}
 	voters := slices.DeleteFunc(slices.Clone(servers), func(s *catalogpb.Server) bool { return !s.GetVoter() })
-	replies := c.probe(closing{c.local.stopped}, voters)
+	replies := c.probe(doneContext{c.local.stopped}, voters)
 	left := 0
 	for _, s := range voters {
-		left += b2i(s.GetNode() != id && works(replies[s.GetNode()], s))
+		left += b2i(s.GetNode() != id && isReplicaHealthy(replies[s.GetNode()], s))
 	}
 	if need := quorumOf(len(voters)); left < need {
 		return fmt.Errorf(
@@ -122,10 +122,10 @@ func (c *Catalog) probe(ctx context.Context, servers []*catalogpb.Server) map[st
 	return replies
 }
 
-// works reports whether the sender of a reply, which may be nil, has the replica s, can write to it, and is not about
-// to stop.
-func works(reply *catalogpb.HelloReply, s *catalogpb.Server) bool {
-	return keeps(reply, s) && reply.GetProblem() == "" && !reply.GetDraining() && !reply.GetStopping()
+// isReplicaHealthy reports whether the sender of a reply, which may be nil, has the replica s, can write to it, and is
+// not about to stop.
+func isReplicaHealthy(reply *catalogpb.HelloReply, s *catalogpb.Server) bool {
+	return hostsReplica(reply, s) && reply.GetProblem() == "" && !reply.GetDraining() && !reply.GetStopping()
 }
 
 func quorumOf(voters int) int { return voters/2 + 1 }

@@ -34,7 +34,7 @@ type replica struct {
 	log           *slog.Logger
 	raft          *raft.Raft
 	machine       *state.Machine
-	layer         *layer
+	layer         *streamLayer
 	transport     *raft.NetworkTransport
 	store         *logStore
 	confirm       confirmer
@@ -64,10 +64,10 @@ type confirmer func(ctx context.Context, r *replica, term uint64) bool
 func openReplica(cfg Config, parts Parts, log *slog.Logger, id identity, confirm confirmer) (*replica, error) {
 	r := &replica{
 		catalog: id.Catalog, name: id.Raft, cfg: cfg, log: log, machine: state.NewMachine(),
-		layer: newLayer(id.Catalog, id.Raft, cfg, parts), confirm: confirm, latency: parts.Latency,
+		layer: newStreamLayer(id.Catalog, id.Raft, cfg, parts), confirm: confirm, latency: parts.Latency,
 		clocks: parts.clocks,
 	}
-	r.ctx, r.cancel = context.WithCancel(closing{r.layer.closed})
+	r.ctx, r.cancel = context.WithCancel(doneContext{r.layer.closed})
 	if err := r.start(); err != nil {
 		return nil, errors.Join(fmt.Errorf("start replica: %w", err), r.close(false))
 	}
@@ -109,7 +109,7 @@ func (r *replica) start() error {
 	if err := r.applyCommitted(); err != nil {
 		return err
 	}
-	r.electAtOnce()
+	r.electIfSoleVoter()
 	return nil
 }
 
@@ -177,7 +177,7 @@ func (r *replica) trySnapshot(ctx context.Context) {
 	r.spawn(func() { // Snapshot itself can block until raft shuts down
 		defer cancel()
 		for ctx.Err() == nil && futureError(ctx, r.raft.Snapshot()) != nil {
-			_ = sleep.For(ctx, retryPause)
+			_ = sleep.For(ctx, retryDelay)
 		}
 	})
 	<-ctx.Done()
@@ -192,9 +192,9 @@ func (r *replica) saveApplied() {
 	}
 }
 
-// electAtOnce makes a sole voter start an election immediately. Raft would otherwise wait for a leader that cannot
+// electIfSoleVoter makes a sole voter start an election immediately. Raft would otherwise wait for a leader that cannot
 // exist.
-func (r *replica) electAtOnce() {
+func (r *replica) electIfSoleVoter() {
 	if servers := r.servers(); len(servers) != 1 || servers[0].ID != raft.ServerID(r.name) {
 		return
 	}
@@ -206,11 +206,11 @@ func (r *replica) electAtOnce() {
 	_ = errors.Join(r.raft.ReloadConfig(longer), r.raft.ReloadConfig(conf))
 }
 
-// setCalm halves the leader's heartbeat rate if calm is true, and restores it otherwise. Raft derives the rate from the
-// leader's own timeout. The other voters keep their timeouts, so they detect a lost leader just as fast.
-func (r *replica) setCalm(calm bool) {
+// setSlowHeartbeats halves the leader's heartbeat rate if calm is true, and restores it otherwise. Raft derives the
+// rate from the leader's own timeout. The other voters keep their timeouts, so they detect a lost leader just as fast.
+func (r *replica) setSlowHeartbeats(slow bool) {
 	timeout := r.cfg.Heartbeat
-	if calm {
+	if slow {
 		timeout *= 2
 	}
 	if conf := r.raft.ReloadableConfig(); conf.HeartbeatTimeout != timeout {
@@ -223,8 +223,8 @@ func (r *replica) config() *raft.Config {
 	conf := raft.DefaultConfig()
 	conf.LocalID = raft.ServerID(r.name)
 	conf.HeartbeatTimeout, conf.ElectionTimeout, conf.LeaderLeaseTimeout = r.cfg.Heartbeat, r.cfg.Heartbeat, r.cfg.Lease
-	conf.SnapshotInterval, conf.SnapshotThreshold = r.cfg.SnapshotEvery, r.cfg.SnapshotAfter
-	conf.TrailingLogs = r.cfg.Trailing
+	conf.SnapshotInterval, conf.SnapshotThreshold = r.cfg.SnapshotInterval, r.cfg.SnapshotThreshold
+	conf.TrailingLogs = r.cfg.TrailingLogs
 	// Followers learn of a commit with the next entry, or after this time. No request waits for that, because the
 	// leader serves reads.
 	conf.CommitTimeout = r.cfg.Heartbeat / 2
@@ -236,12 +236,12 @@ func (r *replica) config() *raft.Config {
 	return conf
 }
 
-// close stops raft, closes the replica's streams and files, and waits for its goroutines. If handOver is true, a leader
-// first tries to transfer leadership to another voter. No files are deleted.
-func (r *replica) close(handOver bool) error {
+// close stops raft, closes the replica's streams and files, and waits for its goroutines. If transferLeadership is
+// true, a leader first tries to transfer leadership to another voter. No files are deleted.
+func (r *replica) close(transferFirst bool) error {
 	var stopped raft.Future
 	if r.raft != nil {
-		if handOver {
+		if transferFirst {
 			r.stepDown()
 		}
 		stopped = r.raft.Shutdown()
@@ -269,8 +269,8 @@ func (r *replica) close(handOver bool) error {
 // or fails.
 func (r *replica) stepDown() {
 	isOtherVoter := func(s raft.Server) bool { return s.Suffrage == raft.Voter && s.ID != raft.ServerID(r.name) }
-	if r.leads() && slices.ContainsFunc(r.servers(), isOtherVoter) {
-		r.setCalm(false)                                    // raft waits for one election timeout
+	if r.isLeader() && slices.ContainsFunc(r.servers(), isOtherVoter) {
+		r.setSlowHeartbeats(false)                          // raft waits for one election timeout
 		_ = futureError(r.ctx, r.raft.LeadershipTransfer()) // it fails if no other voter responds
 	}
 }
@@ -285,9 +285,9 @@ func (r *replica) spawn(f func()) bool {
 	return !r.closed
 }
 
-// leads reports whether this replica believes that it is the leader. Only confirmLeadership detects that another one
+// isLeader reports whether this replica believes that it is the leader. Only confirmLeadership detects that another one
 // has been elected.
-func (r *replica) leads() bool { return r.raft.State() == raft.Leader }
+func (r *replica) isLeader() bool { return r.raft.State() == raft.Leader }
 
 // leader returns the leader's node ID and replica name, or empty strings if no leader is known.
 func (r *replica) leader() (node, name string) {
@@ -310,13 +310,13 @@ func (r *replica) apply(ctx context.Context, c Command) (Result, error) {
 // its error becomes Result.Err and nothing is appended. No Transact runs between the check and the append.
 func (r *replica) applyChecked(ctx context.Context, c Command, check func(View, Action) error) (Result, error) {
 	c.Time = r.cfg.now()
-	if !r.leads() || r.hasWrongClock() {
+	if !r.isLeader() || r.hasClockSkew() {
 		return Result{}, errNotLeader
 	}
 	r.appending.RLock()
-	if refusal := check(r.machine.View(), c.Do); refusal != nil {
+	if rejection := check(r.machine.View(), c.Do); rejection != nil {
 		r.appending.RUnlock()
-		return Result{Err: refusal}, nil
+		return Result{Err: rejection}, nil
 	}
 	future := r.raft.Apply(c.Marshal(), r.cfg.CallTimeout)
 	r.appending.RUnlock()
@@ -378,7 +378,7 @@ func (r *replica) readIndex(ctx context.Context) (uint64, error) {
 func (r *replica) confirmLeadership() (uint64, error) {
 	ctx, cancel := r.latency.WithTimeout(r.ctx, r.cfg.CallTimeout)
 	defer cancel()
-	if !r.leads() {
+	if !r.isLeader() {
 		return 0, errNotLeader
 	}
 	term := r.raft.CurrentTerm()
@@ -386,7 +386,7 @@ func (r *replica) confirmLeadership() (uint64, error) {
 		return 0, err
 	}
 	index := r.raft.CommitIndex()
-	if !r.confirm(ctx, r, term) || !r.leads() || r.raft.CurrentTerm() != term {
+	if !r.confirm(ctx, r, term) || !r.isLeader() || r.raft.CurrentTerm() != term {
 		return 0, errNotLeader
 	}
 	return index, nil

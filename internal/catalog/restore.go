@@ -18,9 +18,9 @@ import (
 var (
 	// ErrQuorum means that the catalog has a quorum and contains user data. Replacing it requires RestoreOptions.Force.
 	ErrQuorum = errors.New("the catalog has a quorum, so it was not replaced")
-	// ErrSilentHolder means that a server with the catalog is unreachable. The catalog may still be available on the
-	// other side of a network partition.
-	ErrSilentHolder = errors.New(
+	// ErrHolderUnreachable means that a server with the catalog is unreachable. The catalog may still be available on
+	// the other side of a network partition.
+	ErrHolderUnreachable = errors.New(
 		"has the catalog, but is unreachable from this server: check the network, or use --force to restore anyway")
 	// ErrUnreadableReplica means that a replica, possibly the newest, is inaccessible, for example because of a lock or
 	// file permissions.
@@ -53,7 +53,7 @@ type Restored struct {
 // every catalog that servers have or nodes remember. All nodes switch to it, including nodes that reconnect later, and
 // each server keeps a backup of its old replica.
 //
-// Nothing has changed if the error is ErrQuorum, ErrSilentHolder, ErrUnreadableReplica, ErrNothingToRestore,
+// Nothing has changed if the error is ErrQuorum, ErrHolderUnreachable, ErrUnreadableReplica, ErrNothingToRestore,
 // ErrSnapshotInvalid or, on an agent, oci.ErrDenied.
 func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, error) {
 	if !c.cfg.Server {
@@ -61,8 +61,8 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 	}
 	replies := c.members.helloAll(ctx, c.serversToPoll(true))
 	replies[c.cfg.Node] = c.hello()
-	if name := c.silentHolder(); name != "" && !o.Force {
-		return Restored{}, fmt.Errorf("server %s %w", name, ErrSilentHolder)
+	if name := c.unreachableHolder(); name != "" && !o.Force {
+		return Restored{}, fmt.Errorf("server %s %w", name, ErrHolderUnreachable)
 	}
 	replaced := slices.Collect(maps.Keys(c.missingCatalogs()))
 	for node, reply := range replies {
@@ -86,11 +86,11 @@ func (c *Catalog) Restore(ctx context.Context, o RestoreOptions) (Restored, erro
 	if err := ctx.Err(); err != nil { // the replies may be incomplete
 		return Restored{}, err
 	}
-	if err := c.local.change(ctx, func() error { return c.found(ctx, content) }); err != nil {
+	if err := c.local.change(ctx, func() error { return c.bootstrap(ctx, content) }); err != nil {
 		return Restored{}, fmt.Errorf("restore catalog: %w", err)
 	}
 	for c.route().leader == "" {
-		if err := sleep.For(ctx, retryPause); err != nil {
+		if err := sleep.For(ctx, retryDelay); err != nil {
 			return Restored{}, err
 		}
 	}
@@ -106,7 +106,7 @@ func (c *Catalog) hasQuorum(ctx context.Context, leader *catalogpb.HelloReply) b
 	for _, s := range leader.GetServers() {
 		reply := replies[s.GetNode()]
 		voters += b2i(s.GetVoter())
-		responsive += b2i(s.GetVoter() && keeps(reply, s) && reply.GetApplied() > 0)
+		responsive += b2i(s.GetVoter() && hostsReplica(reply, s) && reply.GetApplied() > 0)
 	}
 	return responsive >= quorumOf(voters)
 }
@@ -128,7 +128,7 @@ func (c *Catalog) contentFor(
 			return Restored{}, fmt.Errorf("server %s %w", c.members.nameOf(node), ErrUnreadableReplica)
 		}
 	}
-	newest := newestReplica(bestCatalog(c.sightings()), replies)
+	newest := newestReplica(bestCatalog(c.visibleCatalogs()), replies)
 	if o.SetAside || !newest.GetWritten() {
 		from, err := c.newestSetAside(ctx, slices.Sorted(maps.Keys(replies)))
 		if o.SetAside || !errors.Is(err, ErrNothingToRestore) {

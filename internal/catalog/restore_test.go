@@ -105,7 +105,7 @@ func TestABackupReplacesTheCatalogThatNewHostsHaveFounded(t *testing.T) {
 		}
 		n.ready(fresh...)
 		c := fresh[1].catalog
-		if covers, err := c.Covers(t.Context(), oldID); covers || err != nil {
+		if covers, err := c.Replaces(t.Context(), oldID); covers || err != nil {
 			t.Errorf("Covers before the restore = %v, %v; want false, or old blobs would be garbage", covers, err)
 		}
 		if _, err := c.Restore(t.Context(), RestoreOptions{}); !errors.Is(err, ErrNothingToRestore) {
@@ -119,7 +119,7 @@ func TestABackupReplacesTheCatalogThatNewHostsHaveFounded(t *testing.T) {
 		}
 
 		fresh[1].restore(RestoreOptions{Backup: &backup})
-		if covers, err := c.Covers(t.Context(), oldID); !covers || fresh[1].restored != "revoked by b" {
+		if covers, err := c.Replaces(t.Context(), oldID); !covers || fresh[1].restored != "revoked by b" {
 			t.Errorf("Covers = %v, %v, and the attachment is %q; want true, and that of the backup",
 				covers, err, fresh[1].restored)
 		}

@@ -30,7 +30,7 @@ func (s *server) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.Hel
 func (c *Catalog) hello() *catalogpb.HelloReply {
 	id, r := c.local.state()
 	reply := &catalogpb.HelloReply{
-		Node: c.cfg.Node, Catalog: id.Catalog, Stopping: c.stopping.Load(), Draining: c.members.drains(),
+		Node: c.cfg.Node, Catalog: id.Catalog, Stopping: c.stopping.Load(), Draining: c.members.isDraining(),
 		Lost: c.lost.Load(),
 	}
 	if r == nil || r.isEmpty() {
@@ -54,18 +54,18 @@ func (c *Catalog) hello() *catalogpb.HelloReply {
 	if reply.GetLeader() == "" {
 		reply.LastTerm = r.lastTerm()
 	}
-	if r.leads() { // only the leader polls all servers
+	if r.isLeader() { // only the leader polls all servers
 		replies := c.members.recentReplies()
 		for _, s := range reply.GetServers() {
-			s.Silent = s.GetRaft() != r.name && !keeps(replies[s.GetNode()], s)
+			s.Silent = s.GetRaft() != r.name && !hostsReplica(replies[s.GetNode()], s)
 			s.Problem = replies[s.GetNode()].GetProblem()
 		}
 	}
 	return reply
 }
 
-// keeps reports whether the sender of a reply, which may be nil, still has the replica s.
-func keeps(reply *catalogpb.HelloReply, s *catalogpb.Server) bool {
+// hostsReplica reports whether the sender of a reply, which may be nil, still has the replica s.
+func hostsReplica(reply *catalogpb.HelloReply, s *catalogpb.Server) bool {
 	return reply.GetRaft() == s.GetRaft()
 }
 

@@ -106,13 +106,13 @@ func (s watchedSnapshots) List() ([]*raft.SnapshotMeta, error) {
 	if len(newestFirst) > 0 && newestFirst[0].Index >= want {
 		return newestFirst, nil
 	}
-	return nil, s.replica.store.noteDamage(classify(s.dir, cmp.Or[error](err, syscall.ENOENT)))
+	return nil, s.replica.store.reportDamage(classify(s.dir, cmp.Or[error](err, syscall.ENOENT)))
 }
 
 // Open implements raft.SnapshotStore.
 func (s watchedSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	meta, content, err := s.snapshotStore.Open(id)
-	return meta, content, s.replica.store.noteDamage(err)
+	return meta, content, s.replica.store.reportDamage(err)
 }
 
 // snapshotFiles describes the snapshots of a stopped replica.

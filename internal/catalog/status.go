@@ -87,9 +87,9 @@ func (c *Catalog) Status() Status {
 		}
 	}
 	s.Tolerance = max(0, working-quorumOf(len(s.Voters)))
-	s.Trouble = c.trouble(r, s, working)
+	s.Trouble = c.problem(r, s, working)
 	if failed := c.local.failure(); failed != nil {
-		s.State, s.Trouble = Failed, c.failureTrouble(failed, c.follows(rt))
+		s.State, s.Trouble = Failed, c.failureProblem(failed, c.follows(rt))
 	}
 	return s
 }
@@ -129,7 +129,7 @@ func (c *Catalog) voterStatus(
 		Node: node, Name: c.members.nameOf(node), Replica: server.GetRaft(), Zone: m.Zone, Leader: node == s.Leader,
 		Trails: -1,
 	}
-	if reply := replies[node]; keeps(reply, server) {
+	if reply := replies[node]; hostsReplica(reply, server) {
 		v.Alive, v.Trails, v.Problem = true, max(0, int64(s.Commit)-int64(reply.GetApplied())), reply.GetProblem()
 	}
 	if s.Leader == "" || s.Leader == c.cfg.Node || node == c.cfg.Node {
@@ -144,11 +144,11 @@ func (c *Catalog) voterStatus(
 	return v
 }
 
-// trouble returns the text for Status.Trouble. working is the number of voters that are reachable and can write.
-func (c *Catalog) trouble(r *replica, s Status, working int) string {
+// problem returns the text for Status.Trouble. working is the number of voters that are reachable and can write.
+func (c *Catalog) problem(r *replica, s Status, working int) string {
 	switch {
 	case s.State == Lost:
-		return c.lostTrouble()
+		return c.lostProblem()
 	case s.State == WaitingForCatalog:
 		return c.waitingFor()
 	case r == nil:
@@ -157,7 +157,7 @@ func (c *Catalog) trouble(r *replica, s Status, working int) string {
 		return r.machine.Health().Error()
 	case s.State == NonVoter && r.store.problem() != "":
 		return "this server cannot write the catalog to its disk: " + r.store.problem()
-	case c.hasRival():
+	case c.hasConflictingCatalog():
 		return ErrTwoCatalogs.Error()
 	case s.State == NoQuorum || s.Tolerance > 0:
 		return ""
@@ -176,10 +176,10 @@ func (c *Catalog) waitingFor() string {
 	if !c.cfg.Server {
 		return "no server with a catalog is reachable"
 	}
-	if len(c.sightings()) > 0 {
+	if len(c.visibleCatalogs()) > 0 {
 		return "the leader has not sent the catalog to this server yet"
 	}
-	if err := c.mayFound(); err != nil {
+	if err := c.mayBootstrap(); err != nil {
 		return err.Error()
 	}
 	return "this server is about to bootstrap the catalog"

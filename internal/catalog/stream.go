@@ -36,9 +36,9 @@ func parseReplicaAddress(a raft.ServerAddress) (name, node string) {
 	return name, node
 }
 
-// A layer implements raft.StreamLayer for one replica. Every stream begins with a handshake that identifies the catalog
-// and both replicas, so that replicas of different catalogs never communicate.
-type layer struct {
+// A streamLayer implements raft.StreamLayer for one replica. Every stream begins with a handshake that identifies the
+// catalog and both replicas, so that replicas of different catalogs never communicate.
+type streamLayer struct {
 	catalog, name, node string
 	farm                Farm
 	disk                Disk
@@ -51,8 +51,8 @@ type layer struct {
 	conns map[*trackedConn]struct{}
 }
 
-func newLayer(catalog, name string, cfg Config, parts Parts) *layer {
-	return &layer{
+func newStreamLayer(catalog, name string, cfg Config, parts Parts) *streamLayer {
+	return &streamLayer{
 		catalog: catalog, name: name, node: cfg.Node, farm: parts.Farm, disk: parts.Disk, dial: parts.Dial,
 		arrived: make(chan net.Conn), closed: make(chan struct{}), conns: map[*trackedConn]struct{}{},
 	}
@@ -61,16 +61,16 @@ func newLayer(catalog, name string, cfg Config, parts Parts) *layer {
 // A trackedConn is a stream that is closed when its layer is closed.
 type trackedConn struct {
 	net.Conn
-	layer *layer
+	layer *streamLayer
 }
 
-var errDiskHangs = errors.New("this server's disk is unresponsive")
+var errDiskHung = errors.New("this server's disk is unresponsive")
 
 // Write fails while the disk is unresponsive. Heartbeats involve no disk I/O, so a leader that cannot write would
 // otherwise keep its leadership.
 func (t *trackedConn) Write(b []byte) (int, error) {
-	if t.layer.disk.Hangs() {
-		return 0, errDiskHangs
+	if t.layer.disk.IsHung() {
+		return 0, errDiskHung
 	}
 	return t.Conn.Write(b)
 }
@@ -84,7 +84,7 @@ func (t *trackedConn) Close() error {
 }
 
 // track registers c to be closed with the layer. If the layer is already closed, it closes c and returns net.ErrClosed.
-func (l *layer) track(c net.Conn) (net.Conn, error) {
+func (l *streamLayer) track(c net.Conn) (net.Conn, error) {
 	t := &trackedConn{Conn: c, layer: l}
 	l.mu.Lock()
 	alive := l.conns != nil
@@ -100,7 +100,7 @@ func (l *layer) track(c net.Conn) (net.Conn, error) {
 }
 
 // Accept waits for the next raft stream from another replica. It returns net.ErrClosed once the layer is closed.
-func (l *layer) Accept() (net.Conn, error) {
+func (l *streamLayer) Accept() (net.Conn, error) {
 	select {
 	case c := <-l.arrived:
 		return l.track(c)
@@ -110,7 +110,7 @@ func (l *layer) Accept() (net.Conn, error) {
 }
 
 // Close implements net.Listener. It closes all streams, incoming and outgoing.
-func (l *layer) Close() error {
+func (l *streamLayer) Close() error {
 	l.once.Do(func() { close(l.closed) })
 	l.mu.Lock()
 	conns := l.conns
@@ -123,7 +123,7 @@ func (l *layer) Close() error {
 }
 
 // Addr implements net.Listener. It returns the replica's address in raft's configuration.
-func (l *layer) Addr() net.Addr { return netAddress(replicaAddress(l.name, l.node)) }
+func (l *streamLayer) Addr() net.Addr { return netAddress(replicaAddress(l.name, l.node)) }
 
 type netAddress raft.ServerAddress
 
@@ -131,19 +131,19 @@ func (netAddress) Network() string  { return "catalog" }
 func (a netAddress) String() string { return string(a) }
 
 // Dial opens a raft stream to the replica with the given address.
-func (l *layer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+func (l *streamLayer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	name, node := parseReplicaAddress(address)
 	m, ok := l.farm.Member(node)
 	if !ok || m.PeerAddr == "" {
 		return nil, fmt.Errorf("cannot connect to node %s: it is not a farm member with a known address", node)
 	}
-	ctx, cancel := context.WithTimeout(closing{l.closed}, timeout)
+	ctx, cancel := context.WithTimeout(doneContext{l.closed}, timeout)
 	defer cancel()
 	c, err := l.dial(ctx, m.PeerAddr)
 	if err != nil {
 		return nil, fmt.Errorf("open stream to %s: %w", m.Label(), err)
 	}
-	if there, ok := c.(peerid.Holder); ok && there.PeerID() != node {
+	if there, ok := c.(peerid.Identifier); ok && there.PeerID() != node {
 		_ = c.Close()
 		return nil, fmt.Errorf("cannot connect to node %s: its address is now used by a different node", m.Label())
 	}
@@ -154,13 +154,13 @@ func (l *layer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Con
 	return l.track(c)
 }
 
-// closing is a context that is canceled when its channel is closed.
-type closing struct{ done <-chan struct{} }
+// doneContext is a context that is canceled when its channel is closed.
+type doneContext struct{ done <-chan struct{} }
 
-func (closing) Deadline() (time.Time, bool) { return time.Time{}, false }
-func (c closing) Done() <-chan struct{}     { return c.done }
-func (closing) Value(any) any               { return nil }
-func (c closing) Err() error {
+func (doneContext) Deadline() (time.Time, bool) { return time.Time{}, false }
+func (c doneContext) Done() <-chan struct{}     { return c.done }
+func (doneContext) Value(any) any               { return nil }
+func (c doneContext) Err() error {
 	select {
 	case <-c.done:
 		return context.Canceled
@@ -170,7 +170,7 @@ func (c closing) Err() error {
 }
 
 // handshake tells the other node which replica the stream is for, and waits until that node accepts or rejects it.
-func (l *layer) handshake(c net.Conn, name, node string, timeout time.Duration) error {
+func (l *streamLayer) handshake(c net.Conn, name, node string, timeout time.Duration) error {
 	if err := c.SetDeadline(time.Now().Add(timeout)); err != nil {
 		return err
 	}
@@ -190,9 +190,9 @@ func (l *layer) handshake(c net.Conn, name, node string, timeout time.Duration) 
 	return c.SetDeadline(time.Time{})
 }
 
-// refusal returns the reason to reject an incoming stream with this preface, or "" if the stream is for this replica. l
-// is nil on a node without a replica.
-func (l *layer) refusal(p *catalogpb.Preface) string {
+// rejectionReason returns the reason to reject an incoming stream with this preface, or "" if the stream is for this
+// replica. l is nil on a node without a replica.
+func (l *streamLayer) rejectionReason(p *catalogpb.Preface) string {
 	switch {
 	case p.GetProtocol() != streamProtocol:
 		return fmt.Sprintf("protocol %d is not supported", p.GetProtocol())
@@ -208,7 +208,7 @@ func (l *layer) refusal(p *catalogpb.Preface) string {
 
 // receive does the handshake of an incoming raft stream and passes the stream to the replica that find returns. It
 // blocks until raft accepts the stream. The caller must close c after an error.
-func receive(ctx context.Context, c net.Conn, timeout time.Duration, find func() *layer) error {
+func receive(ctx context.Context, c net.Conn, timeout time.Duration, find func() *streamLayer) error {
 	if err := c.SetDeadline(time.Now().Add(timeout)); err != nil {
 		return err
 	}
@@ -217,15 +217,15 @@ func receive(ctx context.Context, c net.Conn, timeout time.Duration, find func()
 		return err
 	}
 	l := find()
-	refusal := l.refusal(preface)
-	if caller, ok := c.(peerid.Holder); ok && caller.PeerID() != preface.GetFromNode() {
-		refusal = fmt.Sprintf("node ID %.64q does not match the caller's identity", preface.GetFromNode())
+	rejection := l.rejectionReason(preface)
+	if caller, ok := c.(peerid.Identifier); ok && caller.PeerID() != preface.GetFromNode() {
+		rejection = fmt.Sprintf("node ID %.64q does not match the caller's identity", preface.GetFromNode())
 	}
-	if err := writeFrame(c, &catalogpb.PrefaceReply{Refusal: refusal}); err != nil {
+	if err := writeFrame(c, &catalogpb.PrefaceReply{Refusal: rejection}); err != nil {
 		return err
 	}
-	if refusal != "" {
-		return fmt.Errorf("stream from %.64s: %s", preface.GetFromNode(), refusal)
+	if rejection != "" {
+		return fmt.Errorf("stream from %.64s: %s", preface.GetFromNode(), rejection)
 	}
 	if err := c.SetDeadline(time.Time{}); err != nil {
 		return err

@@ -28,7 +28,7 @@ func TestStreamsOfOtherReplicasAreRefused(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := newLayer("c", "rb", Config{Node: "b"}, Parts{Disk: unwatchedDisk{}})
+				l := newStreamLayer("c", "rb", Config{Node: "b"}, Parts{Disk: unwatchedDisk{}})
 				defer l.Close()
 				here, there := net.Pipe()
 				defer here.Close()
@@ -39,7 +39,7 @@ func TestStreamsOfOtherReplicasAreRefused(t *testing.T) {
 				}()
 				done := make(chan error, 1)
 				go func() {
-					done <- receive(t.Context(), there, time.Second, func() *layer { return l })
+					done <- receive(t.Context(), there, time.Second, func() *streamLayer { return l })
 				}()
 				preface := proto.Clone(right).(*catalogpb.Preface)
 				row.change(preface)
@@ -65,7 +65,7 @@ func TestAStreamThatSaysNothingIsLetGo(t *testing.T) {
 		here, there := net.Pipe()
 		defer here.Close()
 		start := time.Now()
-		err := receive(t.Context(), there, time.Second, func() *layer { return nil })
+		err := receive(t.Context(), there, time.Second, func() *streamLayer { return nil })
 		if took := time.Since(start); err == nil || took != time.Second {
 			t.Errorf("receive = %v after %v; want an error after 1s", err, took)
 		}

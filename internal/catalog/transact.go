@@ -47,15 +47,15 @@ func (c *Catalog) observeWrite(ctx context.Context, node, user string, action Ac
 }
 
 // userOf returns the user name for the given credentials if action pushes a manifest or a tag, and "" otherwise.
-func (c *Catalog) userOf(ctx context.Context, login auth.Credential, action Action) string {
+func (c *Catalog) userOf(ctx context.Context, creds auth.Credential, action Action) string {
 	_, putsManifest := action.(PutManifest)
 	_, putsTag := action.(PutTag)
 	isPush := putsManifest || putsTag
-	if login == "" || !isPush {
+	if creds == "" || !isPush {
 		return ""
 	}
 	// On error the push is still allowed, but its user is unknown.
-	g, _ := c.parts.Authorizer.Grant(ctx, c.cfg.Node, login)
+	g, _ := c.parts.Authorizer.Grant(ctx, c.cfg.Node, creds)
 	return g.User
 }
 
@@ -104,7 +104,7 @@ func (c *Catalog) Transact(ctx context.Context, decide func(View) ([]Action, err
 	}
 	r.appending.Lock()
 	defer r.appending.Unlock()
-	futures, err := r.appendAlone(ctx, decide)
+	futures, err := r.appendLocked(ctx, decide)
 	if err != nil {
 		return nil, err
 	}
@@ -118,10 +118,10 @@ func (c *Catalog) Transact(ctx context.Context, decide func(View) ([]Action, err
 	return results, nil
 }
 
-// appendAlone waits for earlier writes, calls decide, and submits its actions to raft without waiting for them.
+// appendLocked waits for earlier writes, calls decide, and submits its actions to raft without waiting for them.
 // ErrUncertain means that the term changed, possibly after the first actions were submitted. The caller must hold
 // r.appending.
-func (r *replica) appendAlone(ctx context.Context, decide func(View) ([]Action, error)) ([]raft.ApplyFuture, error) {
+func (r *replica) appendLocked(ctx context.Context, decide func(View) ([]Action, error)) ([]raft.ApplyFuture, error) {
 	term := r.raft.CurrentTerm()
 	// Earlier writes may still be in flight.
 	if err, waited := r.await(ctx, r.raft.Barrier(0)); err != nil || !waited {
@@ -132,8 +132,8 @@ func (r *replica) appendAlone(ctx context.Context, decide func(View) ([]Action, 
 		return nil, err
 	}
 	now := r.cfg.now()
-	if len(actions) > 0 && r.hasWrongClock() {
-		return nil, noQuorum(ctx, ErrWrongClock)
+	if len(actions) > 0 && r.hasClockSkew() {
+		return nil, noQuorum(ctx, ErrClockSkew)
 	}
 	futures := make([]raft.ApplyFuture, 0, len(actions))
 	for _, do := range actions {

@@ -16,9 +16,9 @@ import (
 // has another version (ADR 30). Because any member can forge gossip, a version only saves calls; no response to a
 // client depends on it.
 
-// pausePerMember staggers agents' calls after a change, limiting each server to about 200 calls per second regardless
+// delayPerMember staggers agents' calls after a change, limiting each server to about 200 calls per second regardless
 // of farm size.
-const pausePerMember = 5 * time.Millisecond
+const delayPerMember = 5 * time.Millisecond
 
 // announce keeps this server's versions in gossip up to date, until ctx is done.
 func (c *Catalog) announce(ctx context.Context) error {
@@ -32,7 +32,7 @@ func (c *Catalog) announce(ctx context.Context) error {
 	var last state
 	for sleep.For(ctx, c.cfg.Poll/2) == nil {
 		now := state{catalog: versionOf(c.hello())}
-		if r := c.local.current(); r != nil && r.leads() {
+		if r := c.local.current(); r != nil && r.isLeader() {
 			view := r.machine.View()
 			now.plan, now.index = last.plan, view.Index()
 			if now != last {

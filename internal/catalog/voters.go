@@ -37,8 +37,8 @@ type lastLeader struct {
 	at   time.Time
 }
 
-// A tenure holds what a leader has observed since its election. It is not safe for concurrent use.
-type tenure struct {
+// A leaderState holds what a leader has observed since its election. It is not safe for concurrent use.
+type leaderState struct {
 	replica   *replica
 	lastReply map[string]time.Time // by replica name
 	lastAdded time.Time            // when a server was last added
@@ -49,10 +49,10 @@ type tenure struct {
 }
 
 const (
-	nearly      = 64                     // maximum lag, in log entries, for promotion to voter
-	changePause = 100 * time.Millisecond // delay between configuration changes
-	expireEvery = 2 * time.Second        // interval between checks for expired pins
-	repeatAfter = 10 * time.Second       // see repeatConfiguration
+	maxPromotionLag = 64                     // maximum lag, in log entries, for promotion to voter
+	changeDelay     = 100 * time.Millisecond // delay between configuration changes
+	expireInterval  = 2 * time.Second        // interval between checks for expired pins
+	reapplyAfter    = 10 * time.Second       // see reapplyConfiguration
 )
 
 // wake makes run check the configuration. It does not block.
@@ -62,7 +62,7 @@ func (vm *voterManager) wake() {
 
 // run changes the configuration and deletes expired pins whenever this node is the leader, until ctx is done.
 func (vm *voterManager) run(ctx context.Context) error {
-	var t *tenure
+	var t *leaderState
 	var again <-chan time.Time
 	for {
 		select {
@@ -72,21 +72,21 @@ func (vm *voterManager) run(ctx context.Context) error {
 		case <-vm.due:
 		}
 		r := vm.local.current()
-		if r == nil || !r.leads() {
+		if r == nil || !r.isLeader() {
 			t = nil
 			continue
 		}
-		if r.hasWrongClock() {
-			vm.log.LogAttrs(ctx, slog.LevelWarn, "transferring catalog leadership", slog.Any("error", ErrWrongClock))
+		if r.hasClockSkew() {
+			vm.log.LogAttrs(ctx, slog.LevelWarn, "transferring catalog leadership", slog.Any("error", ErrClockSkew))
 			r.stepDown()
 			continue
 		}
 		if t == nil || t.replica != r {
-			t = &tenure{replica: r, lastReply: map[string]time.Time{}}
+			t = &leaderState{replica: r, lastReply: map[string]time.Time{}}
 		}
 		changed, err := vm.step(ctx, t)
 		if changed {
-			again = time.After(changePause)
+			again = time.After(changeDelay)
 		}
 		if err != nil && ctx.Err() == nil {
 			vm.log.LogAttrs(ctx, slog.LevelWarn, "cannot change the catalog voters", slog.Any("error", err))
@@ -95,13 +95,13 @@ func (vm *voterManager) run(ctx context.Context) error {
 }
 
 // step deletes expired pins, makes at most one change to Raft's configuration, and reports whether it made one.
-func (vm *voterManager) step(ctx context.Context, t *tenure) (changed bool, err error) {
+func (vm *voterManager) step(ctx context.Context, t *leaderState) (changed bool, err error) {
 	if err := vm.expirePins(ctx, t); err != nil {
 		return false, err
 	}
-	m := vm.nextMove(ctx, t)
-	if m.kind == stay {
-		return false, vm.repeatConfiguration(ctx, t)
+	m := vm.nextChange(ctx, t)
+	if m.kind == noChange {
+		return false, vm.reapplyConfiguration(ctx, t)
 	}
 	if err := t.replica.reconfigure(ctx, m); err != nil {
 		return false, fmt.Errorf("%s %s: %w", m.kind, vm.members.nameOf(m.node), err)
@@ -118,20 +118,20 @@ func (vm *voterManager) step(ctx context.Context, t *tenure) (changed bool, err 
 	return true, nil
 }
 
-// nextMove returns the next change to Raft's configuration. It plans with the cached replies and, if a move is due,
+// nextChange returns the next change to Raft's configuration. It plans with the cached replies and, if a move is due,
 // again with fresh ones. Otherwise it could promote a server that stopped a moment ago, and the next stop would cost
 // the quorum.
-func (vm *voterManager) nextMove(ctx context.Context, t *tenure) move {
-	if m := vm.newcomer(t.replica); m.kind == add && vm.members.helloOne(ctx, m.node) != nil {
-		return vm.newcomer(t.replica)
+func (vm *voterManager) nextChange(ctx context.Context, t *leaderState) configChange {
+	if m := vm.nextAddition(t.replica); m.kind == add && vm.members.helloOne(ctx, m.node) != nil {
+		return vm.nextAddition(t.replica)
 	}
 	servers := vm.replicaStatuses(t)
-	if plan(servers).kind == stay {
-		return move{}
+	if plan(servers).kind == noChange {
+		return configChange{}
 	}
 	var responsive []string
 	for _, s := range servers {
-		if !s.silent && !s.self {
+		if !s.unresponsive && !s.self {
 			responsive = append(responsive, s.node)
 		}
 	}
@@ -139,24 +139,24 @@ func (vm *voterManager) nextMove(ctx context.Context, t *tenure) move {
 	return plan(vm.replicaStatuses(t))
 }
 
-// newcomer returns the move that adds a server which has a catalog replica but is not in the configuration, or the zero
-// move. Because a removed server keeps its replica, this also re-adds a server that returns.
-func (vm *voterManager) newcomer(r *replica) move {
+// nextAddition returns the move that adds a server which has a catalog replica but is not in the configuration, or the
+// zero move. Because a removed server keeps its replica, this also re-adds a server that returns.
+func (vm *voterManager) nextAddition(r *replica) configChange {
 	servers, replies := r.wireServers(), vm.members.recentReplies()
 	for _, node := range slices.Sorted(maps.Keys(replies)) {
 		reply := replies[node]
-		isListed := slices.ContainsFunc(servers, func(s *catalogpb.Server) bool { return keeps(reply, s) })
+		isListed := slices.ContainsFunc(servers, func(s *catalogpb.Server) bool { return hostsReplica(reply, s) })
 		if reply.GetCatalog() == r.catalog && reply.GetRaft() != "" && !reply.GetStopping() && !isListed {
-			return move{add, reply.GetRaft(), node}
+			return configChange{add, reply.GetRaft(), node}
 		}
 	}
-	return move{}
+	return configChange{}
 }
 
 // replicaStatuses returns the status of each replica in the configuration. A server is demoted or removed only because
 // of its own replies or its failure to respond. Gossip, which agents can influence, only shortens the wait for an
 // unresponsive server.
-func (vm *voterManager) replicaStatuses(t *tenure) []replicaStatus {
+func (vm *voterManager) replicaStatuses(t *leaderState) []replicaStatus {
 	r, now := t.replica, time.Now()
 	replies := vm.members.recentReplies()
 	var all []replicaStatus
@@ -165,32 +165,32 @@ func (vm *voterManager) replicaStatuses(t *tenure) []replicaStatus {
 		m, known := vm.farm.Member(node)
 		s := replicaStatus{
 			name: name, node: node, zone: m.Zone, since: m.Since, voter: server.GetVoter(), self: name == r.name,
-			settled: now.Sub(m.Since) >= vm.cfg.Settled,
+			stable: now.Sub(m.Since) >= vm.cfg.StabilizationTime,
 		}
 		reply := replies[node]
 		switch {
 		case s.self:
 			s.leaving = m.State == member.Draining
-		case keeps(reply, server):
+		case hostsReplica(reply, server):
 			if at := vm.members.repliedAt(node); !at.IsZero() {
 				t.lastReply[name] = at
 			}
 			s.gone = reply.GetProblem() != ""
-			s.silent = s.gone || reply.GetStopping()
+			s.unresponsive = s.gone || reply.GetStopping()
 			s.leaving = reply.GetDraining()
-			s.near = reply.GetApplied() > 0 && reply.GetLast()+nearly >= r.raft.CommitIndex()
+			s.caughtUp = reply.GetApplied() > 0 && reply.GetLast()+maxPromotionLag >= r.raft.CommitIndex()
 		case reply.GetRaft() != "": // the node has lost this replica, and has a new one
-			s.silent, s.gone, s.obsolete = true, true, true
+			s.unresponsive, s.gone, s.obsolete = true, true, true
 		default:
 			if t.lastReply[name].IsZero() {
-				t.lastReply[name] = vm.lastHeard(name, now)
+				t.lastReply[name] = vm.lastContact(name, now)
 			}
-			silence := now.Sub(t.lastReply[name])
-			s.silent, s.gone = true, silence >= r.latency.Extend(vm.cfg.VoterGone)
+			downtime := now.Sub(t.lastReply[name])
+			s.unresponsive, s.gone = true, downtime >= r.latency.Extend(vm.cfg.VoterTimeout)
 			hasLeft := m.State == member.Left || !known
 			hasSuccessor := !s.voter && t.lastAdded.After(t.lastReply[name])
-			staysAway := hasLeft || hasSuccessor || silence >= vm.cfg.ServerGone
-			s.obsolete = s.gone && staysAway
+			isPermanent := hasLeft || hasSuccessor || downtime >= vm.cfg.ServerTimeout
+			s.obsolete = s.gone && isPermanent
 		}
 		all = append(all, s)
 	}
@@ -198,11 +198,11 @@ func (vm *voterManager) replicaStatuses(t *tenure) []replicaStatus {
 }
 
 // reconfigure carries out a move and waits until raft has committed it.
-func (r *replica) reconfigure(ctx context.Context, m move) error {
+func (r *replica) reconfigure(ctx context.Context, m configChange) error {
 	id, address := raft.ServerID(m.name), replicaAddress(m.name, m.node)
 	var future raft.Future
 	switch m.kind {
-	case stay:
+	case noChange:
 		return nil
 	case add:
 		future = r.raft.AddNonvoter(id, address, 0, r.cfg.RPC)
@@ -212,7 +212,7 @@ func (r *replica) reconfigure(ctx context.Context, m move) error {
 		future = r.raft.DemoteVoter(id, 0, r.cfg.RPC)
 	case remove:
 		future = r.raft.RemoveServer(id, 0, r.cfg.RPC)
-	case handOver:
+	case transferLeadership:
 		future = r.raft.LeadershipTransferToServer(id, address)
 	}
 	err, waited := r.await(ctx, future)
@@ -222,24 +222,24 @@ func (r *replica) reconfigure(ctx context.Context, m move) error {
 	return err
 }
 
-// repeatConfiguration appends the configuration to the log again if a replica has used a different one for repeatAfter.
-// Raft 1.8 can miss a configuration entry when it truncates its log.
-func (vm *voterManager) repeatConfiguration(ctx context.Context, t *tenure) error {
+// reapplyConfiguration appends the configuration to the log again if a replica has used a different one for
+// reapplyAfter. Raft 1.8 can miss a configuration entry when it truncates its log.
+func (vm *voterManager) reapplyConfiguration(ctx context.Context, t *leaderState) error {
 	r, replies := t.replica, vm.members.recentReplies()
 	servers := r.wireServers()
 	mine := configurationOf(servers)
 	differs := slices.ContainsFunc(servers, func(s *catalogpb.Server) bool {
 		reply := replies[s.GetNode()]
-		return keeps(reply, s) && reply.GetProblem() == "" && configurationOf(reply.GetServers()) != mine
+		return hostsReplica(reply, s) && reply.GetProblem() == "" && configurationOf(reply.GetServers()) != mine
 	})
 	switch {
 	case !differs:
 		t.differsSince = time.Time{}
 	case t.differsSince.IsZero():
 		t.differsSince = time.Now()
-	case time.Since(t.differsSince) >= repeatAfter:
+	case time.Since(t.differsSince) >= reapplyAfter:
 		t.differsSince = time.Time{}
-		if err := r.reconfigure(ctx, move{promote, r.name, vm.cfg.Node}); err != nil {
+		if err := r.reconfigure(ctx, configChange{promote, r.name, vm.cfg.Node}); err != nil {
 			return fmt.Errorf("reapply the raft configuration: %w", err)
 		}
 	}
@@ -258,16 +258,16 @@ func configurationOf(servers []*catalogpb.Server) string {
 
 // expirePins appends an Expire command if pins have expired, because the state has no clock and deletes pins only when
 // it applies a command.
-func (vm *voterManager) expirePins(ctx context.Context, t *tenure) error {
+func (vm *voterManager) expirePins(ctx context.Context, t *leaderState) error {
 	now, machine := time.Now(), t.replica.machine
-	if now.Sub(t.expired) < expireEvery {
+	if now.Sub(t.expired) < expireInterval {
 		return nil
 	}
 	t.expired = now
 	if !machine.View().HasExpired(vm.cfg.now()) || machine.Health() != nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, vm.cfg.Patience)
+	ctx, cancel := context.WithTimeout(ctx, vm.cfg.QuorumTimeout)
 	defer cancel()
 	if _, err := t.replica.apply(ctx, state.Command{Do: state.Expire{}}); err != nil {
 		return fmt.Errorf("delete expired pins: %w", err)
@@ -275,11 +275,11 @@ func (vm *voterManager) expirePins(ctx context.Context, t *tenure) error {
 	return nil
 }
 
-// rememberLeader records the last contact with the leader. If this node is elected next, it measures the previous
+// recordLeader records the last contact with the leader. If this node is elected next, it measures the previous
 // leader's downtime from that point.
-func (vm *voterManager) rememberLeader() {
+func (vm *voterManager) recordLeader() {
 	r := vm.local.current()
-	if r == nil || r.leads() {
+	if r == nil || r.isLeader() {
 		return
 	}
 	if _, name := r.leader(); name != "" {
@@ -289,9 +289,9 @@ func (vm *voterManager) rememberLeader() {
 	}
 }
 
-// lastHeard returns when a new leader last heard from a replica. That is known only for the previous leader; for others
-// it returns now.
-func (vm *voterManager) lastHeard(name string, now time.Time) time.Time {
+// lastContact returns when a new leader last heard from a replica. That is known only for the previous leader; for
+// others it returns now.
+func (vm *voterManager) lastContact(name string, now time.Time) time.Time {
 	vm.mu.Lock()
 	defer vm.mu.Unlock()
 	if vm.leader.name == name {

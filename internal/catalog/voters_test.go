@@ -14,40 +14,40 @@ import (
 func TestThePlanKeepsTheNumberOfVotersAndTheirQuorum(t *testing.T) {
 	in := func(zone, node string) replicaStatus {
 		return replicaStatus{
-			name: node, node: node, zone: zone, voter: true, near: true, settled: true, self: node == "a",
+			name: node, node: node, zone: zone, voter: true, caughtUp: true, stable: true, self: node == "a",
 		}
 	}
-	gone := func(s replicaStatus) replicaStatus { s.gone, s.silent = true, true; return s }
+	gone := func(s replicaStatus) replicaStatus { s.gone, s.unresponsive = true, true; return s }
 	obsolete := func(s replicaStatus) replicaStatus { s.obsolete = true; return gone(s) }
-	silent := func(s replicaStatus) replicaStatus { s.silent = true; return s }
+	silent := func(s replicaStatus) replicaStatus { s.unresponsive = true; return s }
 	leaving := func(s replicaStatus) replicaStatus { s.leaving = true; return s }
 	spare := func(s replicaStatus) replicaStatus { s.voter = false; return s }
-	behind := func(s replicaStatus) replicaStatus { s.near = false; return spare(s) }
+	behind := func(s replicaStatus) replicaStatus { s.caughtUp = false; return spare(s) }
 	a, b, c, d, e, f := in("", "a"), in("", "b"), in("", "c"), in("", "d"), in("", "e"), in("", "f")
 	type servers = []replicaStatus
 	for name, row := range map[string]struct {
 		servers servers
-		want    move
+		want    configChange
 	}{
-		"alone":                                   {servers{a}, move{}},
-		"a second server catches up":              {servers{a, behind(b)}, move{}},
+		"alone":                                   {servers{a}, configChange{}},
+		"a second server catches up":              {servers{a, behind(b)}, configChange{}},
 		"it has caught up":                        {servers{a, spare(b)}, promote.of(b)},
-		"the fourth of four does not vote":        {servers{a, b, c, spare(d)}, move{}},
+		"the fourth of four does not vote":        {servers{a, b, c, spare(d)}, configChange{}},
 		"a fifth":                                 {servers{a, b, c, spare(d), spare(e)}, promote.of(d)},
-		"a fifth while the fourth is silent":      {servers{a, b, c, silent(spare(d)), spare(e)}, move{}},
-		"a sixth":                                 {servers{a, b, c, d, e, spare(f)}, move{}},
+		"a fifth while the fourth is silent":      {servers{a, b, c, silent(spare(d)), spare(e)}, configChange{}},
+		"a sixth":                                 {servers{a, b, c, d, e, spare(f)}, configChange{}},
 		"a lost voter goes before its successor":  {servers{a, b, gone(c), spare(d)}, remove.of(c)},
 		"the successor":                           {servers{a, b, spare(d)}, promote.of(d)},
-		"a lost voter without a successor stays":  {servers{a, b, gone(c)}, move{}},
+		"a lost voter without a successor stays":  {servers{a, b, gone(c)}, configChange{}},
 		"a voter has left":                        {servers{a, b, obsolete(c)}, remove.of(c)},
 		"two of five are lost":                    {servers{a, b, c, gone(d), gone(e)}, demote.of(d)},
-		"without a quorum nothing is done":        {servers{a, gone(b), gone(c), spare(d)}, move{}},
-		"nobody is demoted while one is silent":   {servers{a, b, silent(c), d}, move{}},
+		"without a quorum nothing is done":        {servers{a, gone(b), gone(c), spare(d)}, configChange{}},
+		"nobody is demoted while one is silent":   {servers{a, b, silent(c), d}, configChange{}},
 		"a farm that shrank":                      {servers{a, b, c, d}, demote.of(d)},
-		"the leader drains":                       {servers{leaving(a), b, c}, handOver.of(b)},
+		"the leader drains":                       {servers{leaving(a), b, c}, transferLeadership.of(b)},
 		"a successor comes before a voter drains": {servers{a, leaving(b), c, spare(d)}, promote.of(d)},
 		"a voter drains":                          {servers{a, leaving(b), c}, demote.of(b)},
-		"the rest would be no quorum":             {servers{a, leaving(b), leaving(c)}, move{}},
+		"the rest would be no quorum":             {servers{a, leaving(b), leaving(c)}, configChange{}},
 		"a zone without voters": {
 			servers{in("x", "a"), in("x", "b"), in("x", "c"), spare(in("y", "d"))}, promote.of(d),
 		},
@@ -55,7 +55,7 @@ func TestThePlanKeepsTheNumberOfVotersAndTheirQuorum(t *testing.T) {
 			servers{in("x", "a"), in("x", "b"), in("x", "c"), in("y", "d")}, demote.of(c),
 		},
 		"spread out": {
-			servers{in("x", "a"), in("x", "b"), spare(in("x", "c")), in("y", "d")}, move{},
+			servers{in("x", "a"), in("x", "b"), spare(in("x", "c")), in("y", "d")}, configChange{},
 		},
 	} {
 		if got := plan(row.servers); got != row.want {

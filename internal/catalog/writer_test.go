@@ -64,7 +64,8 @@ func (w *witness) write(f *fakeNode) {
 		err := f.set(key, "x")
 		after := c.local.identity()
 		w.mu.Lock()
-		if took := time.Since(start); took > c.cfg.Patience+c.cfg.Election+retryPause { // it may wait for an election
+		// It may wait for an election.
+		if took := time.Since(start); took > c.cfg.QuorumTimeout+c.cfg.Election+retryDelay {
 			w.slow = fmt.Errorf("a write through %s took %v: %w", f.id, took, errors.Join(err, w.slow))
 		}
 		if err == nil && before.Catalog == after.Catalog {

@@ -32,8 +32,8 @@ func (l *loader) check() {
 	l.checkHosted()
 }
 
-// wrong records a problem with the key at path, unless the key already has a parse error.
-func (l *loader) wrong(path, format string, args ...any) {
+// reportf records a problem with the key at path, unless the key already has a parse error.
+func (l *loader) reportf(path, format string, args ...any) {
 	if !l.invalid[path] {
 		l.report(path, fmt.Sprintf(format, args...))
 	}
@@ -54,19 +54,20 @@ func checkReadable(path string) error {
 func (l *loader) checkPaths() {
 	n := l.settings.Node
 	if strings.TrimSpace(n.DataDir) == "" {
-		l.wrong("data_dir", "must not be empty")
+		l.reportf("data_dir", "must not be empty")
 	}
 	if len(n.AdminSocket) > maxSocketPath {
-		l.wrong("admin.socket", "%s is %d bytes long: the limit for a socket path is %d",
+		l.reportf("admin.socket", "%s is %d bytes long: the limit for a socket path is %d",
 			n.AdminSocket, len(n.AdminSocket), maxSocketPath)
 	}
 	if n.AdminTokenFile == "" {
 		return
 	}
 	if raw, err := os.ReadFile(n.AdminTokenFile); err != nil {
-		l.wrong("admin.token_file", "%v", err)
+		l.reportf("admin.token_file", "%v", err)
 	} else if len(bytes.TrimSpace(raw)) < minAdminToken {
-		l.wrong("admin.token_file", "the token in %s is so short that it could be guessed: use at least %d characters",
+		l.reportf("admin.token_file",
+			"the token in %s is so short that it could be guessed: use at least %d characters",
 			n.AdminTokenFile, minAdminToken)
 	}
 }
@@ -76,13 +77,13 @@ func (l *loader) checkPaths() {
 func (l *loader) checkTrust() {
 	t := l.settings.Node.Trust
 	if token.Resembles(t.TokenFile) {
-		l.wrong("trust.token_file", "expected a file path, not a token: save the token to a file and use its path")
+		l.reportf("trust.token_file", "expected a file path, not a token: save the token to a file and use its path")
 	}
 	if t.Token != "" && t.TokenFile != "" {
-		l.wrong("trust.token_file", "trust.token is also set: use only one of them")
+		l.reportf("trust.token_file", "trust.token is also set: use only one of them")
 	}
 	if _, err := token.Parse(t.Token); t.Token != "" && err != nil {
-		l.wrong("trust.token", "%v", err)
+		l.reportf("trust.token", "%v", err)
 	}
 }
 
@@ -94,14 +95,14 @@ func (l *loader) checkTLS() {
 	for _, s := range []setting{{"registry.tls.cert_file", t.CertFile}, {"registry.tls.key_file", t.KeyFile}} {
 		switch {
 		case t.Mode == node.TLSFiles && s.value == "":
-			l.wrong(s.path, "is required when registry.tls.mode is set to `files`")
+			l.reportf(s.path, "is required when registry.tls.mode is set to `files`")
 		case t.Mode != node.TLSFiles && s.value != "":
-			l.wrong(s.path, "requires registry.tls.mode to be `files`, but the mode is `%s`", t.Mode)
+			l.reportf(s.path, "requires registry.tls.mode to be `files`, but the mode is `%s`", t.Mode)
 		}
 	}
 	if t.Mode == node.TLSFiles && t.CertFile != "" && t.KeyFile != "" {
 		if _, err := tls.LoadX509KeyPair(t.CertFile, t.KeyFile); err != nil {
-			l.wrong("registry.tls.cert_file", "%v", err)
+			l.reportf("registry.tls.cert_file", "%v", err)
 		}
 	}
 	if t.Mode != "" || l.invalid["registry.tls.mode"] {
@@ -109,7 +110,7 @@ func (l *loader) checkTLS() {
 	}
 	for _, text := range n.Registry.Listen {
 		if a, err := netip.ParseAddrPort(text); err == nil && !a.Addr().Unmap().IsLoopback() {
-			l.wrong("registry.listen",
+			l.reportf("registry.listen",
 				"%s is not a loopback address, so other hosts could read and modify unencrypted traffic: "+
 					"set registry.tls.cert_file and registry.tls.key_file, "+
 					"or set `registry.tls.mode: farm`; on a trusted network, you can set `registry.tls.mode: "+
@@ -122,7 +123,7 @@ func (l *loader) checkTLS() {
 func (l *loader) checkListeners() {
 	n := l.settings.Node
 	if len(n.Registry.Listen) == 0 {
-		l.wrong("registry.listen", "is empty: specify at least one address")
+		l.reportf("registry.listen", "is empty: specify at least one address")
 	}
 	listeners := []setting{
 		{"peer.listen", n.PeerListen},
@@ -142,9 +143,9 @@ func (l *loader) checkListeners() {
 				continue
 			}
 			if l.isSet(earlier.path) && !l.isSet(later.path) { // report the key that the user has set
-				l.wrong(earlier.path, "%s conflicts with %s (%s, by default)", a, later.path, b)
+				l.reportf(earlier.path, "%s conflicts with %s (%s, by default)", a, later.path, b)
 			} else {
-				l.wrong(later.path, "%s conflicts with %s (%s)", b, earlier.path, a)
+				l.reportf(later.path, "%s conflicts with %s (%s)", b, earlier.path, a)
 			}
 		}
 	}
@@ -171,40 +172,40 @@ func (l *loader) checkUpstreams() {
 	n, upstreams := l.settings.Node, l.settings.upstreams
 	defaultUpstream := n.Registry.Names.Default
 	if upstreams[defaultUpstream] == nil {
-		l.wrong("default_upstream", "%s is not a configured upstream: add it to the `upstreams` section",
+		l.reportf("default_upstream", "%s is not a configured upstream: add it to the `upstreams` section",
 			defaultUpstream)
 	} else if n.MirrorAuth == node.MirrorAuthBearer && upstreams[defaultUpstream].Client.AuthRealm == "" {
-		l.wrong("mirror_auth",
+		l.reportf("mirror_auth",
 			"upstreams.%s.auth_realm is missing: set it to the token service that clients should use",
 			defaultUpstream)
 	}
 	for _, name := range slices.Sorted(maps.Keys(upstreams)) {
 		u, prefix := upstreams[name], "upstreams."+name+"."
 		if u.username != "" && u.passwordFile == "" {
-			l.wrong(prefix+"username", "password_file is required when username is set")
+			l.reportf(prefix+"username", "password_file is required when username is set")
 		}
 		if u.passwordFile != "" {
 			if u.username == "" {
-				l.wrong(prefix+"password_file", "username is required when password_file is set")
+				l.reportf(prefix+"password_file", "username is required when password_file is set")
 			}
 			if err := checkReadable(u.passwordFile); err != nil {
-				l.wrong(prefix+"password_file", "%v", err)
+				l.reportf(prefix+"password_file", "%v", err)
 			}
 		}
 		if cert, key := u.Client.CertFile, u.Client.KeyFile; cert == "" && key != "" {
-			l.wrong(prefix+"key_file", "cert_file is required when key_file is set")
+			l.reportf(prefix+"key_file", "cert_file is required when key_file is set")
 		} else if cert != "" && key == "" {
-			l.wrong(prefix+"cert_file", "key_file is required when cert_file is set")
+			l.reportf(prefix+"cert_file", "key_file is required when cert_file is set")
 		} else if _, err := tls.LoadX509KeyPair(cert, key); cert != "" && err != nil {
-			l.wrong(prefix+"cert_file", "%v", err)
+			l.reportf(prefix+"cert_file", "%v", err)
 		}
 		if u.Client.CAFile == "" {
 			continue
 		}
 		if raw, err := os.ReadFile(u.Client.CAFile); err != nil {
-			l.wrong(prefix+"ca_file", "%v", err)
+			l.reportf(prefix+"ca_file", "%v", err)
 		} else if !x509.NewCertPool().AppendCertsFromPEM(raw) {
-			l.wrong(prefix+"ca_file", "%s contains no PEM-encoded certificates", u.Client.CAFile)
+			l.reportf(prefix+"ca_file", "%s contains no PEM-encoded certificates", u.Client.CAFile)
 		}
 	}
 }
@@ -216,15 +217,15 @@ func (l *loader) checkHosted() {
 	switch prefix := n.Hosted.Prefix; {
 	case slices.Contains([]string{dockerHub, "registry-1.docker.io", "index.docker.io", "registry.hub.docker.com"},
 		prefix):
-		l.wrong("hosted.prefix",
+		l.reportf("hosted.prefix",
 			"%s belongs to Docker Hub: choose another prefix to avoid shadowing its images",
 			prefix)
 	case l.settings.upstreams[prefix] != nil:
-		l.wrong("hosted.prefix", "%s is an upstream: choose another prefix to avoid shadowing its images",
+		l.reportf("hosted.prefix", "%s is an upstream: choose another prefix to avoid shadowing its images",
 			prefix)
 	}
 	if c := n.Replicas; c.MinCopies > c.Copies && !l.invalid["hosted.copies"] {
-		l.wrong("hosted.min_copies",
+		l.reportf("hosted.min_copies",
 			"%d is too large: must not exceed hosted.copies, which is %d", c.MinCopies, c.Copies)
 	}
 }

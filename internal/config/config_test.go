@@ -447,9 +447,9 @@ func TestTheMinimumOfCopiesFollowsTheirNumber(t *testing.T) {
 		}
 	}
 	c := load(t, config.Sources{File: file(t, "hosted: {gc_interval: 0, max_upload: 10GiB}")}).Node
-	if c.Hosted.CollectEvery != 0 || c.Store.MaxUpload != 10<<30 {
+	if c.Hosted.CollectInterval != 0 || c.Store.MaxUpload != 10<<30 {
 		t.Errorf("Load gives garbage collection every %v and uploads of %d bytes; want never and 10 GiB",
-			c.Hosted.CollectEvery, c.Store.MaxUpload)
+			c.Hosted.CollectInterval, c.Store.MaxUpload)
 	}
 }
 

@@ -77,7 +77,7 @@ func (l *loader) deriveSizes(disk int64) {
 	if disk == 0 {
 		var err error
 		if disk, err = diskSize(s.Node.DataDir); err != nil {
-			l.wrong("data_dir", "%v", err)
+			l.reportf("data_dir", "%v", err)
 			return
 		}
 	}

@@ -66,8 +66,8 @@ func list[T any](target *[]T, unit string, parse parser[T]) field {
 	}
 }
 
-// wordField returns a field that accepts only the given words.
-func wordField[T ~string](target *T, words ...T) field {
+// enumField returns a field that accepts only the given words.
+func enumField[T ~string](target *T, words ...T) field {
 	return single(target, alternatives(words), oneOf(words...))
 }
 
@@ -75,7 +75,7 @@ func wordField[T ~string](target *T, words ...T) field {
 func switchField(target *bool, yes, no string) field {
 	words := map[bool]string{true: yes, false: no}
 	word := words[*target]
-	f := wordField(&word, yes, no)
+	f := enumField(&word, yes, no)
 	set := f.set
 	f.text = func() string { return words[*target] }
 	f.set = func(texts []string) error {
@@ -100,12 +100,12 @@ func shareField(target *diskShare) field {
 	return single(target, "percentage of the disk or "+sizeUnit, parseShare)
 }
 
-func intField(target *int, least, most int) field {
-	return single(target, "number", intFrom(least, most))
+func intField(target *int, minimum, maximum int) field {
+	return single(target, "number", intInRange(minimum, maximum))
 }
 
-func durationField(target *time.Duration, least time.Duration) field {
-	return single(target, "duration", durationFrom(least))
+func durationField(target *time.Duration, minimum time.Duration) field {
+	return single(target, "duration", durationAtLeast(minimum))
 }
 
 const sizeUnit = "bytes (KiB, MiB, GiB, TiB, kB, MB, GB, TB)"

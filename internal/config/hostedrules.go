@@ -30,12 +30,12 @@ func retentionSyntax() ruleSyntax[hosted.Rule] {
 		keys: []ruleKey[hosted.Rule]{
 			parsedKey("match", auth.ParsePattern, func(r *hosted.Rule) *auth.Pattern { return &r.Match }),
 			parsedKey("tags", tagPattern, func(r *hosted.Rule) *string { return &r.Tags }),
-			parsedKey("keep_tags", intFrom(0, 1<<20), func(r *hosted.Rule) *int { return &r.KeepTags }),
-			parsedKey("keep_digests", intFrom(1, 1<<20), func(r *hosted.Rule) *int { return &r.KeepDigests }),
-			parsedKey("keep_pushed", zeroOrDurationFrom(time.Second), func(r *hosted.Rule) *time.Duration {
+			parsedKey("keep_tags", intInRange(0, 1<<20), func(r *hosted.Rule) *int { return &r.KeepTags }),
+			parsedKey("keep_digests", intInRange(1, 1<<20), func(r *hosted.Rule) *int { return &r.KeepDigests }),
+			parsedKey("keep_pushed", zeroOrDurationAtLeast(time.Second), func(r *hosted.Rule) *time.Duration {
 				return &r.KeepPushed
 			}),
-			parsedKey("keep_pulled", zeroOrDurationFrom(time.Second), func(r *hosted.Rule) *time.Duration {
+			parsedKey("keep_pulled", zeroOrDurationAtLeast(time.Second), func(r *hosted.Rule) *time.Duration {
 				return &r.KeepPulled
 			}),
 		},

@@ -80,7 +80,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Help: "How long the node waits for active transfers to finish when it shuts down.",
 		},
 		{
-			Path: "registry.tls.mode", field: wordField(&n.RegistryTLS.Mode, node.TLSOff, node.TLSFiles, node.TLSFarm),
+			Path: "registry.tls.mode", field: enumField(&n.RegistryTLS.Mode, node.TLSOff, node.TLSFiles, node.TLSFarm),
 			Default: "`files` if `registry.tls.cert_file` is set, otherwise unset",
 			Help: "TLS mode for the registry's non-loopback addresses. Required if `registry.listen` includes such " +
 				"an address. The `files` mode uses the certificate in `registry.tls.cert_file`. The `farm` mode, " +
@@ -224,14 +224,14 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path:  "catalog.expect",
-			field: single(&n.Catalog.Expect, "number", intFrom(0, 100)),
+			field: single(&n.Catalog.Expect, "number", intInRange(0, 100)),
 			Help: "Number of servers that must be connected to each other before they bootstrap the catalog. If set " +
 				"to 0, the node expects three servers when the `join` key is set, and one server otherwise. Set this " +
 				"key if you use `join` with only one or two servers.",
 		},
 		{
 			Path:  "hosted.stale_tags",
-			field: single(&n.Hosted.StaleTags, "duration, or 0 to disable", zeroOrDurationFrom(time.Second)),
+			field: single(&n.Hosted.StaleTags, "duration, or 0 to disable", zeroOrDurationAtLeast(time.Second)),
 			Help: "How long hosted tags continue to resolve to their last known digest after the catalog loses " +
 				"quorum. After this period, requests for hosted tags fail with status 503.",
 		},
@@ -267,7 +267,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 		},
 		{
 			Path:  "hosted.gc_interval",
-			field: single(&n.Hosted.CollectEvery, "duration, or 0 to disable", zeroOrDurationFrom(time.Minute)),
+			field: single(&n.Hosted.CollectInterval, "duration, or 0 to disable", zeroOrDurationAtLeast(time.Minute)),
 			Help: "How often garbage collection removes hosted blobs that no manifest references. To run it " +
 				"immediately, use `p2pctl image prune`.",
 		},
@@ -327,7 +327,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 				"`upstreams`. Setting this key replaces the default list. Use `[]` to disable the built-in upstreams.",
 		},
 		{
-			Path: "egress", field: wordField(&n.Egress, node.EgressYes, node.EgressNo),
+			Path: "egress", field: enumField(&n.Egress, node.EgressYes, node.EgressNo),
 			Help: "Whether this node may connect to upstream registries. If set to `no`, other nodes download images " +
 				"on its behalf.",
 		},
@@ -358,7 +358,7 @@ func (s *settings) keys() []Key { //nolint:funlen // a table
 			Help: "Minimum severity of messages to log.",
 		},
 		{
-			Path: "log.format", field: wordField(&s.Log.Format, "auto", "text", "json"),
+			Path: "log.format", field: enumField(&s.Log.Format, "auto", "text", "json"),
 			Help: "Log format. `auto` selects text when logging to a terminal, and JSON otherwise.",
 		},
 	})

@@ -116,37 +116,37 @@ func formatBytes(n int64) string {
 	return fmt.Sprintf("%dB", n)
 }
 
-func bytesAtLeast(least int64) parser[int64] {
+func bytesAtLeast(minimum int64) parser[int64] {
 	return func(text string) (int64, error) {
 		n, err := parseBytes(text)
-		if err == nil && n < least {
-			err = fmt.Errorf("%s is too small: must be at least %s", text, formatBytes(least))
+		if err == nil && n < minimum {
+			err = fmt.Errorf("%s is too small: must be at least %s", text, formatBytes(minimum))
 		}
 		return n, err
 	}
 }
 
-// durationFrom returns a parser for durations with a minimum.
-func durationFrom(least time.Duration) parser[time.Duration] {
+// durationAtLeast returns a parser for durations with a minimum.
+func durationAtLeast(minimum time.Duration) parser[time.Duration] {
 	return func(text string) (time.Duration, error) {
 		d, err := time.ParseDuration(text)
 		if err != nil {
 			return 0, fmt.Errorf("%q is not a valid duration: expected a value such as 500ms, 10s, 5m or 1h30m", text)
 		}
-		if d < least {
-			return 0, fmt.Errorf("%s is too short: must be at least %v", text, least)
+		if d < minimum {
+			return 0, fmt.Errorf("%s is too short: must be at least %v", text, minimum)
 		}
 		return d, nil
 	}
 }
 
-// zeroOrDurationFrom returns a parser for durations that are 0 or at least a minimum.
-func zeroOrDurationFrom(least time.Duration) parser[time.Duration] {
+// zeroOrDurationAtLeast returns a parser for durations that are 0 or at least a minimum.
+func zeroOrDurationAtLeast(minimum time.Duration) parser[time.Duration] {
 	return func(text string) (time.Duration, error) {
 		if d, err := time.ParseDuration(text); err == nil && d == 0 {
 			return 0, nil
 		}
-		d, err := durationFrom(least)(text)
+		d, err := durationAtLeast(minimum)(text)
 		if err != nil {
 			err = fmt.Errorf("%w, or 0 to disable", err)
 		}
@@ -154,12 +154,12 @@ func zeroOrDurationFrom(least time.Duration) parser[time.Duration] {
 	}
 }
 
-// intFrom returns a parser for integers from least to most, inclusive.
-func intFrom(least, most int) parser[int] {
+// intInRange returns a parser for integers from least to most, inclusive.
+func intInRange(minimum, maximum int) parser[int] {
 	return func(text string) (int, error) {
 		n, err := strconv.Atoi(text)
-		if err != nil || n < least || n > most {
-			return 0, fmt.Errorf("invalid value %q: expected a whole number from %d to %d", text, least, most)
+		if err != nil || n < minimum || n > maximum {
+			return 0, fmt.Errorf("invalid value %q: expected a whole number from %d to %d", text, minimum, maximum)
 		}
 		return n, nil
 	}
@@ -264,8 +264,8 @@ func farmListenAddress(text string) (string, error) {
 
 // hostName parses a host name without a port and converts it to lower case.
 func hostName(text string) (string, error) {
-	strange := func(r rune) bool { return r <= ' ' || r == ':' || r == '/' || r == 0x7f }
-	if text == "" || strings.ContainsFunc(text, strange) {
+	isInvalid := func(r rune) bool { return r <= ' ' || r == ':' || r == '/' || r == 0x7f }
+	if text == "" || strings.ContainsFunc(text, isInvalid) {
 		return "", fmt.Errorf("%q is not a valid host name: it must not contain a port, path or space", text)
 	}
 	return strings.ToLower(text), nil

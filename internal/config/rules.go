@@ -71,8 +71,8 @@ func (s ruleSyntax[R]) parse(n *yaml.Node) (all []R, errs []ruleError) {
 		return nil, []ruleError{{n.Line, "", "expected a list of rules, such as - " + s.listExample}}
 	}
 	for i, item := range n.Content {
-		rule, wrong := s.parseRule(item)
-		for _, e := range wrong {
+		rule, ruleErrs := s.parseRule(item)
+		for _, e := range ruleErrs {
 			e.key = fmt.Sprintf("[%d]%s", i, e.key)
 			errs = append(errs, e)
 		}

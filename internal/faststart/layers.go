@@ -27,8 +27,8 @@ import (
 // The engine does not pass credentials to p2pengine's snapshotter. The Sender therefore reuses the credentials of the
 // last local client to read a manifest from the repository, which is normally the engine itself.
 const (
-	maxLogins     = 1024
-	loginLifetime = 10 * time.Minute
+	maxCachedCredentials = 1024
+	credentialsTTL       = 10 * time.Minute
 )
 
 // Parts holds the dependencies of a Sender.
@@ -46,17 +46,18 @@ type Parts struct {
 
 // A Sender serves the snapshotter of this host.
 type Sender struct {
-	parts  Parts
-	logins *lru.Cache[oci.Repository, auth.Caller]
+	parts       Parts
+	credentials *lru.Cache[oci.Repository, auth.Caller]
 }
 
 // NewSender returns a Sender with no cached credentials.
 func NewSender(parts Parts) *Sender {
-	return &Sender{parts: parts, logins: lru.New[oci.Repository, auth.Caller](maxLogins, loginLifetime)}
+	credentials := lru.New[oci.Repository, auth.Caller](maxCachedCredentials, credentialsTTL)
+	return &Sender{parts: parts, credentials: credentials}
 }
 
-// RememberLogin records the local client that read a manifest from repo, so that SendLayer can use its credentials.
-func (s *Sender) RememberLogin(repo oci.Repository, c auth.Caller) { s.logins.Set(repo, c) }
+// CacheCredentials records the local client that read a manifest from repo, so that SendLayer can use its credentials.
+func (s *Sender) CacheCredentials(repo oci.Repository, c auth.Caller) { s.credentials.Set(repo, c) }
 
 // SendLayer sends an unpacked layer to this host's snapshotter, or the original layer if q.Original is set. If
 // q.HardLink is set, it only stores the unpacked layer on this node and writes newlines to signal progress.
@@ -74,7 +75,7 @@ func (s *Sender) SendLayer(
 		return err
 	}
 	repo := image.Repository
-	caller, _ := s.logins.Get(repo)
+	caller, _ := s.credentials.Get(repo)
 	caller.Local, caller.Arrived = true, time.Now()
 	ctx = mirror.WithRequest(ctx, caller)
 	size, err := s.authorizeLayer(ctx, repo, q.Digest)

@@ -69,8 +69,8 @@ type GuardedCatalog interface {
 	ID() string
 	// Local returns the content of this server's replica.
 	Local() catalog.View
-	// Covers reports whether the catalog replaced the catalog with ID old or was restored from its backup.
-	Covers(ctx context.Context, old string) (bool, error)
+	// Replaces reports whether the catalog replaced the catalog with ID old or was restored from its backup.
+	Replaces(ctx context.Context, old string) (bool, error)
 }
 
 // Run periodically checks for a new catalog and assigns the blobs to it as soon as that is safe. It blocks until ctx is
@@ -95,7 +95,7 @@ func (g *CatalogGuard) update(ctx context.Context, c GuardedCatalog) error {
 		return nil
 	}
 	if owner != anyCatalog && !g.holdsAll(c.Local()) {
-		if isSuccessor, err := c.Covers(ctx, owner); err != nil || !isSuccessor {
+		if isSuccessor, err := c.Replaces(ctx, owner); err != nil || !isSuccessor {
 			return err
 		}
 	}

@@ -22,7 +22,7 @@ type namedCatalog struct {
 
 func (c namedCatalog) ID() string { return c.id }
 
-func (c namedCatalog) Covers(_ context.Context, old string) (bool, error) {
+func (c namedCatalog) Replaces(_ context.Context, old string) (bool, error) {
 	return old != "" && old == c.replaced, nil
 }
 

@@ -109,13 +109,14 @@ func withoutOtherRepoLinks(unused []catalog.UnusedRepoLink) []oci.Digest {
 	return out
 }
 
-// collectRegularly runs Retain and Collect every Config.CollectEvery until ctx is done, logging any errors. It skips
-// runs while this node is not the catalog leader or collection is paused. If CollectEvery is 0, it returns immediately.
-func (r *Registry) collectRegularly(ctx context.Context) {
-	if r.cfg.CollectEvery == 0 {
+// collectLoop runs Retain and Collect every Config.CollectInterval until ctx is done, logging any errors. It skips
+// runs while this node is not the catalog leader or collection is paused. If CollectInterval is 0, it returns
+// immediately.
+func (r *Registry) collectLoop(ctx context.Context) {
+	if r.cfg.CollectInterval == 0 {
 		return
 	}
-	tick := time.NewTicker(r.cfg.CollectEvery)
+	tick := time.NewTicker(r.cfg.CollectInterval)
 	defer tick.Stop()
 	for {
 		select {

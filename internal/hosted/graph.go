@@ -70,9 +70,9 @@ func newGraph(v catalog.View, repo oci.Repository) *graph {
 
 // addPart records that retaining whole also retains part. It does nothing unless they are distinct manifests in the
 // repository.
-func (g *graph) addPart(whole, part oci.Digest) {
-	if whole != part && g.byDigest[whole] != nil && g.byDigest[part] != nil {
-		g.parts[whole], g.isPart[part] = append(g.parts[whole], part), true
+func (g *graph) addPart(parent, part oci.Digest) {
+	if parent != part && g.byDigest[parent] != nil && g.byDigest[part] != nil {
+		g.parts[parent], g.isPart[part] = append(g.parts[parent], part), true
 	}
 }
 
@@ -82,7 +82,7 @@ func (g *graph) breakCycles() {
 	reached := map[oci.Digest]bool{}
 	for d := range g.byDigest {
 		if !g.isPart[d] {
-			g.below(d, reached)
+			g.markReachable(d, reached)
 		}
 	}
 	maps.DeleteFunc(g.isPart, func(d oci.Digest, _ bool) bool { return !reached[d] })
@@ -116,12 +116,12 @@ func (g *graph) keepPinned() {
 	}
 }
 
-// below adds d to seen, together with all manifests that are retained with it.
-func (g *graph) below(d oci.Digest, seen map[oci.Digest]bool) {
+// markReachable adds d to seen, together with all manifests that are retained with it.
+func (g *graph) markReachable(d oci.Digest, seen map[oci.Digest]bool) {
 	if !seen[d] {
 		seen[d] = true
 		for _, part := range g.parts[d] {
-			g.below(part, seen)
+			g.markReachable(part, seen)
 		}
 	}
 }

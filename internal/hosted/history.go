@@ -36,8 +36,8 @@ type pushRecord struct {
 	index uint64 // the setting's log index
 }
 
-// pushesOf returns the key prefix of a repository's push records. The keys sort in the order of the pushes.
-func pushesOf(repository string) string { return pushKeys + repository + "@" }
+// pushKeyPrefix returns the key prefix of a repository's push records. The keys sort in the order of the pushes.
+func pushKeyPrefix(repository string) string { return pushKeys + repository + "@" }
 
 // pullKey returns the key of the setting that holds the time of a manifest's last pull.
 func pullKey(repository string, d oci.Digest) string { return pullKeys + repository + "@" + d.String() }
@@ -45,7 +45,7 @@ func pullKey(repository string, d oci.Digest) string { return pullKeys + reposit
 // store returns the action that saves p under the push's log index.
 func (p pushRecord) store(repository string, index uint64) catalog.SetSetting {
 	raw, _ := json.Marshal(p) //nolint:errchkjson // it has only texts and the present time
-	return catalog.SetSetting{Key: fmt.Sprintf("%s%016x", pushesOf(repository), index), Value: raw}
+	return catalog.SetSetting{Key: fmt.Sprintf("%s%016x", pushKeyPrefix(repository), index), Value: raw}
 }
 
 // readPushes decodes push records and returns them newest first, skipping corrupt records.
@@ -125,7 +125,7 @@ func (r *Registry) lastPull(v catalog.View, repository string, d oci.Digest) tim
 // called on a server.
 func (r *Registry) History(ctx context.Context, image oci.Image) ([]imageapi.Push, error) {
 	path := image.Repository.Path
-	settings, err := r.catalog.Settings(ctx, pushesOf(path), false)
+	settings, err := r.catalog.Settings(ctx, pushKeyPrefix(path), false)
 	if err != nil {
 		return nil, err
 	}
@@ -154,8 +154,8 @@ func (r *Registry) History(ctx context.Context, image oci.Image) ([]imageapi.Pus
 	return history, nil
 }
 
-// historyFor is how long a push stays in the history after its manifest was removed or pushed again with the same tags.
-const historyFor = 90 * 24 * time.Hour
+// historyTTL is how long a push stays in the history after its manifest was removed or pushed again with the same tags.
+const historyTTL = 90 * 24 * time.Hour
 
 // oldRecords returns actions that delete the push and pull records no longer needed for history or retention.
 func oldRecords(v catalog.View) []catalog.Action {
@@ -166,7 +166,7 @@ func oldRecords(v catalog.View) []catalog.Action {
 		same := fmt.Sprint(repository, p.Digest, p.Tags)
 		_, exists := v.Manifest(repository, p.Digest)
 		isObsolete := seen[same] || !exists
-		if isObsolete && time.Since(p.Time) > historyFor {
+		if isObsolete && time.Since(p.Time) > historyTTL {
 			actions = append(actions, catalog.SetSetting{Key: p.key})
 		}
 		seen[same] = true

@@ -59,7 +59,8 @@ func (r *Registry) Remove(ctx context.Context, image oci.Image) (removed []oci.I
 			image.Digest = t.Digest
 		}
 		tags := g.keepAllBut(image)
-		g.keepFormerImages(image.Digest, readPushes(slices.Collect(v.Settings(pushesOf(image.Repository.Path), ""))))
+		g.keepFormerImages(image.Digest,
+			readPushes(slices.Collect(v.Settings(pushKeyPrefix(image.Repository.Path), ""))))
 		lacksTag := image.Tag != "" && len(tags) == 0
 		if g.byDigest[image.Digest] == nil || lacksTag {
 			return nil, fmt.Errorf("%s: %w", image, oci.ErrNotFound)
@@ -102,7 +103,7 @@ func (g *graph) keepFormerImages(removed oci.Digest, pushes []pushRecord) {
 // image, or all tags of its digest when it has none.
 func (g *graph) keepAllBut(image oci.Image) (tags []catalog.Tag) {
 	own := map[oci.Digest]bool{}
-	g.below(image.Digest, own)
+	g.markReachable(image.Digest, own)
 	g.keepPinned()
 	for _, t := range g.tags {
 		isNamed := image.Tag == "" || t.Name == image.Tag

@@ -64,13 +64,13 @@ func (r *Registry) SetTags(ctx context.Context, images []oci.Image, node string,
 			if _, ok := v.Manifest(put.Repository, image.Digest); !ok {
 				return nil, fmt.Errorf("%s: %w", image.ByDigest(), oci.ErrNotFound)
 			}
-			refusal := r.CheckPins(v, put)
-			if refusal != nil && movePins {
+			rejection := r.CheckPins(v, put)
+			if rejection != nil && movePins {
 				pin, _ := v.Pin(image.ByTag().String())
 				actions = append(actions, catalog.PutPin{Name: pin.Name, Digest: image.Digest, Until: pin.Until})
-				refusal = nil
+				rejection = nil
 			}
-			if err := errors.Join(catalog.Command{Do: put}.Check(), refusal); err != nil {
+			if err := errors.Join(catalog.Command{Do: put}.Check(), rejection); err != nil {
 				return nil, fmt.Errorf("%w: %s", imageapi.ErrRefused, err.Error())
 			}
 			actions = append(actions, put)
@@ -141,18 +141,18 @@ func (g *graph) selectImport(image oci.Image) (pins, tags []catalog.Tag, _ error
 
 // keepOtherImports keeps everything except the manifests that only the named tags and pins need.
 func (g *graph) keepOtherImports(named []catalog.Tag) {
-	own, goes := map[oci.Digest]bool{}, map[oci.Image]bool{}
+	own, removing := map[oci.Digest]bool{}, map[oci.Image]bool{}
 	for _, t := range named {
-		g.below(t.Digest, own)
-		goes[oci.Image{Tag: t.Name, Digest: t.Digest}] = true
+		g.markReachable(t.Digest, own)
+		removing[oci.Image{Tag: t.Name, Digest: t.Digest}] = true
 	}
 	for tag, d := range g.pins {
-		if !goes[oci.Image{Tag: tag, Digest: d}] {
+		if !removing[oci.Image{Tag: tag, Digest: d}] {
 			g.keep(d, "pinned as "+tag)
 		}
 	}
 	for _, t := range g.tags {
-		if !goes[oci.Image{Tag: t.Name, Digest: t.Digest}] && !own[subjectOfTag(t)] {
+		if !removing[oci.Image{Tag: t.Name, Digest: t.Digest}] && !own[subjectOfTag(t)] {
 			g.keep(t.Digest, "has the tag "+t.Name)
 		}
 	}

@@ -64,16 +64,16 @@ func (r *Registry) PutManifest(ctx context.Context, repo oci.Repository, m Pushe
 		return err
 	}
 	put := putCommand(repo, m)
-	if _, err := r.applyWithRetry(ctx, put, func() bool { return r.nobodyMovedTags(ctx, put, before) }); err != nil {
+	if _, err := r.applyWithRetry(ctx, put, func() bool { return r.tagsUnchanged(ctx, put, before) }); err != nil {
 		return err
 	}
 	r.repoLinks.Add(repo, m.Digest, int64(len(m.Raw)))
 	return nil
 }
 
-// nobodyMovedTags reports whether no tag of put was moved to another manifest after the catalog's log index since. Only
+// tagsUnchanged reports whether no tag of put was moved to another manifest after the catalog's log index since. Only
 // then can put be retried without undoing a later push. It returns false if the catalog cannot be read.
-func (r *Registry) nobodyMovedTags(ctx context.Context, put catalog.PutManifest, since uint64) bool {
+func (r *Registry) tagsUnchanged(ctx context.Context, put catalog.PutManifest, since uint64) bool {
 	for _, name := range put.Tags {
 		tag, _, err := r.catalog.Tag(ctx, put.Repository, name, false)
 		wasMoved := tag.Index > since && tag.Digest != put.Descriptor.Digest

@@ -23,8 +23,8 @@ type Config struct {
 	Server bool
 	// Prefix is the upstream name of all hosted repositories. Default "farm.internal".
 	Prefix string
-	// CollectEvery is the time between garbage collections; 0 means never. Default 24 h.
-	CollectEvery time.Duration
+	// CollectInterval is the time between garbage collections; 0 means never. Default 24 h.
+	CollectInterval time.Duration
 	// Grace is how long an unreferenced blob is kept. It must exceed the duration of a push, from the first blob to the
 	// manifest. Default 1 h.
 	Grace time.Duration
@@ -37,7 +37,10 @@ type Config struct {
 
 // Default returns the default configuration. The caller must set Node.
 func Default() Config {
-	return Config{Prefix: oci.DefaultHostedPrefix, CollectEvery: 24 * time.Hour, Grace: time.Hour, StaleTags: time.Hour}
+	return Config{
+		Prefix: oci.DefaultHostedPrefix, CollectInterval: 24 * time.Hour, Grace: time.Hour,
+		StaleTags: time.Hour,
+	}
 }
 
 // Catalog is the replicated state of the farm. Its reads are linearizable unless stale is true. Reads and writes fail
@@ -51,7 +54,7 @@ type Catalog interface {
 }
 
 type writer interface {
-	Apply(ctx context.Context, login auth.Credential, action catalog.Action) (catalog.Result, error)
+	Apply(ctx context.Context, creds auth.Credential, action catalog.Action) (catalog.Result, error)
 	Index(ctx context.Context) (uint64, error)
 }
 
@@ -129,7 +132,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Registry {
 	return &Registry{
 		cfg: cfg, store: parts.Store, catalog: parts.Catalog, replicas: parts.Replicas, repoLinks: parts.RepoLinks,
 		ready: parts.Ready, log: log,
-		unpublished: lru.New[string, receivedBlob](maxUnpublished, unpublishedFor),
+		unpublished: lru.New[string, receivedBlob](maxUnpublished, unpublishedTTL),
 		newPulls:    make(chan struct{}, 1), pulled: lru.New[string, time.Time](maxRecordedPulls, 0),
 	}
 }
@@ -139,7 +142,7 @@ func (r *Registry) Run(ctx context.Context) error {
 	var pulls sync.WaitGroup
 	defer pulls.Wait()
 	pulls.Go(func() { r.storePulls(ctx) })
-	r.collectRegularly(ctx)
+	r.collectLoop(ctx)
 	return nil
 }
 

@@ -110,7 +110,7 @@ func (r *Registry) findRepoLink(ctx context.Context, repo oci.Repository, d oci.
 	if errors.Is(err, catalog.ErrNoQuorum) {
 		noQuorum := err
 		if repoLink, found, err = r.catalog.RepoLink(ctx, repo.Path, d, true); err != nil || !found {
-			if size, remembered := r.repoLinks.Find(ctx, repo, d); remembered && size >= 0 {
+			if size, cached := r.repoLinks.Find(ctx, repo, d); cached && size >= 0 {
 				return catalog.RepoLink{Size: size, Used: true}, nil
 			}
 			err = noQuorum // the replica may be stale, so "not found" is inconclusive

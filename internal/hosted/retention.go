@@ -135,7 +135,7 @@ type selection struct {
 func (r *Registry) selectKept(v catalog.View, repository string, now time.Time) *selection {
 	s := &selection{
 		graph: newGraph(v, r.repository(repository)), cfg: r.cfg, now: now,
-		pushes: readPushes(slices.Collect(v.Settings(pushesOf(repository), ""))),
+		pushes: readPushes(slices.Collect(v.Settings(pushKeyPrefix(repository), ""))),
 		pushed: map[oci.Digest]time.Time{}, pulled: map[oci.Digest]time.Time{}, keptTags: map[string]string{},
 	}
 	// Records are written separately, so ignore those from before the last change of a manifest or its tags: they would

@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// unpublishedFor is how long the commit of a complete upload can be retried after its replication failed.
-	unpublishedFor = 10 * time.Minute
+	// unpublishedTTL is how long the commit of a complete upload can be retried after its replication failed.
+	unpublishedTTL = 10 * time.Minute
 	maxUnpublished = 4096
 )
 

@@ -19,8 +19,8 @@ var (
 	ErrRefused = errors.New("refused")
 	// ErrNotServer means that the node is an agent.
 	ErrNotServer = errors.New("this host is an agent: run this on a server")
-	// ErrNoAnswer accompanies oci.ErrNotFound when an unreachable host may have the image.
-	ErrNoAnswer = errors.New("a host did not respond")
+	// ErrNoResponse accompanies oci.ErrNotFound when an unreachable host may have the image.
+	ErrNoResponse = errors.New("a host did not respond")
 )
 
 // A Command is the last element of an admin API path. Each is documented by the corresponding rollout.Operator method.

@@ -23,7 +23,7 @@ type accessControl struct {
 	onlyPublic  *lru.Cache[oci.Repository, bool] // true if clients have pulled only public content
 
 	// These caches are used by lookUpOpen.
-	refused    *lru.Cache[oci.Repository, error]    // last rejection of an anonymous request
+	denied     *lru.Cache[oci.Repository, error]    // last rejection of an anonymous request
 	servedOpen *lru.Cache[oci.Repository, struct{}] // public or shared content has been served
 }
 
@@ -31,7 +31,7 @@ func newAccessControl(names *resolver) *accessControl {
 	return &accessControl{
 		names: names, upstreams: names.upstreams, permissions: auth.NewPermissions(maxPermissions),
 		secret: auth.NewSecret(), onlyPublic: lru.New[oci.Repository, bool](maxRepositories, 0),
-		refused:    lru.New[oci.Repository, error](maxRepositories, refusalMemory),
+		denied:     lru.New[oci.Repository, error](maxRepositories, rejectionTTL),
 		servedOpen: lru.New[oci.Repository, struct{}](maxRepositories, 0),
 	}
 }
@@ -52,9 +52,9 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 	start := time.Now()
 	defer func() {
 		if err == nil {
-			a.notePulled(k.repo, e)
+			a.recordPull(k.repo, e)
 		} else if k.isRepoLink() {
-			padRefusal(ctx, start, err)
+			padRejection(ctx, start, err)
 		}
 	}()
 
@@ -66,8 +66,8 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 	}
 	if !a.hasPermission(caller, k.repo) { // a cached permission implies a private repository
 		e, err = a.lookUpOpen(ctx, k)
-		if k.kind == tracker.ResolveTag && credentialMayHelp(e.staleCause) && hasUpstreamLogin(caller) {
-			return a.refreshWithLogin(ctx, caller, k, e)
+		if k.kind == tracker.ResolveTag && credentialMayHelp(e.staleCause) && hasUpstreamCredentials(caller) {
+			return a.refreshWithCredentials(ctx, caller, k, e)
 		}
 		if isOutage(err) && a.hasPulledPrivate(k.repo) { // clients send credentials only after a 401
 			err = oci.ErrUnauthorized
@@ -77,11 +77,11 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 			return e, err
 		}
 	}
-	heard, err := a.logIn(ctx, caller, k, err)
+	resolved, err := a.logIn(ctx, caller, k, err)
 	if err != nil {
 		return entry{}, err
 	}
-	e, err = a.lookUpPrivate(ctx, k, heard)
+	e, err = a.lookUpPrivate(ctx, k, resolved)
 	if errors.Is(err, oci.ErrUnauthorized) { // the client's token has expired since the check
 		return entry{}, a.unauthorized(ctx, caller, k.repo)
 	}
@@ -94,64 +94,64 @@ func (a *accessControl) authorize(ctx context.Context, caller auth.Caller, k cac
 // Repositories from which this host has served public or shared content are exempt, because an engine that received a
 // manifest here might not fall back. Only the client's node knows this, so the check cannot run on a server.
 func (a *accessControl) lookUpOpen(ctx context.Context, k cacheKey) (entry, error) {
-	refusal, wasRefused := a.refused.Get(k.repo)
+	rejectErr, wasDenied := a.denied.Get(k.repo)
 	_, servedOpen := a.servedOpen.Get(k.repo)
-	if k.kind == tracker.StatBlob && wasRefused && !servedOpen {
+	if k.kind == tracker.StatBlob && wasDenied && !servedOpen {
 		if _, isKnown := a.names.latest(ctx, k, withoutCredentials); !isKnown {
-			return entry{}, refusal
+			return entry{}, rejectErr
 		}
 	}
 	e, err := a.names.lookUp(ctx, k, withoutCredentials)
-	if refusesRepository(k, err) && !errors.Is(err, oci.ErrInconclusive) {
-		a.refused.Set(k.repo, err)
+	if isRepositoryDenial(k, err) && !errors.Is(err, oci.ErrInconclusive) {
+		a.denied.Set(k.repo, err)
 	}
 	return e, err
 }
 
-// refreshWithLogin uses the caller's credentials to resolve a tag that could not be refreshed anonymously.
-func (a *accessControl) refreshWithLogin(
+// refreshWithCredentials uses the caller's credentials to resolve a tag that could not be refreshed anonymously.
+func (a *accessControl) refreshWithCredentials(
 	ctx context.Context, caller auth.Caller, k cacheKey, stale entry,
 ) (entry, error) {
-	heard, err := a.logIn(ctx, caller, k, nil)
-	if isOutage(err) || isRefused(err) {
+	resolved, err := a.logIn(ctx, caller, k, nil)
+	if isOutage(err) || isDenial(err) {
 		return stale, nil
 	}
 	if err != nil {
-		a.names.noteRefusal(k, withCredentials, err)
+		a.names.recordRejection(k, withCredentials, err)
 		return entry{}, err
 	}
-	return a.lookUpPrivate(ctx, k, heard)
+	return a.lookUpPrivate(ctx, k, resolved)
 }
 
 // logIn checks that the upstream accepts the caller's credentials for k, and saves them for later requests to the
 // repository. refusal is the error from the anonymous request. heard is the digest that the upstream returned during
 // the check, or zero if the permission was cached.
 func (a *accessControl) logIn(
-	ctx context.Context, caller auth.Caller, k cacheKey, refusal error,
-) (heard oci.Digest, err error) {
-	if !hasUpstreamLogin(caller) {
-		return heard, a.refuse(ctx, caller, k, refusal)
+	ctx context.Context, caller auth.Caller, k cacheKey, rejectErr error,
+) (resolved oci.Digest, err error) {
+	if !hasUpstreamCredentials(caller) {
+		return resolved, a.deny(ctx, caller, k, rejectErr)
 	}
-	if heard, err = a.checkPermission(ctx, caller, k); err == nil {
+	if resolved, err = a.checkPermission(ctx, caller, k); err == nil {
 		a.upstreams.credentials.add(k.repo, upstream.Secret(caller.Authorization))
 	}
-	return heard, err
+	return resolved, err
 }
 
-// hasUpstreamLogin reports whether the caller has sent a credential that is meant for an upstream.
-func hasUpstreamLogin(caller auth.Caller) bool {
-	return caller.Authorization != "" && !caller.OwnName
+// hasUpstreamCredentials reports whether the caller has sent a credential that is meant for an upstream.
+func hasUpstreamCredentials(caller auth.Caller) bool {
+	return caller.Authorization != "" && !caller.UsesFarmName
 }
 
 // lookUpPrivate looks up k with credentials. For a tag, the digest returned by logIn overrides the cached digest.
-func (a *accessControl) lookUpPrivate(ctx context.Context, k cacheKey, heard oci.Digest) (entry, error) {
-	if k.kind != tracker.ResolveTag || heard.IsZero() {
+func (a *accessControl) lookUpPrivate(ctx context.Context, k cacheKey, resolved oci.Digest) (entry, error) {
+	if k.kind != tracker.ResolveTag || resolved.IsZero() {
 		return a.names.lookUp(ctx, k, withCredentials)
 	}
 	e, err := a.names.lookUp(ctx, k, withCredentials) // servers must learn the tag
-	if err == nil && e.Digest != heard {
+	if err == nil && e.Digest != resolved {
 		a.names.cache.set(k, goneEntry(tagMoved, time.Now()))
-		return a.names.lookUp(ctx, digestKey(k.repo, heard), withCredentials)
+		return a.names.lookUp(ctx, digestKey(k.repo, resolved), withCredentials)
 	}
 	return e, err
 }
@@ -162,15 +162,15 @@ func (a *accessControl) isAnonymous(ctx context.Context, repo oci.Repository) bo
 	return !caller.Granted && !a.hasPermission(caller, repo)
 }
 
-// refuse returns the error for a client without upstream credentials. cause is the error from the anonymous request.
-func (a *accessControl) refuse(ctx context.Context, caller auth.Caller, k cacheKey, cause error) error {
-	forbiddenLayer := errors.Is(cause, oci.ErrDenied) && a.names.served.isNamedByOpenManifest(k.repo, k.ref.Digest)
+// deny returns the error for a client without upstream credentials. cause is the error from the anonymous request.
+func (a *accessControl) deny(ctx context.Context, caller auth.Caller, k cacheKey, cause error) error {
+	forbiddenLayer := errors.Is(cause, oci.ErrDenied) && a.names.served.isListedInOpenManifest(k.repo, k.ref.Digest)
 	switch {
 	case isMissing(cause):
 		return oci.ErrNotFound
 	case isRateLimited(cause), forbiddenLayer:
 		return cause
-	case caller.OwnName: // credentials for the farm must not be sent to an upstream
+	case caller.UsesFarmName: // credentials for the farm must not be sent to an upstream
 		return &auth.DeniedError{
 			Message: "private images from " + k.repo.Upstream + " cannot be pulled through the farm's own host name",
 		}
@@ -178,22 +178,22 @@ func (a *accessControl) refuse(ctx context.Context, caller auth.Caller, k cacheK
 	return a.unauthorized(ctx, caller, k.repo)
 }
 
-const refusalStep = 100 * time.Millisecond
+const rejectionPadding = 100 * time.Millisecond
 
-// padRefusal sleeps until the time since start is a multiple of refusalStep, if err indicates missing content or denied
-// access. This prevents the response time from revealing whether the farm has cached the content.
-func padRefusal(ctx context.Context, start time.Time, err error) {
+// padRejection sleeps until the time since start is a multiple of rejectionPadding, if err indicates missing content or
+// denied access. This prevents the response time from revealing whether the farm has cached the content.
+func padRejection(ctx context.Context, start time.Time, err error) {
 	if !oci.IsRejection(err) {
 		return
 	}
 	select {
-	case <-time.After(refusalStep - time.Since(start)%refusalStep):
+	case <-time.After(rejectionPadding - time.Since(start)%rejectionPadding):
 	case <-ctx.Done():
 	}
 }
 
-// notePulled records that a client was allowed to read e from repo.
-func (a *accessControl) notePulled(repo oci.Repository, e entry) {
+// recordPull records that a client was allowed to read e from repo.
+func (a *accessControl) recordPull(repo oci.Repository, e entry) {
 	if a.upstreams.isOpen(repo, e) {
 		a.servedOpen.Set(repo, struct{}{})
 	}

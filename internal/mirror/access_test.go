@@ -92,10 +92,10 @@ func TestAPinThatEndsDuringARequestHoldsForThatRequest(t *testing.T) {
 func TestOnlyRepositoriesWithoutPrivatePullsAreKnownAsPublic(t *testing.T) {
 	m := newTestMirror(t)
 	before := m.KnownPublic(testRepo)
-	m.access.notePulled(testRepo, entry{})
+	m.access.recordPull(testRepo, entry{})
 	public := m.KnownPublic(testRepo)
-	m.access.notePulled(testRepo, entry{Private: true})
-	m.access.notePulled(testRepo, entry{})
+	m.access.recordPull(testRepo, entry{Private: true})
+	m.access.recordPull(testRepo, entry{})
 	if after := m.KnownPublic(testRepo); before || !public || after {
 		t.Errorf("KnownPublic at first, after a public and a private pull = %t, %t, %t; want false, true, false",
 			before, public, after)

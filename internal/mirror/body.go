@@ -59,11 +59,11 @@ func (b *storedBlob) Ready(context.Context, []Span) error { return nil }
 func (b *storedBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	sent, err := countWritten(w, func(w io.Writer) error { return b.reader.WriteRange(ctx, w, off, n) })
 	b.sent[transfer.FromDisk] += sent
-	damage, damaged := errors.AsType[*oci.MismatchError](err)
-	if !damaged || b.repair != nil {
+	mismatch, corrupt := errors.AsType[*oci.MismatchError](err)
+	if !corrupt || b.repair != nil {
 		return err
 	}
-	if damage.Piece < 0 && b.sent[transfer.FromDisk] > 0 {
+	if mismatch.Piece < 0 && b.sent[transfer.FromDisk] > 0 {
 		return err // corrupt data may have been sent, so the response must not complete
 	}
 	err = b.writeRepaired(ctx, w, off+sent, n-sent)
@@ -102,8 +102,8 @@ func (b *storedBlob) Close() error {
 	return errors.Join(b.reader.Close(), b.blob.Close())
 }
 
-// An arrivingBlob is served while its pieces arrive.
-type arrivingBlob struct {
+// An streamingBlob is served while its pieces arrive.
+type streamingBlob struct {
 	m      *Mirror
 	handle *transfer.Handle
 	repo   oci.Repository
@@ -113,24 +113,24 @@ type arrivingBlob struct {
 }
 
 // Size implements Blob.
-func (b *arrivingBlob) Size() int64 { return b.size }
+func (b *streamingBlob) Size() int64 { return b.size }
 
 // Ready implements Blob.
-func (b *arrivingBlob) Ready(ctx context.Context, parts []Span) error {
+func (b *streamingBlob) Ready(ctx context.Context, parts []Span) error {
 	err := b.handle.Ready(ctx, parts[0].Off)
 	b.m.reportFailure(ctx, b.repo, b.digest, err)
 	return err
 }
 
 // WriteRange implements Blob.
-func (b *arrivingBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
+func (b *streamingBlob) WriteRange(ctx context.Context, w io.Writer, off, n int64) error {
 	err := b.sent.write(ctx, b.handle, w, off, n)
 	b.m.reportFailure(ctx, b.repo, b.digest, err)
 	return err
 }
 
 // Close implements Blob.
-func (b *arrivingBlob) Close() error {
+func (b *streamingBlob) Close() error {
 	b.m.countSent(b.repo, b.digest, b.sent)
 	return b.handle.Close()
 }

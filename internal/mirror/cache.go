@@ -19,9 +19,9 @@ const (
 	maxEntries = 50_000
 	// maxTombstones limits the number of cached rejections for keys that had no previous entry.
 	maxTombstones = 4096
-	// rewriteRepoLinkEvery is how often an unchanged repository link is written again. Without it, every range of a
+	// repoLinkRewriteInterval is how often an unchanged repository link is written again. Without it, every range of a
 	// blob and every lookup of a tag would cause a write.
-	rewriteRepoLinkEvery = publicTTL / 10
+	repoLinkRewriteInterval = maxEntryTTL / 10
 	// assumedClockError is how long before the node's start an undated entry is assumed to have been written.
 	assumedClockError = time.Hour
 )
@@ -59,20 +59,20 @@ type entry struct {
 type goneReason int
 
 const (
-	refusedWithoutLogin goneReason = iota // authenticated clients may still have access
-	missingForLogin                       // an authenticated request returned "not found"
-	forbidden                             // blocked by upstream policy (412 or 451)
-	tagMoved                              // the new digest is unknown for this client class
+	rejectedAnonymous      goneReason = iota // authenticated clients may still have access
+	missingWithCredentials                   // an authenticated request returned "not found"
+	forbidden                                // blocked by upstream policy (412 or 451)
+	tagMoved                                 // the new digest is unknown for this client class
 )
 
 // goneEntry returns an entry that invalidates older entries. On disk and on the wire, its Private flag means that it
 // also applies to authenticated requests.
 func goneEntry(why goneReason, at time.Time) entry {
-	return entry{Gone: true, Private: why != refusedWithoutLogin, At: at}
+	return entry{Gone: true, Private: why != rejectedAnonymous, At: at}
 }
 
-func (e entry) isRefusedWithoutLogin() bool { return e.Gone && !e.Private }
-func (e entry) isGoneForLogins() bool       { return e.Gone && e.Private }
+func (e entry) isAnonymousRejection() bool  { return e.Gone && !e.Private }
+func (e entry) isGoneWithCredentials() bool { return e.Gone && e.Private }
 
 // isFromWarm reports whether ExpireTag has set the entry e for k, without querying the upstream.
 func isFromWarm(k cacheKey, e entry) bool {
@@ -133,16 +133,16 @@ func newEntryCache(store *blobstore.Store, log *slog.Logger) *entryCache {
 
 // latest returns the newest entry for k, considering both the local entry and the entries in ofServers. It returns
 // false if there is none.
-func (c *entryCache) latest(k cacheKey, r rights, ofServers []entry) (entry, bool) {
-	entries := ofServers
+func (c *entryCache) latest(k cacheKey, r requestAuth, fromServers []entry) (entry, bool) {
+	entries := fromServers
 	own, ok := c.getForOutage(k)
 	_, isCopy := c.copied(k)
-	hasOriginal := isCopy && slices.ContainsFunc(ofServers, func(e entry) bool { return isEcho(e, own) })
+	hasOriginal := isCopy && slices.ContainsFunc(fromServers, func(e entry) bool { return isDuplicate(e, own) })
 	if ok && !hasOriginal {
 		entries = append(entries, own)
 	}
 	if r.credentials { // anonymous rejections do not apply to authenticated lookups
-		entries = slices.DeleteFunc(entries, entry.isRefusedWithoutLogin)
+		entries = slices.DeleteFunc(entries, entry.isAnonymousRejection)
 	}
 	if len(entries) == 0 {
 		return entry{}, false
@@ -263,7 +263,7 @@ func (c *entryCache) set(k cacheKey, e entry) {
 		return
 	}
 	copied, hasCopy := c.copied(k)
-	replacesCopy := hasCopy && isEcho(copied, e)
+	replacesCopy := hasCopy && isDuplicate(copied, e)
 	if before.At.After(e.At) && !replacesCopy {
 		return
 	}
@@ -279,7 +279,7 @@ func (c *entryCache) set(k cacheKey, e entry) {
 	case k.kind == tracker.StatBlob && e.Private && !e.Gone:
 		c.put(privateBlobKey(k.ref.Digest), e)
 	case k.kind == tracker.ResolveTag && e.Gone:
-		c.endOtherClasses(k, e)
+		c.invalidateOtherClasses(k, e)
 	case k.kind == tracker.ResolveTag && e.Digest != before.Digest:
 		c.moveOtherClasses(k, before, e)
 	}
@@ -287,7 +287,7 @@ func (c *entryCache) set(k cacheKey, e entry) {
 
 // repeatsRepoLink reports whether the repository link e adds nothing to the earlier one.
 func repeatsRepoLink(e, before entry) bool {
-	return e.agreesWith(before) && !e.Expired && !before.Expired && e.At.Sub(before.At) < rewriteRepoLinkEvery
+	return e.agreesWith(before) && !e.Expired && !before.Expired && e.At.Sub(before.At) < repoLinkRewriteInterval
 }
 
 // agreesWith reports whether two entries have the same media type, size and access flags.
@@ -297,13 +297,13 @@ func (e entry) agreesWith(other entry) bool {
 	return sameContent && sameAccess
 }
 
-// endOtherClasses propagates a rejection of the tag k to the other client classes that it applies to. It may not apply
-// to all of them, because many registries return "not found" if the client does not accept the manifest's type or lacks
-// permission.
-func (c *entryCache) endOtherClasses(k cacheKey, gone entry) {
+// invalidateOtherClasses propagates a rejection of the tag k to the other client classes that it applies to. It may not
+// apply to all of them, because many registries return "not found" if the client does not accept the manifest's type or
+// lacks permission.
+func (c *entryCache) invalidateOtherClasses(k cacheKey, gone entry) {
 	for other, old := range c.classes(k.repo, k.ref.Tag) {
-		hadRights := gone.isGoneForLogins() || !old.Private || old.Shared
-		if hadRights && k.acceptsAll(other.class) && !old.Gone && old.At.Before(gone.At) {
+		hadAccess := gone.isGoneWithCredentials() || !old.Private || old.Shared
+		if hadAccess && k.acceptsAll(other.class) && !old.Gone && old.At.Before(gone.At) {
 			c.put(other, gone)
 		}
 	}
@@ -318,11 +318,11 @@ func (c *entryCache) moveOtherClasses(k cacheKey, before, now entry) {
 		// An upstream may serve one manifest per media type, so a different digest does not imply that the tag moved.
 		sameType := old.MediaType == now.MediaType
 		suitsOther := sameType || other.accepts(now.MediaType)
-		hasLeft := old.Digest == before.Digest || sameType || (suitsOther && k.accepts(old.MediaType))
+		hasMoved := old.Digest == before.Digest || sameType || (suitsOther && k.accepts(old.MediaType))
 		switch {
-		case hasLeft && suitsOther:
+		case hasMoved && suitsOther:
 			old = now
-		case hasLeft:
+		case hasMoved:
 			old = goneEntry(tagMoved, now.At)
 		case before.Digest.IsZero(), old.undated:
 			continue

@@ -71,7 +71,7 @@ func TestANotFoundEndsOnlyTheClassesWhoseTypesItHasAccepted(t *testing.T) {
 		m, e := newTestMirror(t), entryOf("1", time.Second)
 		e.Private = c.isPrivate
 		m.cache.set(c.cached, e)
-		m.names.noteRefusal(c.missing, withoutCredentials, oci.ErrNotFound)
+		m.names.recordRejection(c.missing, withoutCredentials, oci.ErrNotFound)
 		if got, _ := m.cache.get(c.cached); got.Gone != c.want {
 			t.Errorf("class %d (private: %t) is gone after an anonymous 404 for class %d: %t; want %t",
 				c.cached.class, c.isPrivate, c.missing.class, got.Gone, c.want)
@@ -104,11 +104,11 @@ func TestANotFoundForOtherMediaTypesHidesNoLastKnownDigest(t *testing.T) {
 	m, known := newTestMirror(t), entryOf("1", time.Second)
 	m.cache.set(manifestKey(testRepo, latest, nil), known)
 	accept := []string{oci.MediaTypeOCIIndex, oci.MediaTypeDockerList}
-	m.names.noteRefusal(manifestKey(testRepo, latest, accept), withoutCredentials, oci.ErrNotFound)
+	m.names.recordRejection(manifestKey(testRepo, latest, accept), withoutCredentials, oci.ErrNotFound)
 	if got, _ := m.Images().LastKnown(testRepo, latest.Tag, true); got != known.Digest {
 		t.Errorf("LastKnown after a 404 for indexes = %q; want %s", got, known.Digest)
 	}
-	m.names.noteRefusal(manifestKey(testRepo, latest, append(accept, known.MediaType)), withoutCredentials,
+	m.names.recordRejection(manifestKey(testRepo, latest, append(accept, known.MediaType)), withoutCredentials,
 		oci.ErrNotFound)
 	if got, _ := m.Images().LastKnown(testRepo, latest.Tag, true); !got.IsZero() {
 		t.Errorf("LastKnown after a 404 for the manifest's own type = %s; want none", got)

@@ -18,9 +18,9 @@ func (m *Mirror) TokenServiceResponds(ctx context.Context, name string, wait tim
 	return err == nil && up
 }
 
-// NeedsLogin reports whether a client needs upstream credentials to read the manifest of image, because it is neither
-// public, shared nor imported. It does not contact the upstream.
-func (c Images) NeedsLogin(ctx context.Context, image oci.Image) bool {
+// NeedsCredentials reports whether a client needs upstream credentials to read the manifest of image, because it is
+// neither public, shared nor imported. It does not contact the upstream.
+func (c Images) NeedsCredentials(ctx context.Context, image oci.Image) bool {
 	m, repo := c.m, image.Repository
 	k := digestKey(repo, image.Digest)
 	if m.cfg.IsHosted(repo) || m.upstreams.wasOpen(k) {

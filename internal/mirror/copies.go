@@ -15,14 +15,14 @@ const (
 	// maxCopies limits the number of entries copied from other servers.
 	maxCopies  = 100_000
 	maxJournal = 16_384
-	// echoWindow is how far network delays can skew two servers' timestamps for the same upstream response.
-	echoWindow = time.Second
+	// duplicateWindow is how far network delays can skew two servers' timestamps for the same upstream response.
+	duplicateWindow = time.Second
 )
 
 // RecordsSince implements tracker.RecordSource. For a cursor that is too old, or from before a restart, it returns all
 // of this server's own records.
 func (m *Mirror) RecordsSince(cursor uint64) (records iter.Seq[tracker.Record], next uint64) {
-	asked := time.Now()
+	requestedAt := time.Now()
 	keys, next, ok := m.cache.journal.since(cursor)
 	if !ok {
 		keys = m.cache.storedKeys(tagRecord, manifestRecord, blobRecord)
@@ -38,7 +38,7 @@ func (m *Mirror) RecordsSince(cursor uint64) (records iter.Seq[tracker.Record], 
 				continue
 			}
 			response := e.forPeer()
-			response.Age = max(0, asked.Sub(e.At))
+			response.Age = max(0, requestedAt.Sub(e.At))
 			if !yield(tracker.Record{Query: k.query(), Response: response}) {
 				return
 			}
@@ -48,9 +48,9 @@ func (m *Mirror) RecordsSince(cursor uint64) (records iter.Seq[tracker.Record], 
 
 // KeepCopy caches another server's record in memory for use during an outage. The record's age is subtracted from asked
 // to get its timestamp.
-func (m *Mirror) KeepCopy(r tracker.Record, asked time.Time) {
+func (m *Mirror) KeepCopy(r tracker.Record, requestedAt time.Time) {
 	if k, err := keyOf(r.Query); err == nil && m.isCopied(k) {
-		m.cache.setCopy(k, entryFromPeer(r.Response, asked))
+		m.cache.setCopy(k, entryFromPeer(r.Response, requestedAt))
 	}
 }
 
@@ -59,14 +59,14 @@ func (m *Mirror) isCopied(k cacheKey) bool { return !k.isList() && !m.cfg.IsHost
 // supersedes reports whether a copy for k is strictly newer than the known entry and adds information. A redundant copy
 // would hide a fresh entry behind an expired one, causing an unnecessary upstream request.
 func supersedes(k cacheKey, copied, known entry) bool {
-	if !isNewerCopy(copied, known) || isEcho(copied, known) {
+	if !isNewerCopy(copied, known) || isDuplicate(copied, known) {
 		return false
 	}
-	needsLogin := known.Private && !known.Shared && !isFromWarm(k, known)
-	if needsLogin && copied.isRefusedWithoutLogin() {
+	needsCreds := known.Private && !known.Shared && !isFromWarm(k, known)
+	if needsCreds && copied.isAnonymousRejection() {
 		return false
 	}
-	isFreshLink := k.isRepoLink() && !known.Gone && !known.Expired && time.Since(known.At) < publicTTL
+	isFreshLink := k.isRepoLink() && !known.Gone && !known.Expired && time.Since(known.At) < maxEntryTTL
 	return !isFreshLink || !copied.agreesWith(known)
 }
 
@@ -82,9 +82,9 @@ func isNewerCopy(copied, known entry) bool {
 	return copied.At.After(known.At)
 }
 
-// isEcho reports whether a and b are the same upstream response, recorded by two servers.
-func isEcho(a, b entry) bool {
-	return a.Digest == b.Digest && a.agreesWith(b) && a.At.Sub(b.At).Abs() < echoWindow
+// isDuplicate reports whether a and b are the same upstream response, recorded by two servers.
+func isDuplicate(a, b entry) bool {
+	return a.Digest == b.Digest && a.agreesWith(b) && a.At.Sub(b.At).Abs() < duplicateWindow
 }
 
 // A copyTable holds the entries that this server has copied from others. The zero value is empty.

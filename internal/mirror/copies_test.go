@@ -74,7 +74,7 @@ func TestAServerSendsEachRecordOnceAndCopiesOnlyAtFirst(t *testing.T) {
 	m.cache.setCopy(tagKey("later-copy"), e)
 	m.cache.set(blobKey(oci.Repository{Upstream: "farm.internal", Path: "app"}, e.Digest), e)
 	m.cache.set(referrersKey(tagKey("own").repo, e.Digest, ""), e)
-	m.cache.set(tagKey("typo"), goneEntry(refusedWithoutLogin, time.Now()))
+	m.cache.set(tagKey("typo"), goneEntry(rejectedAnonymous, time.Now()))
 	m.cache.set(tagKey("new"), e)
 	cursor = want(cursor, "new")
 	want(cursor)
@@ -105,7 +105,7 @@ func TestAFullTableDropsTheOldestCopies(t *testing.T) {
 func TestACopyThatAddsNothingHidesNoEntry(t *testing.T) {
 	tag, private := tagKey("latest"), entryOf("1", time.Minute)
 	private.Private, private.MediaType = true, oci.MediaTypeOCIManifest
-	if supersedes(tag, goneEntry(refusedWithoutLogin, time.Now()), private) {
+	if supersedes(tag, goneEntry(rejectedAnonymous, time.Now()), private) {
 		t.Error("the refusal of an anonymous client hides a private tag")
 	}
 	if supersedes(digestKey(tag.repo, private.Digest), entryOf("1", 0), entryOf("1", 30*time.Minute)) {
@@ -181,7 +181,7 @@ func TestAFutureDatedRecordIsNeitherSentNorRedated(t *testing.T) {
 			t.Errorf("RecordsSince(0) includes %+v; want no records", r)
 		}
 
-		m.cache.setCopy(denied, goneEntry(refusedWithoutLogin, time.Now().Add(-time.Minute)))
+		m.cache.setCopy(denied, goneEntry(rejectedAnonymous, time.Now().Add(-time.Minute)))
 		if got, _ := m.cache.get(denied); !got.Gone {
 			t.Errorf("get after a copied denial = %+v; want the denial", got)
 		}

@@ -14,8 +14,8 @@ import (
 
 const (
 	// maxCredentialRepositories limits the number of repositories with cached client credentials. Each holds up to
-	// credentialsEach passwords and the same number of tokens.
-	maxCredentialRepositories, credentialsEach = 4096, 4
+	// maxCredentialsPerKind passwords and the same number of tokens.
+	maxCredentialRepositories, maxCredentialsPerKind = 4096, 4
 	// credentialTTL is how long a client's credential is used to fetch content for it. Tokens rarely last longer.
 	credentialTTL = 5 * time.Minute
 	// pullTokenTimeout is how long a query to another node waits for its token. After that, this node must still have
@@ -110,7 +110,7 @@ func (c *ClientCredentials) add(repo oci.Repository, authorization upstream.Secr
 		if one.isToken() == added.isToken() {
 			same++
 		}
-		return one.isToken() == added.isToken() && same >= credentialsEach
+		return one.isToken() == added.isToken() && same >= maxCredentialsPerKind
 	})
 	if _, ok := c.accepted[repo]; !ok && len(c.accepted) >= maxCredentialRepositories {
 		c.evict()

@@ -29,14 +29,14 @@ func TestTokensOfOneClientReplaceNoLogins(t *testing.T) {
 		c.add(repo, upstream.Secret(fmt.Sprint("Bearer ", i)))
 	}
 	got := c.list(repo)
-	if !slices.Contains(got, "Basic alice") || len(got) != 1+credentialsEach || got[0] != "Bearer 99" {
+	if !slices.Contains(got, "Basic alice") || len(got) != 1+maxCredentialsPerKind || got[0] != "Bearer 99" {
 		t.Errorf("after 100 tokens of another client, there are %d credentials; want the latest %d, and alice's login",
-			len(got), credentialsEach)
+			len(got), maxCredentialsPerKind)
 	}
 	for i := range 10 {
 		c.add(repo, upstream.Secret(fmt.Sprint("Basic ", i)))
 	}
-	if got = c.list(repo); len(got) != 2*credentialsEach {
-		t.Errorf("after 10 more logins: %d credentials; want %d", len(got), 2*credentialsEach)
+	if got = c.list(repo); len(got) != 2*maxCredentialsPerKind {
+		t.Errorf("after 10 more logins: %d credentials; want %d", len(got), 2*maxCredentialsPerKind)
 	}
 }

@@ -18,8 +18,8 @@
 // authorizes requests. It calls resolver, which looks up upstream metadata:
 //
 //	lookup.go      gets an entry from the cache (cache.go) or a server; afterFailure handles errors
-//	resolve.go     queries the upstream on a server; proof.go verifies claims to hosted and private content
-//	refusals.go    determines what can still be served after an upstream rejection
+//	resolve.go     queries the upstream on a server; verify.go verifies claims to hosted and private content
+//	rejections.go  determines what can still be served after an upstream rejection
 //	copies.go      replicates entries between servers for use during outages
 //	identities.go  selects the credentials for a request
 //

@@ -54,7 +54,7 @@ func (s hostedBackend) manifest(ctx context.Context, headOnly bool) (out Manifes
 	out.MediaType, out.Raw, out.Size = cmp.Or(out.MediaType, mediaType), raw, int64(len(raw))
 	m.repoLinks.Add(s.repo, out.Digest, out.Size)
 	if !headOnly {
-		m.served.remember(s.repo, out, false)
+		m.served.record(s.repo, out, false)
 	}
 	return out, nil
 }
@@ -67,13 +67,13 @@ func (m *Mirror) fetchHostedManifest(ctx context.Context, k cacheKey) (tracker.R
 			return tracker.Response{}, err
 		}
 		searched := false
-		here := func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
+		queryLocal := func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			searched = true
 			return m.findHostedManifest(ctx, k)
 		}
-		reply, err := m.owners.QueryOwner(ctx, k.ref.Digest.String(), k.query(), here)
+		reply, err := m.owners.QueryOwner(ctx, k.ref.Digest.String(), k.query(), queryLocal)
 		if isOutage(err) && !searched { // QueryOwner's local fallback depends on upstream access
-			reply, err = here(ctx, search.Attempt{})
+			reply, err = queryLocal(ctx, search.Attempt{})
 		}
 		if err == nil {
 			m.names.storeManifest(k.repo, reply.Digest, reply.MediaType, reply.Body)

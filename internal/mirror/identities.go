@@ -14,25 +14,25 @@ import (
 	"github.com/pullonce/pullonce/transfer/tracker"
 )
 
-// rights specifies which credentials a lookup may use. In a shared repository, the farm's credentials are always
+// requestAuth specifies which credentials a lookup may use. In a shared repository, the farm's credentials are always
 // allowed.
-type rights struct {
+type requestAuth struct {
 	credentials bool   // allow other credentials; the result may be private
 	remote      bool   // the lookup is for another node, so only token may be used
 	token       string // secret pull token; used for one query and never stored
 
-	leavesNoRefusal bool // a rejection does not mark the repository as private
+	skipRejectionCache bool // a rejection does not mark the repository as private
 }
 
 // Local lookups use withCredentials once the client is authorized, and withoutCredentials for results that any client
 // may read.
 var (
-	withoutCredentials = rights{}
-	withCredentials    = rights{credentials: true}
+	withoutCredentials = requestAuth{}
+	withCredentials    = requestAuth{credentials: true}
 )
 
 // key returns a string that identifies r, so that only lookups with equal rights share a request.
-func (r rights) key() string {
+func (r requestAuth) key() string {
 	switch {
 	case r.remote:
 		return " remote " + r.token
@@ -53,8 +53,8 @@ type identity struct {
 	client    upstream.Secret // client credential; empty for other identities
 }
 
-// A refusal is the error with which an upstream rejected the last anonymous request in a repository.
-type refusal struct {
+// A rejection is the error with which an upstream rejected the last anonymous request in a repository.
+type rejection struct {
 	err error
 	at  time.Time
 }
@@ -63,7 +63,7 @@ type refusal struct {
 // private unless the identity was anonymous or the content is known to be public. If no identity succeeds, it returns
 // the last error.
 func (u *Upstreams) tryIdentities(
-	ctx context.Context, k cacheKey, r rights, request func(identity, *upstream.Client) (entry, error),
+	ctx context.Context, k cacheKey, r requestAuth, request func(identity, *upstream.Client) (entry, error),
 ) (entry, error) {
 	client, err := u.client(k.repo)
 	if err != nil {
@@ -71,7 +71,7 @@ func (u *Upstreams) tryIdentities(
 	}
 	identities := u.identities(client, k, r)
 	if len(identities) == 0 {
-		last, _ := u.refusals.Get(k.repo)
+		last, _ := u.rejections.Get(k.repo)
 		return entry{}, cmp.Or(last.err, oci.ErrUnauthorized)
 	}
 	var anonymousErr error
@@ -88,13 +88,13 @@ func (u *Upstreams) tryIdentities(
 		if who.anonymous {
 			anonymousErr = err
 		}
-		if who.anonymous && !r.leavesNoRefusal {
-			u.noteAnonymous(k, err)
+		if who.anonymous && !r.skipRejectionCache {
+			u.recordAnonymousResult(k, err)
 		}
 		if err == nil {
 			isHidden := isMissing(anonymousErr) && !k.isList()
-			if isHidden && !r.leavesNoRefusal {
-				u.refusals.Set(k.repo, refusal{anonymousErr, sent})
+			if isHidden && !r.skipRejectionCache {
+				u.rejections.Set(k.repo, rejection{anonymousErr, sent})
 			}
 			e.At, e.Private, e.Shared = sent, !who.anonymous && !isPublic(), who.shared
 			if isRateLimited(anonymousErr) {
@@ -102,7 +102,7 @@ func (u *Upstreams) tryIdentities(
 			}
 			return e, nil
 		}
-		if who.ifPublic && isRefused(err) {
+		if who.ifPublic && isDenial(err) {
 			err = anonymousErr
 		}
 		if who.client != "" && errors.Is(err, oci.ErrUnauthorized) {
@@ -125,64 +125,65 @@ func (u *Upstreams) keepOpen(k cacheKey, e entry) entry {
 	return e
 }
 
-// refusalMemory is the maximum time that a repository is treated as private after the upstream rejects an anonymous
+// rejectionTTL is the maximum time that a repository is treated as private after the upstream rejects an anonymous
 // request.
-const refusalMemory = time.Minute
+const rejectionTTL = time.Minute
 
 // identities returns the identities that r permits, in the order in which to try them. After a rejection it omits the
 // anonymous identity for a while, because every layer of a private image would otherwise cause rejected requests.
-func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r rights) []identity {
-	var logins []identity
+func (u *Upstreams) identities(client *upstream.Client, k cacheKey, r requestAuth) []identity {
+	var authenticated []identity
 	shared := u.isShared(k.repo)
 	hasFarm := client.HasCredentials(k.repo.Path)
 	if shared && hasFarm {
-		logins = append(logins, identity{Identity: upstream.Farm(), shared: true})
+		authenticated = append(authenticated, identity{Identity: upstream.Farm(), shared: true})
 	}
 	if r.token != "" {
-		logins = append(logins, identity{Identity: upstream.ClientIdentity(bearer(r.token)), client: bearer(r.token)})
+		authenticated = append(authenticated,
+			identity{Identity: upstream.ClientIdentity(bearer(r.token)), client: bearer(r.token)})
 	}
 	if r.credentials && !r.remote {
 		for _, secret := range u.credentials.list(k.repo) {
-			logins = append(logins, identity{Identity: upstream.ClientIdentity(secret), client: secret})
+			authenticated = append(authenticated, identity{Identity: upstream.ClientIdentity(secret), client: secret})
 		}
 		if !shared && hasFarm {
-			logins = append(logins, identity{Identity: upstream.Farm()})
+			authenticated = append(authenticated, identity{Identity: upstream.Farm()})
 		}
 	}
 
-	var memory time.Duration
+	var ttl time.Duration
 	switch {
-	case len(logins) > 0:
-		memory = refusalMemory
+	case len(authenticated) > 0:
+		ttl = rejectionTTL
 	case k.kind == tracker.StatBlob: // another server may have served its manifest since; see lookUpOpen
 	default: // without credentials, a cached rejection fails the request
-		memory = min(refusalMemory, u.config(k.repo).TagTTL)
+		ttl = min(rejectionTTL, u.config(k.repo).TagTTL)
 	}
-	if last, refused := u.refusals.Get(k.repo); refused && time.Since(last.at) < memory && !u.wasPublic(k) {
-		return logins
+	if last, rejected := u.rejections.Get(k.repo); rejected && time.Since(last.at) < ttl && !u.wasPublic(k) {
+		return authenticated
 	}
 	open := []identity{{Identity: upstream.Anonymous(), anonymous: true}}
 	if !shared && hasFarm {
 		open = append(open, identity{Identity: upstream.Farm(), ifPublic: true})
 	}
-	return append(open, logins...)
+	return append(open, authenticated...)
 }
 
-// noteAnonymous records or clears a repository's rejection based on the result of an anonymous request.
-func (u *Upstreams) noteAnonymous(k cacheKey, err error) {
+// recordAnonymousResult records or clears a repository's rejection based on the result of an anonymous request.
+func (u *Upstreams) recordAnonymousResult(k cacheKey, err error) {
 	switch {
 	case err == nil && !k.isList():
-		u.refusals.Remove(k.repo)
-	case refusesRepository(k, err):
-		u.refusals.Set(k.repo, refusal{err, time.Now()})
+		u.rejections.Remove(k.repo)
+	case isRepositoryDenial(k, err):
+		u.rejections.Set(k.repo, rejection{err, time.Now()})
 	}
 }
 
-// refusesRepository reports whether the error of an anonymous request for k suggests a private repository. Upstreams
+// isRepositoryDenial reports whether the error of an anonymous request for k suggests a private repository. Upstreams
 // may deny access to lists and individual layers even in public repositories.
-func refusesRepository(k cacheKey, err error) bool {
+func isRepositoryDenial(k cacheKey, err error) bool {
 	forbiddenLayer := k.kind == tracker.StatBlob && errors.Is(err, oci.ErrDenied)
-	return isRefused(err) && !k.isList() && !forbiddenLayer
+	return isDenial(err) && !k.isList() && !forbiddenLayer
 }
 
 // isShared reports whether the configuration lets every client read what the farm's own credential can read in repo.

@@ -104,8 +104,9 @@ func (c Images) newest(repo oci.Repository, classes map[cacheKey]entry, forAll b
 		return entry{}, false
 	}
 	for k, e := range classes {
-		hadRights := e.isGoneForLogins() || c.m.upstreams.isOpen(repo, last) // otherwise the tag may just be hidden
-		if e.Gone && hadRights && k.accepts(last.MediaType) && !e.At.Before(last.At) {
+		// Otherwise the tag may just be hidden.
+		hadAccess := e.isGoneWithCredentials() || c.m.upstreams.isOpen(repo, last)
+		if e.Gone && hadAccess && k.accepts(last.MediaType) && !e.At.Before(last.At) {
 			return entry{}, false
 		}
 	}
@@ -224,7 +225,7 @@ func (c Images) openBlob(ctx context.Context, repo oci.Repository, blob oci.Desc
 	src := c.m.backendFor(ctx, blobKey(repo, blob.Digest))
 	// A manifest can reference any digest, including that of a private layer in the cache.
 	if err := src.confirmRepoLink(ctx); err != nil {
-		return nil, explainRefusal(repo, err)
+		return nil, explainDenial(repo, err)
 	}
 	want, err := src.wantBlob(ctx, blob.Size)
 	if err != nil {
@@ -365,10 +366,10 @@ func (c Images) RemoveRepoLink(repo oci.Repository, d oci.Digest) {
 	c.m.served.recent.Remove(repo)
 }
 
-// EndPublicAccess marks the blob or manifest d of repo as private on this node until the upstream serves it anonymously
-// again. A server immediately rechecks d in the background, because other images may need it during an outage. Content
-// of pinned images stays public.
-func (c Images) EndPublicAccess(ctx context.Context, repo oci.Repository, d oci.Digest) {
+// RevokePublicAccess marks the blob or manifest d of repo as private on this node until the upstream serves it
+// anonymously again. A server immediately rechecks d in the background, because other images may need it during an
+// outage. Content of pinned images stays public.
+func (c Images) RevokePublicAccess(ctx context.Context, repo oci.Repository, d oci.Digest) {
 	if c.m.cfg.IsHosted(repo) || c.m.policy.IsPinned(repo, d) {
 		return
 	}

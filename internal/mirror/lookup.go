@@ -19,17 +19,18 @@ import (
 )
 
 const (
-	// publicTTL is how long a repository link is used before the upstream is queried again.
-	publicTTL = time.Hour
+	// maxEntryTTL is how long a repository link is used before the upstream is queried again.
+	maxEntryTTL = time.Hour
 	// retryAfter is how long the last known entry is served before a failed refresh is retried.
 	retryAfter = 2 * time.Second
 	// renewalWait is how long a client waits for the refresh of a repository link before it gets the old one. The
 	// refresh continues in the background.
 	renewalWait = 2 * time.Second
-	// failingPause is how long small prefetches and early link checks pause after an upstream failure.
-	failingPause = time.Minute
-	// ownTries is the maximum number of attempts that askItself makes when the upstream returns a bare 429.
-	ownTries = 5
+	// failureBackoff is how long small prefetches and early link checks pause after an upstream failure.
+	failureBackoff = time.Minute
+	// maxDirectAttempts is the maximum number of attempts that resolveDirectly makes when the upstream returns a bare
+	// 429.
+	maxDirectAttempts = 5
 )
 
 var (
@@ -54,11 +55,11 @@ type resolver struct {
 	metrics     *metrics
 	log         *slog.Logger
 
-	requests *sharedRequests
-	proofs   sharedRequests              // see prove
-	failures *lru.Cache[cacheKey, error] // see noteFailure
-	inFlight sync.Map                    // maps cacheKey to a channel; see awaitInFlight
-	// failing holds the upstreams that recently failed a request. See failingPause.
+	requests      *sharedRequests
+	verifications sharedRequests              // see prove
+	failures      *lru.Cache[cacheKey, error] // see recordFailure
+	inFlight      sync.Map                    // maps cacheKey to a channel; see awaitInFlight
+	// failing holds the upstreams that recently failed a request. See failureBackoff.
 	failing *recent.Set[string]
 }
 
@@ -66,19 +67,19 @@ type resolver struct {
 // known entry. Manifest entries include the body.
 //
 // If r is withoutCredentials, the result may be served to any client.
-func (n *resolver) lookUp(ctx context.Context, k cacheKey, r rights) (entry, error) {
+func (n *resolver) lookUp(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
 	old, hasOld := n.readable(k, r)
-	loginMayHelp := r.credentials && !old.Private
-	inBackoff := time.Now().Before(old.retryAt) && !loginMayHelp
+	credsMayHelp := r.credentials && !old.Private
+	inBackoff := time.Now().Before(old.retryAt) && !credsMayHelp
 	if hasOld && (n.isFresh(k, old) || inBackoff) {
 		return old, nil
 	}
 
-	defer n.awaitUpstream(ctx, k.repo)()
+	defer n.extendForUpstream(ctx, k.repo)()
 	request, err := n.requests.join(ctx, "server "+k.String()+r.key(), func(ctx context.Context) (any, error) {
-		e, mayAsk, err := n.queryOwner(ctx, k, r)
+		e, mayResolveDirectly, err := n.queryOwner(ctx, k, r)
 		if err != nil {
-			return n.afterFailure(ctx, k, r, err, mayAsk)
+			return n.afterFailure(ctx, k, r, err, mayResolveDirectly)
 		}
 		return e, nil
 	})
@@ -110,7 +111,7 @@ func (n *resolver) startLinkCheck(ctx context.Context, k cacheKey) {
 	if !n.ring.isOpen() || n.failing.Has(k.repo.Upstream) {
 		return
 	}
-	if !n.served.isNamedByOpenManifest(k.repo, d) || n.owners.IsOwnedByServer(d) {
+	if !n.served.isListedInOpenManifest(k.repo, d) || n.owners.IsOwnedByServer(d) {
 		return
 	}
 	n.requests.start(ctx, "link "+k.String(), func(ctx context.Context) {
@@ -121,14 +122,16 @@ func (n *resolver) startLinkCheck(ctx context.Context, k cacheKey) {
 // afterFailure handles a failed lookup of k, falling back to a cached entry where allowed. At this point, a 401, 403,
 // 404 or 429 has been retried with every permitted identity (tryIdentities), and a 403, 429, 5xx or timeout has been
 // retried on other nodes (Owners.QueryOwner). mayAsk comes from queryOwner.
-func (n *resolver) afterFailure(ctx context.Context, k cacheKey, r rights, err error, mayAsk bool) (entry, error) {
+func (n *resolver) afterFailure(
+	ctx context.Context, k cacheKey, r requestAuth, err error, mayResolveDirectly bool,
+) (entry, error) {
 	switch {
 	// The result is inconclusive: no response, 408, 429, 5xx, a web page, or a rejection that does not invalidate the
 	// cached entry.
 	case isOutage(err), errors.Is(err, oci.ErrInconclusive):
 		last, ok := n.lastKnown(ctx, k, r)
-		if ok && k.kind == tracker.ResolveTag && mayAsk {
-			if e, ok := n.askItself(ctx, k, r); ok {
+		if ok && k.kind == tracker.ResolveTag && mayResolveDirectly {
+			if e, ok := n.resolveDirectly(ctx, k, r); ok {
 				return e, nil
 			}
 			last, ok = n.lastKnown(ctx, k, r) // the tag may have moved meanwhile
@@ -146,20 +149,20 @@ func (n *resolver) afterFailure(ctx context.Context, k cacheKey, r rights, err e
 		}
 	}
 	// Return the status to the client. Only 401, 403, 404, 410, 412 and 451 invalidate the cached entry.
-	n.noteRefusal(k, r, err)
+	n.recordRejection(k, r, err)
 	return entry{}, err
 }
 
-// askItself resolves a tag directly at the upstream, because a server's failure may be specific to its request or
+// resolveDirectly resolves a tag directly at the upstream, because a server's failure may be specific to its request or
 // address (P16). Errors are ignored, since this node may be firewalled or banned, or lack the farm's credentials.
-func (n *resolver) askItself(ctx context.Context, k cacheKey, r rights) (entry, bool) {
-	ctx, cancel := context.WithTimeout(ctx, timing.OwnRequestWait)
+func (n *resolver) resolveDirectly(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
+	ctx, cancel := context.WithTimeout(ctx, timing.DirectRequestWait)
 	defer cancel()
-	r.leavesNoRefusal = true
-	for range ownTries {
+	r.skipRejectionCache = true
+	for range maxDirectAttempts {
 		e, err := n.fetch(ctx, k, r)
 		if err == nil && n.permits(r, k.repo, e) {
-			n.keep(k, e)
+			n.cacheEntry(k, e)
 			return e, true
 		}
 		if !isBareLimit(err) {
@@ -170,14 +173,14 @@ func (n *resolver) askItself(ctx context.Context, k cacheKey, r rights) (entry, 
 }
 
 // cached returns the entry for k from this node's cache, if r permits it and it is fresh.
-func (n *resolver) cached(k cacheKey, r rights) (entry, bool) {
+func (n *resolver) cached(k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.readable(k, r)
 	return e, ok && n.isFresh(k, e)
 }
 
 // readable returns the entry for k from this node's cache, regardless of age, if r permits it. It also persists a blob
 // link, because a link that is in use must survive a restart (P15).
-func (n *resolver) readable(k cacheKey, r rights) (entry, bool) {
+func (n *resolver) readable(k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.cache.get(k)
 	if !ok || !n.permits(r, k.repo, e) {
 		return entry{}, false
@@ -189,7 +192,7 @@ func (n *resolver) readable(k cacheKey, r rights) (entry, bool) {
 }
 
 // permits reports whether e may be served: private content needs a credential, and deleted content is never served.
-func (n *resolver) permits(r rights, repo oci.Repository, e entry) bool {
+func (n *resolver) permits(r requestAuth, repo oci.Repository, e entry) bool {
 	if e.Gone {
 		return false
 	}
@@ -198,7 +201,7 @@ func (n *resolver) permits(r rights, repo oci.Repository, e entry) bool {
 
 // isFresh reports whether the entry e for k can be served without revalidating it.
 func (n *resolver) isFresh(k cacheKey, e entry) bool {
-	lifetime := publicTTL
+	lifetime := maxEntryTTL
 	if !k.isRepoLink() {
 		lifetime = min(lifetime, n.upstreams.config(k.repo).TagTTL)
 	}
@@ -209,7 +212,7 @@ func (n *resolver) isFresh(k cacheKey, e entry) bool {
 		return false
 	case k.kind == tracker.GetManifest: // the upstream may have blocked it since
 		return false
-	case n.served.isNamedByOpenManifest(k.repo, k.ref.Digest):
+	case n.served.isListedInOpenManifest(k.repo, k.ref.Digest):
 		return true
 	case e.Private: // client permissions expire separately, but shared access must be revalidated
 		return !n.upstreams.isOpen(k.repo, e)
@@ -220,13 +223,15 @@ func (n *resolver) isFresh(k cacheKey, e entry) bool {
 
 // queryOwner fetches and caches a new entry for k from the server that owns it. It queries the upstream if this node is
 // the owner or no server can answer. On error, mayAsk reports whether a direct request is allowed and may help.
-func (n *resolver) queryOwner(ctx context.Context, k cacheKey, r rights) (_ entry, mayAsk bool, _ error) {
+func (n *resolver) queryOwner(
+	ctx context.Context, k cacheKey, r requestAuth,
+) (_ entry, mayResolveDirectly bool, _ error) {
 	if err := n.ring.await(ctx); err != nil {
 		return entry{}, false, err
 	}
 	var own entry
-	mayAsk = n.mayFallBack
-	here := func(ctx context.Context, a search.Attempt) (_ tracker.Response, err error) {
+	mayResolveDirectly = n.mayFallBack
+	queryLocal := func(ctx context.Context, a search.Attempt) (_ tracker.Response, err error) {
 		if !n.cfg.Server && !n.hasEgress {
 			return tracker.Response{}, errNoEgress
 		}
@@ -236,29 +241,29 @@ func (n *resolver) queryOwner(ctx context.Context, k cacheKey, r rights) (_ entr
 			}
 		}
 		own, err = n.resolve(ctx, k, r)
-		mayAsk = isBareLimit(err) || ctx.Err() != nil
+		mayResolveDirectly = isBareLimit(err) || ctx.Err() != nil
 		return own.forPeer(), err
 	}
 	q := k.query()
-	q.Anonymous, q.Patience = !r.credentials, n.upstreams.Flow(k.repo).Patience
-	reply, err := n.owners.QueryOwner(ctx, k.ownerKey(), q, here)
+	q.Anonymous, q.HedgeDelay = !r.credentials, n.upstreams.Flow(k.repo).HedgeDelay
+	reply, err := n.owners.QueryOwner(ctx, k.ownerKey(), q, queryLocal)
 	if err != nil {
-		return entry{}, mayAsk, err
+		return entry{}, mayResolveDirectly, err
 	}
 	if !reply.IsRemote {
 		return own, false, nil
 	}
 	e := entryFromPeer(reply, time.Now())
-	n.keep(k, e)
+	n.cacheEntry(k, e)
 	if !n.permits(r, k.repo, e) { // the server shares the repository, and this node does not
 		return entry{}, false, oci.ErrUnauthorized
 	}
 	return e, false, nil
 }
 
-// keep caches e and stores its manifest, if it has one. For a tag, it also caches the repository link of the tag's
-// manifest.
-func (n *resolver) keep(k cacheKey, e entry) {
+// cacheEntry caches e and stores its manifest, if it has one. For a tag, it also caches the repository link of the
+// tag's manifest.
+func (n *resolver) cacheEntry(k cacheKey, e entry) {
 	n.cache.set(k, e)
 	if k.isList() {
 		return
@@ -277,7 +282,7 @@ func (n *resolver) keep(k cacheKey, e entry) {
 }
 
 // lastKnown returns the newest entry for k that this node or a server has, if it may be served in an outage (P15).
-func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r rights) (entry, bool) {
+func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.latest(ctx, k, r)
 	if kept, isNewer := n.keptAfter(ctx, k, r, e.At); isNewer {
 		e, ok = kept, true
@@ -294,7 +299,7 @@ func (n *resolver) lastKnown(ctx context.Context, k cacheKey, r rights) (entry, 
 // keptAfter returns an entry for the digest at which the tag k is kept warm, provided that it was set after t and the
 // client can read and accept the manifest. Warm tags are updated without client requests, so the cached entry may refer
 // to an evicted image.
-func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r rights, t time.Time) (entry, bool) {
+func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r requestAuth, t time.Time) (entry, bool) {
 	if k.kind != tracker.ResolveTag {
 		return entry{}, false
 	}
@@ -310,7 +315,7 @@ func (n *resolver) keptAfter(ctx context.Context, k cacheKey, r rights, t time.T
 // markStale records that e could not be refreshed because of cause, and then caches and returns it.
 func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
 	e.Expired, e.retryAt, e.staleCause = true, time.Now().Add(retryAfter), cause
-	n.keep(k, e)
+	n.cacheEntry(k, e)
 	n.failing.Add(k.repo.Upstream)
 	if !k.isRepoLink() {
 		n.metrics.staleResponses.Inc()
@@ -323,7 +328,7 @@ func (n *resolver) markStale(k cacheKey, e entry, cause error) entry {
 }
 
 // latest returns the newest entry for k that this node or a server has, and whether it exists and r permits it.
-func (n *resolver) latest(ctx context.Context, k cacheKey, r rights) (entry, bool) {
+func (n *resolver) latest(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.cache.latest(k, r, cachedOnServers(ctx, n.owners, k))
 	if ok && isFromWarm(k, e) { // the tag inherits its manifest's flags
 		if repoLink, ok := n.latest(ctx, digestKey(k.repo, e.Digest), r); ok {
@@ -347,12 +352,13 @@ func cachedOnServers(ctx context.Context, owners Owners, k cacheKey) []entry {
 	return entries
 }
 
-// awaitUpstream extends the client's progress timeout to the upstream's timeout until done is called. Use it for calls
-// to other nodes that may query the upstream, and for shared requests, because these do not report their progress.
-func (n *resolver) awaitUpstream(ctx context.Context, repo oci.Repository) (done func()) {
+// extendForUpstream extends the client's progress timeout to the upstream's timeout until done is called. Use it for
+// calls to other nodes that may query the upstream, and for shared requests, because these do not report their
+// progress.
+func (n *resolver) extendForUpstream(ctx context.Context, repo oci.Repository) (done func()) {
 	timeout := n.upstreams.config(repo).Client.Timeout
 	if !n.ring.isOpen() {
 		timeout += timing.JoinWait
 	}
-	return keepWaiting(ctx, timeout)
+	return extendTimeout(ctx, timeout)
 }

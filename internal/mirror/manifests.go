@@ -19,9 +19,9 @@ const maxPublicAge = time.Minute
 
 // fetchManifest returns a manifest's repository link and body. Because upstreams rate-limit manifest downloads, it uses
 // a copy from the farm if there is one (P1), unless it must verify that the upstream has the content.
-func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r rights) (entry, error) {
+func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
 	raw, held := n.findManifest(ctx, k.ref.Digest, false)
-	if held && n.needsProof(ctx, k, entry{Private: true}) {
+	if held && n.needsVerification(ctx, k, entry{Private: true}) {
 		n.metrics.proofs.Inc()
 		held = false
 	}
@@ -59,7 +59,8 @@ func (n *resolver) fetchManifest(ctx context.Context, k cacheKey, r rights) (ent
 		}
 		e, err := getManifest(ctx, farm, k)
 		farmErr = err
-		if credentialMayHelp(err) || errors.Is(err, upstream.ErrLogin) { // an anonymous request may still succeed
+		// An anonymous request may still succeed.
+		if credentialMayHelp(err) || errors.Is(err, upstream.ErrFarmCredentials) {
 			return getManifest(ctx, c, k)
 		}
 		return e, err

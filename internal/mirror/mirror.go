@@ -31,7 +31,7 @@ const (
 type Owners interface {
 	QueryOwner(
 		ctx context.Context, key string, q tracker.Query,
-		here func(context.Context, search.Attempt) (tracker.Response, error),
+		queryLocal func(context.Context, search.Attempt) (tracker.Response, error),
 	) (tracker.Response, error)
 	QueryServers(ctx context.Context, q tracker.Query) []tracker.Response
 	FetchManifest(ctx context.Context, d oci.Digest, everywhere bool) (manifest []byte, ok bool)
@@ -106,15 +106,15 @@ func New(cfg Config, parts Parts, log *slog.Logger) *Mirror {
 	m.names = &resolver{
 		cfg: cfg, store: m.store, upstreams: m.upstreams, owners: m.owners, cache: m.cache, served: m.served,
 		policy: m.policy, ring: m.ring, hasEgress: parts.HasEgress, metrics: m.metrics, log: log, requests: m.requests,
-		mayFallBack: parts.HasEgress && parts.MayFallBack,
-		proofs:      sharedRequests{timeout: proofTimeout},
-		failures:    lru.New[cacheKey, error](maxRepositories, failureTTL),
-		failing:     recent.NewSet[string](failingPause),
+		mayFallBack:   parts.HasEgress && parts.MayFallBack,
+		verifications: sharedRequests{timeout: verifyTimeout},
+		failures:      lru.New[cacheKey, error](maxRepositories, failureTTL),
+		failing:       recent.NewSet[string](failureBackoff),
 	}
 	m.access = newAccessControl(m.names)
 	m.skipped = newSkippedLayers(m.names)
 	m.prefetch = newPrefetcher(m.names, m.swarms)
-	parts.Upstreams.needsProof = m.names.needsProof
+	parts.Upstreams.needsVerification = m.names.needsVerification
 	return m
 }
 
@@ -131,13 +131,13 @@ func longestTimeout(cfg Config) (longest time.Duration) {
 	return longest
 }
 
-// keepWaiting extends the client's progress timeout to timeout until done is called.
-func keepWaiting(ctx context.Context, timeout time.Duration) (done func()) {
+// extendTimeout extends the client's progress timeout to timeout until done is called.
+func extendTimeout(ctx context.Context, timeout time.Duration) (done func()) {
 	meter := progress.From(ctx)
 	closeRequest := meter.Open(timeout)
 	return func() {
 		closeRequest()
-		meter.Note()
+		meter.Record()
 	}
 }
 
@@ -146,7 +146,7 @@ func keepWaiting(ctx context.Context, timeout time.Duration) (done func()) {
 func (m *Mirror) Stop() {
 	m.prefetch.stop()
 	m.skipped.work.stop()
-	m.names.proofs.stop()
+	m.names.verifications.stop()
 	m.requests.stop()
 }
 
@@ -166,6 +166,6 @@ func (g ringGate) await(ctx context.Context) error {
 	if g.isOpen() {
 		return nil
 	}
-	defer keepWaiting(ctx, timing.JoinWait)()
+	defer extendTimeout(ctx, timing.JoinWait)()
 	return chans.Wait(ctx, g)
 }

@@ -18,8 +18,8 @@ import (
 const (
 	// maxPermissions limits the number of cached authorizations. The same limit applies separately to denials.
 	maxPermissions = 50_000
-	// refusalTTL is the maximum time that a denial is cached. It is short so that new permissions take effect quickly.
-	refusalTTL = 15 * time.Second
+	// denialTTL is the maximum time that a denial is cached. It is short so that new permissions take effect quickly.
+	denialTTL = 15 * time.Second
 )
 
 var errPasswordWithoutEgress = oci.FarmError(
@@ -28,7 +28,7 @@ var errPasswordWithoutEgress = oci.FarmError(
 
 // hasPermission reports whether the upstream accepted the caller's credential for repo at the last check.
 func (a *accessControl) hasPermission(caller auth.Caller, repo oci.Repository) bool {
-	if !hasUpstreamLogin(caller) {
+	if !hasUpstreamCredentials(caller) {
 		return false
 	}
 	last, _, _ := a.permissions.Get(a.secret.KeyOf(caller.Authorization), repo)
@@ -40,11 +40,11 @@ func (a *accessControl) hasPermission(caller auth.Caller, repo oci.Repository) b
 // for heard.
 func (a *accessControl) checkPermission(
 	ctx context.Context, caller auth.Caller, k cacheKey,
-) (heard oci.Digest, _ error) {
+) (resolved oci.Digest, _ error) {
 	key := a.secret.KeyOf(caller.Authorization)
 	permission, fresh, _ := a.permissions.Get(key, k.repo)
 	if !fresh {
-		defer a.names.awaitUpstream(ctx, k.repo)()
+		defer a.names.extendForUpstream(ctx, k.repo)()
 		waiting := ctx
 		if permission == auth.Granted {
 			var cancel context.CancelFunc
@@ -52,22 +52,22 @@ func (a *accessControl) checkPermission(
 			defer cancel()
 		}
 		now, err := share(waiting, a.names.requests, "permission "+string(key[:])+k.String(),
-			func(ctx context.Context) (checkedLogin, error) {
+			func(ctx context.Context) (credentialCheck, error) {
 				return a.requestPermission(ctx, key, caller.Authorization, k)
 			})
 		switch {
 		case err == nil:
-			permission, heard = now.permission, now.digest
+			permission, resolved = now.permission, now.digest
 		case permission == auth.Granted && allowsStalePermission(caller.Authorization, err):
 			a.names.metrics.stalePermissions.Inc()
 		default:
-			return heard, err
+			return resolved, err
 		}
 	}
 	if permission == auth.Unauthorized {
-		return heard, a.unauthorized(ctx, caller, k.repo)
+		return resolved, a.unauthorized(ctx, caller, k.repo)
 	}
-	return heard, permission.Err()
+	return resolved, permission.Err()
 }
 
 // allowsStalePermission reports whether an expired permission may be used after revalidation fails with err. A token
@@ -79,8 +79,8 @@ func allowsStalePermission(credential auth.Credential, err error) bool {
 	return isOutage(err)
 }
 
-// A checkedLogin is the upstream's response to a client's credential.
-type checkedLogin struct {
+// A credentialCheck is the upstream's response to a client's credential.
+type credentialCheck struct {
 	permission auth.Permission
 	digest     oci.Digest // digest of the requested manifest, or zero
 }
@@ -89,27 +89,27 @@ type checkedLogin struct {
 // applies to the whole repository.
 func (a *accessControl) requestPermission(
 	ctx context.Context, key auth.Key, credential auth.Credential, k cacheKey,
-) (checkedLogin, error) {
-	proof, err := a.sendProbe(ctx, credential, k)
+) (credentialCheck, error) {
+	result, err := a.sendProbe(ctx, credential, k)
 	if isForbidden(k, err) && !a.names.isInconclusive(ctx, k, err) {
-		a.names.noteRefusal(k, withCredentials, err)
+		a.names.recordRejection(k, withCredentials, err)
 		a.permissions.Forget(key, k.repo) // otherwise a server's copy of k could be served during an outage
 	}
 	permission, err := permissionFrom(err)
 	if err != nil {
-		return checkedLogin{}, err
+		return credentialCheck{}, err
 	}
 	cfg := a.upstreams.config(k.repo)
 	switch {
-	case permission == auth.Granted && proof.Private:
+	case permission == auth.Granted && result.Private:
 		a.permissions.Grant(key, k.repo, cfg.AuthTTL, cfg.AuthStale)
 	case permission == auth.Granted: // applies only to k
 	case permission == auth.NotFound, k.isList(): // the rejection may apply only to k
 		a.permissions.Forget(key, k.repo)
 	default:
-		a.permissions.Refuse(key, k.repo, permission, min(refusalTTL, cfg.AuthTTL, cfg.TagTTL))
+		a.permissions.Deny(key, k.repo, permission, min(denialTTL, cfg.AuthTTL, cfg.TagTTL))
 	}
-	return checkedLogin{permission, proof.Digest}, nil
+	return credentialCheck{permission, result.Digest}, nil
 }
 
 // sendProbe runs probeCredential for a client's credential. A node without egress delegates that to a server, using a
@@ -139,7 +139,7 @@ func (a *accessControl) sendProbe(
 		return tracker.Response{}, err
 	}
 	q := k.query()
-	q.Token, q.CheckToken, q.Patience = string(token), true, client.Patience()
+	q.Token, q.CheckToken, q.HedgeDelay = string(token), true, client.HedgeDelay()
 	return a.names.owners.QueryOwner(ctx, k.ownerKey(), q,
 		func(ctx context.Context, _ search.Attempt) (tracker.Response, error) {
 			return probeCredential(ctx, client, k)

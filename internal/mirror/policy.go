@@ -44,7 +44,7 @@ type Blocks interface {
 type Imports interface {
 	// HasImports reports whether repo has imports. If patient is true, a node that has just started may block as in
 	// Pins.Pinned.
-	HasImports(ctx context.Context, repo oci.Repository, patient bool) bool
+	HasImports(ctx context.Context, repo oci.Repository, mayBlock bool) bool
 }
 
 // emptyPolicy pins, blocks and imports nothing.

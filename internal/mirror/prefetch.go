@@ -18,8 +18,8 @@ const (
 	// layersAhead is the number of large layers to prefetch after the requested layer. Together with an engine's three
 	// concurrent downloads, this makes ten per pull. It also limits the work wasted by a cancelled pull.
 	layersAhead = 7
-	// slowPause is how long prefetching of large layers from an upstream is suspended after a slow layer.
-	slowPause = time.Minute
+	// slowBackoff is how long prefetching of large layers from an upstream is suspended after a slow layer.
+	slowBackoff = time.Minute
 	// maxServed limits the size of prefetcher.engineHas.
 	maxServed = 65_536
 	// maxPrefetches limits concurrent prefetches. Additional layers are fetched on demand.
@@ -53,8 +53,8 @@ func newPrefetcher(names *resolver, swarms Swarms) *prefetcher {
 	return &prefetcher{
 		cfg: names.cfg, store: names.store, swarms: swarms, names: names, served: names.served, log: names.log,
 		engineHas: lru.New[oci.Digest, struct{}](maxServed, 0),
-		delivered: recent.NewSet[oci.Digest](servedFor),
-		slow:      recent.NewSet[string](slowPause),
+		delivered: recent.NewSet[oci.Digest](servedTTL),
+		slow:      recent.NewSet[string](slowBackoff),
 		slots:     make(chan struct{}, maxPrefetches),
 		small:     newSmallBudget(),
 		fetches:   sharedRequests{timeout: timing.Prefetch},
@@ -99,36 +99,36 @@ func (p *prefetcher) isEnabled() bool { return p.cfg.Prefetch && p.names.ring.is
 
 // layersAfter returns the layers that follow d in the latest manifest of repo that lists it, and that manifest's
 // config. It returns nothing if d is a config, because clients that never read whole layers request the config too.
-func (p *prefetcher) layersAfter(repo oci.Repository, d oci.Digest) (next []namedBlob, config oci.Digest) {
+func (p *prefetcher) layersAfter(repo oci.Repository, d oci.Digest) (next []listedBlob, config oci.Digest) {
 	list, _ := p.served.recent.Get(repo)
 	for _, one := range slices.Backward(list) {
 		if i := one.indexOf(d); i >= 0 && !one.isIndex && d != one.config {
-			return one.named[i+1:], one.config
+			return one.listed[i+1:], one.config
 		}
 	}
 	return nil, oci.Digest{}
 }
 
 // largeLayers returns the first layersAhead large layers of next that the engine needs.
-func (p *prefetcher) largeLayers(next []namedBlob) []namedBlob {
-	layers := slices.DeleteFunc(slices.Clone(next), func(layer namedBlob) bool {
+func (p *prefetcher) largeLayers(next []listedBlob) []listedBlob {
+	layers := slices.DeleteFunc(slices.Clone(next), func(layer listedBlob) bool {
 		return !p.engineNeeds(layer) || layer.Size <= p.cfg.SmallLayerMax
 	})
 	return layers[:min(len(layers), layersAhead)]
 }
 
-func (p *prefetcher) engineNeeds(layer namedBlob) bool {
+func (p *prefetcher) engineNeeds(layer listedBlob) bool {
 	_, has := p.engineHas.Get(layer.Digest)
 	return !has && !layer.External
 }
 
-func (p *prefetcher) isStored(layer namedBlob) bool {
+func (p *prefetcher) isStored(layer listedBlob) bool {
 	_, err := p.store.Stat(layer.Digest)
 	return err == nil
 }
 
 // fetch downloads a layer with the repository and permissions of the client's request, and logs any failure.
-func (p *prefetcher) fetch(ctx context.Context, requested transfer.Want, layer namedBlob) {
+func (p *prefetcher) fetch(ctx context.Context, requested transfer.Want, layer listedBlob) {
 	want := requested
 	want.Digest, want.Size, want.Ahead = layer.Digest, layer.Size, true
 	if err := p.fetchLayer(ctx, want); err != nil {
@@ -152,9 +152,9 @@ func (p *prefetcher) fetchLayer(ctx context.Context, layer transfer.Want) error 
 	return h.Stored(ctx)
 }
 
-// noteReceived records that this host's container engine is receiving the blob d. Because the engine will not request
+// recordReceived records that this host's container engine is receiving the blob d. Because the engine will not request
 // it again, it is not prefetched for another image.
-func (p *prefetcher) noteReceived(d oci.Digest) {
+func (p *prefetcher) recordReceived(d oci.Digest) {
 	p.engineHas.Set(d, struct{}{})
 	p.delivered.Add(d)
 }

@@ -36,18 +36,18 @@ func TestOnlyTheFirstLayersOfAHugeManifestAreRemembered(t *testing.T) {
 	p := newPrefetcher(&resolver{served: newServedManifests()}, nil)
 	defer p.stop()
 	repo := oci.Repository{Upstream: oci.DockerHub, Path: "library/huge"}
-	raw, last := manifestWith(t, 10*maxNamedBlobs)
+	raw, last := manifestWith(t, 10*maxListedBlobs)
 	served := Manifest{Digest: oci.FromBytes(oci.SHA256, raw), MediaType: oci.MediaTypeOCIManifest, Raw: raw}
-	p.served.remember(repo, served, true)
+	p.served.record(repo, served, true)
 	recent, _ := p.served.recent.Get(repo)
-	if len(recent) != 1 || len(recent[0].named) != maxNamedBlobs || cap(recent[0].named) > 2*maxNamedBlobs {
+	if len(recent) != 1 || len(recent[0].listed) != maxListedBlobs || cap(recent[0].listed) > 2*maxListedBlobs {
 		t.Fatalf("%d manifests are remembered, the first with %d layers; want one with %d",
-			len(recent), len(recent[0].named), maxNamedBlobs)
+			len(recent), len(recent[0].listed), maxListedBlobs)
 	}
-	if next, _ := p.layersAfter(repo, last); p.served.isNamedByOpenManifest(repo, last) || len(next) != 0 {
+	if next, _ := p.layersAfter(repo, last); p.served.isListedInOpenManifest(repo, last) || len(next) != 0 {
 		t.Error("a layer beyond the limit is remembered")
 	}
-	named := recent[0].named
+	named := recent[0].listed
 	next, _ := p.layersAfter(repo, named[20].Digest)
 	if got := p.largeLayers(next); !slices.Equal(got, named[21:21+layersAhead]) {
 		t.Errorf("a remembered layer starts %d; want the next %d", len(got), layersAhead)
@@ -66,7 +66,7 @@ func TestRememberedManifestsKeepNoTextsOfTheirDescriptors(t *testing.T) {
 		t.Fatal(err)
 	}
 	served := Manifest{Digest: oci.FromBytes(oci.SHA256, raw), MediaType: oci.MediaTypeOCIManifest, Raw: raw}
-	p.served.remember(repo, served, true)
+	p.served.record(repo, served, true)
 	recent, _ := p.served.recent.Get(repo)
 	if got := len(fmt.Sprint(recent)); got > 4<<10 {
 		t.Errorf("the remembered manifest prints as %d bytes; want at most 4 KiB", got)

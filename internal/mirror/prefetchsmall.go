@@ -21,7 +21,7 @@ const (
 
 // startSmall prefetches the small layers near the start of next. Round trips dominate their download time, so this
 // helps even if the upstream is slow.
-func (p *prefetcher) startSmall(ctx context.Context, requested transfer.Want, next []namedBlob) {
+func (p *prefetcher) startSmall(ctx context.Context, requested transfer.Want, next []listedBlob) {
 	if p.names.failing.Has(requested.Repository.Upstream) {
 		return
 	}

@@ -39,13 +39,13 @@ func (m *Mirror) Allow(ctx context.Context, r auth.Request) error {
 		return err
 	}
 	if !m.ring.isOpen() { // pin and import lookups wait for this node to join
-		defer keepWaiting(ctx, timing.JoinWait)()
+		defer extendTimeout(ctx, timing.JoinWait)()
 	}
 	switch {
 	case target.Manifest != (oci.Reference{}):
 		ref := m.followPin(ctx, repo, target.Manifest)
 		return m.backendFor(ctx, manifestKey(repo, ref, target.Accept)).allow(ctx, r.Caller)
-	case target.Blob.IsZero(), m.served.isNamedByOpenManifest(repo, target.Blob):
+	case target.Blob.IsZero(), m.served.isListedInOpenManifest(repo, target.Blob):
 		return nil
 	}
 	return m.backendFor(ctx, blobKey(repo, target.Blob)).allow(ctx, r.Caller)
@@ -75,7 +75,7 @@ func (m *Mirror) Manifest(
 		return Manifest{}, blocked
 	}
 	if err == nil {
-		m.skipped.noteManifest(ctx, out.Digest)
+		m.skipped.recordManifest(ctx, out.Digest)
 	}
 	return out, err
 }
@@ -102,7 +102,7 @@ func (m *Mirror) Blob(ctx context.Context, repo oci.Repository, d oci.Digest, ra
 		m.reportFailure(ctx, src.repository(), d, err)
 		return nil, err
 	}
-	m.skipped.noteBlob(ctx, src.repository(), d)
+	m.skipped.recordBlob(ctx, src.repository(), d)
 	if !ranged {
 		layer.Anonymous = m.access.isAnonymous(ctx, repo) // opening the blob may have verified the client's credentials
 		m.prefetch.onFirstPiece(ctx, layer, time.Since(start))
@@ -124,9 +124,9 @@ func (m *Mirror) BlobLocation(
 	if errors.Is(cause, oci.ErrUntrustedStorage) { // a client that skips TLS checks could leak a signed URL
 		return location, err
 	}
-	if caller := auth.CallerOf(ctx); credentialMayHelp(err) && hasUpstreamLogin(caller) && !caller.Granted {
-		login := upstream.ClientIdentity(upstream.Secret(caller.Authorization))
-		return client.As(login).Location(ctx, method, repo.Path, d)
+	if caller := auth.CallerOf(ctx); credentialMayHelp(err) && hasUpstreamCredentials(caller) && !caller.Granted {
+		creds := upstream.ClientIdentity(upstream.Secret(caller.Authorization))
+		return client.As(creds).Location(ctx, method, repo.Path, d)
 	}
 	return location, err
 }
@@ -161,7 +161,7 @@ func (m *Mirror) openStored(repo oci.Repository, d oci.Digest) (Blob, error) {
 func (m *Mirror) openWhole(ctx context.Context, want transfer.Want) (Blob, error) {
 	b, err := m.openStored(want.Repository, want.Digest)
 	if errors.Is(err, errNotStored) {
-		return m.openArriving(ctx, want)
+		return m.openStreaming(ctx, want)
 	}
 	return b, err
 }
@@ -180,20 +180,20 @@ func (m *Mirror) download(ctx context.Context, want transfer.Want) error {
 	return h.Stored(ctx)
 }
 
-// openArriving starts or joins the fetch of a blob, and blocks until its first piece has arrived. Until then, an
+// openStreaming starts or joins the fetch of a blob, and blocks until its first piece has arrived. Until then, an
 // incorrect piece list can be replaced without the client noticing. On a slow network it returns earlier, so that the
 // client can get the headers in time.
-func (m *Mirror) openArriving(ctx context.Context, want transfer.Want) (Blob, error) {
+func (m *Mirror) openStreaming(ctx context.Context, want transfer.Want) (Blob, error) {
 	h, err := m.joinSwarm(ctx, want)
 	if err != nil {
 		return nil, err
 	}
-	b := &arrivingBlob{m: m, handle: h, repo: want.Repository, digest: want.Digest}
+	b := &streamingBlob{m: m, handle: h, repo: want.Repository, digest: want.Digest}
 	if b.size, err = awaitSize(ctx, h); err != nil {
 		_ = h.Close()
 		return nil, err
 	}
-	m.prefetch.noteReceived(want.Digest)
+	m.prefetch.recordReceived(want.Digest)
 	return b, nil
 }
 

@@ -42,10 +42,10 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 	}
 	r := withoutCredentials
 	if !q.Anonymous {
-		r = rights{credentials: true, remote: true, token: q.Token}
+		r = requestAuth{credentials: true, remote: true, token: q.Token}
 	}
 	if _, isCached := m.names.cached(k, r); !isCached {
-		if err := client.CheckSilence(ctx); err != nil {
+		if err := client.CheckResponsive(ctx); err != nil {
 			return tracker.Response{}, err
 		}
 	}
@@ -62,7 +62,7 @@ func (m *Mirror) Document(ctx context.Context, q tracker.Query) (tracker.Respons
 }
 
 // resolve returns the entry for k from this node's cache or from the upstream. It never returns a stale one.
-func (n *resolver) resolve(ctx context.Context, k cacheKey, r rights) (entry, error) {
+func (n *resolver) resolve(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
 	if e, ok := n.cached(k, r); ok {
 		return e, nil
 	}
@@ -78,9 +78,9 @@ func (n *resolver) resolve(ctx context.Context, k cacheKey, r rights) (entry, er
 		}
 		e, err := n.fetch(ctx, k, r)
 		if err != nil {
-			return entry{}, n.noteFailure(ctx, k, r, err)
+			return entry{}, n.recordFailure(ctx, k, r, err)
 		}
-		n.keep(k, e)
+		n.cacheEntry(k, e)
 		return e, nil
 	})
 }
@@ -89,9 +89,9 @@ func (n *resolver) resolve(ctx context.Context, k cacheKey, r rights) (entry, er
 // same tag.
 const failureTTL = time.Second
 
-// noteFailure records that this node's request for k has failed with err, and returns the error for the requesting
+// recordFailure records that this node's request for k has failed with err, and returns the error for the requesting
 // node.
-func (n *resolver) noteFailure(ctx context.Context, k cacheKey, r rights, err error) error {
+func (n *resolver) recordFailure(ctx context.Context, k cacheKey, r requestAuth, err error) error {
 	switch {
 	case ctx.Err() != nil:
 		return err
@@ -99,7 +99,7 @@ func (n *resolver) noteFailure(ctx context.Context, k cacheKey, r rights, err er
 	case n.isInconclusive(ctx, k, err):
 		err = fmt.Errorf("%w (%w)", err, oci.ErrInconclusive)
 	default:
-		n.noteRefusal(k, r, err)
+		n.recordRejection(k, r, err)
 		return err
 	}
 	if !r.credentials && n.upstreams.wasOpen(k) {
@@ -132,7 +132,7 @@ func (n *resolver) awaitInFlight(ctx context.Context, k cacheKey) (done func()) 
 }
 
 // fetch queries the upstream for k with the credentials that r permits, and returns the new entry.
-func (n *resolver) fetch(ctx context.Context, k cacheKey, r rights) (entry, error) {
+func (n *resolver) fetch(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
 	if k.kind == tracker.GetManifest {
 		return n.fetchManifest(ctx, k, r)
 	}
@@ -140,11 +140,11 @@ func (n *resolver) fetch(ctx context.Context, k cacheKey, r rights) (entry, erro
 	if err != nil {
 		return entry{}, err
 	}
-	return e, n.prove(ctx, k, r, e)
+	return e, n.verify(ctx, k, r, e)
 }
 
 // queryUpstream returns the upstream's response for a tag, a blob or a list, which may still need verification.
-func (n *resolver) queryUpstream(ctx context.Context, k cacheKey, r rights) (entry, error) {
+func (n *resolver) queryUpstream(ctx context.Context, k cacheKey, r requestAuth) (entry, error) {
 	return n.upstreams.tryIdentities(ctx, k, r, func(_ identity, c *upstream.Client) (e entry, err error) {
 		switch k.kind {
 		case tracker.ResolveTag:

@@ -16,14 +16,14 @@ import (
 )
 
 const (
-	// touchEvery is the minimum interval between marking an image's blobs as used.
-	touchEvery = 10 * time.Second
+	// touchInterval is the minimum interval between marking an image's blobs as used.
+	touchInterval = 10 * time.Second
 	// maxTouchedChildren limits the number of child manifests marked as used along with an index.
 	maxTouchedChildren = 128
 	// linkDelay gives a pull's downloads time to confirm their own repository links, which avoids separate lookups.
 	linkDelay = time.Second
-	// linkMemory is the minimum interval between lookups of a skipped layer.
-	linkMemory = 10 * time.Minute
+	// linkLookupInterval is the minimum interval between lookups of a skipped layer.
+	linkLookupInterval = 10 * time.Minute
 	// skippedTimeout bounds the work for one image.
 	skippedTimeout = 5 * time.Minute
 )
@@ -43,13 +43,13 @@ type skippedLayers struct {
 func newSkippedLayers(names *resolver) *skippedLayers {
 	return &skippedLayers{
 		names: names, work: sharedRequests{timeout: skippedTimeout},
-		touched: recent.NewSet[oci.Digest](touchEvery), linked: recent.NewSet[cacheKey](linkMemory),
-		unlinked: lru.New[cacheKey, error](maxRepositories, linkMemory),
+		touched: recent.NewSet[oci.Digest](touchInterval), linked: recent.NewSet[cacheKey](linkLookupInterval),
+		unlinked: lru.New[cacheKey, error](maxRepositories, linkLookupInterval),
 	}
 }
 
-// noteManifest counts a client's request for the manifest d as a use of the image's blobs on this node.
-func (s *skippedLayers) noteManifest(ctx context.Context, d oci.Digest) {
+// recordManifest counts a client's request for the manifest d as a use of the image's blobs on this node.
+func (s *skippedLayers) recordManifest(ctx context.Context, d oci.Digest) {
 	if s.needsTouch(d) {
 		s.work.start(ctx, "touch "+d.String(), func(ctx context.Context) { s.touchImage(ctx, d) })
 	}
@@ -93,9 +93,9 @@ func (s *skippedLayers) touchManifest(d oci.Digest) (children []oci.Descriptor) 
 	return manifest.Manifests
 }
 
-// noteBlob looks up the missing repository links of the public or shared image whose blob d a client is downloading.
+// recordBlob looks up the missing repository links of the public or shared image whose blob d a client is downloading.
 // Only the latest manifest with d counts, because a scanner may have read many others with the same base layer.
-func (s *skippedLayers) noteBlob(ctx context.Context, repo oci.Repository, d oci.Digest) {
+func (s *skippedLayers) recordBlob(ctx context.Context, repo oci.Repository, d oci.Digest) {
 	images, _ := s.names.served.recent.Get(repo)
 	for _, image := range slices.Backward(images) {
 		if !s.isPullOf(image, d) {
@@ -115,7 +115,7 @@ func (s *skippedLayers) isPullOf(image recentManifest, d oci.Digest) bool {
 	if d != image.config {
 		return !image.isIndex && image.indexOf(d) >= 0
 	}
-	return !slices.ContainsFunc(image.named, func(layer namedBlob) bool {
+	return !slices.ContainsFunc(image.listed, func(layer listedBlob) bool {
 		_, err := s.names.store.Stat(layer.Digest)
 		return err != nil && layer.Digest != d
 	})
@@ -126,7 +126,7 @@ func (s *skippedLayers) linkImage(ctx context.Context, repo oci.Repository, imag
 	if sleep.For(ctx, linkDelay) != nil || s.names.ring.await(ctx) != nil {
 		return
 	}
-	for _, blob := range image.named {
+	for _, blob := range image.listed {
 		k := blobKey(repo, blob.Digest)
 		if _, isLinked := s.names.readable(k, withoutCredentials); isLinked || blob.External {
 			continue
@@ -153,7 +153,7 @@ func (s *skippedLayers) queryOwner(ctx context.Context, k cacheKey) error {
 			return s.resolve(ctx, k)
 		})
 	if err == nil && reply.IsRemote && !reply.Digest.IsZero() {
-		s.names.keep(k, entryFromPeer(reply, time.Now()))
+		s.names.cacheEntry(k, entryFromPeer(reply, time.Now()))
 	}
 	return err
 }
@@ -168,7 +168,7 @@ func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Respon
 		if err, wasTried := s.unlinked.Get(k); wasTried {
 			return tracker.Response{}, err
 		}
-		e, err := s.names.queryUpstream(ctx, k, rights{leavesNoRefusal: true})
+		e, err := s.names.queryUpstream(ctx, k, requestAuth{skipRejectionCache: true})
 		if err != nil {
 			err = fmt.Errorf("%w: %v", oci.ErrNotFound, err) //nolint:errorlint // the cause must have no effect
 		}
@@ -176,7 +176,7 @@ func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Respon
 			s.unlinked.Set(k, err)
 			return tracker.Response{}, err
 		}
-		s.names.keep(k, e)
+		s.names.cacheEntry(k, e)
 		return e.forPeer(), nil
 	})
 }
@@ -184,8 +184,8 @@ func (s *skippedLayers) resolve(ctx context.Context, k cacheKey) (tracker.Respon
 // mayLink reports whether the upstream's response e passes verification or does not need it. Only small layers are
 // verified, because no client has requested the download.
 func (s *skippedLayers) mayLink(ctx context.Context, k cacheKey, e entry) bool {
-	if e.Size < 0 || e.Size >= minTellingSize {
-		return !s.names.needsProof(ctx, k, e)
+	if e.Size < 0 || e.Size >= minDistinctiveSize {
+		return !s.names.needsVerification(ctx, k, e)
 	}
-	return s.names.prove(ctx, k, rights{leavesNoRefusal: true}, e) == nil
+	return s.names.verify(ctx, k, requestAuth{skipRejectionCache: true}, e) == nil
 }

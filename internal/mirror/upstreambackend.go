@@ -47,7 +47,7 @@ func (s upstreamBackend) manifest(ctx context.Context, headOnly bool) (Manifest,
 	}
 	out.MediaType, out.Raw, out.Size = e.MediaType, e.Body, int64(len(e.Body))
 	if !headOnly {
-		s.m.served.remember(s.repo, out, open)
+		s.m.served.record(s.repo, out, open)
 	}
 	return out, nil
 }
@@ -63,7 +63,7 @@ func (s upstreamBackend) manifestOfTag(ctx context.Context, tag entry) (entry, e
 		return s.m.names.lookUp(ctx, k, withCredentials)
 	}
 	e, err := s.m.names.lookUp(ctx, k, withoutCredentials)
-	if caller := auth.CallerOf(ctx); isRateLimited(err) && hasUpstreamLogin(caller) {
+	if caller := auth.CallerOf(ctx); isRateLimited(err) && hasUpstreamCredentials(caller) {
 		return s.m.access.authorize(ctx, caller, k)
 	}
 	return e, err
@@ -73,10 +73,10 @@ func (s upstreamBackend) blob(ctx context.Context, ranged bool) (Blob, error) {
 	m, repo, d := s.m, s.repo, s.ref.Digest
 	want := s.want(m.served.sizeOf(repo, d))
 	want.Anonymous = m.access.isAnonymous(ctx, repo)
-	if !ranged && m.served.isNamedByOpenManifest(repo, d) && !m.isStored(d) {
+	if !ranged && m.served.isListedInOpenManifest(repo, d) && !m.isStored(d) {
 		b, err := s.openBeforeCheck(ctx, want)
 		// If the layer requires the client's credentials, continue to the access check below, which supplies them.
-		if !needsLogin(ctx, err) {
+		if !needsCredentials(ctx, err) {
 			return b, err
 		}
 	}
@@ -102,7 +102,7 @@ func (s upstreamBackend) blob(ctx context.Context, ranged bool) (Blob, error) {
 // evicted, in which case it can be downloaded again only with the client's credentials.
 func (s upstreamBackend) openChecked(ctx context.Context, want transfer.Want) (Blob, error) {
 	b, err := s.m.openWhole(ctx, want)
-	if !want.Anonymous || !needsLogin(ctx, err) {
+	if !want.Anonymous || !needsCredentials(ctx, err) {
 		return b, err
 	}
 	if _, err := s.m.access.logIn(ctx, auth.CallerOf(ctx), s.cacheKey, err); err != nil {
@@ -112,9 +112,10 @@ func (s upstreamBackend) openChecked(ctx context.Context, want transfer.Want) (B
 	return s.m.openWhole(ctx, want)
 }
 
-// needsLogin reports whether err calls for challenging the client, or for retrying with the credentials it has sent.
-func needsLogin(ctx context.Context, err error) bool {
-	if hasUpstreamLogin(auth.CallerOf(ctx)) {
+// needsCredentials reports whether err calls for challenging the client, or for retrying with the credentials it has
+// sent.
+func needsCredentials(ctx context.Context, err error) bool {
+	if hasUpstreamCredentials(auth.CallerOf(ctx)) {
 		return credentialMayHelp(err)
 	}
 	return errors.Is(err, oci.ErrUnauthorized)
@@ -125,7 +126,7 @@ func needsLogin(ctx context.Context, err error) bool {
 // request if that owner is a server. Otherwise, the link is looked up in parallel with the download.
 func (s upstreamBackend) openBeforeCheck(ctx context.Context, want transfer.Want) (Blob, error) {
 	s.m.names.startLinkCheck(ctx, s.cacheKey)
-	b, err := s.m.openArriving(ctx, want)
+	b, err := s.m.openStreaming(ctx, want)
 	if err != nil {
 		return nil, err
 	}
@@ -206,7 +207,7 @@ func (s upstreamBackend) currentDigest(ctx context.Context) (oci.Digest, error) 
 	if err != nil && client.HasCredentials(s.repo.Path) {
 		d, _, err = client.As(upstream.Farm()).Resolve(ctx, s.repo.Path, s.ref.Tag, oci.ManifestTypes())
 	}
-	return d.Digest, explainRefusal(s.repo, err)
+	return d.Digest, explainDenial(s.repo, err)
 }
 
 func (s upstreamBackend) allowFarm(ctx context.Context) error {
@@ -217,13 +218,13 @@ func (s upstreamBackend) allowFarm(ctx context.Context) error {
 	_, err = s.m.names.lookUp(ctx, s.cacheKey, withoutCredentials)
 	mayBePrivate := credentialMayHelp(err) || isOutage(err)
 	if !mayBePrivate || !client.HasCredentials(s.repo.Path) {
-		return explainRefusal(s.repo, err)
+		return explainDenial(s.repo, err)
 	}
 	// If the upstream is unreachable, the image may still be in the farm.
 	_, err = probe(ctx, client.As(upstream.Farm()), s.cacheKey)
 	isKept := isMissing(err) && s.m.names.isKept(s.cacheKey)
 	if err != nil && !isOutage(err) && !isKept {
-		return explainRefusal(s.repo, err)
+		return explainDenial(s.repo, err)
 	}
 	s.m.upstreams.credentials.warmed.Set(s.repo, struct{}{})
 	return nil
@@ -259,10 +260,10 @@ func (s upstreamBackend) wantBlob(_ context.Context, inManifest int64) (transfer
 	return s.want(inManifest), nil
 }
 
-// explainRefusal converts an upstream 401 or 403 into an oci.ErrDenied with advice for the operator. Other errors are
+// explainDenial converts an upstream 401 or 403 into an oci.ErrDenied with advice for the operator. Other errors are
 // returned unchanged.
-func explainRefusal(repo oci.Repository, err error) error {
-	if !isRefused(err) {
+func explainDenial(repo oci.Repository, err error) error {
+	if !isDenial(err) {
 		return err
 	}
 	return fmt.Errorf("%w: %s is private or does not exist, and no entry in upstreams.%s.credentials grants access",

@@ -23,13 +23,13 @@ const maxUnmirrored, unmirroredTTL = 8, 24 * time.Hour
 // Upstreams sends requests to external registries, selecting the credentials for each repository. It implements
 // ingest.Upstream and must be closed after use.
 type Upstreams struct {
-	cfg         Config
-	clients     map[string]*upstream.Client // by name
-	unmirrored  *lru.Cache[string, struct{}]
-	cache       *entryCache
-	credentials *ClientCredentials
-	refusals    *lru.Cache[oci.Repository, refusal]
-	needsProof  func(context.Context, cacheKey, entry) bool // set to resolver.needsProof by New
+	cfg               Config
+	clients           map[string]*upstream.Client // by name
+	unmirrored        *lru.Cache[string, struct{}]
+	cache             *entryCache
+	credentials       *ClientCredentials
+	rejections        *lru.Cache[oci.Repository, rejection]
+	needsVerification func(context.Context, cacheKey, entry) bool // set to resolver.needsVerification by New
 }
 
 // OpenUpstreams creates clients for all configured upstreams. It sends no requests, so the upstreams need not be
@@ -37,7 +37,7 @@ type Upstreams struct {
 func OpenUpstreams(cfg Config, store *blobstore.Store, log *slog.Logger) (*Upstreams, error) {
 	u := &Upstreams{
 		cfg: cfg, clients: make(map[string]*upstream.Client), cache: newEntryCache(store, log),
-		refusals:   lru.New[oci.Repository, refusal](maxRepositories, 0),
+		rejections: lru.New[oci.Repository, rejection](maxRepositories, 0),
 		unmirrored: lru.New[string, struct{}](maxUnmirrored, unmirroredTTL),
 	}
 	u.credentials = newClientCredentials(u.client)
@@ -97,10 +97,10 @@ func (u *Upstreams) Builtin() []string {
 	return slices.DeleteFunc(names, func(name string) bool { return !u.cfg.Upstreams[name].Builtin })
 }
 
-// NoteUnmirrored records that a client has requested an image of a registry that is not among the upstreams.
-func (u *Upstreams) NoteUnmirrored(registry string) { u.unmirrored.Set(registry, struct{}{}) }
+// RecordUnmirrored records that a client has requested an image of a registry that is not among the upstreams.
+func (u *Upstreams) RecordUnmirrored(registry string) { u.unmirrored.Set(registry, struct{}{}) }
 
-// Unmirrored returns the sorted names that NoteUnmirrored has recently recorded. Engines pull from them directly.
+// Unmirrored returns the sorted names that RecordUnmirrored has recently recorded. Engines pull from them directly.
 func (u *Upstreams) Unmirrored() []string {
 	names := u.unmirrored.Keys()
 	slices.Sort(names)
@@ -137,7 +137,8 @@ func (u *Upstreams) Blob(
 ) (ingest.Body, error) {
 	var s *upstream.Stream
 	k := blobKey(r.Repository, d)
-	repoLink, err := u.tryIdentities(ctx, k, rights{credentials: !r.Anonymous, remote: r.Node != "", token: r.Token},
+	allowed := requestAuth{credentials: !r.Anonymous, remote: r.Node != "", token: r.Token}
+	repoLink, err := u.tryIdentities(ctx, k, allowed,
 		func(who identity, c *upstream.Client) (_ entry, err error) {
 			n := part.Length
 			if who.client != "" { // the credential may expire before the next request
@@ -169,7 +170,7 @@ func (u *Upstreams) Blob(
 // this step, which forces them to query a server. Otherwise no server would know the repository link, and other hosts
 // could not use the blob while the upstream is down (P3).
 func (u *Upstreams) confirmRepoLink(ctx context.Context, k cacheKey, repoLink entry) {
-	if !u.cfg.Server || u.needsProof(ctx, k, repoLink) {
+	if !u.cfg.Server || u.needsVerification(ctx, k, repoLink) {
 		return
 	}
 	if known, _ := u.cache.get(k); known.Size > 0 { // some upstreams report a wrong size for range requests
@@ -182,7 +183,7 @@ func (u *Upstreams) confirmRepoLink(ctx context.Context, k cacheKey, repoLink en
 func (u *Upstreams) Flow(repo oci.Repository) (f ingest.Flow) {
 	if c, err := u.client(repo); err == nil {
 		f.Bytes, f.Limited = c.Received()
-		f.Patience, f.Silence = c.Patience(), c.Silence()
+		f.HedgeDelay, f.UnresponsiveFor = c.HedgeDelay(), c.UnresponsiveFor()
 	}
 	return f
 }

@@ -82,14 +82,15 @@ func (FarmError) Unwrap() error { return ErrUnavailable }
 const (
 	ErrInternalAddress FarmError = "the node blocked a connection to an internal address: " +
 		"if you trust the registry, enable its private_redirects setting"
-	ErrPlainStorage     FarmError = "the node blocked a redirect to a storage server that does not use TLS"
-	ErrUntrustedStorage FarmError = "the node does not trust the certificate of the registry's storage server: " +
+	ErrUnencryptedStorage FarmError = "the node blocked a redirect to a storage server that does not use TLS"
+	ErrUntrustedStorage   FarmError = "the node does not trust the certificate of the registry's storage server: " +
 		"set the registry's ca_file"
 )
 
-// IsRefusedRedirect reports whether err is ErrInternalAddress, ErrPlainStorage or ErrUntrustedStorage.
-func IsRefusedRedirect(err error) bool {
-	return errors.Is(err, ErrInternalAddress) || errors.Is(err, ErrPlainStorage) || errors.Is(err, ErrUntrustedStorage)
+// IsRejectedRedirect reports whether err is ErrInternalAddress, ErrUnencryptedStorage or ErrUntrustedStorage.
+func IsRejectedRedirect(err error) bool {
+	return errors.Is(err, ErrInternalAddress) || errors.Is(err, ErrUnencryptedStorage) ||
+		errors.Is(err, ErrUntrustedStorage)
 }
 
 // A Scope describes how widely a failure applies, which determines what to try next.
@@ -100,14 +101,14 @@ const (
 	ScopeNode       Scope = iota // another node may succeed
 	ScopeAddress                 // status 403: another credential may succeed, or else another node
 	ScopeRepository              // another repository or credential may succeed
-	ScopeEverybody               // the request fails on every node
+	ScopeAll                     // the request fails on every node
 )
 
 // ScopeOf returns the scope of err, based on the sentinel error that it wraps.
 func ScopeOf(err error) Scope {
 	switch {
 	case errors.Is(err, ErrUpstreamFailed):
-		return ScopeEverybody
+		return ScopeAll
 	case errors.Is(err, ErrUnavailable):
 		return ScopeNode
 	case errors.Is(err, ErrDenied):
@@ -115,7 +116,7 @@ func ScopeOf(err error) Scope {
 	case errors.Is(err, ErrNotFound), errors.Is(err, ErrNameUnknown), errors.Is(err, ErrUnauthorized):
 		return ScopeRepository
 	}
-	return ScopeEverybody
+	return ScopeAll
 }
 
 // IsRejection reports whether err means that the upstream denied access or did not find the content.

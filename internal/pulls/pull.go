@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Kept is the number of pulls that a node remembers.
-const Kept = 100
+// MaxHistory is the number of pulls that a node remembers.
+const MaxHistory = 100
 
 // The results of a pull.
 const (

@@ -17,14 +17,14 @@ const maxAttestations = 64
 // Docker 29 pulls a platform's attestation, its referrers list and the signatures in that list. Other engines do not
 // need them, and a registry or archive may lack them. They are therefore fetched by a separate task, whose errors
 // neither fail commands nor raise alarms.
-func (g goal) forAttestations() goal {
+func (g target) forAttestations() target {
 	g.attestations = true
 	return g
 }
 
 // fetchAttestations fetches a task's attestations and their referrers on a best-effort basis.
 func (wr *Warmer) fetchAttestations(ctx context.Context, t *task) error {
-	g := t.goal
+	g := t.target
 	if err := wr.allow(ctx, g); err != nil {
 		return err
 	}
@@ -59,7 +59,7 @@ func (wr *Warmer) awaitsAttestations(t *task) bool {
 	if !t.state().content.attested {
 		return false
 	}
-	other := wr.currentTasks()[t.goal.forAttestations()]
+	other := wr.currentTasks()[t.target.forAttestations()]
 	if other == nil {
 		return true
 	}
@@ -68,7 +68,7 @@ func (wr *Warmer) awaitsAttestations(t *task) bool {
 }
 
 // findAttestations reads the index of g, and returns the attestations of the goal's platforms.
-func findAttestations(read manifestReader, g goal) ([]oci.Digest, error) {
+func findAttestations(read manifestReader, g target) ([]oci.Digest, error) {
 	_, raw, err := read(g.image.Digest)
 	if err != nil {
 		return nil, err

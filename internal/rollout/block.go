@@ -35,7 +35,7 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 		return out, err
 	}
 	b := imageapi.Block{Digest: image.Digest, Name: image.ByTag(), Reason: q.Reason, Since: time.Now().UTC()}
-	b.Manifests, err = o.listedBy(ctx, image)
+	b.Manifests, err = o.childManifests(ctx, image)
 	b.Incomplete = err != nil // a manifest that cannot be read must not prevent the block
 	var allRepositories []string
 	if len(b.Manifests) > 0 {
@@ -54,7 +54,7 @@ func (o *Operator) Block(ctx context.Context, q imageapi.Request) (out imageapi.
 	if slices.ContainsFunc(allRepositories, func(name string) bool { return !slices.Contains(b.Repositories, name) }) {
 		b.Incomplete = true
 	}
-	ended := o.plannedWith(ctx, p, b)
+	ended := o.affectedByBlock(ctx, p, b)
 	pins := slices.DeleteFunc(p.sortedPins(), func(pin imageapi.Pin) bool {
 		return !slices.Contains(ended, pin.Name.ByDigest())
 	})
@@ -123,8 +123,8 @@ func (o *Operator) resolveToBlock(ctx context.Context, p *imagePlan, image oci.I
 	return image, err
 }
 
-// listedBy returns the manifests that an index lists, recursively. On error it returns partial results.
-func (o *Operator) listedBy(ctx context.Context, image oci.Image) (found []oci.Digest, _ error) {
+// childManifests returns the manifests that an index lists, recursively. On error it returns partial results.
+func (o *Operator) childManifests(ctx context.Context, image oci.Image) (found []oci.Digest, _ error) {
 	var errs []error
 	for queue := []oci.Digest{image.Digest}; len(queue) > 0; queue = queue[1:] {
 		m, err := o.readAnywhere(ctx, image.At(queue[0]))
@@ -163,8 +163,8 @@ func (o *Operator) readAnywhere(ctx context.Context, image oci.Image) (oci.Manif
 	return oci.ParseManifest(mediaType, raw)
 }
 
-// plannedWith returns digest references for the pinned and warm images that b blocks on at least one platform.
-func (o *Operator) plannedWith(ctx context.Context, p *imagePlan, b imageapi.Block) (found []oci.Image) {
+// affectedByBlock returns digest references for the pinned and warm images that b blocks on at least one platform.
+func (o *Operator) affectedByBlock(ctx context.Context, p *imagePlan, b imageapi.Block) (found []oci.Image) {
 	planned := p.pinnedImages()
 	for _, w := range p.WarmupJobs {
 		planned[w.Image.ByDigest()] = true

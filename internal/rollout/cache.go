@@ -132,7 +132,7 @@ func (c *cache) remove(ctx context.Context, image oci.Image, parts []oci.Digest)
 		if unlinked[d] {
 			c.parts.Images.RemoveRepoLink(image.Repository, d)
 		} else {
-			c.parts.Images.EndPublicAccess(ctx, image.Repository, d)
+			c.parts.Images.RevokePublicAccess(ctx, image.Repository, d)
 		}
 	}
 	var errs []error

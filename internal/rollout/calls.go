@@ -249,7 +249,7 @@ func toStatus(err error) error {
 // fromStatus converts the gRPC error of a call into an error that operators can read.
 func fromStatus(err error) error {
 	s := status.Convert(err)
-	if errors.Is(err, peers.ErrSilent) ||
+	if errors.Is(err, peers.ErrUnresponsive) ||
 		slices.Contains([]codes.Code{codes.Unavailable, codes.DeadlineExceeded, codes.Canceled}, s.Code()) {
 		return errNoResponse
 	}

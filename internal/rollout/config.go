@@ -39,12 +39,12 @@ type Config struct {
 	Copies int
 	// MaxKept limits the total bytes of pinned images, running images and hosted blobs on a server. 0 means no limit.
 	MaxKept int64
-	// Patience is how long a request for a tag waits for the plan before it falls back to this node's copy. Default 2
-	// s.
-	Patience time.Duration
-	// Poll is the interval at which an idle node compares its plan with the version in gossip, and at which the leader
-	// resolves the tags of kept images. Default 1 min.
-	Poll time.Duration
+	// PlanTimeout is how long a request for a tag waits for the plan before it falls back to this node's copy. Default
+	// 2 s.
+	PlanTimeout time.Duration
+	// PollInterval is the interval at which an idle node compares its plan with the version in gossip, and at which the
+	// leader resolves the tags of kept images. Default 1 min.
+	PollInterval time.Duration
 	// OnPush lists the actions to take after a tag is pushed. All matching rules apply. Default: none.
 	OnPush []PushRule
 	// Keep lists the images that stay warm on all hosts while this node leads the catalog. Default: none.
@@ -63,7 +63,8 @@ type PushRule struct {
 // Default returns the default configuration. The caller must set File, Names, Registry and Copies.
 func Default() Config {
 	return Config{
-		Network: hostnet.OS{}, Platform: "linux/" + runtime.GOARCH, Patience: 2 * time.Second, Poll: time.Minute,
+		Network: hostnet.OS{}, Platform: "linux/" + runtime.GOARCH, PlanTimeout: 2 * time.Second,
+		PollInterval: time.Minute,
 	}
 }
 

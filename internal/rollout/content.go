@@ -16,7 +16,7 @@ import (
 const (
 	maxManifests = 1024
 	maxBlobs     = 32 << 10 // a blob counts once per manifest that lists it
-	petabyte     = 1 << 50  // maximum blob size, so that sums of forged sizes cannot overflow
+	maxBlobSize  = 1 << 50  // maximum blob size, so that sums of forged sizes cannot overflow
 )
 
 var errNoPlatform = errors.New("the image is not available for the platform")
@@ -105,7 +105,7 @@ func (c *content) add(read manifestReader, d oci.Digest, platforms []string) ([]
 	c.listed += len(blobs)
 	for _, b := range blobs {
 		if _, seen := c.sizes[b.Digest]; !seen {
-			c.sizes[b.Digest], c.blobs = min(b.Size, petabyte), append(c.blobs, b)
+			c.sizes[b.Digest], c.blobs = min(b.Size, maxBlobSize), append(c.blobs, b)
 		}
 	}
 	return nil, nil
@@ -120,20 +120,20 @@ type indexEntry struct {
 // platformFields holds the platform fields common to index entries and image configurations.
 type platformFields struct{ OS, Architecture, Variant string }
 
-// usualVariants maps each architecture to the variant that engines assume by default.
-var usualVariants = map[string]string{"amd64": "v1", "arm": "v7", "arm64": "v8"}
+// defaultVariants maps each architecture to the variant that engines assume by default.
+var defaultVariants = map[string]string{"amd64": "v1", "arm": "v7", "arm64": "v8"}
 
-// fit rates how well the entry matches a platform: 2 for an exact match, 1 for a fallback, and 0 for no match.
-func (e indexEntry) fit(platform string) int {
+// matchScore rates how well the entry matches a platform: 2 for an exact match, 1 for a fallback, and 0 for no match.
+func (e indexEntry) matchScore(platform string) int {
 	os, rest, _ := strings.Cut(platform, "/")
 	architecture, variant, _ := strings.Cut(rest, "/")
-	isUsual := func(v string) bool { return v == "" || v == usualVariants[architecture] }
+	isDefault := func(v string) bool { return v == "" || v == defaultVariants[architecture] }
 	switch p := e.Platform; {
 	case p == nil:
 		return 1
 	case p.OS != os || p.Architecture != architecture:
 		return 0
-	case p.Variant == variant, isUsual(p.Variant) && isUsual(variant):
+	case p.Variant == variant, isDefault(p.Variant) && isDefault(variant):
 		return 2
 	case variant == "":
 		return 1
@@ -154,13 +154,13 @@ func choosePlatforms(raw []byte, platforms []string) (chosen []oci.Digest, err e
 		}
 	}
 	for _, platform := range platforms {
-		best, fit := oci.Digest{}, 0
+		best, score := oci.Digest{}, 0
 		for _, e := range index.Manifests {
-			if e.fit(platform) > fit {
-				best, fit = e.Digest, e.fit(platform)
+			if e.matchScore(platform) > score {
+				best, score = e.Digest, e.matchScore(platform)
 			}
 		}
-		if fit == 0 {
+		if score == 0 {
 			return chosen, fmt.Errorf("%w %s", errNoPlatform, platform)
 		}
 		chosen = append(chosen, best)
@@ -177,7 +177,7 @@ func checkConfigPlatform(raw []byte, platforms []string) error {
 		return nil
 	}
 	for _, platform := range platforms {
-		if (indexEntry{Platform: &p}).fit(platform) == 0 {
+		if (indexEntry{Platform: &p}).matchScore(platform) == 0 {
 			return fmt.Errorf("%w %s: it was built for %.60s",
 				errNoPlatform, platform, path.Join(p.OS, p.Architecture, p.Variant))
 		}

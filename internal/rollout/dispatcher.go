@@ -22,8 +22,8 @@ import (
 )
 
 const (
-	// p2pengineGoneAfter is how long p2pengine is considered running after its last report.
-	p2pengineGoneAfter = 2 * p2pengineapi.MaxWait
+	// p2pengineReportTTL is how long p2pengine is considered running after its last report.
+	p2pengineReportTTL = 2 * p2pengineapi.MaxWait
 	// tagWait is how long a pin change waits for p2pengine to update the engine's tags.
 	tagWait = 20 * time.Second
 )
@@ -49,7 +49,7 @@ type Dispatcher struct {
 func (d *Dispatcher) lastReport() p2pengineapi.Report {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if time.Since(d.reported) > p2pengineGoneAfter {
+	if time.Since(d.reported) > p2pengineReportTTL {
 		return p2pengineapi.Report{}
 	}
 	return d.report
@@ -88,8 +88,8 @@ func (d *Dispatcher) EngineOrders(ctx context.Context, r p2pengineapi.Report) (o
 	return orders
 }
 
-// EndPolls makes EngineOrders return immediately, so that long polls do not delay a node restart.
-func (d *Dispatcher) EndPolls() {
+// StopPolls makes EngineOrders return immediately, so that long polls do not delay a node restart.
+func (d *Dispatcher) StopPolls() {
 	d.mu.Lock()
 	d.isStopping = true
 	d.mu.Unlock()

@@ -20,12 +20,12 @@ import (
 )
 
 const (
-	// planFresh is the maximum plan age when resolving an unpinned tag. It bounds how long a node can miss a new pin.
-	planFresh = time.Second
-	// quickRead is how long a request for an unpinned tag waits for the plan after a failed read.
-	quickRead = 250 * time.Millisecond
-	// retryRead is the minimum time between a failed read of the plan and the next one.
-	retryRead = 100 * time.Millisecond
+	// planTTL is the maximum plan age when resolving an unpinned tag. It bounds how long a node can miss a new pin.
+	planTTL = time.Second
+	// shortPlanTimeout is how long a request for an unpinned tag waits for the plan after a failed read.
+	shortPlanTimeout = 250 * time.Millisecond
+	// readRetryDelay is the minimum time between a failed read of the plan and the next one.
+	readRetryDelay = 100 * time.Millisecond
 )
 
 // A follower holds this node's copy of the plan, and reads the plan from the catalog when a caller needs a newer one.
@@ -34,23 +34,25 @@ type follower struct {
 	cfg     Config
 	read    func(ctx context.Context, known []byte) (catalog.Plan, error)
 	wanted  chan struct{} // signals that a caller needs a new read
-	renewed chan struct{} // signals that the plan has changed
+	updated chan struct{} // signals that the plan has changed
 
 	saving sync.Mutex
 	saved  *imagePlan // the plan in Config.File
 
 	mu   sync.Mutex
-	last reading
-	// patientUntil is when requests for unpinned tags start to wait only for quickRead. It is zero while reads succeed.
-	patientUntil time.Time
-	// firstPlanBy is the deadline shared by all requests that wait for the first plan. The first such request sets it.
-	firstPlanBy time.Time
-	hasPlan     bool      // a plan was loaded from the leader or Config.File
-	running     time.Time // start time of the read in progress, or zero
+	last readResult
+	// graceUntil is when requests for unpinned tags start to wait only for shortPlanTimeout. It is zero while reads
+	// succeed.
+	graceUntil time.Time
+	// firstPlanDeadline is the deadline shared by all requests that wait for the first plan. The first such request
+	// sets it.
+	firstPlanDeadline time.Time
+	hasPlan           bool      // a plan was loaded from the leader or Config.File
+	readStarted       time.Time // start time of the read in progress, or zero
 }
 
-// A reading is the result of one read of the plan.
-type reading struct {
+// A readResult is the result of one read of the plan.
+type readResult struct {
 	plan  *imagePlan // after an error, the previous plan
 	began time.Time
 	err   error
@@ -68,16 +70,16 @@ func newFollower(cfg Config, read func(context.Context, []byte) (catalog.Plan, e
 	}
 	stored.Hash = nil // the file has no checksum, so the first read must replace it even if the plan has not changed
 	return &follower{
-		cfg: cfg, read: read, wanted: make(chan struct{}, 1), renewed: make(chan struct{}, 1),
-		saved: stored, hasPlan: !stored.isEmpty(), patientUntil: time.Now().Add(cfg.Patience),
-		last: reading{plan: stored, err: errNotRead, next: make(chan struct{})},
+		cfg: cfg, read: read, wanted: make(chan struct{}, 1), updated: make(chan struct{}, 1),
+		saved: stored, hasPlan: !stored.isEmpty(), graceUntil: time.Now().Add(cfg.PlanTimeout),
+		last: readResult{plan: stored, err: errNotRead, next: make(chan struct{})},
 	}
 }
 
 // run reads the plan whenever a caller requests a newer one, until ctx is done. It calls changed before any caller sees
 // a new plan.
 func (f *follower) run(ctx context.Context, changed func(old, now *imagePlan)) {
-	f.expectFarm()
+	f.restartGrace()
 	for {
 		select {
 		case <-ctx.Done():
@@ -85,7 +87,7 @@ func (f *follower) run(ctx context.Context, changed func(old, now *imagePlan)) {
 		case <-f.wanted:
 		}
 		if f.readOnce(ctx, changed) != nil {
-			_ = sleep.For(ctx, retryRead)
+			_ = sleep.For(ctx, readRetryDelay)
 		}
 	}
 }
@@ -95,8 +97,8 @@ func (f *follower) run(ctx context.Context, changed func(old, now *imagePlan)) {
 func (f *follower) readOnce(ctx context.Context, changed func(old, now *imagePlan)) error {
 	f.mu.Lock()
 	old := f.last
-	now := reading{plan: old.plan, began: justAfter(old.began), next: make(chan struct{})}
-	f.running = now.began
+	now := readResult{plan: old.plan, began: justAfter(old.began), next: make(chan struct{})}
+	f.readStarted = now.began
 	f.mu.Unlock()
 
 	found, err := f.read(ctx, old.plan.Hash)
@@ -109,30 +111,30 @@ func (f *follower) readOnce(ctx context.Context, changed func(old, now *imagePla
 	}
 	if now.plan != old.plan {
 		changed(old.plan, now.plan)
-		defer chans.Notify(f.renewed)
+		defer chans.Notify(f.updated)
 	}
 
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if now.succeeded() {
-		f.patientUntil, f.hasPlan = time.Time{}, true
-	} else if f.patientUntil.IsZero() {
-		f.patientUntil = now.began
+		f.graceUntil, f.hasPlan = time.Time{}, true
+	} else if f.graceUntil.IsZero() {
+		f.graceUntil = now.began
 	}
-	f.last, f.running = now, time.Time{}
+	f.last, f.readStarted = now, time.Time{}
 	close(old.next)
 	return err
 }
 
-func (r reading) succeeded() bool { return r.err == nil }
+func (r readResult) succeeded() bool { return r.err == nil }
 
-// expectFarm makes requests for tags wait for the plan again if the last read has failed. Call it when the farm may
+// restartGrace makes requests for tags wait for the plan again if the last read has failed. Call it when the farm may
 // have become reachable.
-func (f *follower) expectFarm() {
+func (f *follower) restartGrace() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if !f.last.succeeded() {
-		f.patientUntil = time.Now().Add(f.cfg.Patience)
+		f.graceUntil = time.Now().Add(f.cfg.PlanTimeout)
 	}
 }
 
@@ -147,8 +149,8 @@ func (f *follower) lacksPlan() bool {
 // the first request arrived.
 func (f *follower) awaitFirstPlan(ctx context.Context, arrived time.Time) {
 	f.mu.Lock()
-	f.firstPlanBy = cmp.Or(f.firstPlanBy, arrived.Add(timing.FirstPlanWait))
-	ctx, cancel := context.WithDeadline(ctx, f.firstPlanBy)
+	f.firstPlanDeadline = cmp.Or(f.firstPlanDeadline, arrived.Add(timing.FirstPlanWait))
+	ctx, cancel := context.WithDeadline(ctx, f.firstPlanDeadline)
 	f.mu.Unlock()
 	defer cancel()
 	for f.lacksPlan() && ctx.Err() == nil {
@@ -157,7 +159,7 @@ func (f *follower) awaitFirstPlan(ctx context.Context, arrived time.Time) {
 }
 
 // latest returns the result of the last read. It does not block.
-func (f *follower) latest() reading {
+func (f *follower) latest() readResult {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.last
@@ -165,9 +167,9 @@ func (f *follower) latest() reading {
 
 // fresh waits for a read that begins after this call, and returns its result. The plan then includes every change that
 // was committed before the call.
-func (f *follower) fresh(ctx context.Context) reading {
+func (f *follower) fresh(ctx context.Context) readResult {
 	f.mu.Lock()
-	after := justAfter(cmp.Or(f.running, f.last.began))
+	after := justAfter(cmp.Or(f.readStarted, f.last.began))
 	f.mu.Unlock()
 	return f.since(ctx, after)
 }
@@ -182,10 +184,10 @@ func justAfter(t time.Time) time.Time {
 
 // since returns the result of a read that began at t or later, and starts one if necessary. If ctx is done first, it
 // returns the last plan with the error of ctx.
-func (f *follower) since(ctx context.Context, t time.Time) reading {
+func (f *follower) since(ctx context.Context, t time.Time) readResult {
 	for {
 		f.mu.Lock()
-		r, running := f.last, f.running
+		r, running := f.last, f.readStarted
 		f.mu.Unlock()
 		if !r.began.Before(t) {
 			return r
@@ -203,28 +205,28 @@ func (f *follower) since(ctx context.Context, t time.Time) reading {
 }
 
 // pinned returns the digest at which a tag is pinned, for a request that arrived at the given time. For a tag that the
-// last plan pins, it always queries the leader. It falls back to the last plan at most Config.Patience after the
+// last plan pins, it always queries the leader. It falls back to the last plan at most Config.PlanTimeout after the
 // arrival.
 func (f *follower) pinned(ctx context.Context, tag oci.Image, arrived time.Time) (oci.Digest, bool) {
 	f.mu.Lock()
-	r, patientUntil := f.last, f.waitLimit(arrived)
+	r, graceUntil := f.last, f.waitDeadline(arrived)
 	f.mu.Unlock()
-	from, deadline := arrived, arrived.Add(f.cfg.Patience)
+	from, deadline := arrived, arrived.Add(f.cfg.PlanTimeout)
 	_, wasPinned := r.plan.Pins[tag]
 	if !wasPinned {
-		from = arrived.Add(-planFresh)
+		from = arrived.Add(-planTTL)
 		if r.succeeded() && !r.began.Before(from) {
 			return oci.Digest{}, false
 		}
-		if patientUntil.Before(deadline) {
-			deadline = patientUntil
+		if graceUntil.Before(deadline) {
+			deadline = graceUntil
 		}
 	}
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	r = f.since(ctx, from)
 	for !r.succeeded() && ctx.Err() == nil {
-		if !wasPinned && !f.isPatient() {
+		if !wasPinned && !f.shouldRetryRead() {
 			break
 		}
 		r = f.since(ctx, r.began.Add(1))
@@ -236,21 +238,21 @@ func (f *follower) pinned(ctx context.Context, tag oci.Image, arrived time.Time)
 	return pin.Name.Digest, ok
 }
 
-// waitLimit returns the deadline until which a request for an unpinned tag waits for the plan. The caller must hold
+// waitDeadline returns the deadline until which a request for an unpinned tag waits for the plan. The caller must hold
 // f.mu.
-func (f *follower) waitLimit(arrived time.Time) time.Time {
-	began := cmp.Or(f.running, arrived)
-	if f.patientUntil.IsZero() {
-		return began.Add(f.cfg.Patience)
+func (f *follower) waitDeadline(arrived time.Time) time.Time {
+	began := cmp.Or(f.readStarted, arrived)
+	if f.graceUntil.IsZero() {
+		return began.Add(f.cfg.PlanTimeout)
 	}
-	return began.Add(max(quickRead, f.patientUntil.Sub(began)))
+	return began.Add(max(shortPlanTimeout, f.graceUntil.Sub(began)))
 }
 
-// isPatient reports whether requests for unpinned tags wait for another read after one has failed.
-func (f *follower) isPatient() bool {
+// shouldRetryRead reports whether requests for unpinned tags wait for another read after one has failed.
+func (f *follower) shouldRetryRead() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.patientUntil.IsZero() || time.Now().Before(f.patientUntil)
+	return f.graceUntil.IsZero() || time.Now().Before(f.graceUntil)
 }
 
 // save atomically writes the last plan to Config.File, unless the file is up to date.

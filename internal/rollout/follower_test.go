@@ -115,7 +115,7 @@ func TestTagsWithoutAPinCostOneReadASecond(t *testing.T) {
 			t.Errorf("900 requests in 9 s cost %d reads; want at most 10", l.requests)
 		}
 		l.set(v1, 0) // nobody tells the follower
-		time.Sleep(planFresh)
+		time.Sleep(planTTL)
 		wantPin(t, f, v1, time.Millisecond)
 	})
 }
@@ -152,7 +152,7 @@ func TestAnOutageDelaysOtherTagsOnlyAtItsStartAndItsEnd(t *testing.T) {
 		f := follow(t, l, t.TempDir())
 		wantPin(t, f, none, time.Millisecond)
 		time.Sleep(time.Minute)
-		l.set(v1, 8500*time.Millisecond) // ends between two requests: one just after it would wait for retryRead
+		l.set(v1, 8500*time.Millisecond) // ends between two requests: one just after it would wait for readRetryDelay
 		wantPin(t, f, none, 2*time.Second)
 		l.set(v1, time.Millisecond)
 		for range 30 {
@@ -166,9 +166,9 @@ func TestAnOutageDelaysOtherTagsOnlyAtItsStartAndItsEnd(t *testing.T) {
 		l.set(v1, time.Millisecond)
 		f = follow(t, l, t.TempDir())
 		time.Sleep(time.Minute)
-		f.expectFarm()
+		f.restartGrace()
 		time.AfterFunc(time.Second, func() { l.set(v1, 0) })
-		wantPin(t, f, v1, time.Second+2*retryRead)
+		wantPin(t, f, v1, time.Second+2*readRetryDelay)
 	})
 }
 

@@ -16,18 +16,19 @@ import (
 )
 
 const (
-	// pinKeys is the key prefix for pin histories, followed by the tag name. Values are JSON arrays, newest first.
-	pinKeys = "pins/"
+	// pinHistoryKeys is the key prefix for pin histories, followed by the tag name. Values are JSON arrays, newest
+	// first.
+	pinHistoryKeys = "pins/"
 	// maxPinHistory is the maximum number of history entries per tag.
 	maxPinHistory = 20
 	// maxPinHistories limits the number of tags with a history to twice the number that the plan can pin.
 	maxPinHistories = 20_000
-	// pinHistoryFor is how long an unpinned tag keeps its history after its last pin.
-	pinHistoryFor = 90 * 24 * time.Hour
+	// pinHistoryTTL is how long an unpinned tag keeps its history after its last pin.
+	pinHistoryTTL = 90 * 24 * time.Hour
 )
 
-// parsePins decodes a tag's pin history. It returns nil if the data is corrupt.
-func parsePins(raw []byte) []imageapi.Push {
+// parsePinHistory decodes a tag's pin history. It returns nil if the data is corrupt.
+func parsePinHistory(raw []byte) []imageapi.Push {
 	var history []imageapi.Push
 	if json.Unmarshal(raw, &history) != nil {
 		return nil
@@ -57,9 +58,9 @@ func recordEngines(v catalog.View, image oci.Image, q change) (actions []catalog
 // histories. A hold is recorded only here, together with the pin that replaces it, so that a failed deployment leaves
 // no entry.
 func recordPin(v catalog.View, pin oci.Image, q change) []catalog.Action {
-	key := pinKeys + pin.ByTag().String()
-	history := parsePins(v.Setting(key))
-	if len(history) == 0 && len(slices.Collect(v.Settings(pinKeys, ""))) >= maxPinHistories {
+	key := pinHistoryKeys + pin.ByTag().String()
+	history := parsePinHistory(v.Setting(key))
+	if len(history) == 0 && len(slices.Collect(v.Settings(pinHistoryKeys, ""))) >= maxPinHistories {
 		return nil
 	}
 	if held, isHeld := heldPin(v, pin); isHeld {
@@ -88,13 +89,13 @@ func withPin(v catalog.View, history []imageapi.Push, pin oci.Image, q change) [
 	return history
 }
 
-// oldPinHistories returns the keys of the histories that have outlived pinHistoryFor.
+// oldPinHistories returns the keys of the histories that have outlived pinHistoryTTL.
 func oldPinHistories(v catalog.View) (keys []string) {
-	for s := range v.Settings(pinKeys, "") {
-		if _, pinned := v.Pin(strings.TrimPrefix(s.Key, pinKeys)); pinned {
+	for s := range v.Settings(pinHistoryKeys, "") {
+		if _, pinned := v.Pin(strings.TrimPrefix(s.Key, pinHistoryKeys)); pinned {
 			continue
 		}
-		if history := parsePins(s.Value); len(history) == 0 || time.Since(history[0].Time) > pinHistoryFor {
+		if history := parsePinHistory(s.Value); len(history) == 0 || time.Since(history[0].Time) > pinHistoryTTL {
 			keys = append(keys, s.Key)
 		}
 	}
@@ -116,11 +117,11 @@ func (o *Operator) History(ctx context.Context, q imageapi.Request) (out imageap
 
 // history returns the pins and pushes of a tag, newest first. It returns oci.ErrNotFound if there are none.
 func (o *Operator) history(ctx context.Context, p *imagePlan, tag oci.Image) ([]imageapi.Push, error) {
-	raw, err := o.parts.Catalog.Setting(ctx, pinKeys+tag.String(), false)
+	raw, err := o.parts.Catalog.Setting(ctx, pinHistoryKeys+tag.String(), false)
 	if err != nil {
 		return nil, err
 	}
-	history := parsePins(raw)
+	history := parsePinHistory(raw)
 	if o.kindOf(tag) == imageapi.Hosted {
 		pushes, err := o.parts.Hosted.History(ctx, tag)
 		if err != nil && !errors.Is(err, oci.ErrNotFound) {

@@ -19,8 +19,8 @@ import (
 // a hold is not recorded in the history, does not update engine tags, and expires without a warning.
 
 const (
-	holdFor    = time.Minute
-	renewEvery = holdFor / 4
+	holdTTL       = time.Minute
+	renewInterval = holdTTL / 4
 )
 
 func holdKey(tag oci.Image) string { return state.WarmKeys + tag.ByTag().String() + " hold" }
@@ -45,7 +45,7 @@ func heldPin(v catalog.View, tag oci.Image) (catalog.Pin, bool) {
 // holdActions returns the actions that create or renew a hold. The marker is written first, so that no node sees the
 // pin without it.
 func holdActions(image oci.Image, shared bool) []catalog.Action {
-	mark := warmupJob{Image: image, Until: time.Now().Add(holdFor).UTC(), Hold: true, Shared: shared}
+	mark := warmupJob{Image: image, Until: time.Now().Add(holdTTL).UTC(), Hold: true, Shared: shared}
 	return []catalog.Action{
 		mark.store(mark.key()),
 		catalog.PutPin{Name: image.ByTag().String(), Digest: image.Digest, Until: mark.Until},
@@ -65,15 +65,15 @@ func unmarkHold(v catalog.View, tag oci.Image) []catalog.Action {
 func renewals(v catalog.View, pins []oci.Image) (actions []catalog.Action) {
 	for _, image := range pins {
 		pin, isHeld := heldPin(v, image)
-		endsSoon := !pin.Until.IsZero() && time.Until(pin.Until) <= holdFor-renewEvery
-		if pin.Digest != image.Digest || !endsSoon {
+		expiresSoon := !pin.Until.IsZero() && time.Until(pin.Until) <= holdTTL-renewInterval
+		if pin.Digest != image.Digest || !expiresSoon {
 			continue
 		}
 		if isHeld {
 			actions = append(actions, holdActions(image, holdMarker(v, image).Shared)...)
 		} else {
 			actions = append(actions,
-				catalog.PutPin{Name: pin.Name, Digest: pin.Digest, Until: time.Now().Add(holdFor).UTC()})
+				catalog.PutPin{Name: pin.Name, Digest: pin.Digest, Until: time.Now().Add(holdTTL).UTC()})
 		}
 	}
 	return actions
@@ -91,16 +91,16 @@ func releases(v catalog.View, images []oci.Image) (actions []catalog.Action) {
 			actions = append(actions, catalog.Unpin{Name: pin.Name}, catalog.SetSetting{Key: holdKey(image)})
 		}
 		if pin.Digest != image.Digest {
-			actions = append(actions, endWarmupJobs(v, image)...)
+			actions = append(actions, deleteWarmupJobs(v, image)...)
 		}
 	}
 	return actions
 }
 
-// endWarmupJobs returns the actions that delete the warm-up jobs of a digest that its tag no longer uses, so that new
-// hosts do not fetch it. The jobs remain if another tag is pinned to the digest. Jobs that belong to keep rules are
+// deleteWarmupJobs returns the actions that delete the warm-up jobs of a digest that its tag no longer uses, so that
+// new hosts do not fetch it. The jobs remain if another tag is pinned to the digest. Jobs that belong to keep rules are
 // left to keepRuleSet.sync.
-func endWarmupJobs(v catalog.View, image oci.Image) (actions []catalog.Action) {
+func deleteWarmupJobs(v catalog.View, image oci.Image) (actions []catalog.Action) {
 	for pin := range v.Pins() {
 		name, err := oci.ParseImage(pin.Name)
 		if err == nil && name.Tag != image.Tag && name.At(pin.Digest).ByDigest() == image.ByDigest() {
@@ -144,15 +144,15 @@ func (o *Operator) hold(ctx context.Context, images []oci.Image, user string) er
 	return err
 }
 
-// renewMeanwhile renews pins in the background, at least once, until the caller calls stop. It skips pins whose tags
+// startRenewing renews pins in the background, at least once, until the caller calls stop. It skips pins whose tags
 // are not among images. It ignores errors, because the leader rejects the switch if a hold has expired.
-func (o *Operator) renewMeanwhile(ctx context.Context, images, pins []oci.Image) (stop func()) {
+func (o *Operator) startRenewing(ctx context.Context, images, pins []oci.Image) (stop func()) {
 	known := o.follower.latest().plan.Pins
 	pins = slices.DeleteFunc(slices.Clone(pins), func(pin oci.Image) bool {
 		// The deployer's permissions were checked only for images; see Repositories.
 		isOwn := slices.ContainsFunc(images, func(i oci.Image) bool { return i.ByTag() == pin.ByTag() })
-		isEndless := known[pin.ByTag()] == imageapi.Pin{Name: pin}
-		return !isOwn || isEndless
+		neverExpires := known[pin.ByTag()] == imageapi.Pin{Name: pin}
+		return !isOwn || neverExpires
 	})
 	if len(pins) == 0 {
 		return func() {}
@@ -165,7 +165,7 @@ func (o *Operator) renewMeanwhile(ctx context.Context, images, pins []oci.Image)
 			select {
 			case <-done:
 				return
-			case <-time.After(renewEvery):
+			case <-time.After(renewInterval):
 			}
 		}
 	})
@@ -188,7 +188,7 @@ func (o *Operator) Release(ctx context.Context, q imageapi.Request) (imageapi.Re
 // release removes the holds on tags. Other members need no notification, because they query the leader on every request
 // for a pinned tag.
 func (o *Operator) release(ctx context.Context, tags []oci.Image) error {
-	ctx, cancel := context.WithTimeout(ctx, holdFor)
+	ctx, cancel := context.WithTimeout(ctx, holdTTL)
 	defer cancel()
 	if _, err := o.commit(ctx, change{Kind: changeRelease, Images: tags}); err != nil {
 		return err

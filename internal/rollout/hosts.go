@@ -25,12 +25,12 @@ type selector struct {
 
 // CheckHosts returns an error if text is not a valid value for imageapi.Request.Hosts.
 func CheckHosts(text string) error {
-	_, err := shareIn(text)
+	_, err := parseShare(text)
 	return err
 }
 
-// shareIn returns the fraction of hosts that text selects, above 0 and up to 1, or 0 if text is a list of names.
-func shareIn(text string) (float64, error) {
+// parseShare returns the fraction of hosts that text selects, above 0 and up to 1, or 0 if text is a list of names.
+func parseShare(text string) (float64, error) {
 	if text == "" || text == allHosts {
 		return 1, nil
 	}
@@ -52,7 +52,7 @@ func parallelLimit(text string, hosts int) (int, error) {
 	if n, err := strconv.Atoi(text); err == nil && n > 0 {
 		return n, nil
 	}
-	share, err := shareIn(text)
+	share, err := parseShare(text)
 	if err != nil || share == 0 {
 		return 0, fmt.Errorf("%w --parallel value %.80q: expected a positive number or a percentage such as 25%%",
 			imageapi.ErrInvalid, text)
@@ -72,8 +72,8 @@ func roundUp(x float64) int {
 // none.
 func joinHosts(a, b string) string {
 	const maxBytes = 2048 // one setting stores up to maxPinHistory selectors
-	shareA, _ := shareIn(a)
-	shareB, _ := shareIn(b)
+	shareA, _ := parseShare(a)
+	shareB, _ := parseShare(b)
 	joined := allHosts
 	switch {
 	case a == "":
@@ -94,7 +94,7 @@ func joinHosts(a, b string) string {
 // newSelector returns the selector for text in a farm with these members. A percentage refers to the live members and
 // is rounded up. It returns imageapi.ErrInvalid for a name or zone that matches no member.
 func newSelector(text string, members []member.Member) (selector, error) {
-	share, err := shareIn(text)
+	share, err := parseShare(text)
 	switch {
 	case err != nil:
 		return selector{}, err
@@ -125,11 +125,11 @@ func (s selector) selects(m member.Member) bool {
 		return xxhash.Sum64String(m.ID) <= s.MaxHash
 	}
 	terms := strings.Split(s.Text, ",")
-	return s.names(m) || slices.Contains(terms, "zone="+m.Zone) || slices.Contains(terms, "role="+m.Role())
+	return s.selectsByName(m) || slices.Contains(terms, "zone="+m.Zone) || slices.Contains(terms, "role="+m.Role())
 }
 
-// names reports whether the selector lists m by its name or ID.
-func (s selector) names(m member.Member) bool {
+// selectsByName reports whether the selector lists m by its name or ID.
+func (s selector) selectsByName(m member.Member) bool {
 	names := strings.Split(s.Text, ",")
 	return slices.Contains(names, m.ID) || slices.Contains(names, m.Name)
 }

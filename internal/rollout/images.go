@@ -96,7 +96,10 @@ func (f filter) apply(images []imageapi.Image) []imageapi.Image {
 // for hosted ones. An empty kind matches all.
 func (o *Operator) list(ctx context.Context, p *imagePlan, kind string, f filter) (imageapi.Result, error) {
 	q := f.encode()
-	all := inventory{names: map[oci.Image]bool{}, pinned: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
+	all := inventory{
+		names: map[oci.Image]bool{}, pinned: map[oci.Image]bool{},
+		byDigest: map[oci.Digest]imageapi.Image{},
+	}
 	all.kinds = map[oci.Image]string{}
 	// An operator may pin a listed tag, so trust only tags reported by servers. The role table enforces this for
 	// ListTagged.
@@ -152,7 +155,7 @@ func withoutTags(images []imageapi.Image) []imageapi.Image {
 // An inventory combines the lists of several nodes.
 type inventory struct {
 	names     map[oci.Image]bool
-	facts     map[oci.Digest]imageapi.Image
+	byDigest  map[oci.Digest]imageapi.Image
 	pinned    map[oci.Image]bool
 	kinds     map[oci.Image]string // from the catalog, keyed by digest reference
 	truncated bool
@@ -167,7 +170,7 @@ func (v *inventory) add(node string, images []imageapi.Image) {
 		if i.Name.Digest.IsZero() {
 			continue
 		}
-		f := v.facts[i.Name.Digest]
+		f := v.byDigest[i.Name.Digest]
 		larger := cmp.Or(cmp.Compare(i.Bytes, f.Bytes), cmp.Compare(i.SharedBytes, f.SharedBytes)) > 0
 		fromCatalog := node == "" && i.Bytes > 0
 		if larger || fromCatalog {
@@ -181,7 +184,7 @@ func (v *inventory) add(node string, images []imageapi.Image) {
 			receives[i.Name.Digest] = true
 			f.Receiving++
 		}
-		v.names[i.Name], v.facts[i.Name.Digest] = true, f
+		v.names[i.Name], v.byDigest[i.Name.Digest] = true, f
 	}
 }
 
@@ -194,7 +197,7 @@ func (v *inventory) images() []imageapi.Image {
 	}
 	var images []imageapi.Image
 	for name := range v.names {
-		i := v.facts[name.Digest]
+		i := v.byDigest[name.Digest]
 		i.Name, i.Kind = name, v.kinds[name.ByDigest()]
 		if i.Bytes > 0 || v.pinned[name] { // otherwise only the tag is cached
 			images = append(images, i)

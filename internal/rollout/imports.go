@@ -12,8 +12,8 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/archive"
 )
 
-// maxTagsAtOnce is the maximum number of imported tags per request to the leader.
-const maxTagsAtOnce = 5000
+// maxTagsPerRequest is the maximum number of imported tags per request to the leader.
+const maxTagsPerRequest = 5000
 
 // parseImported parses the name of an image in an archive. It rejects a short digest.
 func (o *Operator) parseImported(text string) (oci.Image, error) {
@@ -56,14 +56,14 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 		if out.Replaced, err = o.replacements(ctx, names); err != nil || options.Replace {
 			return err
 		}
-		return refuseReplacements(out.Replaced)
+		return checkReplacements(out.Replaced)
 	}
 	names, err := im.Run(ctx, r)
 	if err != nil {
 		return out, err
 	}
 	// Finish even if the client disconnects, because half of the tags may already be set.
-	failed, err := o.nameImported(context.WithoutCancel(ctx), names, options.Replace)
+	failed, err := o.tagImported(context.WithoutCancel(ctx), names, options.Replace)
 	if err != nil {
 		return out, err
 	}
@@ -74,9 +74,9 @@ func (o *Operator) Import(ctx context.Context, options imageapi.Import, r io.Rea
 	return out, nil
 }
 
-// nameImported sets the tags in names and pins the upstream tags. It returns the members that failed to store the new
+// tagImported sets the tags in names and pins the upstream tags. It returns the members that failed to store the new
 // plan.
-func (o *Operator) nameImported(ctx context.Context, names []oci.Image, replace bool) ([]imageapi.Host, error) {
+func (o *Operator) tagImported(ctx context.Context, names []oci.Image, replace bool) ([]imageapi.Host, error) {
 	var tags, pins []oci.Image
 	changesPlan := replace // replacing a hosted tag also moves its pin
 	for _, name := range names {
@@ -90,7 +90,7 @@ func (o *Operator) nameImported(ctx context.Context, names []oci.Image, replace 
 			pins = append(pins, name)
 		}
 	}
-	for some := range slices.Chunk(tags, maxTagsAtOnce) {
+	for some := range slices.Chunk(tags, maxTagsPerRequest) {
 		q := change{Kind: changeSetTags, Images: some, Replace: replace}
 		if _, err := o.commit(ctx, q); err != nil {
 			return nil, err

@@ -242,7 +242,7 @@ func (o *Operator) resolveKeepRule(
 		return image, err
 	}
 	if o.kindOf(image) == imageapi.Hosted {
-		return image, o.checkParts(ctx, image.Repository, image.Digest)
+		return image, o.checkPushLimits(ctx, image.Repository, image.Digest)
 	}
 	return image, nil
 }
@@ -261,7 +261,7 @@ func (o *Operator) checkUsable(ctx context.Context, image oci.Image, w warmupJob
 // followKeepRules periodically refreshes the keep rules while this node leads the catalog. On a server, it blocks until
 // ctx is done.
 func (o *Operator) followKeepRules(ctx context.Context) {
-	for o.parts.Members.Self().Server && sleep.For(ctx, o.cfg.Poll) == nil {
+	for o.parts.Members.Self().Server && sleep.For(ctx, o.cfg.PollInterval) == nil {
 		var failed map[string]error
 		if o.parts.Catalog.Status().Leader == o.parts.Members.Self().ID {
 			failed = o.refreshKeepRules(ctx)

@@ -21,7 +21,7 @@ type change struct {
 	Images    []oci.Image
 	Node      string // ID of the node that received the command
 	User      string
-	For       time.Duration // 0 means no expiry
+	Duration  time.Duration // 0 means no expiry
 	IfPinned  []oci.Image
 	Hosts     selector
 	Platforms []string
@@ -144,25 +144,25 @@ func (l *leader) decideImage(v catalog.View, q change, image oci.Image) ([]catal
 			return nil, err
 		}
 	}
-	put := catalog.PutPin{Name: name, Digest: image.Digest, Until: q.end()}
+	put := catalog.PutPin{Name: name, Digest: image.Digest, Until: q.expiry()}
 	actions := slices.Concat([]catalog.Action{put}, unmarkHold(v, image), recordPin(v, image, q))
 	if pinned && old.Digest != image.Digest {
-		actions = append(actions, endWarmupJobs(v, image.At(old.Digest))...)
+		actions = append(actions, deleteWarmupJobs(v, image.At(old.Digest))...)
 	}
 	return actions, nil
 }
 
-// end returns when the change expires if it begins now, or the zero time if it never does.
-func (q change) end() time.Time {
-	if q.For <= 0 {
+// expiry returns when the change expires if it begins now, or the zero time if it never does.
+func (q change) expiry() time.Time {
+	if q.Duration <= 0 {
 		return time.Time{}
 	}
-	return time.Now().Add(q.For).UTC()
+	return time.Now().Add(q.Duration).UTC()
 }
 
 func (q change) warmupJob(image oci.Image) warmupJob {
 	return warmupJob{
-		Image: image, Hosts: q.Hosts, Platforms: q.Platforms, Since: time.Now().UTC(), Until: q.end(),
+		Image: image, Hosts: q.Hosts, Platforms: q.Platforms, Since: time.Now().UTC(), Until: q.expiry(),
 		Automatic: q.Automatic, Engine: q.Engine, Parallel: q.Parallel,
 	}
 }

@@ -27,13 +27,13 @@ func (o *Operator) parseName(text string) (image oci.Image, short string, err er
 		host, _, _ := strings.Cut(address, ":")
 		return host == "localhost" || strings.HasPrefix(host, "127.") || address == o.cfg.Registry
 	}
-	whole := text
+	full := text
 	if m := withShortDigest.FindStringSubmatch(text); m != nil {
 		// A placeholder digest keeps the tag from defaulting to "latest".
-		whole, short = m[1]+"@"+oci.FromBytes(oci.SHA256, nil).String(), m[2]+m[3]
+		full, short = m[1]+"@"+oci.FromBytes(oci.SHA256, nil).String(), m[2]+m[3]
 	}
-	if image, err = names.Image(whole); err != nil {
-		if _, digest, found := strings.Cut(whole, "@"); found && len(digest) < len("sha256:123456") {
+	if image, err = names.Image(full); err != nil {
+		if _, digest, found := strings.Cut(full, "@"); found && len(digest) < len("sha256:123456") {
 			err = errors.New("a digest must have at least six hex digits")
 		}
 		return image, "", fmt.Errorf("%w image %.200q: %w", imageapi.ErrInvalid, text, err)
@@ -120,8 +120,8 @@ func (o *Operator) knownDigests(ctx context.Context, image oci.Image) (map[oci.D
 			known[b.Digest] = true
 		}
 	}
-	for s := range o.parts.Catalog.Local().Settings(pinKeys+image.Repository.String()+":", "") {
-		for _, pin := range parsePins(s.Value) {
+	for s := range o.parts.Catalog.Local().Settings(pinHistoryKeys+image.Repository.String()+":", "") {
+		for _, pin := range parsePinHistory(s.Value) {
 			known[pin.Digest] = true
 		}
 	}

@@ -29,11 +29,11 @@ const (
 	// all warm images.
 	maxPushBytes = 256 << 10
 
-	pushWarmFor    = 2 * time.Hour    // how long a pushed image stays warm
-	pushWait       = 10 * time.Minute // how long a webhook waits for the hosts
-	failedWait     = 30 * time.Second // how long it waits for hosts that report errors
-	webhookTimeout = 10 * time.Second // per attempt
-	webhookTries   = 5
+	pushWarmTTL        = 2 * time.Hour    // how long a pushed image stays warm
+	pushWait           = 10 * time.Minute // how long a webhook waits for the hosts
+	failedWait         = 30 * time.Second // how long it waits for hosts that report errors
+	webhookTimeout     = 10 * time.Second // per attempt
+	maxWebhookAttempts = 5
 )
 
 // A push is the body of a webhook request.
@@ -100,11 +100,11 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 	if p.rule.Warm == "" {
 		return nil
 	}
-	if err := o.checkParts(ctx, p.repo, p.Digest); err != nil {
+	if err := o.checkPushLimits(ctx, p.repo, p.Digest); err != nil {
 		return err
 	}
 	q := imageapi.Request{
-		Images: []string{p.Repository + "@" + p.Digest.String()}, Hosts: p.rule.Warm, Seconds: pushWarmFor.Seconds(),
+		Images: []string{p.Repository + "@" + p.Digest.String()}, Hosts: p.rule.Warm, Seconds: pushWarmTTL.Seconds(),
 		Extend: true,
 	}
 	r, err := o.warm(ctx, q, true)
@@ -122,9 +122,9 @@ func (o *Operator) warmPushed(ctx context.Context, p *push) error {
 	return err
 }
 
-// checkParts limits the work that a pushed image can cause on every host. It returns oci.ErrTooLarge when the image d
-// exceeds maxPushParts or maxPushBytes.
-func (o *Operator) checkParts(ctx context.Context, repo oci.Repository, d oci.Digest) error {
+// checkPushLimits limits the work that a pushed image can cause on every host. It returns oci.ErrTooLarge when the
+// image d exceeds maxPushParts or maxPushBytes.
+func (o *Operator) checkPushLimits(ctx context.Context, repo oci.Repository, d oci.Digest) error {
 	parts, size := 1, 0
 	for queue := []oci.Digest{d}; len(queue) > 0; queue = queue[1:] {
 		mediaType, raw, err := o.parts.Images.Manifest(ctx, repo, queue[0])
@@ -149,8 +149,8 @@ func (o *Operator) checkParts(ctx context.Context, repo oci.Repository, d oci.Di
 	return nil
 }
 
-// callWebhook posts p to the webhook of its rule, if there is one, in up to webhookTries attempts. The error omits the
-// URL, which may contain a secret.
+// callWebhook posts p to the webhook of its rule, if there is one, in up to maxWebhookAttempts attempts. The error
+// omits the URL, which may contain a secret.
 func (o *Operator) callWebhook(ctx context.Context, p push) error {
 	if p.rule.Webhook == "" {
 		return nil
@@ -187,7 +187,7 @@ func (o *Operator) callWebhook(ctx context.Context, p push) error {
 			err = fmt.Errorf("the webhook returned status %d", r.StatusCode)
 		}
 		return r.StatusCode, err
-	}, backoff.WithMaxTries(webhookTries))
+	}, backoff.WithMaxTries(maxWebhookAttempts))
 	if failed, ok := errors.AsType[*url.Error](err); ok {
 		return fmt.Errorf("call the webhook: %w", failed.Err)
 	}

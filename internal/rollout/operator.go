@@ -171,7 +171,7 @@ func (o *Operator) served(ctx context.Context, p *imagePlan, image oci.Image, fo
 }
 
 // notFound returns oci.ErrNotFound for a farm-wide search. If any hosts failed, the error identifies the first and also
-// wraps imageapi.ErrNoAnswer.
+// wraps imageapi.ErrNoResponse.
 func (o *Operator) notFound(failed []imageapi.Host) error {
 	if len(failed) == 0 {
 		return oci.ErrNotFound
@@ -180,7 +180,7 @@ func (o *Operator) notFound(failed []imageapi.Host) error {
 	if len(failed) > 1 {
 		hosts += fmt.Sprintf(" and %d more", len(failed)-1)
 	}
-	return fmt.Errorf("%w: %s; the image was %w on the other hosts", imageapi.ErrNoAnswer, hosts, oci.ErrNotFound)
+	return fmt.Errorf("%w: %s; the image was %w on the other hosts", imageapi.ErrNoResponse, hosts, oci.ErrNotFound)
 }
 
 // describe returns a result with the images and their pins. It fills in fields derived from the names and the plan.
@@ -241,12 +241,12 @@ func (o *Operator) publish(ctx context.Context, q change) (imageapi.Result, erro
 	synced := invokeAll(ctx, o.client, o.members(nil), callSync, &rolloutpb.SyncRequest{Images: oci.Strings(q.Images)})
 	failed := failures(synced)
 	if len(failed) > 0 {
-		_ = sleep.For(ctx, planFresh-time.Since(changed))
+		_ = sleep.For(ctx, planTTL-time.Since(changed))
 	}
 	out := o.describe(withNames(q.Images)...)
 	out.Failed, out.Engines = failed, engines(synced)
 	for i, image := range out.Images {
-		out.Images[i].Private = o.parts.Images.NeedsLogin(ctx, image.Name)
+		out.Images[i].Private = o.parts.Images.NeedsCredentials(ctx, image.Name)
 		out.Images[i].Bearer = o.cfg.Bearer && image.Name.Repository.Upstream == o.cfg.Names.Default
 	}
 	return out, nil
@@ -260,7 +260,7 @@ func (o *Operator) Pin(ctx context.Context, q imageapi.Request) (imageapi.Result
 	if err != nil {
 		return imageapi.Result{}, err
 	}
-	defer o.renewMeanwhile(ctx, images, q.IfPinned)()
+	defer o.startRenewing(ctx, images, q.IfPinned)()
 	for i, image := range images {
 		if image, err = o.served(ctx, p, image, true); err == nil || errors.Is(err, oci.ErrNotFound) {
 			images[i], err = o.current(ctx, image)
@@ -270,7 +270,7 @@ func (o *Operator) Pin(ctx context.Context, q imageapi.Request) (imageapi.Result
 		}
 	}
 	return o.publish(ctx,
-		change{Kind: changePin, Images: images, For: seconds(q.Seconds), IfPinned: q.IfPinned, User: q.User})
+		change{Kind: changePin, Images: images, Duration: seconds(q.Seconds), IfPinned: q.IfPinned, User: q.User})
 }
 
 // Unpin removes the pins on the tags in q.Images. It returns oci.ErrNotFound if a tag is not pinned.

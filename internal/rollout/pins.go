@@ -18,8 +18,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// alarmFor is how long an alarm lasts after a failed pull of a pinned image.
-const alarmFor = 5 * time.Minute
+// alarmTTL is how long an alarm lasts after a failed pull of a pinned image.
+const alarmTTL = 5 * time.Minute
 
 // PinsParts holds the dependencies of Pins. All are required.
 type PinsParts struct {
@@ -56,7 +56,7 @@ func NewPins(cfg Config, parts PinsParts, log *slog.Logger) *Pins {
 }
 
 // Pinned returns the digest at which a tag is pinned, and false if it is not pinned. It may wait for the leader for up
-// to Config.Patience, or timing.FirstPlanWait on a new node. It implements mirror.Pins.
+// to Config.PlanTimeout, or timing.FirstPlanWait on a new node. It implements mirror.Pins.
 func (p *Pins) Pinned(ctx context.Context, repo oci.Repository, tag string) (oci.Digest, bool) {
 	name, arrived := oci.Image{Repository: repo, Tag: tag}, cmp.Or(auth.CallerOf(ctx).Arrived, time.Now())
 	if p.follower.lacksPlan() && p.deps.Joined(ctx) == nil && p.isPlanAnnounced() {
@@ -91,15 +91,15 @@ func (p *Pins) NextPinEnd() (next imageapi.PinEnd) {
 // AwaitPlan waits for the plan if this node has just started or reconnected, and expects the farm to respond. It
 // implements mirror.Blocks.
 func (p *Pins) AwaitPlan(ctx context.Context) {
-	if !p.follower.latest().succeeded() && p.follower.isPatient() {
+	if !p.follower.latest().succeeded() && p.follower.shouldRetryRead() {
 		p.Pinned(ctx, oci.Repository{}, "")
 	}
 }
 
 // HasImports reports whether an upstream repository has imported images. If patient is set, it calls AwaitPlan first,
 // so that a new host does not send its first pull by digest to the upstream.
-func (p *Pins) HasImports(ctx context.Context, repo oci.Repository, patient bool) bool {
-	if patient {
+func (p *Pins) HasImports(ctx context.Context, repo oci.Repository, wait bool) bool {
+	if wait {
 		p.AwaitPlan(ctx)
 	}
 	return p.follower.latest().plan.hasImports(repo)
@@ -171,9 +171,9 @@ func (p *Pins) isPartOf(image, d oci.Digest) bool {
 // PullFailed implements mirror.Pins. It raises an alarm if d belongs to a pinned image, unless err is an authentication
 // or authorization error.
 func (p *Pins) PullFailed(repo oci.Repository, d oci.Digest, err error) {
-	_, lacksLogin := errors.AsType[*auth.UnauthorizedError](err)
-	_, lacksRight := errors.AsType[*auth.DeniedError](err)
-	if lacksLogin || lacksRight {
+	_, isUnauthorized := errors.AsType[*auth.UnauthorizedError](err)
+	_, isDenied := errors.AsType[*auth.DeniedError](err)
+	if isUnauthorized || isDenied {
 		return
 	}
 	for _, pin := range p.follower.latest().plan.Pins {
@@ -196,7 +196,7 @@ func (p *Pins) alarms() (alarms []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for name, at := range p.failures {
-		if time.Since(at) > alarmFor || r.plan.Pins[name.ByTag()].Name != name {
+		if time.Since(at) > alarmTTL || r.plan.Pins[name.ByTag()].Name != name {
 			delete(p.failures, name)
 			continue
 		}

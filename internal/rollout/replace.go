@@ -47,9 +47,9 @@ func (o *Operator) replacements(ctx context.Context, names []oci.Image) (found [
 	return found, nil
 }
 
-// refuseReplacements returns imageapi.ErrRefused with a list of all replacements if one of them moves a pinned or
+// checkReplacements returns imageapi.ErrRefused with a list of all replacements if one of them moves a pinned or
 // hosted tag, and nil otherwise.
-func refuseReplacements(all []imageapi.Replacement) error {
+func checkReplacements(all []imageapi.Replacement) error {
 	var texts []string
 	isProtected := false
 	for _, r := range all {

@@ -10,49 +10,49 @@ import (
 )
 
 const (
-	// runningFor is how long an image counts as running after a host has reported it. That also keeps it available for
+	// runningTTL is how long an image counts as running after a host has reported it. That also keeps it available for
 	// a rollback.
-	runningFor = 24 * time.Hour
-	// reportEvery is the interval at which a host reports a running image again, and the leader rewrites its record.
-	reportEvery = runningFor / 4
+	runningTTL = 24 * time.Hour
+	// reportInterval is the interval at which a host reports a running image again, and the leader rewrites its record.
+	reportInterval = runningTTL / 4
 	// maxRunning limits the running-image records in the catalog. maxReported limits the images per call.
 	maxRunning, maxReported = 4096, 256
 )
 
-// A running identifies an image that containers are using on a given platform. The catalog stores it as a setting whose
-// value is the expiry time.
-type running struct {
+// A runningImage identifies an image that containers are using on a given platform. The catalog stores it as a setting
+// whose value is the expiry time.
+type runningImage struct {
 	image    oci.Image // without a tag
 	platform string
 }
 
-func (r running) key() string { return state.RunningKeys + r.image.String() + " " + r.platform }
+func (r runningImage) key() string { return state.RunningKeys + r.image.String() + " " + r.platform }
 
 // runningImages returns the records of running images with their expiry times.
-func runningImages(v catalog.View) map[running]time.Time {
-	all := map[running]time.Time{}
+func runningImages(v catalog.View) map[runningImage]time.Time {
+	all := map[runningImage]time.Time{}
 	for s := range v.Settings(state.RunningKeys, "") {
 		name, platform, _ := strings.Cut(strings.TrimPrefix(s.Key, state.RunningKeys), " ")
 		image, nameErr := oci.ParseImage(name)
 		until, timeErr := time.Parse(time.RFC3339, string(s.Value))
 		if nameErr == nil && timeErr == nil {
-			all[running{image, platform}] = until
+			all[runningImage{image, platform}] = until
 		}
 	}
 	return all
 }
 
 // renewRunning returns the actions that record images as running on a platform. It skips images whose record is younger
-// than reportEvery, and new ones beyond maxRunning.
+// than reportInterval, and new ones beyond maxRunning.
 func renewRunning(v catalog.View, images []oci.Image, platform string) (actions []catalog.Action) {
-	all, until := runningImages(v), time.Now().Add(runningFor)
+	all, until := runningImages(v), time.Now().Add(runningTTL)
 	for _, image := range images {
-		r := running{image.ByDigest(), platform}
+		r := runningImage{image.ByDigest(), platform}
 		old, exists := all[r]
 		hasSpace := exists || len(all) < maxRunning
 		do := catalog.SetSetting{Key: r.key(), Value: []byte(until.UTC().Format(time.RFC3339))}
 		isValid := !image.Digest.IsZero() && catalog.Command{Do: do}.Check() == nil
-		if hasSpace && isValid && until.Sub(old) > reportEvery {
+		if hasSpace && isValid && until.Sub(old) > reportInterval {
 			actions, all[r] = append(actions, do), until
 		}
 	}

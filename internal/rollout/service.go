@@ -17,13 +17,13 @@ import (
 )
 
 const (
-	// retryPoll replaces Config.Poll while the catalog is unavailable.
-	retryPoll = 2 * time.Second
-	// retryPollPerMember replaces retryPoll in a large farm, so that idle nodes do not overload servers during an
-	// election.
-	retryPollPerMember = 5 * time.Millisecond
-	// announcedPlanAge is how long a node trusts gossip that the plan is unchanged. Any member can forge gossip.
-	announcedPlanAge = time.Hour
+	// retryInterval replaces Config.PollInterval while the catalog is unavailable.
+	retryInterval = 2 * time.Second
+	// retryIntervalPerMember replaces retryInterval in a large farm, so that idle nodes do not overload servers during
+	// an election.
+	retryIntervalPerMember = 5 * time.Millisecond
+	// announcedPlanTTL is how long a node trusts gossip that the plan is unchanged. Any member can forge gossip.
+	announcedPlanTTL = time.Hour
 )
 
 // A Service makes this node follow the plan. It connects the parts of this package and runs their background work.
@@ -67,9 +67,9 @@ func (s *Service) Run(ctx context.Context) error {
 	work.Go(func() { pulls.run(ctx) })
 	work.Go(func() { s.reportRunning(ctx) })
 	for {
-		next := s.cfg.Poll
+		next := s.cfg.PollInterval
 		if r := s.follower.since(ctx, time.Now().Add(-s.maxPlanAge())); !r.succeeded() {
-			next = min(next, max(retryPoll, time.Duration(s.alive.Load())*retryPollPerMember))
+			next = min(next, max(retryInterval, time.Duration(s.alive.Load())*retryIntervalPerMember))
 		}
 		if ctx.Err() != nil {
 			return nil
@@ -86,7 +86,7 @@ func (s *Service) Run(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 		case <-s.Warmer.wake:
-		case <-s.follower.renewed:
+		case <-s.follower.updated:
 		case <-time.After(next):
 		}
 	}
@@ -124,9 +124,9 @@ func (s *Service) planChanged(old, now *imagePlan) {
 // maxPlanAge returns how old this node's copy of the plan may become while no client requests a tag.
 func (s *Service) maxPlanAge() time.Duration {
 	if r := s.follower.latest(); r.succeeded() && s.parts.Catalog.AnnouncesPlan(r.plan.Hash) {
-		return announcedPlanAge
+		return announcedPlanTTL
 	}
-	return planFresh
+	return planTTL
 }
 
 // MembersChanged tells the Service that members have joined or left. It does not block.
@@ -138,7 +138,7 @@ func (s *Service) MembersChanged() {
 		}
 	}
 	if before := s.alive.Swap(alive); alive > before {
-		s.follower.expectFarm()
+		s.follower.restartGrace()
 	} else if alive < before && s.parts.Members.Self().Server {
 		chans.Notify(s.Warmer.wake) // this server may need to take over another server's images
 	}
@@ -153,12 +153,12 @@ func (s *Service) Alarms() []string {
 }
 
 // reportRunning tells the leader which images this host's containers are running, until ctx is done. It reports each
-// image at most once per reportEvery.
+// image at most once per reportInterval.
 func (s *Service) reportRunning(ctx context.Context) {
 	reported := map[oci.Image]time.Time{}
 	due := func() (images []oci.Image) {
 		for image := range s.Dispatcher.lastReport().Running {
-			if time.Since(reported[image]) > reportEvery && len(images) < maxReported {
+			if time.Since(reported[image]) > reportInterval && len(images) < maxReported {
 				images = append(images, image)
 			}
 		}
@@ -166,15 +166,15 @@ func (s *Service) reportRunning(ctx context.Context) {
 	}
 	for ctx.Err() == nil {
 		var images []oci.Image
-		if !s.Dispatcher.changed.await(ctx, reportEvery, func() bool { images = due(); return len(images) > 0 }) {
+		if !s.Dispatcher.changed.await(ctx, reportInterval, func() bool { images = due(); return len(images) > 0 }) {
 			continue
 		}
 		q := &rolloutpb.RunningRequest{Images: oci.Strings(images), Platform: s.cfg.Platform}
 		if _, err := invokeLeader(ctx, s.client, callRunning, q); err != nil {
-			_ = sleep.For(ctx, s.cfg.Poll)
+			_ = sleep.For(ctx, s.cfg.PollInterval)
 			continue
 		}
-		maps.DeleteFunc(reported, func(_ oci.Image, at time.Time) bool { return time.Since(at) > reportEvery })
+		maps.DeleteFunc(reported, func(_ oci.Image, at time.Time) bool { return time.Since(at) > reportInterval })
 		for _, image := range images {
 			reported[image] = time.Now()
 		}

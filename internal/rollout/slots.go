@@ -19,9 +19,9 @@ const (
 	slotLease = 30 * time.Second
 	// slotWait is how long one call waits for a slot.
 	slotWait = 15 * time.Second
-	// minFailedPull is how long to wait before treating a pull as failed. Until then, an error in p2pengine's report
+	// pullErrorGrace is how long to wait before treating a pull as failed. Until then, an error in p2pengine's report
 	// may be left over from the previous attempt.
-	minFailedPull = 3 * time.Second
+	pullErrorGrace = 3 * time.Second
 )
 
 // slots is the semaphore that limits how many engines unpack images concurrently. The catalog leader keeps it in
@@ -75,7 +75,7 @@ type scheduler struct {
 // A retry holds the backoff state for an image that the engine has yet to pull.
 type retry struct {
 	at    time.Time
-	pause time.Duration
+	delay time.Duration
 	since time.Time // start of the warm-up job; a new job resets the backoff
 }
 
@@ -104,8 +104,8 @@ func (s *scheduler) run(ctx context.Context) {
 		}
 		if s.dispatcher.changed.await(ctx, wait, isAnyDue) {
 			s.pull(ctx, next)
-			pause := min(max(time.Second, 2*retries[next.Image].pause), s.cfg.Poll)
-			retries[next.Image] = retry{at: time.Now().Add(pause), pause: pause, since: next.Since}
+			delay := min(max(time.Second, 2*retries[next.Image].delay), s.cfg.PollInterval)
+			retries[next.Image] = retry{at: time.Now().Add(delay), delay: delay, since: next.Since}
 		}
 	}
 }
@@ -130,7 +130,7 @@ func (s *scheduler) pull(ctx context.Context, w warmupJob) {
 	}
 	s.dispatcher.setPulling(image)
 	defer s.dispatcher.setPulling(oci.Image{})
-	for ctx.Err() == nil && !s.dispatcher.changed.await(ctx, minFailedPull, isOver) {
+	for ctx.Err() == nil && !s.dispatcher.changed.await(ctx, pullErrorGrace, isOver) {
 		if s.dispatcher.lastReport().Images[image].Error != "" {
 			return
 		}

@@ -20,8 +20,8 @@ import (
 	rolloutpb "github.com/pullonce/pullonce/proto/rollout"
 )
 
-// A goal is an image that this node must have. Goals are comparable.
-type goal struct {
+// A target is an image that this node must have. Goals are comparable.
+type target struct {
 	image     oci.Image // without a tag
 	platforms string    // comma-separated
 	layers    bool      // if false, fetch only manifests, but still protect layers that clients pull
@@ -32,19 +32,19 @@ type goal struct {
 }
 
 // isKept reports whether the goal is a server's copy of a pinned or running image for the whole farm.
-func (g goal) isKept() bool { return g.layers && (g.pinned || g.running) }
+func (g target) isKept() bool { return g.layers && (g.pinned || g.running) }
 
-func (g goal) platformList() []string { return strings.Split(g.platforms, ",") }
+func (g target) platformList() []string { return strings.Split(g.platforms, ",") }
 
 // A task fetches and maintains the content for one goal while that goal is in the plan.
 type task struct {
-	goal  goal
-	ended chan struct{} // closed when the plan no longer has the goal
-	retry chan struct{} // signals that an operator requested an immediate retry
+	target  target
+	removed chan struct{} // closed when the plan no longer has the goal
+	retry   chan struct{} // signals that an operator requested an immediate retry
 
 	mu      sync.Mutex
 	started bool
-	now     taskState
+	current taskState
 }
 
 // A taskState is the progress of a task.
@@ -55,8 +55,11 @@ type taskState struct {
 	err      error // from the last attempt
 }
 
-func newTask(g goal, stored content) *task {
-	return &task{goal: g, ended: make(chan struct{}), retry: make(chan struct{}, 1), now: taskState{content: stored}}
+func newTask(g target, stored content) *task {
+	return &task{
+		target: g, removed: make(chan struct{}), retry: make(chan struct{}, 1),
+		current: taskState{content: stored},
+	}
 }
 
 // start marks t as started. It returns true only to the first caller, which must run the task.
@@ -70,41 +73,41 @@ func (t *task) start() (first bool) {
 func (t *task) state() taskState {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.now
+	return t.current
 }
 
-func (t *task) change(f func(*taskState)) {
+func (t *task) update(f func(*taskState)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	f(&t.now)
+	f(&t.current)
 }
 
 // runTask fetches the image of t. It retries after errors, and fetches again if a part of the image is lost. It blocks
 // until the task's goal is removed from the plan or ctx is done.
 func (wr *Warmer) runTask(ctx context.Context, t *task) {
-	retry := &backoff.ExponentialBackOff{InitialInterval: time.Second, Multiplier: 2, MaxInterval: wr.cfg.Poll}
-	if t.goal.running || t.goal.attestations { // these may never become available
+	retry := &backoff.ExponentialBackOff{InitialInterval: time.Second, Multiplier: 2, MaxInterval: wr.cfg.PollInterval}
+	if t.target.running || t.target.attestations { // these may never become available
 		retry.MaxInterval *= 60
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	var work sync.WaitGroup
 	work.Go(func() {
 		for ctx.Err() == nil {
-			pause := retry.NextBackOff()
+			delay := retry.NextBackOff()
 			if wr.progress(t).Ready || wr.attempt(ctx, t) {
-				pause = wr.cfg.Poll
+				delay = wr.cfg.PollInterval
 				retry.Reset()
 			}
 			select {
 			case <-ctx.Done():
 			case <-t.retry:
-			case <-time.After(pause):
+			case <-time.After(delay):
 			}
 		}
 	})
 	select {
 	case <-ctx.Done():
-	case <-t.ended:
+	case <-t.removed:
 	}
 	cancel()
 	work.Wait()
@@ -114,7 +117,7 @@ func (wr *Warmer) runTask(ctx context.Context, t *task) {
 // logs only the first of consecutive errors.
 func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
 	fetch := wr.fetchImage
-	if t.goal.attestations {
+	if t.target.attestations {
 		fetch = wr.fetchAttestations
 	}
 	err := fetch(ctx, t)
@@ -122,17 +125,17 @@ func (wr *Warmer) attempt(ctx context.Context, t *task) bool {
 		return false
 	}
 	if err != nil && t.state().err == nil {
-		wr.log.Warn("cannot fetch an image, retrying", slog.String("image", t.goal.image.String()),
-			slog.Bool("attestations", t.goal.attestations), slog.Any("error", err))
+		wr.log.Warn("cannot fetch an image, retrying", slog.String("image", t.target.image.String()),
+			slog.Bool("attestations", t.target.attestations), slog.Any("error", err))
 	}
 	// A failure releases the reservation, because a layer may never become available.
-	t.change(func(s *taskState) { s.done, s.reserved, s.err = err == nil, s.reserved && err == nil, err })
+	t.update(func(s *taskState) { s.done, s.reserved, s.err = err == nil, s.reserved && err == nil, err })
 	wr.changed.broadcast()
 	return err == nil
 }
 
 func (wr *Warmer) fetchImage(ctx context.Context, t *task) error {
-	c, err := wr.fetchManifests(ctx, t.goal)
+	c, err := wr.fetchManifests(ctx, t.target)
 	if err != nil {
 		return err
 	}
@@ -147,13 +150,13 @@ func (wr *Warmer) fetchContent(ctx context.Context, t *task, c content) error {
 	if c.attested {
 		chans.Notify(wr.wake) // update adds a task for the attestations
 	}
-	if !t.goal.layers {
+	if !t.target.layers {
 		return nil
 	}
-	if err := wr.fetchBlobs(ctx, t.goal.image.Repository, c.blobs); err != nil {
+	if err := wr.fetchBlobs(ctx, t.target.image.Repository, c.blobs); err != nil {
 		return err
 	}
-	wr.parts.Warmed(t.goal.image.Repository, c.blobs)
+	wr.parts.Warmed(t.target.image.Repository, c.blobs)
 	return nil
 }
 
@@ -170,7 +173,7 @@ func (wr *Warmer) fetchedManifests(ctx context.Context, repo oci.Repository) man
 
 // fetchManifests stores the manifests of a goal on this node, and returns their content. A pinned image need not have
 // this host's platform.
-func (wr *Warmer) fetchManifests(ctx context.Context, g goal) (content, error) {
+func (wr *Warmer) fetchManifests(ctx context.Context, g target) (content, error) {
 	repo := g.image.Repository
 	if err := wr.allow(ctx, g); err != nil {
 		return content{}, err
@@ -190,7 +193,7 @@ func (wr *Warmer) fetchManifests(ctx context.Context, g goal) (content, error) {
 
 // checkPlatform returns errNoPlatform if an image without an index does not match g's platforms. Such an image declares
 // its platform only in its configuration.
-func (wr *Warmer) checkPlatform(ctx context.Context, g goal, c content) error {
+func (wr *Warmer) checkPlatform(ctx context.Context, g target, c content) error {
 	config := c.plainConfig
 	if config.Digest.IsZero() || c.sizes[config.Digest] > oci.MaxManifestBytes {
 		return nil
@@ -207,7 +210,7 @@ func (wr *Warmer) checkPlatform(ctx context.Context, g goal, c content) error {
 
 // allow returns nil if this node may fetch g's image. Any agent can claim to be running an image, so such a claim must
 // not cause private content to be fetched with the farm's credentials (P12).
-func (wr *Warmer) allow(ctx context.Context, g goal) error {
+func (wr *Warmer) allow(ctx context.Context, g target) error {
 	images, repo, d := wr.parts.Images, g.image.Repository, g.image.Digest
 	if !g.running {
 		return images.Allow(ctx, repo, d)
@@ -227,7 +230,7 @@ func (wr *Warmer) correctSizes(ctx context.Context, repo oci.Repository, c conte
 			return layerError(repo, blob.Digest, err)
 		}
 		if size >= 0 {
-			c.sizes[blob.Digest] = min(size, petabyte)
+			c.sizes[blob.Digest] = min(size, maxBlobSize)
 		}
 	}
 	return nil
@@ -247,34 +250,34 @@ func (wr *Warmer) checkStored(d oci.Digest) error {
 func (wr *Warmer) reserve(t *task, c content) (err error) {
 	wr.updating.Lock()
 	defer wr.updating.Unlock()
-	automatic := !t.goal.pinned && wr.follower.latest().plan.isAutomatic(t.goal.image) // includes running images
+	automatic := !t.target.pinned && wr.follower.latest().plan.isAutomatic(t.target.image) // includes running images
 	capacity := wr.parts.Store.Capacity()
 	if automatic {
 		capacity /= 2
 	}
-	if t.goal.layers {
+	if t.target.layers {
 		err = wr.checkSpace(c.sizes, capacity)
 	}
-	if err == nil && t.goal.isKept() {
-		err = wr.checkKeptSpace(t.goal, c.sizes)
+	if err == nil && t.target.isKept() {
+		err = wr.checkKeptSpace(t.target, c.sizes)
 	}
 	if err != nil && automatic {
 		c = content{} // otherwise the layers that clients pull would be protected
 	}
-	t.change(func(s *taskState) { s.content, s.reserved = c, t.goal.layers && err == nil })
+	t.update(func(s *taskState) { s.content, s.reserved = c, t.target.layers && err == nil })
 	wr.protect()
 	return err
 }
 
 // checkKeptSpace returns errNoSpace if a goal's blobs, hosted blobs and other kept images together would exceed
 // Config.MaxKept. Running images may use only half of the space, to leave room for pins.
-func (wr *Warmer) checkKeptSpace(g goal, wanted map[oci.Digest]int64) error {
+func (wr *Warmer) checkKeptSpace(g target, wanted map[oci.Digest]int64) error {
 	if wr.cfg.MaxKept == 0 {
 		return nil
 	}
 	kept := map[oci.Digest]int64{}
 	for _, t := range wr.currentTasks() {
-		if s := t.state(); t.goal.isKept() && s.reserved {
+		if s := t.state(); t.target.isKept() && s.reserved {
 			maps.Copy(kept, s.content.sizes)
 		}
 	}
@@ -382,7 +385,7 @@ func (wr *Warmer) progress(tasks ...*task) *rolloutpb.HostReply {
 		}
 		maps.Copy(sizes, s.content.sizes)
 		for _, blob := range s.content.blobs {
-			if !t.goal.layers {
+			if !t.target.layers {
 				delete(sizes, blob.Digest)
 			}
 		}
@@ -390,7 +393,7 @@ func (wr *Warmer) progress(tasks ...*task) *rolloutpb.HostReply {
 	for d, size := range sizes {
 		h.Total += size
 		if _, err := wr.parts.Store.Stat(d); err != nil {
-			h.Ready, size = false, min(size, wr.parts.Store.ArrivedBytes(d))
+			h.Ready, size = false, min(size, wr.parts.Store.ReceivedBytes(d))
 		}
 		h.Bytes += size
 	}

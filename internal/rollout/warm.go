@@ -61,7 +61,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 		if held, err = o.oldDigests(ctx, p, images); err != nil {
 			return out, err
 		}
-		defer o.renewMeanwhile(ctx, images, held)()
+		defer o.startRenewing(ctx, images, held)()
 		if err := o.hold(ctx, held, q.User); err != nil {
 			return out, err
 		}
@@ -75,7 +75,7 @@ func (o *Operator) warm(ctx context.Context, q imageapi.Request, automatic bool)
 		}
 	}
 	c := change{
-		Kind: changeWarm, Images: jobs, Hosts: hosts, Platforms: q.Platforms, For: seconds(q.Seconds),
+		Kind: changeWarm, Images: jobs, Hosts: hosts, Platforms: q.Platforms, Duration: seconds(q.Seconds),
 		Extend: q.Extend, Automatic: automatic, Engine: q.Engine,
 	}
 	c.Parallel, _ = parallelLimit(q.Parallel, len(checked.Hosts)) // validated by checkWarmupOptions
@@ -111,9 +111,9 @@ func (o *Operator) Progress(ctx context.Context, q imageapi.Request) (out imagea
 	if err = errors.Join(err, o.checkServer()); err != nil {
 		return out, err
 	}
-	defer o.renewMeanwhile(ctx, images, q.IfPinned)()
+	defer o.startRenewing(ctx, images, q.IfPinned)()
 	wanted := warmupJob{Image: images[0], Hosts: selector{Text: q.Hosts}, Platforms: q.Platforms}
-	if share, _ := shareIn(q.Hosts); share == 1 {
+	if share, _ := parseShare(q.Hosts); share == 1 {
 		wanted.Hosts.Text = allHosts
 	}
 	for _, w := range o.follower.latest().plan.WarmupJobs {
@@ -145,7 +145,7 @@ func (o *Operator) invokeHosts(
 					"or set p2pengine.enabled in the Helm chart"
 			}
 		}
-		if isOptional && !hosts.names(r.member) {
+		if isOptional && !hosts.selectsByName(r.member) {
 			out.Failed = append(out.Failed, h)
 		} else {
 			out.Hosts = append(out.Hosts, h)

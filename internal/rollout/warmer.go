@@ -34,7 +34,7 @@ type Warmer struct {
 	updating sync.Mutex // serializes update and reserve
 
 	mu    sync.Mutex
-	tasks map[goal]*task
+	tasks map[target]*task
 }
 
 func newWarmer(e *env, pins *Pins) *Warmer {
@@ -47,43 +47,43 @@ func newWarmer(e *env, pins *Pins) *Warmer {
 	return wr
 }
 
-// goals returns the images that this node must fetch and keep for the plan p.
-func (wr *Warmer) goals(p *imagePlan, self member.Member) map[goal]bool {
-	goals := map[goal]bool{}
+// targets returns the images that this node must fetch and keep for the plan p.
+func (wr *Warmer) targets(p *imagePlan, self member.Member) map[target]bool {
+	targets := map[target]bool{}
 	for _, w := range p.WarmupJobs {
 		if w.Hosts.selects(self) {
-			goals[wr.warmGoal(w.Image, w.Platforms)] = true
+			targets[wr.warmTarget(w.Image, w.Platforms)] = true
 		}
 	}
 	for _, pin := range p.Pins {
-		goals[wr.pinGoal(pin.Name)] = true
+		targets[wr.pinTarget(pin.Name)] = true
 	}
 	if self.Server {
-		for _, g := range wr.serverGoals(p, self) {
-			goals[g] = true
+		for _, g := range wr.serverTargets(p, self) {
+			targets[g] = true
 		}
 	}
-	return goals
+	return targets
 }
 
-// serverGoals returns the goals that this server has on behalf of the farm: the manifests of all pinned and running
+// serverTargets returns the goals that this server has on behalf of the farm: the manifests of all pinned and running
 // images, and the layers of those that hash to it. A pinned image is kept for this server's platform and for every
 // platform on which containers are known to run.
-func (wr *Warmer) serverGoals(p *imagePlan, self member.Member) []goal {
-	var all []goal
+func (wr *Warmer) serverTargets(p *imagePlan, self member.Member) []target {
+	var all []target
 	platforms := map[string]bool{wr.cfg.Platform: true}
 	v := wr.parts.Catalog.Local()
 	for r, until := range runningImages(v) {
 		if !expired(until) && p.Blocks.checkImage(wr.parts.Store.PeekManifest, r.image) == nil {
-			all, platforms[r.platform] = append(all, goal{image: r.image, platforms: r.platform, running: true}), true
+			all, platforms[r.platform] = append(all, target{image: r.image, platforms: r.platform, running: true}), true
 		}
 	}
 	for _, pin := range p.Pins {
 		for platform := range platforms {
-			all = append(all, goal{image: pin.Name.ByDigest(), platforms: platform, pinned: true})
+			all = append(all, target{image: pin.Name.ByDigest(), platforms: platform, pinned: true})
 		}
 	}
-	all = slices.DeleteFunc(all, func(g goal) bool { // hosted and imported blobs have replicas
+	all = slices.DeleteFunc(all, func(g target) bool { // hosted and imported blobs have replicas
 		_, isImported := v.Manifest(wr.parts.Hosted.StorageOf(g.image.Repository).Path, g.image.Digest)
 		return isImported || wr.parts.Hosted.Hosts(g.image.Repository)
 	})
@@ -112,29 +112,32 @@ func keepers(image oci.Digest, servers []string, n int) []string {
 	return sorted[:min(n, len(sorted))]
 }
 
-// warmGoal returns this node's goal for a warm-up job.
-func (wr *Warmer) warmGoal(image oci.Image, platforms []string) goal {
-	return goal{image: image.ByDigest(), platforms: cmp.Or(strings.Join(platforms, ","), wr.cfg.Platform), layers: true}
+// warmTarget returns this node's goal for a warm-up job.
+func (wr *Warmer) warmTarget(image oci.Image, platforms []string) target {
+	return target{
+		image: image.ByDigest(), platforms: cmp.Or(strings.Join(platforms, ","), wr.cfg.Platform),
+		layers: true,
+	}
 }
 
-// pinGoal returns the goal that every node has for a pinned image.
-func (wr *Warmer) pinGoal(image oci.Image) goal {
-	return goal{image: image.ByDigest(), platforms: wr.cfg.Platform, pinned: true}
+// pinTarget returns the goal that every node has for a pinned image.
+func (wr *Warmer) pinTarget(image oci.Image) target {
+	return target{image: image.ByDigest(), platforms: wr.cfg.Platform, pinned: true}
 }
 
 // update creates tasks for new goals in the latest plan and stops obsolete tasks. It returns all current tasks, which
 // Service.Run starts.
-func (wr *Warmer) update() map[goal]*task {
+func (wr *Warmer) update() map[target]*task {
 	wr.updating.Lock()
 	defer wr.updating.Unlock()
-	old, tasks := wr.currentTasks(), map[goal]*task{}
-	add := func(g goal) {
+	old, tasks := wr.currentTasks(), map[target]*task{}
+	add := func(g target) {
 		if tasks[g] = old[g]; tasks[g] == nil {
 			tasks[g] = newTask(g, wr.storedPart(g))
 			chans.Notify(wr.wake)
 		}
 	}
-	for g := range wr.goals(wr.follower.latest().plan, wr.parts.Members.Self()) {
+	for g := range wr.targets(wr.follower.latest().plan, wr.parts.Members.Self()) {
 		add(g)
 		if tasks[g].state().content.attested {
 			add(g.forAttestations())
@@ -142,7 +145,7 @@ func (wr *Warmer) update() map[goal]*task {
 	}
 	for g, t := range old {
 		if tasks[g] == nil {
-			close(t.ended)
+			close(t.removed)
 		}
 	}
 	wr.mu.Lock()
@@ -159,7 +162,7 @@ func (wr *Warmer) update() map[goal]*task {
 }
 
 // storedPart returns the content listed in g's locally stored manifests.
-func (wr *Warmer) storedPart(g goal) content {
+func (wr *Warmer) storedPart(g target) content {
 	read, roots := wr.parts.Store.Manifest, []oci.Digest{g.image.Digest}
 	if g.attestations {
 		roots, _ = findAttestations(read, g)
@@ -169,7 +172,7 @@ func (wr *Warmer) storedPart(g goal) content {
 }
 
 // currentTasks returns the tasks of the last update. The caller must not change the map.
-func (wr *Warmer) currentTasks() map[goal]*task {
+func (wr *Warmer) currentTasks() map[target]*task {
 	wr.mu.Lock()
 	defer wr.mu.Unlock()
 	return wr.tasks
@@ -189,7 +192,7 @@ func (wr *Warmer) protect() {
 func (wr *Warmer) check(ctx context.Context, images []oci.Image, platforms []string) error {
 	sizes := map[oci.Digest]int64{}
 	for _, image := range images {
-		g := wr.warmGoal(image, platforms)
+		g := wr.warmTarget(image, platforms)
 		c, err := wr.fetchManifests(ctx, g)
 		if err != nil {
 			return err
@@ -201,9 +204,9 @@ func (wr *Warmer) check(ctx context.Context, images []oci.Image, platforms []str
 	return wr.checkSpace(sizes, wr.parts.Store.Capacity())
 }
 
-func (wr *Warmer) retryNow(g goal) {
+func (wr *Warmer) retryNow(g target) {
 	if t := wr.currentTasks()[g]; t != nil {
-		t.change(func(s *taskState) { s.err = nil })
+		t.update(func(s *taskState) { s.err = nil })
 		chans.Notify(t.retry)
 	}
 }
@@ -211,7 +214,7 @@ func (wr *Warmer) retryNow(g goal) {
 // tasksOf returns the tasks that warm the images. It reads the plan again if one of them has no task yet.
 func (wr *Warmer) tasksOf(ctx context.Context, images []oci.Image, platforms []string) (tasks []*task, _ error) {
 	for _, image := range images {
-		g := wr.warmGoal(image, platforms)
+		g := wr.warmTarget(image, platforms)
 		t := wr.currentTasks()[g]
 		if t == nil {
 			if err := wr.follower.fresh(ctx).err; err != nil {
@@ -233,7 +236,7 @@ func (wr *Warmer) sync(ctx context.Context, images []oci.Image) error {
 	tasks := wr.update()
 	errs := []error{wr.parts.Store.UnlessDiskHangs(wr.follower.save)}
 	for _, image := range images {
-		if t := tasks[wr.pinGoal(image)]; t != nil && !wr.attempt(ctx, t) {
+		if t := tasks[wr.pinTarget(image)]; t != nil && !wr.attempt(ctx, t) {
 			errs = append(errs, t.state().err, ctx.Err())
 		}
 	}
@@ -243,7 +246,7 @@ func (wr *Warmer) sync(ctx context.Context, images []oci.Image) error {
 // cacheState returns the state of the task that warms an image for this host's own platform, or the zero state if there
 // is none.
 func (wr *Warmer) cacheState(image oci.Image) taskState {
-	if t := wr.currentTasks()[wr.warmGoal(image, nil)]; t != nil {
+	if t := wr.currentTasks()[wr.warmTarget(image, nil)]; t != nil {
 		return t.state()
 	}
 	return taskState{}

@@ -49,7 +49,7 @@ func errorText(err error) string {
 
 func (c change) encode() *rolloutpb.ChangeRequest {
 	q := &rolloutpb.ChangeRequest{
-		Kind: c.Kind, Images: oci.Strings(c.Images), Node: c.Node, User: c.User, DurationNs: int64(c.For),
+		Kind: c.Kind, Images: oci.Strings(c.Images), Node: c.Node, User: c.User, DurationNs: int64(c.Duration),
 		IfPinned: oci.Strings(c.IfPinned), Hosts: &rolloutpb.Hosts{Text: c.Hosts.Text, MaxHash: c.Hosts.MaxHash},
 		Platforms: c.Platforms, Engine: c.Engine, Parallel: int64(c.Parallel), Extend: c.Extend,
 		Automatic: c.Automatic, Replace: c.Replace, Ended: oci.Strings(c.Ended),
@@ -70,7 +70,8 @@ func decodeChange(q *rolloutpb.ChangeRequest) (change, error) {
 	ended, endedErr := parseAll(q.GetEnded(), oci.ParseImage)
 	block, blockErr := decodeBlock(q.GetBlock())
 	return change{
-		Kind: q.GetKind(), Images: images, Node: q.GetNode(), User: q.GetUser(), For: time.Duration(q.GetDurationNs()),
+		Kind: q.GetKind(), Images: images, Node: q.GetNode(), User: q.GetUser(),
+		Duration: time.Duration(q.GetDurationNs()),
 		IfPinned: ifPinned, Hosts: selector{Text: q.GetHosts().GetText(), MaxHash: q.GetHosts().GetMaxHash()},
 		Platforms: q.GetPlatforms(), Engine: q.GetEngine(), Parallel: int(q.GetParallel()), Extend: q.GetExtend(),
 		Automatic: q.GetAutomatic(), Replace: q.GetReplace(), Block: block, Ended: ended,

@@ -39,7 +39,7 @@ func receive(raw []byte) (*rolloutpb.ListStoredReply, error) {
 
 func TestAChangeReachesTheLeaderWithAllItsFields(t *testing.T) {
 	want := change{
-		Kind: changeBlock, Images: []oci.Image{stable, stable.At(v1)}, Node: "a", User: "alice", For: time.Hour,
+		Kind: changeBlock, Images: []oci.Image{stable, stable.At(v1)}, Node: "a", User: "alice", Duration: time.Hour,
 		IfPinned: []oci.Image{stable.At(v2)}, Hosts: selector{"all", math.MaxUint64},
 		Platforms: []string{"linux/arm64"},
 		Engine:    true, Parallel: 3, Extend: true, Automatic: true, Replace: true,
@@ -97,7 +97,7 @@ func FuzzRepliesOfAMember(f *testing.F) {
 		if err != nil {
 			return
 		}
-		all := inventory{names: map[oci.Image]bool{}, facts: map[oci.Digest]imageapi.Image{}}
+		all := inventory{names: map[oci.Image]bool{}, byDigest: map[oci.Digest]imageapi.Image{}}
 		all.add("member", withoutTags(decodeImages("member", r.GetImages())))
 		for _, i := range all.images() {
 			namesOthers := len(i.Hosts) > 0 && !slices.Equal(i.Hosts, []string{"member"})

@@ -35,7 +35,7 @@ type authorizer struct {
 	// failedChallenge is the last challenge that could not be satisfied. The next request is sent unauthenticated to
 	// obtain a fresh challenge. It is tracked per identity because the credentials may have caused the failure.
 	failedChallenge atomic.Pointer[challenge]
-	refusedLogin    atomic.Pointer[refusedLogin] // nil while the credentials work, and for clients
+	loginDenial     atomic.Pointer[loginDenial] // nil while the credentials work, and for clients
 }
 
 // newAuthorizer returns an anonymous authorizer that caches up to the given numbers of tokens and redirects.
@@ -48,8 +48,8 @@ func newAuthorizer(r *registry, tokens, redirects int) *authorizer {
 	}
 }
 
-// challengeMemory caches a registry's latest challenges for all identities, which saves a 401 round trip per request.
-type challengeMemory struct {
+// challengeCache caches a registry's latest challenges for all identities, which saves a 401 round trip per request.
+type challengeCache struct {
 	byRepository *lru.Cache[string, challenge] // "" stands for /v2/
 
 	mu        sync.Mutex
@@ -60,7 +60,7 @@ type challengeMemory struct {
 // get returns the latest challenge, or the zero challenge if there is none. If the registry's challenges vary, get uses
 // only the challenge for repository or, failing that, for /v2/, because any client can influence which challenge is the
 // latest.
-func (l *challengeMemory) get(repository string) challenge {
+func (l *challengeCache) get(repository string) challenge {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if !l.varies {
@@ -73,7 +73,7 @@ func (l *challengeMemory) get(repository string) challenge {
 	return ch
 }
 
-func (l *challengeMemory) set(repository string, ch challenge) {
+func (l *challengeCache) set(repository string, ch challenge) {
 	ch.scope = "" // the scope is request-specific
 	l.byRepository.Set(repository, ch)
 	l.mu.Lock()
@@ -84,7 +84,7 @@ func (l *challengeMemory) set(repository string, ch challenge) {
 	l.challenge = ch
 }
 
-func (l *challengeMemory) hasVaried() bool {
+func (l *challengeCache) hasVaried() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.varies
@@ -101,10 +101,10 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 		return "Bearer " + a.clientToken, nil
 	}
 	ch := a.registry.lastChallenge.get(repository)
-	needsLogin := ch.scheme == schemeBasic && a.source == nil
+	needsCreds := ch.scheme == schemeBasic && a.source == nil
 	failed := a.failedChallenge.Load()
 	hasFailed := failed != nil && *failed == ch && !a.hasToken(ch, repository)
-	if ch.scheme == "" || hasFailed || needsLogin {
+	if ch.scheme == "" || hasFailed || needsCreds {
 		return "", nil
 	}
 	creds, err := a.source.get(ctx)
@@ -112,8 +112,8 @@ func (a *authorizer) authorize(ctx context.Context, repository string) (string, 
 		return "", err // not the registry's fault: its challenge stays valid
 	}
 	authorization, err := a.authorizationFor(ctx, ch, a.scopeFor(repository), creds)
-	callerLeft := ctx.Err() != nil && !errors.Is(context.Cause(ctx), errNoFirstByte)
-	if err != nil && !callerLeft {
+	cancelled := ctx.Err() != nil && !errors.Is(context.Cause(ctx), errNoFirstByte)
+	if err != nil && !cancelled {
 		a.failedChallenge.Store(&ch)
 		if ctx.Err() == nil && a.registry.lastChallenge.hasVaried() {
 			return "", nil // the repository may use a different token service
@@ -133,7 +133,7 @@ func (a *authorizer) hasToken(ch challenge, repository string) bool {
 // retryAfterChallenge returns the Authorization header to retry with after a 401, or oci.ErrUnauthorized if there is no
 // alternative. refused is the rejected header, and headers are the response's WWW-Authenticate values.
 func (a *authorizer) retryAfterChallenge(
-	ctx context.Context, repository, refused string, headers []string,
+	ctx context.Context, repository, rejected string, headers []string,
 ) (string, error) {
 	ch, ok := a.learnChallenge(repository, headers)
 	if !ok {
@@ -148,16 +148,16 @@ func (a *authorizer) retryAfterChallenge(
 	} else if scope != usual {
 		a.scopes.Set(repository, scope)
 	}
-	return a.renew(ctx, ch, scope, refused)
+	return a.renew(ctx, ch, scope, rejected)
 }
 
 // retryAfterDenial returns the Authorization header for a second attempt after a 403, or "" when there is no
 // alternative. Some registries respond to an expired password or token with 403, and send no challenge.
-func (a *authorizer) retryAfterDenial(ctx context.Context, repository, refused string) (string, error) {
+func (a *authorizer) retryAfterDenial(ctx context.Context, repository, rejected string) (string, error) {
 	if a.clientToken != "" {
 		return "", nil
 	}
-	authorization, err := a.renew(ctx, a.registry.lastChallenge.get(repository), a.scopeFor(repository), refused)
+	authorization, err := a.renew(ctx, a.registry.lastChallenge.get(repository), a.scopeFor(repository), rejected)
 	if errors.Is(err, oci.ErrUnauthorized) {
 		return "", nil
 	}
@@ -167,12 +167,12 @@ func (a *authorizer) retryAfterDenial(ctx context.Context, repository, refused s
 // renew returns an Authorization header that differs from refused, or else oci.ErrUnauthorized. It drops the refused
 // token and reads the credentials again, because either may have expired. refused is "" after a request without a
 // header.
-func (a *authorizer) renew(ctx context.Context, ch challenge, scope, refused string) (string, error) {
+func (a *authorizer) renew(ctx context.Context, ch challenge, scope, rejected string) (string, error) {
 	ch.scope = scope
-	if token, _ := a.tokens.Get(ch); refused == "Bearer "+token { // another request may have renewed it already
+	if token, _ := a.tokens.Get(ch); rejected == "Bearer "+token { // another request may have renewed it already
 		a.tokens.Remove(ch)
 	}
-	if refused != "" {
+	if rejected != "" {
 		a.source.expire()
 	}
 	creds, err := a.source.get(ctx)
@@ -180,7 +180,7 @@ func (a *authorizer) renew(ctx context.Context, ch challenge, scope, refused str
 		return "", err
 	}
 	authorization, err := a.authorizationFor(ctx, ch, scope, creds)
-	if err == nil && authorization == refused {
+	if err == nil && authorization == rejected {
 		return "", fmt.Errorf("%w: registry rejected the credentials", oci.ErrUnauthorized)
 	}
 	return authorization, err

@@ -16,27 +16,27 @@ import (
 // StatBlob returns a blob's size in bytes as reported by the upstream, or -1 if it reports none. It tries HEAD first,
 // and falls back to requesting the blob's first byte if HEAD is rejected or yields no size.
 func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64, error) {
-	get, refused := c.blobRequest(kindBlobSize, path, d), false
+	get, rejected := c.blobRequest(kindBlobSize, path, d), false
 	if !c.unsupported.Has(featureBlobHead) {
 		head := get // shares the retry budget
 		head.method, head.blob, head.operation = http.MethodHead, oci.Digest{}, "stat blob "+d.String()+" of "+path
 		a, err := c.open(ctx, head)
 		if err == nil {
 			_ = a.Close()
-			if a.status == http.StatusOK && a.length > 0 && !a.mayBePage() { // some proxies always report 0 for HEAD
+			if a.status == http.StatusOK && a.length > 0 && !a.mayBeWebPage() { // some proxies always report 0 for HEAD
 				return a.length, nil
 			}
 		} else if !mayAllowGet(err) {
 			return 0, err
 		}
-		refused = err != nil
+		rejected = err != nil
 	}
 	s, err := c.stream(ctx, get, 0, 1)
 	needsWhole := errors.Is(err, ErrNoRange) // the blob is empty, or the upstream rejects every range
 	if err == nil {
 		_ = s.Close()
 		first := s.body.Load()
-		needsWhole = first.status == http.StatusPartialContent && first.mayBePage()
+		needsWhole = first.status == http.StatusPartialContent && first.mayBeWebPage()
 	}
 	if needsWhole {
 		s, err = c.stream(ctx, c.blobRequest(kindBlobSize, path, d), 0, -1)
@@ -44,7 +44,7 @@ func (c *Client) StatBlob(ctx context.Context, path string, d oci.Digest) (int64
 	if err != nil {
 		return 0, err
 	}
-	if refused {
+	if rejected {
 		c.unsupported.Add(featureBlobHead)
 	}
 	return s.Size(), s.Close()
@@ -88,34 +88,34 @@ func (c *Client) Location(ctx context.Context, method, path string, d oci.Digest
 	return target.String(), nil
 }
 
-// mayBePage reports whether the response could be a web page, because no header identifies it as a blob.
-func (a *response) mayBePage() bool {
+// mayBeWebPage reports whether the response could be a web page, because no header identifies it as a blob.
+func (a *response) mayBeWebPage() bool {
 	t := mediaType(a.header.Get("Content-Type"))
 	isBinary := strings.HasSuffix(t, "octet-stream") || strings.HasPrefix(t, "application/vnd.")
 	return !isBinary && a.header.Get("Docker-Content-Digest") == ""
 }
 
-// maxPageBytes is how much text isPage reads to compare it with a digest.
-const maxPageBytes = 256 << 10
+// maxWebPageBytes is how much text isWebPage reads to compare it with a digest.
+const maxWebPageBytes = 256 << 10
 
-// isPage reports whether the response is a web page rather than the blob d. It inspects the content, because some
+// isWebPage reports whether the response is a web page rather than the blob d. It inspects the content, because some
 // registries serve blobs with web page headers. Short text is a page unless it matches d; longer text is a page if it
-// looks like HTML. isPage waits up to Config.Timeout for the content.
-func (a *response) isPage(d oci.Digest) bool {
-	if !a.mayBePage() || a.status != http.StatusOK {
+// looks like HTML. isWebPage waits up to Config.Timeout for the content.
+func (a *response) isWebPage(d oci.Digest) bool {
+	if !a.mayBeWebPage() || a.status != http.StatusOK {
 		return false
 	}
 	stalled := time.AfterFunc(a.client.cfg.Timeout, func() { a.cancel(errStalled) })
 	defer stalled.Stop()
 	const enough = 512 // for http.DetectContentType
-	buffered := bufio.NewReaderSize(a.src, maxPageBytes)
+	buffered := bufio.NewReaderSize(a.src, maxWebPageBytes)
 	first, _ := buffered.Peek(enough) // Read returns the error again
 	a.src = buffered
 	detected := mediaType(http.DetectContentType(first))
 	if !strings.HasPrefix(detected, "text/") {
 		return false
 	}
-	if whole, err := buffered.Peek(maxPageBytes); errors.Is(err, io.EOF) {
+	if whole, err := buffered.Peek(maxWebPageBytes); errors.Is(err, io.EOF) {
 		return oci.FromBytes(d.Algorithm(), whole) != d
 	}
 	return detected == "text/html"
@@ -130,8 +130,8 @@ const (
 	featureBlobHead
 )
 
-// unsupportedFor is the time after which a missing feature is tried again.
-const unsupportedFor = 5 * time.Minute
+// unsupportedTTL is the time after which a missing feature is tried again.
+const unsupportedTTL = 5 * time.Minute
 
 // LimitsDownloads reports whether the upstream has recently rejected a blob request with status 429.
 func (c *Client) LimitsDownloads() bool { return c.unsupported.Has(featureParallel) }

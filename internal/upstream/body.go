@@ -108,8 +108,8 @@ func (a *response) count(n int) {
 		}
 	}
 	if n > 0 {
-		a.meter.Note()
-		a.meter.Add(progress.Report{Moved: a.notBefore})
+		a.meter.Record()
+		a.meter.Add(progress.Report{LastProgress: a.notBefore})
 	}
 }
 

@@ -43,7 +43,7 @@ type registry struct {
 	readingCAs iolock.Mutex // held while replacing transports
 
 	authorizers     atomic.Pointer[authorizers]
-	lastChallenge   challengeMemory
+	lastChallenge   challengeCache
 	challengeProbes *rate.Limiter // limits pings to obtain a challenge from a registry that has sent none
 	banProbes       *rate.Limiter // limits pings that distinguish an address ban from rejected credentials
 	checkingBan     iolock.Mutex
@@ -72,12 +72,12 @@ func New(cfg Config, log *slog.Logger) (*Client, error) {
 	r := &registry{
 		cfg: cfg, log: log, base: base, prefix: prefix, guard: guard, counters: new(counters),
 
-		lastChallenge:   challengeMemory{byRepository: lru.New[string, challenge](maxTokens, maxTokenTTL)},
+		lastChallenge:   challengeCache{byRepository: lru.New[string, challenge](maxTokens, maxTokenTTL)},
 		challengeProbes: rate.NewLimiter(rate.Every(time.Minute), 1),
 		banProbes:       rate.NewLimiter(rate.Every(time.Minute), 1),
 		blobSlots:       requestSlots{free: semaphore.NewWeighted(int64(cfg.MaxConcurrent))},
 		otherSlots:      requestSlots{free: semaphore.NewWeighted(int64(cfg.MaxConcurrent))},
-		unsupported:     recent.NewSet[feature](unsupportedFor),
+		unsupported:     recent.NewSet[feature](unsupportedTTL),
 	}
 	for _, l := range []*Limit{NewLimit(cfg.BytesPerSecond), cfg.Shared} {
 		if l != nil {

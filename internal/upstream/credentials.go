@@ -149,7 +149,7 @@ func (m *cachedSource) read(ctx context.Context) *sourceResult {
 	}
 	life, now, cause := sourceTTL, time.Now(), err
 	if err != nil {
-		creds, err, life = Credentials{}, fmt.Errorf("%w: %w: %w", oci.ErrUnavailable, ErrLogin, err), 0
+		creds, err, life = Credentials{}, fmt.Errorf("%w: %w: %w", oci.ErrUnavailable, ErrFarmCredentials, err), 0
 	}
 	if !creds.Expires.IsZero() {
 		life = min(life, creds.Expires.Sub(now)*9/10) // leaves time for the request

@@ -23,8 +23,8 @@ var (
 	errServer       = errors.New("status") // 408, or 500 and above
 	// errNotImplemented is the one errServer that is not worth a retry.
 	errNotImplemented = serverStatusError(http.StatusNotImplemented)
-	// errPage reports a response that is not from a registry, such as the login page of a proxy.
-	errPage = fmt.Errorf("%w: response is not from a registry and may be a login page", oci.ErrUnavailable)
+	// errWebPage reports a response that is not from a registry, such as the login page of a proxy.
+	errWebPage = fmt.Errorf("%w: response is not from a registry and may be a login page", oci.ErrUnavailable)
 )
 
 // ErrStorage is returned with oci.ErrUnavailable when a redirect target rejects a request that the registry allowed.
@@ -33,16 +33,16 @@ var ErrStorage = errors.New("the registry redirected the request to a server tha
 // ErrStorageDenied is an ErrStorage with status 403, which may be specific to this host's address.
 var ErrStorageDenied = fmt.Errorf("%w", ErrStorage)
 
-// ErrLogin indicates that the farm's credentials were rejected by the upstream or could not be read.
-var ErrLogin = errors.New("the farm's credentials were rejected or cannot be read")
+// ErrFarmCredentials indicates that the farm's credentials were rejected by the upstream or could not be read.
+var ErrFarmCredentials = errors.New("the farm's credentials were rejected or cannot be read")
 
-// A pathError is an oci.ErrUnavailable caused by a connection failure. Its cause contains no repository name, so it is
+// A connError is an oci.ErrUnavailable caused by a connection failure. Its cause contains no repository name, so it is
 // safe to show in the node's status.
-type pathError struct{ cause error }
+type connError struct{ cause error }
 
-func (e *pathError) Error() string { return oci.ErrUnavailable.Error() + ": " + e.cause.Error() }
+func (e *connError) Error() string { return oci.ErrUnavailable.Error() + ": " + e.cause.Error() }
 
-func (e *pathError) Unwrap() []error { return []error{oci.ErrUnavailable, e.cause} }
+func (e *connError) Unwrap() []error { return []error{oci.ErrUnavailable, e.cause} }
 
 // maxErrorBytes limits the bytes that are read from the body of an error response.
 const maxErrorBytes = 8 << 10
@@ -87,7 +87,7 @@ func isStatusError(err error) bool {
 // mayAllowGet reports whether a GET request may succeed although the HEAD request failed with err. Some registries
 // reject HEAD with an arbitrary status, and some storage URLs are signed for GET only.
 func mayAllowGet(err error) bool {
-	if errors.Is(err, errNoToken) || errors.Is(err, ErrLogin) {
+	if errors.Is(err, errNoToken) || errors.Is(err, ErrFarmCredentials) {
 		return false
 	}
 	return oci.IsRejection(err) || isStatusError(err) ||
@@ -96,8 +96,8 @@ func mayAllowGet(err error) bool {
 
 func tooManyRequestsError(resp *http.Response) error {
 	wait, ok := parseRetryAfter(resp.Header.Get("Retry-After"), time.Now())
-	isUsedUp := parseRateLimit(resp.Header.Get("Ratelimit-Remaining")) == 0
-	err := &oci.TooManyRequestsError{RetryAfter: wait, Bare: !ok && !isUsedUp}
+	exhausted := parseRateLimit(resp.Header.Get("Ratelimit-Remaining")) == 0
+	err := &oci.TooManyRequestsError{RetryAfter: wait, Bare: !ok && !exhausted}
 	if ok && wait <= maxRetryWait {
 		return &transient{err, wait}
 	}

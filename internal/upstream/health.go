@@ -20,9 +20,9 @@ const (
 	maxRequestGap = 15 * time.Second
 	// canaryLifetime is how long a rejection of the canary image is cached.
 	canaryLifetime = 10 * time.Second
-	// maxRefusalOutage is how long an upstream may reject all requests before this is treated as policy rather than an
+	// maxDenialOutage is how long an upstream may reject all requests before this is treated as policy rather than an
 	// outage.
-	maxRefusalOutage = 24 * time.Hour
+	maxDenialOutage = 24 * time.Hour
 )
 
 // health is a node's view of one upstream's health. Only a failed probe blocks requests. Other failures are recorded
@@ -31,16 +31,16 @@ type health struct {
 	mu   sync.Mutex
 	last [requestKinds]result // the kindPing entry is set by probes
 
-	firstSilent, lastSilent time.Time // times of the first and latest request since any host last responded
-	lastResponse            time.Time // from the registry itself
+	firstUnanswered, lastUnanswered time.Time // times of the first and latest request since any host last responded
+	lastResponse                    time.Time // from the registry itself
 
-	probe     *probe        // probe in flight, or nil
-	probeTime time.Duration // duration of the last probe; 0 if it failed
-	nextProbe *time.Timer   // non-nil while the upstream counts as unreachable
-	lastNeed  time.Time     // when a request last needed a probe; zero after stopProbes
+	probe      *probe        // probe in flight, or nil
+	probeTime  time.Duration // duration of the last probe; 0 if it failed
+	nextProbe  *time.Timer   // non-nil while the upstream counts as unreachable
+	lastDemand time.Time     // when a request last needed a probe; zero after stopProbes
 
 	// Times of the first and latest rejection of the canary image. A successful anonymous request resets both.
-	firstRefusal, lastRefusal time.Time
+	firstDenial, lastDenial time.Time
 }
 
 type result struct {
@@ -52,36 +52,38 @@ type result struct {
 
 func (r result) isProblem() bool { return r.problem != "" && time.Since(r.at) <= problemLifetime }
 
-func (r result) hasNoPath() bool { return r.cause == CauseConnection || r.cause == CauseCertificate }
+func (r result) isConnectOrTLSFailure() bool {
+	return r.cause == CauseConnection || r.cause == CauseCertificate
+}
 
-// pathCause classifies the error of a failed connection.
-func pathCause(err error) Cause {
+// connCause classifies the error of a failed connection.
+func connCause(err error) Cause {
 	if isUntrusted(err) || errors.Is(err, oci.ErrUntrustedStorage) {
 		return CauseCertificate
 	}
 	return CauseConnection
 }
 
-func (h *health) noteRequest() {
+func (h *health) recordRequest() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if time.Since(h.lastSilent) > maxRequestGap {
-		h.firstSilent = time.Now()
+	if time.Since(h.lastUnanswered) > maxRequestGap {
+		h.firstUnanswered = time.Now()
 	}
-	h.lastSilent = time.Now()
+	h.lastUnanswered = time.Now()
 }
 
-// noteResponse records a response with any status, from the registry or from another host of the upstream.
-func (h *health) noteResponse(fromRegistry bool) {
+// recordResponse records a response with any status, from the registry or from another host of the upstream.
+func (h *health) recordResponse(fromRegistry bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.lastSilent = time.Time{}
+	h.lastUnanswered = time.Time{}
 	if !fromRegistry {
 		return
 	}
 	h.lastResponse = time.Now()
 	h.cancelNextProbe()
-	if h.last[kindPing].hasNoPath() {
+	if h.last[kindPing].isConnectOrTLSFailure() {
 		h.last[kindPing] = result{}
 	}
 	if h.probe != nil {
@@ -91,13 +93,13 @@ func (h *health) noteResponse(fromRegistry bool) {
 	}
 }
 
-func (h *health) silence() time.Duration {
+func (h *health) unresponsiveFor() time.Duration {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if time.Since(h.lastSilent) > maxRequestGap {
+	if time.Since(h.lastUnanswered) > maxRequestGap {
 		return 0
 	}
-	return time.Since(h.firstSilent)
+	return time.Since(h.firstUnanswered)
 }
 
 func (h *health) respondedWithin(d time.Duration) bool {
@@ -128,9 +130,9 @@ func (h *health) endProbe(p *probe, failure error, repeat func()) {
 		return
 	}
 	p.err, h.probeTime = unreachableError(failure), 0
-	if time.Since(h.lastNeed) < problemLifetime {
-		h.last[kindPing] = result{problem: failure.Error(), cause: pathCause(failure), repeated: true, at: time.Now()}
-		h.nextProbe = time.AfterFunc(probePause, repeat)
+	if time.Since(h.lastDemand) < problemLifetime {
+		h.last[kindPing] = result{problem: failure.Error(), cause: connCause(failure), repeated: true, at: time.Now()}
+		h.nextProbe = time.AfterFunc(probeInterval, repeat)
 	}
 }
 
@@ -145,23 +147,23 @@ func (h *health) cancelNextProbe() {
 func (h *health) stopProbes() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.lastNeed = time.Time{}
+	h.lastDemand = time.Time{}
 	h.cancelNextProbe()
 	if h.probe != nil {
 		h.probe.cancel()
 	}
 }
 
-// noteNeed records that a request needs the upstream. Without a recent call, a failed probe does not mark the upstream
-// as unreachable.
-func (h *health) noteNeed() {
+// recordDemand records that a request needs the upstream. Without a recent call, a failed probe does not mark the
+// upstream as unreachable.
+func (h *health) recordDemand() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.lastNeed = time.Now()
+	h.lastDemand = time.Now()
 }
 
-// noteProbeProblem records that the upstream rejected a request that should be open to any client.
-func (h *health) noteProbeProblem(problem string, cause Cause) {
+// recordProbeProblem records that the upstream rejected a request that should be open to any client.
+func (h *health) recordProbeProblem(problem string, cause Cause) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.last[kindPing] = result{problem: problem, cause: cause, repeated: true, at: time.Now()}
@@ -201,7 +203,7 @@ func (h *health) clearOthers(kind requestKind, began time.Time, succeeded bool) 
 		h.last[kindPing] = result{}
 	}
 	for _, other := range []requestKind{kindOther, kindManifest} { // blob storage may still be unreachable
-		if r := h.last[other]; r.hasNoPath() && r.at.Before(began) {
+		if r := h.last[other]; r.isConnectOrTLSFailure() && r.at.Before(began) {
 			h.last[other] = result{}
 		}
 	}
@@ -216,20 +218,20 @@ func resultOf(kind requestKind, began time.Time, err error) result {
 		}
 		return result{problem: what + how, cause: cause, began: began, at: time.Now()}
 	}
-	path, hasNoPath := errors.AsType[*pathError](err)
+	path, isConnErr := errors.AsType[*connError](err)
 	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
 	switch {
-	case hasNoPath:
-		return failed("fail: "+path.cause.Error(), pathCause(path.cause))
+	case isConnErr:
+		return failed("fail: "+path.cause.Error(), connCause(path.cause))
 	case errors.Is(err, errNoFirstByte):
 		return failed("get no response", CauseConnection)
 	case errors.Is(err, errServer):
 		return failed("return a server error", CauseOutage)
-	case errors.Is(err, errPage):
+	case errors.Is(err, errWebPage):
 		return failed("return a web page instead of a registry response", CauseUnknown)
 	case isLimited && !kind.isForBlob(): // for blobs, 429 only limits concurrency
 		return failed("exceed its rate limit", CauseRateLimit)
-	case errors.Is(err, ErrNoRange), errors.Is(err, ErrLogin):
+	case errors.Is(err, ErrNoRange), errors.Is(err, ErrFarmCredentials):
 	case errors.Is(err, oci.ErrUnavailable):
 		return failed("fail", CauseUnknown)
 	}
@@ -251,28 +253,28 @@ func (h *health) describe(s *Stats) {
 	}
 }
 
-func (h *health) noteRefusesAll() {
+func (h *health) recordCanaryDenial() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if time.Since(h.lastRefusal) > maxRefusalOutage {
-		h.firstRefusal = time.Now()
+	if time.Since(h.lastDenial) > maxDenialOutage {
+		h.firstDenial = time.Now()
 	}
-	h.lastRefusal = time.Now()
+	h.lastDenial = time.Now()
 }
 
-// noteAnonymousSuccess clears the record of canary rejections and reports whether there were any.
-func (h *health) noteAnonymousSuccess() (endsOutage bool) {
+// recordAnonymousSuccess clears the record of canary rejections and reports whether there were any.
+func (h *health) recordAnonymousSuccess() (endsOutage bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	endsOutage = !h.lastRefusal.IsZero()
-	h.firstRefusal, h.lastRefusal = time.Time{}, time.Time{}
+	endsOutage = !h.lastDenial.IsZero()
+	h.firstDenial, h.lastDenial = time.Time{}, time.Time{}
 	return endsOutage
 }
 
-// refusesAll returns the time since the first and the latest rejection of the canary image. Both durations are very
-// large if there was none.
-func (h *health) refusesAll() (sinceFirst, sinceLast time.Duration) {
+// canaryDenialAges returns the time since the first and the latest rejection of the canary image. Both durations are
+// very large if there was none.
+func (h *health) canaryDenialAges() (sinceFirst, sinceLast time.Duration) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return time.Since(h.firstRefusal), time.Since(h.lastRefusal)
+	return time.Since(h.firstDenial), time.Since(h.lastDenial)
 }

@@ -14,13 +14,13 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// Patience returns how long this node may wait for a response before another node also tries the upstream. It is 4 s by
-// default, and scales with Config.Timeout to avoid flooding a slow cache with requests.
-func (g *registry) Patience() time.Duration { return g.cfg.Timeout / 15 }
+// HedgeDelay returns how long this node may wait for a response before another node also tries the upstream. It is 4 s
+// by default, and scales with Config.Timeout to avoid flooding a slow cache with requests.
+func (g *registry) HedgeDelay() time.Duration { return g.cfg.Timeout / 15 }
 
-// Silence returns how long this node's requests, including abandoned requests, have gone unanswered. It returns 0 if a
-// response has arrived since the last request, or if no request was sent recently.
-func (g *registry) Silence() time.Duration { return g.health.silence() }
+// UnresponsiveFor returns how long this node's requests, including abandoned requests, have gone unanswered. It returns
+// 0 if a response has arrived since the last request, or if no request was sent recently.
+func (g *registry) UnresponsiveFor() time.Duration { return g.health.unresponsiveFor() }
 
 // roundTrip sends one HTTP request. It leaves the interpretation of the registry's status code to the caller.
 func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Response, error) {
@@ -41,7 +41,7 @@ func (a *authorizer) roundTrip(ctx context.Context, req *http.Request) (*http.Re
 	}
 	if sent.resp.StatusCode == http.StatusProxyAuthRequired {
 		discard(sent.resp)
-		return nil, &pathError{errors.New("the proxy requires authentication")}
+		return nil, &connError{errors.New("the proxy requires authentication")}
 	}
 	a.registry.counters.responses.Add(1)
 	if sent.resp.StatusCode == http.StatusTooManyRequests {
@@ -63,7 +63,7 @@ type attempt struct {
 // it also sends req on a new connection, because a NAT gateway may have dropped the old mapping.
 func (g *registry) sendHedged(ctx context.Context, transport *http.Transport, req *http.Request) *attempt {
 	first := g.startAttempt(ctx, transport, req)
-	timer := time.NewTimer(g.Patience() / 2)
+	timer := time.NewTimer(g.HedgeDelay() / 2)
 	defer timer.Stop()
 	select {
 	case <-first.done:
@@ -106,12 +106,12 @@ func (g *registry) startAttempt(ctx context.Context, transport *http.Transport, 
 		req.Body, _ = req.GetBody() // the body is in memory
 	}
 	g.counters.requests.Add(1)
-	g.health.noteRequest()
+	g.health.recordRequest()
 	go func() {
 		defer close(a.done)
 		a.resp, a.err = transport.RoundTrip(req) //nolint:bodyclose // the caller or abandon closes it
 		if a.err == nil && a.resp.StatusCode != http.StatusProxyAuthRequired {
-			g.health.noteResponse(sameOrigin(req.URL, g.base))
+			g.health.recordResponse(sameOrigin(req.URL, g.base))
 		}
 	}()
 	return a
@@ -146,13 +146,13 @@ func (a *attempt) failure(ctx context.Context) error {
 	case cause != nil && a.connected.Load():
 		return fmt.Errorf("%w: %w", oci.ErrUpstreamFailed, cause)
 	case cause != nil:
-		return &pathError{cause}
+		return &connError{cause}
 	case isTimeout(a.err):
-		return &pathError{fmt.Errorf("%w: %v", errNoFirstByte, a.err)} //nolint:errorlint // not the caller's deadline
+		return &connError{fmt.Errorf("%w: %v", errNoFirstByte, a.err)} //nolint:errorlint // not the caller's deadline
 	case isUntrusted(a.err), errors.Is(a.err, oci.ErrInternalAddress):
-		return &pathError{a.err}
+		return &connError{a.err}
 	}
-	return &transient{error: &pathError{a.err}}
+	return &transient{error: &connError{a.err}}
 }
 
 func isUntrusted(err error) bool {

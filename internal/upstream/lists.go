@@ -206,15 +206,15 @@ func (c *Client) referrersTag(ctx context.Context, path string, d oci.Digest) ([
 // some upstreams respond with 404 to all unauthorized requests, even for an expired token.
 func (c *Client) checkVisible(ctx context.Context, path string, d oci.Digest) error {
 	_, _, err := c.Resolve(ctx, path, d.String(), nil)
-	if errors.Is(err, oci.ErrNotFound) && c.identity != identityClient && c.showsFirstTag(ctx, path) {
+	if errors.Is(err, oci.ErrNotFound) && c.identity != identityClient && c.canReadFirstTag(ctx, path) {
 		return nil
 	}
 	return err
 }
 
-// showsFirstTag reports whether this identity can list the repository's tags and resolve the first tag, if any. Listing
-// alone is insufficient, because an upstream may allow listing but deny pulls.
-func (c *Client) showsFirstTag(ctx context.Context, path string) bool {
+// canReadFirstTag reports whether this identity can list the repository's tags and resolve the first tag, if any.
+// Listing alone is insufficient, because an upstream may allow listing but deny pulls.
+func (c *Client) canReadFirstTag(ctx context.Context, path string) bool {
 	raw, _, err := c.tagsPage(ctx, path, url.Values{"n": {"1"}})
 	var page tagList
 	if err == nil && json.Unmarshal(raw, &page) == nil && len(page.Tags) > 0 {

@@ -10,54 +10,54 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// loginPause is how long to wait before resending rejected credentials, because failed logins can lock an account.
-const loginPause = 5 * time.Minute
+// loginBackoff is how long to wait before resending rejected credentials, because failed logins can lock an account.
+const loginBackoff = 5 * time.Minute
 
-// A refusedLogin records that the upstream rejected the farm's credentials, as opposed to denying access to one
+// A loginDenial records that the upstream rejected the farm's credentials, as opposed to denying access to one
 // repository.
-type refusedLogin struct {
+type loginDenial struct {
 	creds Credentials
-	err   error // wraps ErrLogin
+	err   error // wraps ErrFarmCredentials
 	at    time.Time
 }
 
-// pausedLogin returns the error of a recently rejected login, unless the credentials have changed since.
-func (a *authorizer) pausedLogin(ctx context.Context) error {
-	refused := a.refusedLogin.Load()
-	if refused == nil || time.Since(refused.at) > loginPause {
+// checkLoginBackoff returns the error of a recently rejected login, unless the credentials have changed since.
+func (a *authorizer) checkLoginBackoff(ctx context.Context) error {
+	rejected := a.loginDenial.Load()
+	if rejected == nil || time.Since(rejected.at) > loginBackoff {
 		return nil
 	}
 	a.source.expire()
-	if creds, err := a.source.get(ctx); err == nil && !creds.equalSecrets(refused.creds) {
+	if creds, err := a.source.get(ctx); err == nil && !creds.equalSecrets(rejected.creds) {
 		return nil
 	}
-	return refused.err
+	return rejected.err
 }
 
 // checkLogin returns an error while rejected credentials are paused. If Docker Hub was recently rejecting all clients,
 // it first checks whether that outage is over, which lifts the pause.
 func (c *Client) checkLogin(ctx context.Context, a *authorizer) error {
-	err := a.pausedLogin(ctx)
-	if _, sinceLast := c.health.refusesAll(); err == nil || !c.IsDockerHub() || sinceLast > problemLifetime {
+	err := a.checkLoginBackoff(ctx)
+	if _, sinceLast := c.health.canaryDenialAges(); err == nil || !c.IsDockerHub() || sinceLast > problemLifetime {
 		return err
 	}
 	c.sendCanary(ctx)
-	return a.pausedLogin(ctx)
+	return a.checkLoginBackoff(ctx)
 }
 
-// noteLogin records what the result of a request shows about the farm's credentials. It returns err, wrapped in
-// ErrLogin if they are the cause.
-func (c *Client) noteLogin(ctx context.Context, r request, err error) error {
+// recordLogin records what the result of a request shows about the farm's credentials. It returns err, wrapped in
+// ErrFarmCredentials if they are the cause.
+func (c *Client) recordLogin(ctx context.Context, r request, err error) error {
 	a := c.authorizer(r.repository)
 	if !a.isFarm || r.kind == kindPing {
 		return err
 	}
 	if err == nil {
-		a.refusedLogin.Store(nil)
+		a.loginDenial.Store(nil)
 	}
 	_, isLimited := errors.AsType[*oci.TooManyRequestsError](err)
-	mayConcernLogin := isRefusal(err) || isLimited
-	if !mayConcernLogin || errors.Is(err, ErrLogin) {
+	mayConcernCreds := isDenial(err) || isLimited
+	if !mayConcernCreds || errors.Is(err, ErrFarmCredentials) {
 		return err
 	}
 	creds, _ := a.source.get(ctx) // zero on error
@@ -67,32 +67,32 @@ func (c *Client) noteLogin(ctx context.Context, r request, err error) error {
 		return err
 	}
 	if isLimited {
-		return a.renewPause(creds, err)
+		return a.renewLoginBackoff(creds, err)
 	}
 	// Test the credentials separately, because many registries report a missing permission and a wrong password alike.
 	_, loginErr := share(ctx, &a.flight, "login", c.cfg.AuthTimeout, func(ctx context.Context) (struct{}, error) {
 		return struct{}{}, c.logIn(ctx, a, ch, creds)
 	})
-	if !isRefusal(loginErr) {
+	if !isDenial(loginErr) {
 		return err
 	}
 	if c.IsDockerHub() {
-		c.RefusesEverybody(ctx) // lets Stats report an outage rather than invalid credentials
+		c.DeniesAll(ctx) // lets Stats report an outage rather than invalid credentials
 	}
-	err = fmt.Errorf("%w: %w", ErrLogin, err)
-	a.refusedLogin.Store(&refusedLogin{creds: creds, err: err, at: time.Now()})
+	err = fmt.Errorf("%w: %w", ErrFarmCredentials, err)
+	a.loginDenial.Store(&loginDenial{creds: creds, err: err, at: time.Now()})
 	return err
 }
 
-// renewPause handles a 429 response to a login. If creds were rejected before, the account is probably locked, so it
-// restarts the pause and returns the earlier rejection. Otherwise it returns err.
-func (a *authorizer) renewPause(creds Credentials, err error) error {
-	refused := a.refusedLogin.Load()
-	if refused == nil || !creds.equalSecrets(refused.creds) {
+// renewLoginBackoff handles a 429 response to a login. If creds were rejected before, the account is probably locked,
+// so it restarts the pause and returns the earlier rejection. Otherwise it returns err.
+func (a *authorizer) renewLoginBackoff(creds Credentials, err error) error {
+	rejected := a.loginDenial.Load()
+	if rejected == nil || !creds.equalSecrets(rejected.creds) {
 		return err
 	}
-	a.refusedLogin.CompareAndSwap(refused, &refusedLogin{creds: creds, err: refused.err, at: time.Now()})
-	return refused.err
+	a.loginDenial.CompareAndSwap(rejected, &loginDenial{creds: creds, err: rejected.err, at: time.Now()})
+	return rejected.err
 }
 
 // logIn sends credentials without naming a repository, as docker login does.
@@ -120,11 +120,11 @@ func (c *Client) loginProblem() string {
 		if last := rule.authorizer.source.last.Load(); last != nil && last.err != nil {
 			return fmt.Sprintf("the farm's credentials for %s cannot be read: %v", rule.match, last.cause)
 		}
-		refused := rule.authorizer.refusedLogin.Load()
+		rejected := rule.authorizer.loginDenial.Load()
 		switch {
-		case refused == nil:
-		case refused.creds.Username != "":
-			return "the registry is rejecting the farm's credentials for user " + refused.creds.Username
+		case rejected == nil:
+		case rejected.creds.Username != "":
+			return "the registry is rejecting the farm's credentials for user " + rejected.creds.Username
 		default:
 			return fmt.Sprintf("the registry is rejecting the farm's credentials for %s", rule.match)
 		}
@@ -132,9 +132,9 @@ func (c *Client) loginProblem() string {
 	return ""
 }
 
-func (c *Client) forgetRefusedLogins() {
+func (c *Client) clearLoginDenials() {
 	for _, rule := range c.authorizers.Load().rules {
-		rule.authorizer.refusedLogin.Store(nil)
+		rule.authorizer.loginDenial.Store(nil)
 	}
 }
 
@@ -144,17 +144,17 @@ const canaryPath, canaryTag = "library/hello-world", "latest"
 // IsDockerHub reports whether the upstream is Docker Hub itself, and not a proxy for it.
 func (c *Client) IsDockerHub() bool { return c.base.Host == "registry-1.docker.io" }
 
-// RefusesEverybody reports whether the upstream is Docker Hub and denies access even to an official image, provided
+// DeniesAll reports whether the upstream is Docker Hub and denies access even to an official image, provided
 // that this began less than a day ago. Such an outage would otherwise look as if all repositories had become private.
-func (c *Client) RefusesEverybody(ctx context.Context) bool {
+func (c *Client) DeniesAll(ctx context.Context) bool {
 	if c.cfg.Name != oci.DockerHub {
 		return false
 	}
-	if _, sinceLast := c.health.refusesAll(); sinceLast > canaryLifetime {
+	if _, sinceLast := c.health.canaryDenialAges(); sinceLast > canaryLifetime {
 		c.sendCanary(ctx)
 	}
-	sinceFirst, _ := c.health.refusesAll()
-	return sinceFirst < maxRefusalOutage
+	sinceFirst, _ := c.health.canaryDenialAges()
+	return sinceFirst < maxDenialOutage
 }
 
 // sendCanary requests the canary image and updates c.health. An inconclusive response leaves the previous result in
@@ -172,13 +172,13 @@ func (c *Client) requestCanary(ctx context.Context) error {
 	}
 	r.method, r.kind = http.MethodHead, kindOther
 	a, err := c.open(ctx, r)
-	if isRefusal(err) {
+	if isDenial(err) {
 		cause := CauseOutage
 		if errors.Is(err, oci.ErrDenied) {
 			cause = CauseAddress
 		}
-		c.health.noteRefusesAll()
-		c.health.noteProbeProblem("the registry is denying all requests, even for official images", cause)
+		c.health.recordCanaryDenial()
+		c.health.recordProbeProblem("the registry is denying all requests, even for official images", cause)
 	}
 	if err != nil {
 		return err

@@ -89,8 +89,8 @@ func (c *Client) getManifest(ctx context.Context, r request, wanted oci.Digest) 
 	}
 	d := oci.Descriptor{MediaType: a.manifestType(raw), Size: int64(len(raw))}
 	d.Digest, err = a.digestOf(wanted, raw)
-	if proven := err == nil && !wanted.IsZero(); !proven && !a.isManifest(raw) {
-		err = errPage
+	if verified := err == nil && !wanted.IsZero(); !verified && !a.isManifest(raw) {
+		err = errWebPage
 		c.health.record(r.kind, time.Now(), err)
 	}
 	if err == nil && oci.IsSchema1(d.MediaType) {

@@ -14,8 +14,8 @@ import (
 // for three probes in sequence (on two servers and its own node) and must get an error within 2 s.
 const probeWait = 600 * time.Millisecond
 
-// probePause is the interval between background probes of an unreachable upstream.
-const probePause = 5 * time.Second
+// probeInterval is the interval between background probes of an unreachable upstream.
+const probeInterval = 5 * time.Second
 
 // A probe is a GET /v2/ that distinguishes an unreachable upstream from a single slow or failed request. Only one probe
 // runs at a time, and any response from the registry completes it.
@@ -30,7 +30,7 @@ type probe struct {
 // Probe returns oci.ErrUnreachable unless the registry responds promptly. A node that knows that its peers cannot reach
 // the upstream can call Probe to avoid waiting for a full request timeout.
 func (c *Client) Probe(ctx context.Context) error {
-	c.health.noteNeed()
+	c.health.recordDemand()
 	return c.startProbe(ctx, probeWait).wait(ctx)
 }
 
@@ -42,29 +42,29 @@ func (c *Client) checkReachable(ctx context.Context) error {
 	return c.Probe(ctx)
 }
 
-// CheckSilence waits for the running probe, if any, and returns an error with oci.ScopeNode if it fails or is overdue.
-// It returns nil if the upstream is already marked as unreachable. Because the upstream may merely be slow, it is
-// intended for callers that have other sources.
-func (c *Client) CheckSilence(ctx context.Context) error {
+// CheckResponsive waits for the running probe, if any, and returns an error with oci.ScopeNode if it fails or is
+// overdue. It returns nil if the upstream is already marked as unreachable. Because the upstream may merely be slow, it
+// is intended for callers that have other sources.
+func (c *Client) CheckResponsive(ctx context.Context) error {
 	c.health.mu.Lock()
 	p, hasFailed := c.health.probe, c.health.nextProbe != nil
 	c.health.mu.Unlock()
 	if p == nil || hasFailed || p.wait(ctx) == nil {
 		return nil
 	}
-	return c.wrapError(ctx, "wait for a response", &pathError{errNoFirstByte})
+	return c.wrapError(ctx, "wait for a response", &connError{errNoFirstByte})
 }
 
-// watchSilence starts a probe if the registry is unresponsive, and calls abort if the probe fails before stop is
+// watchResponsive starts a probe if the registry is unresponsive, and calls abort if the probe fails before stop is
 // called.
-func (c *Client) watchSilence(ctx context.Context, abort func(error)) (stop func()) {
+func (c *Client) watchResponsive(ctx context.Context, abort func(error)) (stop func()) {
 	stopped := make(chan struct{})
-	timer := time.AfterFunc(c.Patience()/2, func() {
-		if c.health.respondedWithin(c.Patience() * 3 / 8) { // longer than the delay between retries
+	timer := time.AfterFunc(c.HedgeDelay()/2, func() {
+		if c.health.respondedWithin(c.HedgeDelay() * 3 / 8) { // longer than the delay between retries
 			return
 		}
-		c.health.noteNeed()
-		p := c.startProbe(ctx, c.Patience()*3/2)
+		c.health.recordDemand()
+		p := c.startProbe(ctx, c.HedgeDelay()*3/2)
 		select {
 		case <-stopped:
 		case <-p.done:
@@ -110,7 +110,7 @@ func (c *Client) checkBan(ctx context.Context) {
 	if !c.banProbes.Allow() {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.Patience())
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.HedgeDelay())
 	defer cancel()
 	_ = c.sendProbe(ctx) // only a 403 indicates a ban
 }
@@ -129,11 +129,12 @@ func (c *Client) sendProbe(ctx context.Context) error {
 	if err == nil {
 		discard(resp)
 		if resp.StatusCode == http.StatusForbidden {
-			c.health.noteProbeProblem("the registry is denying every request from the host (status 403)", CauseAddress)
+			c.health.recordProbeProblem("the registry is denying every request from the host (status 403)",
+				CauseAddress)
 		}
 		return nil
 	}
-	if path, ok := errors.AsType[*pathError](err); ok {
+	if path, ok := errors.AsType[*connError](err); ok {
 		return path.cause
 	}
 	if errors.Is(err, oci.ErrUnavailable) {

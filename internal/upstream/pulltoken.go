@@ -26,7 +26,7 @@ func (c *Client) PullToken(ctx context.Context, path string) (token Secret, expi
 	if a.isFarm && c.cfg.CertFile != "" { // the other node would also need the client certificate
 		return "", time.Time{}, c.wrapError(ctx, what, ErrNoPullToken)
 	}
-	if err := a.pausedLogin(limited); err != nil {
+	if err := a.checkLoginBackoff(limited); err != nil {
 		return "", time.Time{}, c.wrapError(ctx, what, err)
 	}
 	if a.clientToken == "" && c.lastChallenge.get(path).scheme == "" {

@@ -54,12 +54,12 @@ func (c *Client) followRedirects(ctx context.Context, r request, resp *http.Resp
 			return nil, err
 		}
 		if at.Scheme == "https" && next.Scheme == "http" {
-			return nil, &pathError{fmt.Errorf("%w: %s", oci.ErrPlainStorage, next.Host)}
+			return nil, &connError{fmt.Errorf("%w: %s", oci.ErrUnencryptedStorage, next.Host)}
 		}
 		at = next
 		resp, err = c.sendToRedirect(ctx, r, at)
 		if isUntrusted(err) {
-			return nil, &pathError{fmt.Errorf("%w: %s", oci.ErrUntrustedStorage, at.Host)}
+			return nil, &connError{fmt.Errorf("%w: %s", oci.ErrUntrustedStorage, at.Host)}
 		}
 		if err != nil {
 			return nil, err
@@ -100,9 +100,9 @@ func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL
 	if ch.scope == "" && r.repository != "" {
 		ch.scope = anonymous.defaultScope(r.repository)
 	}
-	refused := ""
+	rejected := ""
 	for range 2 { // the first token may be a stale cache entry
-		authorization, err := anonymous.renew(ctx, ch, ch.scope, refused)
+		authorization, err := anonymous.renew(ctx, ch, ch.scope, rejected)
 		if _, temporary := errors.AsType[*transient](err); temporary {
 			return discardOnError(resp, err)
 		}
@@ -110,14 +110,14 @@ func (c *Client) sendToOtherHost(ctx context.Context, r request, target *url.URL
 			break
 		}
 		discard(resp)
-		if refused != "" {
+		if rejected != "" {
 			r.budget.chargeRenewal()
 		}
 		resp, err = c.sendTo(ctx, r, target, authorization)
 		if err != nil || resp.StatusCode != http.StatusUnauthorized {
 			return resp, err
 		}
-		refused = authorization
+		rejected = authorization
 	}
 	return resp, nil
 }
@@ -144,12 +144,12 @@ func targetError(resp *http.Response) error {
 	if resp.StatusCode < 400 || resp.StatusCode >= 500 {
 		return statusError(resp)
 	}
-	refusal := ErrStorage
+	rejection := ErrStorage
 	if resp.StatusCode == http.StatusForbidden {
-		refusal = ErrStorageDenied
+		rejection = ErrStorageDenied
 	}
 	err := fmt.Errorf("%w: %w: %s returned status %d",
-		oci.ErrUnavailable, refusal, resp.Request.URL.Host, resp.StatusCode)
+		oci.ErrUnavailable, rejection, resp.Request.URL.Host, resp.StatusCode)
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, maxErrorBytes))
 	if bytes.Contains(bytes.ToLower(text), []byte("expired")) { // how S3 and CloudFront report an expired signed URL
 		return &transient{error: err}

@@ -147,8 +147,8 @@ func TestA429RenewsThePauseOfARefusedLogin(t *testing.T) {
 		c := (&pipes{serve: countLogins}).in(t, func(cfg *upstream.Config) {
 			cfg.Credentials = []upstream.Rule{{Match: pattern(t, "*"), Source: source}}
 		})
-		if err := read(t.Context(), c, repo, digestOf(nil)); !errors.Is(err, upstream.ErrLogin) {
-			t.Fatalf("read with the old password = %v; want ErrLogin", err)
+		if err := read(t.Context(), c, repo, digestOf(nil)); !errors.Is(err, upstream.ErrFarmCredentials) {
+			t.Fatalf("read with the old password = %v; want ErrFarmCredentials", err)
 		}
 
 		registry.tokenStatus = http.StatusTooManyRequests

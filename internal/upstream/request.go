@@ -70,7 +70,7 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	}
 	own, cancel := context.WithCancelCause(ctx)
 	if failsFast {
-		defer c.watchSilence(ctx, cancel)()
+		defer c.watchResponsive(ctx, cancel)()
 	}
 	deadline := time.AfterFunc(timeout, func() { cancel(errNoFirstByte) })
 	resp, err := c.send(own, r)
@@ -84,8 +84,8 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	if cause := context.Cause(own); err != nil && errors.Is(cause, oci.ErrUnreachable) {
 		err = cause
 	}
-	err = c.noteLogin(ctx, r, err)
-	c.noteHealth(ctx, r.kind, began, err)
+	err = c.recordLogin(ctx, r, err)
+	c.recordHealth(ctx, r.kind, began, err)
 	if err != nil {
 		cancel(errClosed)
 		releaseSlot()
@@ -102,18 +102,18 @@ func (c *Client) open(ctx context.Context, r request) (*response, error) {
 	}, nil
 }
 
-// noteHealth records the result of a request, and starts a probe if the failure may affect all requests.
-func (c *Client) noteHealth(ctx context.Context, kind requestKind, began time.Time, err error) {
-	if err == nil && c.identity == identityAnonymous && c.health.noteAnonymousSuccess() {
-		c.forgetRefusedLogins()
+// recordHealth records the result of a request, and starts a probe if the failure may affect all requests.
+func (c *Client) recordHealth(ctx context.Context, kind requestKind, began time.Time, err error) {
+	if err == nil && c.identity == identityAnonymous && c.health.recordAnonymousSuccess() {
+		c.clearLoginDenials()
 	}
 	if ctx.Err() == nil {
 		c.health.record(kind, began, err)
-		_, hasNoPath := errors.AsType[*pathError](err)
-		isCutOff := hasNoPath && !c.health.respondedWithin(time.Since(began))
-		if kind != kindPing && isCutOff {
-			c.health.noteNeed()
-			c.startProbe(ctx, c.Patience())
+		_, isConnErr := errors.AsType[*connError](err)
+		unreachable := isConnErr && !c.health.respondedWithin(time.Since(began))
+		if kind != kindPing && unreachable {
+			c.health.recordDemand()
+			c.startProbe(ctx, c.HedgeDelay())
 		}
 		if kind != kindPing && errors.Is(err, oci.ErrDenied) {
 			c.checkBan(ctx)
@@ -122,8 +122,8 @@ func (c *Client) noteHealth(ctx context.Context, kind requestKind, began time.Ti
 	}
 	// If this node cannot connect, another node takes over and the request is cancelled long before it times out.
 	// Record that as a failure too.
-	if oci.ScopeOf(err) == oci.ScopeNode && time.Since(began) >= c.Patience() {
-		c.health.record(kind, began, &pathError{errNoConnection})
+	if oci.ScopeOf(err) == oci.ScopeNode && time.Since(began) >= c.HedgeDelay() {
+		c.health.record(kind, began, &connError{errNoConnection})
 	}
 }
 
@@ -134,17 +134,17 @@ const longToken = 4 << 10
 // forIdentity removes identity-specific details from an *oci.StatusError, because the error may be shared with other
 // clients.
 func (c *Client) forIdentity(err error) error {
-	refusal, ok := errors.AsType[*oci.StatusError](err)
+	rejection, ok := errors.AsType[*oci.StatusError](err)
 	if !ok || c.identity == identityAnonymous {
 		return err
 	}
 	// A user can obtain a token so long that only some requests exceed the server's size limit.
-	if a := c.clientAuthorizer; a != nil && len(a.clientToken) > longToken && !refusal.IsPolicy() {
+	if a := c.clientAuthorizer; a != nil && len(a.clientToken) > longToken && !rejection.IsPolicy() {
 		return fmt.Errorf(
 			"%w: the request was rejected with status %d, possibly because the token is too long (%d bytes)",
-			oci.ErrUnauthorized, refusal.Status, len(a.clientToken))
+			oci.ErrUnauthorized, rejection.Status, len(a.clientToken))
 	}
-	return &oci.StatusError{Status: refusal.Status} // the message may contain private information
+	return &oci.StatusError{Status: rejection.Status} // the message may contain private information
 }
 
 // send makes one attempt at r, with authentication and redirects. A status other than 200 and 206 is an error.
@@ -183,7 +183,7 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 	if err != nil {
 		return nil, err
 	}
-	loginMayHelp := slices.Contains(
+	credsMayHelp := slices.Contains(
 		[]int{http.StatusNotFound, http.StatusForbidden, http.StatusTooManyRequests}, resp.StatusCode)
 	second := ""
 	switch {
@@ -192,7 +192,7 @@ func (c *Client) sendToRegistry(ctx context.Context, r request) (*http.Response,
 		second, err = a.retryAfterChallenge(ctx, r.repository, first, resp.Header.Values("WWW-Authenticate"))
 	case resp.StatusCode == http.StatusForbidden && first != "":
 		second, err = a.retryAfterDenial(ctx, r.repository, first)
-	case loginMayHelp && first == "" && a.source != nil:
+	case credsMayHelp && first == "" && a.source != nil:
 		second, err = c.authorizeWithoutChallenge(ctx, a, r.repository)
 	}
 	if second == "" || err != nil {

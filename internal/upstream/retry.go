@@ -37,14 +37,14 @@ func (t *transient) Unwrap() error { return t.error }
 // waits out short rate limits. No request is retried after Config.Timeout without a response.
 type budget struct {
 	registry  *registry
-	pauses    *backoff.ExponentialBackOff
+	delays    *backoff.ExponentialBackOff
 	streaming bool
 	spent     int
 	received  int // bytes since the last refill
 }
 
 func (g *registry) newBudget() *budget {
-	return &budget{registry: g, pauses: &backoff.ExponentialBackOff{
+	return &budget{registry: g, delays: &backoff.ExponentialBackOff{
 		InitialInterval: g.cfg.RetryWait, RandomizationFactor: 0.5, Multiplier: 2, MaxInterval: 32 * g.cfg.RetryWait,
 	}}
 }
@@ -59,11 +59,11 @@ func (b *budget) retry(ctx context.Context, err error) bool {
 	if !ok || b.spent >= limit {
 		return false
 	}
-	pause := b.pauses.NextBackOff()
+	delay := b.delays.NextBackOff()
 	if !b.streaming {
-		pause /= 2 // the client may also have to wait for the next node's retries
+		delay /= 2 // the client may also have to wait for the next node's retries
 	}
-	if sleep.For(ctx, max(wait, pause)) != nil {
+	if sleep.For(ctx, max(wait, delay)) != nil {
 		return false
 	}
 	b.spent++
@@ -92,11 +92,11 @@ func (b *budget) isRetryable(err error) (wait time.Duration, ok bool) {
 // an expired token would look like a missing permission.
 func (b *budget) chargeRenewal() { b.spent++ }
 
-// noteProgress records that a Stream has delivered n more bytes.
-func (b *budget) noteProgress(n int) {
+// recordProgress records that a Stream has delivered n more bytes.
+func (b *budget) recordProgress(n int) {
 	b.received += n
 	if b.received >= minProgress {
 		b.received, b.spent = 0, 0
-		b.pauses.Reset()
+		b.delays.Reset()
 	}
 }

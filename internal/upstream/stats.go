@@ -55,7 +55,7 @@ func (c *Client) Stats() Stats {
 		Reread: n.discarded.Load(), TooManyRequests: n.tooManyRequests.Load(), RateLimit: RateLimit{-1, -1},
 		Responses: n.responses.Load(),
 	}
-	if _, sinceLast := c.health.refusesAll(); sinceLast > problemLifetime { // an outage also makes logins fail
+	if _, sinceLast := c.health.canaryDenialAges(); sinceLast > problemLifetime { // an outage also makes logins fail
 		s.LoginProblem = c.loginProblem()
 	}
 	c.health.describe(&s)

@@ -101,8 +101,8 @@ func (s *Stream) accept(body *response) error {
 	if encoding := body.header.Get("Content-Encoding"); encoding != "" && encoding != "identity" {
 		return fmt.Errorf("%w: response is compressed, although compression was not requested", oci.ErrUnavailable)
 	}
-	if body.isPage(s.request.blob) {
-		return errPage
+	if body.isWebPage(s.request.blob) {
+		return errWebPage
 	}
 	size, ranged := body.length, body.status == http.StatusPartialContent
 	if ranged {
@@ -157,7 +157,7 @@ func (s *Stream) Read(p []byte) (int, error) {
 		n, err := s.readBody(p)
 		if n > 0 || err == nil {
 			s.offset += int64(n)
-			s.request.budget.noteProgress(n)
+			s.request.budget.recordProgress(n)
 			return n, nil // the next read returns any error again
 		}
 		s.err = s.resume(err)

@@ -95,7 +95,7 @@ func TestABodyThatStallsTimesOut(t *testing.T) {
 		want  time.Duration
 		scope oci.Scope
 	}{
-		"before its first byte": {"", time.Minute, oci.ScopeEverybody},
+		"before its first byte": {"", time.Minute, oci.ScopeAll},
 		"in the middle":         {"12345", 15 * time.Second, oci.ScopeNode},
 	} {
 		synctest.Test(t, func(t *testing.T) {

@@ -42,7 +42,7 @@ func (a *authorizer) token(ctx context.Context, ch challenge) (string, error) {
 		}
 		// AuthTimeout is short and the problem may be local, so scope the error to this node and let another node try.
 		if errors.Is(err, errNoFirstByte) && oci.ScopeOf(err) != oci.ScopeNode {
-			err = &pathError{errNoFirstByte}
+			err = &connError{errNoFirstByte}
 		}
 		return token, err
 	})
@@ -56,7 +56,7 @@ func (a *authorizer) fetchToken(ctx context.Context, ch challenge) (token string
 		return "", 0, err
 	}
 	token, ttl, err = a.requestToken(ctx, ch, creds)
-	if !isRefusal(err) {
+	if !isDenial(err) {
 		return token, ttl, err
 	}
 	a.source.expire()
@@ -67,7 +67,7 @@ func (a *authorizer) fetchToken(ctx context.Context, ch challenge) (token string
 	return a.requestToken(ctx, ch, rotated)
 }
 
-func isRefusal(err error) bool {
+func isDenial(err error) bool {
 	return errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied)
 }
 
@@ -100,7 +100,7 @@ func (c *Client) TokenServiceResponds(ctx context.Context) bool {
 		}
 		// Some services reject all requests that lack credentials or a scope.
 		if _, _, err := readTokenResponse(resp); err == nil ||
-			isRefusal(err) || resp.StatusCode == http.StatusBadRequest {
+			isDenial(err) || resp.StatusCode == http.StatusBadRequest {
 			return true
 		}
 	}

@@ -83,8 +83,8 @@ func TestARenewedCAFailsNoRequestAndCausesNoLogin(t *testing.T) {
 			})
 		}
 		reads.Wait()
-		if err := read(t.Context(), farm, repo, digestOf(nil)); !errors.Is(err, upstream.ErrLogin) {
-			t.Errorf("the farm's read %s = %v; want ErrLogin", when, err)
+		if err := read(t.Context(), farm, repo, digestOf(nil)); !errors.Is(err, upstream.ErrFarmCredentials) {
+			t.Errorf("the farm's read %s = %v; want ErrFarmCredentials", when, err)
 		}
 	}
 	readAll("before the renewal")

@@ -143,7 +143,7 @@ func (f *stockedFarm) wantImages(t *testing.T, n *testfarm.Node) {
 		if err := testfarm.PullImage(t.Context(), n, repo, "stable"); err != nil {
 			t.Errorf("pull of %s at %s = %v; want nil", repo, n.Name(), err)
 		}
-		r := n.Ask(t.Context(), http.MethodGet, repo+"/manifests/stable", testfarm.AcceptAll...)
+		r := n.Request(t.Context(), http.MethodGet, repo+"/manifests/stable", testfarm.AcceptAll...)
 		if got := testfarm.Sum256(r.Body); got.String() != want.Digest.String() {
 			t.Errorf("manifest of %s at %s = %d, %s; want %s", repo, n.Name(), r.Status, got, want.Digest)
 		}

@@ -106,7 +106,7 @@ func tryDrain(t *testing.T, f *testfarm.Farm, by, n *testfarm.Node) adminapi.Dra
 		t.Fatalf("drain of %s = %v", n.ID(), err)
 	}
 	f.Eventually("the end of the drain of "+n.ID(), func() bool {
-		if next, err := by.Admin().Drained(t.Context(), n.ID(), time.Minute); err == nil {
+		if next, err := by.Admin().DrainProgress(t.Context(), n.ID(), time.Minute); err == nil {
 			d = next
 		}
 		return d.Waiting == ""

@@ -69,7 +69,7 @@ func TestOnlyServersLearnThePrivatePullsOfOthers(t *testing.T) {
 		server, agent := f.Nodes[0], f.Nodes[1]
 		for _, n := range f.Nodes {
 			f.Eventually("a refusal", func() bool {
-				return n.Ask(t.Context(), http.MethodGet, "team/secret/manifests/v1").Status/100 == 4
+				return n.Request(t.Context(), http.MethodGet, "team/secret/manifests/v1").Status/100 == 4
 			})
 		}
 		if p := lastPull(t, f, agent, server, pulls.Refused, 0); p.Image != "" || p.Error != "" {

@@ -102,7 +102,7 @@ func TestWithoutServersAgentsFetchEachBlobOnce(t *testing.T) {
 		for _, n := range agents {
 			pulls = append(pulls, func() error { return testfarm.PullImage(t.Context(), n, "library/alone", "latest") })
 		}
-		testfarm.AtOnce(t, pulls...)
+		testfarm.Concurrently(t, pulls...)
 		for _, b := range i.Blobs() {
 			if got := testfarm.UpstreamBytes(f, b.Digest); got != b.Size {
 				t.Errorf("upstream sent %d bytes of a blob of %d", got, b.Size)

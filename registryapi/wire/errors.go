@@ -19,8 +19,8 @@ import (
 // ContextError returns context.Cause(ctx) if ctx is done, and err otherwise. An oci.FarmError is always preserved,
 // because it identifies the source of the failure.
 func ContextError(ctx context.Context, err error) error {
-	_, namesCulprit := errors.AsType[oci.FarmError](err)
-	if cause := context.Cause(ctx); cause != nil && !namesCulprit {
+	_, isFarmError := errors.AsType[oci.FarmError](err)
+	if cause := context.Cause(ctx); cause != nil && !isFarmError {
 		return cause
 	}
 	return err
@@ -88,15 +88,15 @@ func ErrorFor(err error, k Kind) *Error {
 	if _, ok := errors.AsType[*oci.MismatchError](err); ok {
 		return NewError(http.StatusBadGateway, CodeUnknown, "data from the upstream does not match the digest")
 	}
-	if refusal, ok := errors.AsType[*oci.StatusError](err); ok {
-		return NewError(refusal.Status, CodeDenied, cmp.Or(refusal.Message, refusal.Error()))
+	if statusErr, ok := errors.AsType[*oci.StatusError](err); ok {
+		return NewError(statusErr.Status, CodeDenied, cmp.Or(statusErr.Message, statusErr.Error()))
 	}
 	if f := accessResponse(err); f != nil {
 		return f
 	}
 	for _, row := range errorTable {
 		if errors.Is(err, row.is) {
-			return row.response.withCulprit(err)
+			return row.response.withFarmError(err)
 		}
 	}
 	if errors.Is(err, oci.ErrNotFound) {
@@ -153,26 +153,28 @@ var errorTable = []struct {
 	{oci.ErrUnsupported, NewError(http.StatusNotFound, CodeUnsupported, "not supported by this mirror")},
 	{oci.ErrCatalogLost, catalogLost},
 	{oci.ErrNoQuorum, noQuorum},
-	{ErrNoFirstByte, silent},
-	{oci.ErrUpstreamFailed, failing},
-	{oci.ErrUnavailable, unavailable},
-	{context.DeadlineExceeded, unavailable},
-	{context.Canceled, unavailable},
+	{ErrNoFirstByte, upstreamTimeout},
+	{oci.ErrUpstreamFailed, upstreamFailed},
+	{oci.ErrUnavailable, upstreamUnavailable},
+	{context.DeadlineExceeded, upstreamUnavailable},
+	{context.Canceled, upstreamUnavailable},
 }
 
-// unavailable has no Retry-After, because some clients would wait for it instead of falling back to the upstream.
-var unavailable = NewError(http.StatusServiceUnavailable, CodeUnavailable, "the upstream cannot be reached")
+// upstreamUnavailable has no Retry-After, because some clients would wait for it instead of falling back to the
+// upstream.
+var upstreamUnavailable = NewError(http.StatusServiceUnavailable, CodeUnavailable, "the upstream cannot be reached")
 
-var failing = NewError(http.StatusServiceUnavailable, CodeUnavailable,
+var upstreamFailed = NewError(http.StatusServiceUnavailable, CodeUnavailable,
 	"the upstream returned an error or did not complete the request")
 
-var silent = NewError(http.StatusServiceUnavailable, CodeUnavailable, "the upstream did not send any data in time")
+var upstreamTimeout = NewError(http.StatusServiceUnavailable, CodeUnavailable,
+	"the upstream did not send any data in time")
 
-// withCulprit returns a copy of f with the farm's error message if f attributes the failure to the upstream but err is
-// an oci.FarmError. Otherwise it returns f.
-func (f *Error) withCulprit(err error) *Error {
+// withFarmError returns a copy of f with the farm's error message if f attributes the failure to the upstream but err
+// is an oci.FarmError. Otherwise it returns f.
+func (f *Error) withFarmError(err error) *Error {
 	fault, inFarm := errors.AsType[oci.FarmError](err)
-	if !f.blamesUpstream() || !inFarm {
+	if !f.isUpstreamFailure() || !inFarm {
 		return f
 	}
 	named := *f
@@ -180,12 +182,14 @@ func (f *Error) withCulprit(err error) *Error {
 	return &named
 }
 
-func (f *Error) blamesUpstream() bool { return f == unavailable || f == failing || f == silent }
+func (f *Error) isUpstreamFailure() bool {
+	return f == upstreamUnavailable || f == upstreamFailed || f == upstreamTimeout
+}
 
 // WithUpstream returns f with the upstream's name in the message, if f describes an upstream failure and the name is
 // not empty.
 func (f *Error) WithUpstream(upstream string) *Error {
-	if !f.blamesUpstream() || upstream == "" {
+	if !f.isUpstreamFailure() || upstream == "" {
 		return f
 	}
 	named := *f
@@ -219,11 +223,11 @@ const maxShownName = 100
 // unknownUpstreamResponse returns a 404 error for an upstream that is not configured. Because name is untrusted input,
 // the message includes it only if it looks like a host name.
 func unknownUpstreamResponse(name string) error {
-	strange := func(r rune) bool {
+	isInvalid := func(r rune) bool {
 		letter, digit := r >= 'a' && r <= 'z', r >= '0' && r <= '9'
 		return !letter && !digit && !strings.ContainsRune(".-_:[]", r)
 	}
-	if name == "" || len(name) > maxShownName || strings.ContainsFunc(name, strange) {
+	if name == "" || len(name) > maxShownName || strings.ContainsFunc(name, isInvalid) {
 		name = "the requested registry"
 	}
 	return &Error{
@@ -289,18 +293,18 @@ func (f *Error) Write(w http.ResponseWriter) {
 	_, _ = w.Write(body)
 }
 
-// RetryQuorum is the Retry-After delay when the catalog has no quorum. It is longer than a leader election.
-const RetryQuorum = 5 * time.Second
+// NoQuorumRetryAfter is the Retry-After delay when the catalog has no quorum. It is longer than a leader election.
+const NoQuorumRetryAfter = 5 * time.Second
 
 // noQuorum is the response to pushes, and to reads of tags, while the catalog has no leader.
 var noQuorum = &Error{
 	Status: http.StatusServiceUnavailable, Code: CodeUnavailable,
 	Message:    "the farm's catalog has no quorum, so hosted images cannot be pushed, deleted or looked up by tag",
-	RetryAfter: RetryQuorum,
+	RetryAfter: NoQuorumRetryAfter,
 }
 
 var catalogLost = &Error{
-	Status: http.StatusServiceUnavailable, Code: CodeUnavailable, RetryAfter: RetryQuorum,
+	Status: http.StatusServiceUnavailable, Code: CodeUnavailable, RetryAfter: NoQuorumRetryAfter,
 	Message: "the farm has lost its catalog; hosted images are unavailable until an operator restores it " +
 		"(see p2pctl status)",
 }

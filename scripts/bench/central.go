@@ -35,7 +35,10 @@ func measureCentral(ctx context.Context, b *bench, r *result) error {
 	if err != nil {
 		return err
 	}
-	for _, pulls := range []func(comparison, context.Context) error{comparison.allAtOnce, comparison.oneFirst} {
+	for _, pulls := range []func(comparison, context.Context) error{
+		comparison.pullConcurrently,
+		comparison.pullStaged,
+	} {
 		err := b.withSite(ctx, image, func(s *site) error {
 			url, err := s.startCentralCache(ctx, program)
 			if err != nil {
@@ -53,12 +56,12 @@ func measureCentral(ctx context.Context, b *bench, r *result) error {
 	return nil
 }
 
-func (c comparison) allAtOnce(ctx context.Context) error {
+func (c comparison) pullConcurrently(ctx context.Context) error {
 	return c.pull(ctx, fmt.Sprintf("cold pull on %d hosts at once", siteHosts), c.hosts...)
 }
 
-// oneFirst pulls on one host, then on a host with no cached layers, and then on the rest concurrently.
-func (c comparison) oneFirst(ctx context.Context) error {
+// pullStaged pulls on one host, then on a host with no cached layers, and then on the rest concurrently.
+func (c comparison) pullStaged(ctx context.Context) error {
 	if err := c.pull(ctx, "cold pull on one host", c.hosts[0]); err != nil {
 		return err
 	}
@@ -76,7 +79,7 @@ func (c comparison) oneFirst(ctx context.Context) error {
 // pull measures the same pull through the farm and through the cache, and records both results.
 func (c comparison) pull(ctx context.Context, what string, hosts ...*netfarm.Host) error {
 	var farm, cache rollout
-	err := c.bench.inTurns(func() (err error) {
+	err := c.bench.alternate(func() (err error) {
 		farm, err = c.pullFrom(ctx, nodeURL, hosts...)
 		return err
 	}, func() (err error) {

@@ -36,7 +36,7 @@ func measureCPU(ctx context.Context, b *bench, r *result) error {
 		return err
 	}
 	var encrypted, unencrypted float64
-	err = b.inTurns(
+	err = b.alternate(
 		func() (err error) { encrypted, err = b.cpuPerGiB(ctx, image, true); return err },
 		func() (err error) { unencrypted, err = b.cpuPerGiB(ctx, image, false); return err },
 	)

@@ -147,7 +147,7 @@ func (d *distantSite) addImage(ctx context.Context, sizes []int64) (string, *ima
 	d.imageCount++
 	seed := uint64(1000*d.bench.run + d.imageCount)
 	image, err := images.Build(ctx, filepath.Join(d.net.Dir(), "images"),
-		images.Spec{Packing: images.GzipStored, Layers: images.RandomLayers(seed, sizes...)})
+		images.Spec{Compression: images.GzipStored, Layers: images.RandomLayers(seed, sizes...)})
 	if err != nil {
 		return "", nil, err
 	}
@@ -167,7 +167,7 @@ func (d *distantSite) compare(ctx context.Context, g *engineGroup, sizes []int64
 	}
 	touchMemory(siteHosts * image.UniqueBytes())
 	var direct, first, second enginePull
-	err = d.bench.inTurns(func() (err error) {
+	err = d.bench.alternate(func() (err error) {
 		direct, err = d.timePull(ctx, g.name+", direct", g.direct, reference)
 		return err
 	}, func() (err error) {

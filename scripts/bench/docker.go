@@ -44,7 +44,7 @@ func measureDockerPull(ctx context.Context, b *bench, r *result) error {
 	return b.withDockerFarm(ctx, func(farm *firstrun.Farm, image *firstrun.Image) error {
 		var fromPeer, fromFiles float64
 		var cpu firstrun.CPU
-		err := b.inTurns(func() error {
+		err := b.alternate(func() error {
 			h, err := farm.AddHost(ctx, "")
 			if err != nil {
 				return err

@@ -63,7 +63,7 @@ func launchContainerd(ctx context.Context, h *netfarm.Host, mirrors []string) (p
 		return nil, err
 	}
 	return func(ctx context.Context, reference string) error {
-		_, err := containerd.PullByCRI(ctx, netfarm.Login{}, reference)
+		_, err := containerd.PullByCRI(ctx, netfarm.Credentials{}, reference)
 		return err
 	}, nil
 }

@@ -35,7 +35,7 @@ const withoutFault = "without the fault"
 // compareFault measures the same pull with and without a fault.
 func (b *bench) compareFault(r *result, what string, pull func(withFault bool) (rollout, error)) error {
 	var healthy, faulty rollout
-	err := b.inTurns(
+	err := b.alternate(
 		func() (err error) { healthy, err = pull(false); return err },
 		func() (err error) { faulty, err = pull(true); return err },
 	)

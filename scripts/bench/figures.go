@@ -91,8 +91,8 @@ func needRoot(programs ...string) func(context.Context) error {
 	return func(context.Context) error { return netfarm.Missing(programs...) }
 }
 
-// inTurns calls two measurements, and swaps their order in every other run so that neither always goes first.
-func (b *bench) inTurns(first, second func() error) error {
+// alternate calls two measurements, and swaps their order in every other run so that neither always goes first.
+func (b *bench) alternate(first, second func() error) error {
 	steps := []func() error{first, second}
 	if b.run%2 == 1 {
 		slices.Reverse(steps)

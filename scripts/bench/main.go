@@ -19,7 +19,7 @@ import (
 )
 
 const (
-	exitDone   = 0
+	exitOK     = 0
 	exitFailed = 1
 	exitUsage  = 2
 )
@@ -34,7 +34,7 @@ func main() {
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	o, err := parseOptions(args, stderr)
 	if errors.Is(err, flag.ErrHelp) {
-		return exitDone
+		return exitOK
 	}
 	if err != nil {
 		_, _ = fmt.Fprintln(stderr, "bench:", err)
@@ -54,7 +54,7 @@ func exit(stderr io.Writer, err error) int {
 		_, _ = fmt.Fprintln(stderr, "bench:", err)
 		return exitFailed
 	}
-	return exitDone
+	return exitOK
 }
 
 func list(w io.Writer) error {

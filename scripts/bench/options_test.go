@@ -30,7 +30,7 @@ func TestWrongUsageIsSaid(t *testing.T) {
 
 func TestAllFiguresAreListedOnce(t *testing.T) {
 	var out bytes.Buffer
-	if code := run(t.Context(), []string{"-list"}, &out, io.Discard); code != exitDone {
+	if code := run(t.Context(), []string{"-list"}, &out, io.Discard); code != exitOK {
 		t.Fatalf("exit code %d", code)
 	}
 	for _, f := range figures() {

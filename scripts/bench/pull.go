@@ -32,10 +32,10 @@ const (
 
 // A client sends the requests of a container engine and discards the content. It is safe for concurrent use.
 type client struct {
-	base  string // URL of the registry
-	http  *http.Client
-	check bool   // verify blob digests, at some CPU cost
-	token string // optional bearer token
+	base   string // URL of the registry
+	http   *http.Client
+	verify bool   // verify blob digests, at some CPU cost
+	token  string // optional bearer token
 }
 
 // blob downloads a blob. It fails when the status is not 200 or, if c.check is set, when the digest is wrong.
@@ -49,14 +49,14 @@ func (c *client) blob(ctx context.Context, digest string) error {
 	for err == nil {
 		var n int
 		n, err = r.Body.Read(buffer)
-		if c.check {
+		if c.verify {
 			_, _ = sum.Write(buffer[:n])
 		}
 	}
 	if !errors.Is(err, io.EOF) {
 		return fmt.Errorf("read %s: %w", digest, err)
 	}
-	if c.check && "sha256:"+hex.EncodeToString(sum.Sum(nil)) != digest {
+	if c.verify && "sha256:"+hex.EncodeToString(sum.Sum(nil)) != digest {
 		return fmt.Errorf("wrong bytes of %s", digest)
 	}
 	return nil
@@ -126,8 +126,8 @@ func (c *client) pull(ctx context.Context) error {
 	return group.Wait()
 }
 
-// pullTogether pulls on all clients concurrently. It returns the elapsed time and each client's error.
-func pullTogether(ctx context.Context, clients []*client) (seconds float64, errs []error) {
+// pullConcurrently pulls on all clients concurrently. It returns the elapsed time and each client's error.
+func pullConcurrently(ctx context.Context, clients []*client) (seconds float64, errs []error) {
 	began, errs := time.Now(), make([]error, len(clients))
 	var pulls sync.WaitGroup
 	for i, c := range clients {
@@ -144,6 +144,6 @@ func pullThrough(ctx context.Context, nodes []*procfarm.Node) (seconds float64, 
 		transport := &http.Transport{DisableCompression: true, ReadBufferSize: 64 << 10}
 		clients = append(clients, &client{base: n.Registry, http: &http.Client{Transport: transport}})
 	}
-	seconds, errs := pullTogether(ctx, clients)
+	seconds, errs := pullConcurrently(ctx, clients)
 	return seconds, errors.Join(errs...)
 }

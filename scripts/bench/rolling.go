@@ -44,7 +44,7 @@ func measureRolling(ctx context.Context, b *bench, r *result) error {
 			return err
 		}
 		var seconds []float64
-		var received, lacked, slowest float64
+		var received, missing, slowest float64
 		for i := 1; i < siteHosts; i++ {
 			warm, err := s.pullAlone(ctx, i)
 			if err != nil {
@@ -52,8 +52,8 @@ func measureRolling(ctx context.Context, b *bench, r *result) error {
 			}
 			slowest = max(slowest, warm.seconds)
 			received += warm.receivedBytes
-			lacked += warm.lackedBytes
-			if s.isAllLayers(warm.lackedBytes) {
+			missing += warm.missingBytes
+			if s.isAllLayers(warm.missingBytes) {
 				seconds = append(seconds, warm.seconds)
 			}
 		}
@@ -64,11 +64,11 @@ func measureRolling(ctx context.Context, b *bench, r *result) error {
 		what := " in a rolling deployment of a " + megabytes(image.UniqueBytes()) + " image"
 		r.add("Cold pull on the first host"+what, "s", cold.seconds).compare(atLinkRate, bound)
 		r.add("Data received by the first host, as a percentage of the data it needed", "%",
-			100*cold.receivedBytes/cold.lackedBytes)
+			100*cold.receivedBytes/cold.missingBytes)
 		r.add("Warm pull on later hosts"+what, "s", median(seconds)).compare(atLinkRate, bound)
 		r.add("Slowest warm pull in a rolling deployment", "s", slowest)
 		r.add("Data received by later hosts, as a percentage of the data they needed", "%",
-			100*received/lacked)
+			100*received/missing)
 		return nil
 	})
 }
@@ -78,13 +78,13 @@ var errNoEmptyHost = errors.New("every host had a layer before its pull")
 // A hostPull is the result of a pull on one host.
 type hostPull struct {
 	seconds       float64
-	lackedBytes   float64
+	missingBytes  float64
 	receivedBytes float64 // on the host's interface
 }
 
 // pullAlone measures a pull on host i through its local node.
 func (s *site) pullAlone(ctx context.Context, i int) (hostPull, error) {
-	lacked, err := s.lackedBytes(ctx, s.hosts[i])
+	missing, err := s.missingBytes(ctx, s.hosts[i])
 	if err != nil {
 		return hostPull{}, err
 	}
@@ -101,26 +101,26 @@ func (s *site) pullAlone(ctx context.Context, i int) (hostPull, error) {
 		return hostPull{}, err
 	}
 	s.bench.logf("  %s: %.2f s, lacked %.1f MB, received %.1f MB",
-		s.hosts[i].Name(), pull.seconds, lacked/1e6, (after-before)/1e6)
-	return hostPull{pull.seconds, lacked, after - before}, nil
+		s.hosts[i].Name(), pull.seconds, missing/1e6, (after-before)/1e6)
+	return hostPull{pull.seconds, missing, after - before}, nil
 }
 
 // pullFrom pulls from the registry at url on the given hosts concurrently.
 func (s *site) pullFrom(ctx context.Context, url string, hosts ...*netfarm.Host) (rollout, error) {
 	var clients []*client
 	for _, h := range hosts {
-		clients = append(clients, &client{base: url, http: h.Client(), check: true})
+		clients = append(clients, &client{base: url, http: h.Client(), verify: true})
 	}
 	touchMemory(2 * int64(len(hosts)) * s.image.UniqueBytes())
 	s.hub.Reset()
-	seconds, errs := pullTogether(ctx, clients)
+	seconds, errs := pullConcurrently(ctx, clients)
 	errs = append(errs, sleep.For(ctx, settleTime))
 	return rollout{seconds, sentMB(s.hub)}, errors.Join(errs...)
 }
 
-// lackedBytes returns how many bytes of the image are missing from a host's cache. A layer's owner may have cached it
+// missingBytes returns how many bytes of the image are missing from a host's cache. A layer's owner may have cached it
 // before its own pull.
-func (s *site) lackedBytes(ctx context.Context, h *netfarm.Host) (float64, error) {
+func (s *site) missingBytes(ctx context.Context, h *netfarm.Host) (float64, error) {
 	metrics, err := getFromSocket(ctx, h.AdminSocket(), "http://localhost/metrics")
 	if err != nil {
 		return 0, err
@@ -140,11 +140,11 @@ func (s *site) isAllLayers(bytes float64) bool { return bytes > 0.99*float64(s.i
 func (s *site) emptyHosts(ctx context.Context) ([]*netfarm.Host, error) {
 	var empty []*netfarm.Host
 	for _, h := range s.hosts {
-		lacked, err := s.lackedBytes(ctx, h)
+		missing, err := s.missingBytes(ctx, h)
 		if err != nil {
 			return nil, err
 		}
-		if s.isAllLayers(lacked) {
+		if s.isAllLayers(missing) {
 			empty = append(empty, h)
 		}
 	}

@@ -170,7 +170,7 @@ func (s *site) pullDirectly(ctx context.Context) (rollout, error) {
 	roots.AppendCertsFromPEM(authorities)
 	var clients []*client
 	for _, h := range s.hosts {
-		c := &client{base: s.hub.URL(), check: true, http: &http.Client{Transport: &http.Transport{
+		c := &client{base: s.hub.URL(), verify: true, http: &http.Client{Transport: &http.Transport{
 			TLSClientConfig: &tls.Config{RootCAs: roots, MinVersion: tls.VersionTLS13},
 			DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
 				_, port, _ := net.SplitHostPort(address) // one host serves all of the mock's DNS names
@@ -183,7 +183,7 @@ func (s *site) pullDirectly(ctx context.Context) (rollout, error) {
 		clients = append(clients, c)
 	}
 	s.hub.Reset()
-	seconds, errs := pullTogether(ctx, clients)
+	seconds, errs := pullConcurrently(ctx, clients)
 	return rollout{seconds, sentMB(s.hub)}, errors.Join(errs...)
 }
 
@@ -193,7 +193,7 @@ func (s *site) pullThroughNodes(ctx context.Context, r *result, f fault) (rollou
 	var clients []*client
 	var sockets []string
 	for _, h := range s.hosts {
-		clients = append(clients, &client{base: nodeURL, http: h.Client(), check: true})
+		clients = append(clients, &client{base: nodeURL, http: h.Client(), verify: true})
 		sockets = append(sockets, h.AdminSocket())
 	}
 	label := "healthy"
@@ -206,7 +206,7 @@ func (s *site) pullThroughNodes(ctx context.Context, r *result, f fault) (rollou
 	idleBefore, totalBefore := machineTimes()
 
 	endFault := s.injectHalfway(ctx, f)
-	seconds, errs := pullTogether(ctx, clients)
+	seconds, errs := pullConcurrently(ctx, clients)
 	faultErr := endFault()
 
 	r.warnIfBusy(idleBefore, totalBefore)

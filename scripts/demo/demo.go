@@ -73,10 +73,10 @@ func (d *demo) run(ctx context.Context) (err error) {
 	}
 	cfg.Upstream = h.URL()
 	if d.explore {
-		return d.keepRunning(ctx, cfg, &standIn{h, image})
+		return d.keepRunning(ctx, cfg, &mockHub{h, image})
 	}
 	d.onFarm(ctx, cfg, func(ctx context.Context, f *farm) (*report, error) {
-		return d.pullTwice(ctx, f, &standIn{h, image})
+		return d.pullTwice(ctx, f, &mockHub{h, image})
 	})
 	return nil
 }
@@ -96,8 +96,8 @@ func (d *demo) makeImage(ctx context.Context, dir string) (*images.Image, error)
 	return made, nil
 }
 
-// A standIn is a mock Docker Hub with one image.
-type standIn struct {
+// A mockHub is a mock Docker Hub with one image.
+type mockHub struct {
 	*hub.Hub
 	image *images.Image
 }
@@ -126,15 +126,15 @@ func (d *demo) onFarm(ctx context.Context, cfg procfarm.Config, show func(contex
 }
 
 // pullTwice runs two rounds of concurrent pulls on all nodes. s is nil if the upstream is the real Docker Hub.
-func (d *demo) pullTwice(ctx context.Context, f *farm, s *standIn) (*report, error) {
+func (d *demo) pullTwice(ctx context.Context, f *farm, s *mockHub) (*report, error) {
 	d.say("Pulling %s on all hosts concurrently:\n", d.image)
-	upstream := &upstreamLink{farm: f, standIn: s}
+	upstream := &upstreamLink{farm: f, mockHub: s}
 	first := pull(ctx, f.Nodes, d.image, upstream, d.out)
 	r := newReport(d.options)
 	r.addPulls(first)
-	r.addStandIn(d.options, s)
+	r.addMockHub(d.options, s)
 	if first.err != nil || ctx.Err() != nil {
-		err := errors.Join(first.err, f.Ended(), ctx.Err())
+		err := errors.Join(first.err, f.Exited(), ctx.Err())
 		if s == nil {
 			err = fmt.Errorf("%w\n(check that Docker Hub is reachable, or omit HUB=1 to use a mock registry)", err)
 		}
@@ -184,7 +184,7 @@ func (d *demo) addControl(ctx context.Context, r *report, image *images.Image) e
 		hosts = append(hosts, &procfarm.Node{Name: host.Host, Registry: h.URL()})
 	}
 	d.say("Repeating the pulls without Pullonce for comparison:\n")
-	direct := pull(ctx, hosts, d.image, &upstreamLink{standIn: &standIn{h, image}}, d.out)
+	direct := pull(ctx, hosts, d.image, &upstreamLink{mockHub: &mockHub{h, image}}, d.out)
 	if direct.err == nil {
 		r.Without = &controlReport{Seconds: direct.took.Seconds(), UpstreamBytes: h.Stats().SocketBytes}
 	}

@@ -42,9 +42,9 @@ func TestWrongUsageIsRefused(t *testing.T) {
 
 func TestHelpNamesTheFlags(t *testing.T) {
 	var stderr bytes.Buffer
-	if code := run(t.Context(), []string{"-h"}, io.Discard, &stderr); code != exitDone ||
+	if code := run(t.Context(), []string{"-h"}, io.Discard, &stderr); code != exitOK ||
 		!strings.Contains(stderr.String(), "-rate") {
-		t.Errorf("run(-h) = %d, %q; want %d and the flags", code, &stderr, exitDone)
+		t.Errorf("run(-h) = %d, %q; want %d and the flags", code, &stderr, exitOK)
 	}
 }
 

@@ -12,7 +12,7 @@ import (
 
 // keepRunning starts a farm, prints commands to try, and blocks until ctx is done. It does not watch the nodes, because
 // the user is invited to kill them. s is nil when the upstream is the real Docker Hub.
-func (d *demo) keepRunning(ctx context.Context, cfg procfarm.Config, s *standIn) error {
+func (d *demo) keepRunning(ctx context.Context, cfg procfarm.Config, s *mockHub) error {
 	start := time.Now()
 	processes, err := procfarm.Start(ctx, cfg)
 	if err != nil {
@@ -36,7 +36,7 @@ func (d *demo) keepRunning(ctx context.Context, cfg procfarm.Config, s *standIn)
 }
 
 // printCommands prints commands that work in any directory. Only the commands are indented.
-func (d *demo) printCommands(f *farm, s *standIn) {
+func (d *demo) printCommands(f *farm, s *mockHub) {
 	first, second, last := f.Nodes[0], f.Nodes[1], f.Nodes[len(f.Nodes)-1]
 
 	d.say("\nIn another terminal, check the farm's status:")

@@ -104,8 +104,8 @@ func startFarm(t *testing.T, ctx context.Context, args []string) string {
 	t.Cleanup(func() {
 		interrupt()
 		_ = read.Close()
-		if code := <-exit; code != exitDone {
-			t.Errorf("run(%q) = %d, %q; want %d", args, code, &stderr, exitDone)
+		if code := <-exit; code != exitOK {
+			t.Errorf("run(%q) = %d, %q; want %d", args, code, &stderr, exitOK)
 		}
 		nothingLeft(t)
 	})

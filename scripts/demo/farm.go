@@ -15,14 +15,14 @@ type farm struct{ *procfarm.Farm }
 // An upstreamLink measures traffic from the upstream.
 type upstreamLink struct {
 	farm    *farm
-	standIn *standIn // nil for the real Docker Hub
+	mockHub *mockHub // nil for the real Docker Hub
 }
 
 // bytes returns the total upstream traffic so far. The mock registry counts all bytes on its sockets. For the real
 // Docker Hub, only the response bodies received by the nodes are counted.
 func (l *upstreamLink) bytes(ctx context.Context) int64 {
-	if l.standIn != nil {
-		return l.standIn.Stats().SocketBytes
+	if l.mockHub != nil {
+		return l.mockHub.Stats().SocketBytes
 	}
 	var n int64
 	for _, node := range l.farm.Nodes {

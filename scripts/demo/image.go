@@ -29,7 +29,7 @@ const (
 // The layers use gzip without compression, which is fast and works with every engine.
 func makeImage(ctx context.Context, dir string, sizes []int64) (*images.Image, error) {
 	contents := distribute(findFiles(ctx, sizes), sizes)
-	spec := images.Spec{Docker: true, Packing: images.GzipStored, Cmd: []string{"/bin/sh"}}
+	spec := images.Spec{Docker: true, Compression: images.GzipStored, Cmd: []string{"/bin/sh"}}
 	for i, c := range contents {
 		if c.missing > tolerance {
 			path := filepath.Join(dir, fmt.Sprintf("random-%d", i))

@@ -25,7 +25,7 @@ import (
 )
 
 const (
-	exitDone   = 0
+	exitOK     = 0
 	exitFailed = 1
 	exitUsage  = 2
 )
@@ -43,7 +43,7 @@ func main() {
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	o, err := parseOptions(args, stderr)
 	if errors.Is(err, flag.ErrHelp) {
-		return exitDone
+		return exitOK
 	}
 	if err != nil {
 		_, _ = fmt.Fprintln(stderr, "demo:", err)
@@ -62,7 +62,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	if d.failed {
 		return exitFailed
 	}
-	return exitDone
+	return exitOK
 }
 
 // A demo is one run of the program.

@@ -45,15 +45,15 @@ func (i image) String() string {
 }
 
 const (
-	standInImage = "library/demo:1"
-	hubImage     = "library/python:3"
-	pushedImage  = "farm.internal/team/app:1"
+	mockImage   = "library/demo:1"
+	hubImage    = "library/python:3"
+	pushedImage = "farm.internal/team/app:1"
 	// maxNodes limits the farm to what one machine can run.
 	maxNodes = 64
 	// minNodes is the smallest farm whose catalog has a quorum after the loss of one node.
 	minNodes = 3
-	// standInLayers splits 100 MiB into one large layer and several small layers, as in a typical image.
-	standInLayers = "78MiB,12MiB,6MiB,3MiB,1MiB"
+	// mockLayers splits 100 MiB into one large layer and several small layers, as in a typical image.
+	mockLayers = "78MiB,12MiB,6MiB,3MiB,1MiB"
 )
 
 // parseOptions parses the command line. With -h it prints the flags to stderr and returns flag.ErrHelp.
@@ -66,7 +66,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	set.StringVar(&nodes, "nodes", "5", "`number` of hosts")
 	set.StringVar(&rate, "rate", "25MB",
 		"mock registry bandwidth in `bytes` per second, such as 100MB (0 for no limit)")
-	set.StringVar(&layers, "layers", standInLayers, "comma-separated layer `sizes` for the generated image")
+	set.StringVar(&layers, "layers", mockLayers, "comma-separated layer `sizes` for the generated image")
 	set.BoolVar(&o.hub, "hub", false, "pull from the real Docker Hub")
 	set.BoolVar(&o.push, "push", false, "push an image to the farm, then kill the node that received it")
 	set.BoolVar(&o.fast, "fast", false,
@@ -131,12 +131,12 @@ func (o *options) setRate(text string) error {
 		return fmt.Errorf("invalid rate %q: expected bytes per second, such as 50MB or 6MiB, or 0 for no limit", text)
 	}
 	if n > 0 && n < minRate {
-		meant := "the minimum is 1MB"
+		hint := "the minimum is 1MB"
 		if number := strings.TrimRight(strings.TrimSuffix(text, "/s"),
 			" Bb"); strings.Trim(number, "0123456789") == "" {
-			meant = "did you mean " + number + "MB?"
+			hint = "did you mean " + number + "MB?"
 		}
-		return fmt.Errorf("rate %s is only %s/s; %s", text, size(int64(n)), meant)
+		return fmt.Errorf("rate %s is only %s/s; %s", text, size(int64(n)), hint)
 	}
 	o.rate = int64(n)
 	if o.hub || o.push {
@@ -170,7 +170,7 @@ func (o *options) setImage(name string) error {
 		o.image = image{repository, tag}
 		return nil
 	case !o.hub:
-		name = standInImage
+		name = mockImage
 	case name == "":
 		name = hubImage
 	}

@@ -49,7 +49,7 @@ type progress struct {
 	names   []string // host names
 	engines []*engine
 	netLink *upstreamLink
-	signs   [2]string // characters for the filled and empty parts of a bar
+	glyphs  [2]string // characters for the filled and empty parts of a bar
 
 	start    time.Time
 	hosts    []gauge
@@ -59,11 +59,11 @@ type progress struct {
 
 func newProgress(out io.Writer, nodes []*procfarm.Node, engines []*engine, l *upstreamLink) *progress {
 	p := &progress{
-		out: out, width: columns(out), engines: engines, netLink: l, signs: [2]string{"#", "."},
+		out: out, width: columns(out), engines: engines, netLink: l, glyphs: [2]string{"#", "."},
 		start: time.Now(), hosts: make([]gauge, len(engines)),
 	}
 	if utf8Terminal() {
-		p.signs = [2]string{"█", "░"}
+		p.glyphs = [2]string{"█", "░"}
 	}
 	for i, n := range nodes {
 		p.hosts[i].windowStart = p.start
@@ -193,7 +193,7 @@ func (p *progress) barColumns() int {
 
 func (p *progress) bar(part float64) string {
 	full := int(part * float64(p.barColumns()))
-	return strings.Repeat(p.signs[0], full) + strings.Repeat(p.signs[1], p.barColumns()-full)
+	return strings.Repeat(p.glyphs[0], full) + strings.Repeat(p.glyphs[1], p.barColumns()-full)
 }
 
 // arrow returns the label that replaces the bar on the upstream line.

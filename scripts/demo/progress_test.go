@@ -16,7 +16,7 @@ func TestLinesFitTheTerminal(t *testing.T) {
 	for _, width := range []int{20, 60, 80, 200} {
 		var out strings.Builder
 		w := newProgress(&out, nodes, engines, nil)
-		w.width, w.signs = width, [2]string{"#", "."}
+		w.width, w.glyphs = width, [2]string{"#", "."}
 		w.hosts[0].set(500, time.Now().Add(time.Second))
 		w.bars()
 		w.bars()

@@ -31,7 +31,7 @@ func (d *demo) pushAndPull(ctx context.Context, f *farm, dir string, image *imag
 		p.awaitLeader, p.push, p.pullAll, p.killFirst, p.moveTag, p.checkUpstream,
 	} {
 		if err := step(ctx); err != nil {
-			return p.r, p.r.fail(errors.Join(err, f.Ended(), ctx.Err()))
+			return p.r, p.r.fail(errors.Join(err, f.Exited(), ctx.Err()))
 		}
 	}
 	return p.r, p.r.fail(nil)

@@ -104,9 +104,9 @@ func (p *pulls) hostReports() []hostReport {
 	return out
 }
 
-// addStandIn records the mock registry's image size if s is non-nil, and the theoretical minimum time if the rate is
+// addMockHub records the mock registry's image size if s is non-nil, and the theoretical minimum time if the rate is
 // known.
-func (r *report) addStandIn(o options, s *standIn) {
+func (r *report) addMockHub(o options, s *mockHub) {
 	if r.StandIn = s != nil; r.StandIn {
 		r.UniqueBytes = s.image.UniqueBytes()
 	}
@@ -167,8 +167,8 @@ func (r *report) addSecondPull(ctx context.Context, l *upstreamLink, second *pul
 // maxCopies is the highest UpstreamRatio accepted when Exceptions explains the excess.
 const maxCopies = 1.10
 
-// crossedOnce reports whether the image was downloaded once, allowing for header and token overhead.
-func (r *report) crossedOnce() bool { return ratio(r.UpstreamRatio) == "1.00" }
+// downloadedOnce reports whether the image was downloaded once, allowing for header and token overhead.
+func (r *report) downloadedOnce() bool { return ratio(r.UpstreamRatio) == "1.00" }
 
 // check returns an error if a host's image is incomplete, if there is excess upstream traffic that Exceptions does not
 // explain, or if the second pull downloaded more than 1% of the image from the upstream.
@@ -177,7 +177,7 @@ func (r *report) check() error {
 		return err
 	}
 	isExplained := len(r.Exceptions) > 0 && r.UpstreamRatio > 1 && r.UpstreamRatio <= maxCopies
-	if !r.crossedOnce() && !isExplained {
+	if !r.downloadedOnce() && !isExplained {
 		return fmt.Errorf("the image was downloaded from the upstream %s times, expected 1.00", ratio(r.UpstreamRatio))
 	}
 	if r.Again.UpstreamBytes > r.UniqueBytes/100 {

@@ -42,8 +42,8 @@ func reported(t *testing.T, args []string) (report, string) {
 	file := filepath.Join(t.TempDir(), "report.json")
 	args = append(args, "-json", file)
 	var stdout, stderr bytes.Buffer
-	if code := run(t.Context(), args, &stdout, &stderr); code != exitDone {
-		t.Fatalf("run(%q) = %d; want %d; stdout:\n%s\nstderr:\n%s", args, code, exitDone, &stdout, &stderr)
+	if code := run(t.Context(), args, &stdout, &stderr); code != exitOK {
+		t.Fatalf("run(%q) = %d; want %d; stdout:\n%s\nstderr:\n%s", args, code, exitOK, &stdout, &stderr)
 	}
 	raw, err := os.ReadFile(file)
 	if err != nil {

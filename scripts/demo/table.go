@@ -34,7 +34,7 @@ func (r *report) print(out io.Writer) {
 	}
 	p("Over the link   %s, %s × the image's %s (%s)",
 		size(r.UpstreamBytes), ratio(r.UpstreamRatio), size(r.UniqueBytes), counted)
-	if !r.crossedOnce() && len(r.Exceptions) > 0 {
+	if !r.downloadedOnce() && len(r.Exceptions) > 0 {
 		p("Read twice      %s, because of %s", size(r.UpstreamBytes-r.UniqueBytes), r.exceptions())
 	}
 	p("Saved           %s", r.saved())

@@ -38,9 +38,9 @@ import (
 
 // The ALPN protocols of a farm's ports, for DialTLS.
 const (
-	ProtocolCalls = "h2"              // gRPC, at the peer port
-	ProtocolRaft  = "pullonce-raft/1" // streams between voters, at the peer port
-	ProtocolJoin  = "pullonce-join/1" // join requests, at the gossip port
+	ProtocolGRPC = "h2"              // gRPC, at the peer port
+	ProtocolRaft = "pullonce-raft/1" // streams between voters, at the peer port
+	ProtocolJoin = "pullonce-join/1" // join requests, at the gossip port
 )
 
 // maxMessage is the gRPC message size limit in bytes. Nodes never send larger messages.
@@ -112,7 +112,7 @@ type Target struct {
 func (a *Attacker) Dial(address string) (*Target, error) {
 	c, err := grpc.NewClient("passthrough:///"+address,
 		grpc.WithContextDialer(a.connect),
-		grpc.WithTransportCredentials(credentials.NewTLS(a.TLS(ProtocolCalls))),
+		grpc.WithTransportCredentials(credentials.NewTLS(a.TLS(ProtocolGRPC))),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessage), grpc.MaxCallSendMsgSize(maxMessage)))
 	if err != nil {
 		return nil, err
@@ -127,7 +127,7 @@ func (a *Attacker) Dial(address string) (*Target, error) {
 	}, nil
 }
 
-// Send invokes the RPC at path (see Calls) with a single message and waits for the first reply. It returns nil if the
+// Send invokes the RPC at path (see Methods) with a single message and waits for the first reply. It returns nil if the
 // node replies or completes the call without an error. The message may be of any type; use emptypb.Empty for an empty
 // request.
 func (t *Target) Send(ctx context.Context, path string, message proto.Message) error {
@@ -147,24 +147,24 @@ func (t *Target) Send(ctx context.Context, path string, message proto.Message) e
 	return nil
 }
 
-// Answered invokes every peer RPC with an empty message and returns the resulting errors (nil for success), keyed by
+// ProbeAll invokes every peer RPC with an empty message and returns the resulting errors (nil for success), keyed by
 // gRPC path. It omits calls that fail with Unavailable or receive no response within 5 seconds.
-func (t *Target) Answered(ctx context.Context) map[string]error {
-	answered := map[string]error{}
-	for _, call := range Calls() {
+func (t *Target) ProbeAll(ctx context.Context) map[string]error {
+	results := map[string]error{}
+	for _, call := range Methods() {
 		limited, cancel := context.WithTimeout(ctx, 5*time.Second)
 		err := t.Send(limited, call, &emptypb.Empty{})
 		cancel()
 		if code := status.Code(err); code != codes.Unavailable && code != codes.DeadlineExceeded {
-			answered[call] = err
+			results[call] = err
 		}
 	}
-	return answered
+	return results
 }
 
-// Calls returns the sorted gRPC paths of all peer RPCs linked into the program, such as
+// Methods returns the sorted gRPC paths of all peer RPCs linked into the program, such as
 // "/pullonce.catalog.Catalog/Apply".
-func Calls() []string {
+func Methods() []string {
 	var paths []string
 	protoregistry.GlobalFiles.RangeFiles(func(f protoreflect.FileDescriptor) bool {
 		if !strings.HasPrefix(string(f.Package()), "pullonce.") {

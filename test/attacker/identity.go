@@ -48,20 +48,20 @@ func Steal(dataDir, tokenFile string) (*Attacker, error) {
 	return New(tls.Certificate{Certificate: [][]byte{stolen.Certificate}, PrivateKey: key}), nil
 }
 
-// PoseAsServer returns an Attacker with a self-signed server certificate. The chain includes the attacker's real
+// ImpersonateServer returns an Attacker with a self-signed server certificate. The chain includes the attacker's real
 // certificate as if it were an intermediate CA.
-func (a *Attacker) PoseAsServer() (*Attacker, error) {
+func (a *Attacker) ImpersonateServer() (*Attacker, error) {
 	key, ok := a.certificate.PrivateKey.(*ecdsa.PrivateKey)
 	if !ok {
 		return nil, errors.New("the attacker has no ECDSA key")
 	}
-	posing, err := signServer(key, key)
+	impostor, err := signServer(key, key)
 	if err != nil {
 		return nil, err
 	}
-	posing.Network = a.Network
-	posing.certificate.Certificate = append(posing.certificate.Certificate, a.certificate.Certificate...)
-	return posing, nil
+	impostor.Network = a.Network
+	impostor.certificate.Certificate = append(impostor.certificate.Certificate, a.certificate.Certificate...)
+	return impostor, nil
 }
 
 func signServer(key, signer *ecdsa.PrivateKey) (*Attacker, error) {

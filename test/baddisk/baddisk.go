@@ -187,7 +187,7 @@ func (d *Disk) Rename(root *os.Root, from, to string) error {
 	return nil
 }
 
-// Sync implements disk.Syscalls. It skips the real fsync, because only AfterPowerCut can tell the difference.
+// Sync implements disk.Syscalls. It skips the real fsync, because only ZeroUnsynced can tell the difference.
 func (d *Disk) Sync(f *os.File) error {
 	d.AwaitThaw()
 	d.mu.Lock()
@@ -204,9 +204,9 @@ func (d *Disk) markSynced(path string) {
 	delete(d.unsynced, path)
 }
 
-// AfterPowerCut simulates a power failure by zeroing the unsynced bytes in content, which holds the data of the file at
+// ZeroUnsynced simulates a power failure by zeroing the unsynced bytes in content, which holds the data of the file at
 // path. Size changes and renames are treated as immediately durable.
-func (d *Disk) AfterPowerCut(path string, content []byte) {
+func (d *Disk) ZeroUnsynced(path string, content []byte) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	size := int64(len(content))

@@ -16,19 +16,19 @@ import (
 
 // Run tests the blobstore contract. Each subtest calls open to obtain an empty store and closes it afterwards.
 func Run(t *testing.T, open func(*testing.T) *blobstore.Store) {
-	stories := []struct {
+	tests := []struct {
 		name string
 		test func(*testing.T, *blobstore.Store)
 	}{
 		{"ReadersSeeExactlyTheBytesWhileTheyArrive", readersDuringGrowth},
-		{"TheFirstPieceIsSentBeforeTheSecondArrives", firstPieceAtOnce},
+		{"TheFirstPieceIsSentBeforeTheSecondArrives", firstPieceImmediately},
 		{"TheLastPieceWaitsForAllOthers", lastPieceWaits},
 		{"RangesAreServedWhileTheBlobArrives", ranges},
 		{"AFailureReachesReadersBeforeTheLastPiece", failure},
-		{"WaitingEndsWithTheContext", waitingEnds},
+		{"WaitingEndsWithTheContext", waitCancellation},
 		{"BlobsOfOnePieceAndOfNone", smallest},
 		{"OneDigestIsOnePartial", onePartial},
-		{"AWrongPieceNumberOrLengthIsRefused", refusals},
+		{"AWrongPieceNumberOrLengthIsRefused", rejections},
 		{"ACommittedBlobIsFound", commit},
 		{"AnIncompleteBlobIsNotCommitted", incomplete},
 		{"ReadersGoOnAcrossCommitAndDelete", acrossCommit},
@@ -36,8 +36,8 @@ func Run(t *testing.T, open func(*testing.T) *blobstore.Store) {
 		{"PutChecksAndKeeps", put},
 		{"LinksAreKeptPerRepository", repoLinks},
 	}
-	for _, story := range stories {
-		t.Run(story.name, func(t *testing.T) {
+	for _, tc := range tests {
+		t.Run(tc.name, func(t *testing.T) {
 			t.Parallel()
 			s := open(t)
 			defer func() {
@@ -45,7 +45,7 @@ func Run(t *testing.T, open func(*testing.T) *blobstore.Store) {
 					t.Errorf("Close() = %v; want nil", err)
 				}
 			}()
-			story.test(t, s)
+			tc.test(t, s)
 		})
 	}
 }
@@ -122,7 +122,7 @@ func readersDuringGrowth(t *testing.T, s *blobstore.Store) {
 	writers.Wait()
 }
 
-func firstPieceAtOnce(t *testing.T, s *blobstore.Store) {
+func firstPieceImmediately(t *testing.T, s *blobstore.Store) {
 	data := Data(2, 3*PieceSize)
 	p := open(t, s, data)
 	r, err := p.OpenReader()
@@ -242,7 +242,7 @@ func failure(t *testing.T, s *blobstore.Store) {
 	}
 }
 
-func waitingEnds(t *testing.T, s *blobstore.Store) {
+func waitCancellation(t *testing.T, s *blobstore.Store) {
 	p := open(t, s, Data(6, 2*PieceSize))
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
@@ -281,7 +281,7 @@ func onePartial(t *testing.T, s *blobstore.Store) {
 	if err != nil || first != second {
 		t.Fatalf("second OpenPartial = %p, %v; want the first %p", second, err, first)
 	}
-	if _, err := s.OpenPartial(List(t, data)); !errors.Is(err, blobstore.ErrOtherList) {
+	if _, err := s.OpenPartial(List(t, data)); !errors.Is(err, blobstore.ErrListConflict) {
 		t.Errorf("OpenPartial with another list = %v; want ErrOtherList", err)
 	}
 	found, err := s.FindPartial(l.Digest())
@@ -296,7 +296,7 @@ func onePartial(t *testing.T, s *blobstore.Store) {
 	}
 }
 
-func refusals(t *testing.T, s *blobstore.Store) {
+func rejections(t *testing.T, s *blobstore.Store) {
 	data := Data(9, 2*PieceSize)
 	p := open(t, s, data)
 	for _, bad := range []struct{ i, n int }{{-1, PieceSize}, {2, PieceSize}, {0, PieceSize - 1}, {1, 0}} {

@@ -66,7 +66,7 @@ func addImage(t *testing.T, registry *hub.Hub, repo, tag string, seed uint64) *i
 func addLargeImage(t *testing.T, registry *hub.Hub, repo, tag string, seed uint64, size int64) *images.Image {
 	t.Helper()
 	image, err := images.Build(t.Context(), t.TempDir(),
-		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(seed, size)})
+		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(seed, size)})
 	if err == nil {
 		err = image.AddTo(registry, repo, tag)
 	}

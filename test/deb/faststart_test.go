@@ -108,7 +108,10 @@ find /var/lib/p2pengine /var/lib/containerd/*.content/blobs -type f`
 // addProbe adds an image whose only program waits for a signal, and returns the path of that program.
 func (h *host) addProbe(registry *hub.Hub, repo string) string {
 	probe := systemtest.Program(h.t, "./test/faststart/testdata/probe")
-	spec := images.Spec{Packing: images.Gzip, Layers: []images.Layer{{Files: []string{probe}}}, Cmd: []string{probe}}
+	spec := images.Spec{
+		Compression: images.Gzip, Layers: []images.Layer{{Files: []string{probe}}},
+		Cmd: []string{probe},
+	}
 	image, err := images.Build(h.ctx, filepath.Join(h.Dir(), "probe"), spec)
 	check(h.t, err)
 	check(h.t, image.AddTo(registry, repo, "latest"))

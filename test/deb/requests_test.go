@@ -66,7 +66,7 @@ func (f *proxyFarm) countPrivatePull(t *testing.T, layers int) int64 {
 func (f *proxyFarm) buildImage(t *testing.T, sizes ...int64) *images.Image {
 	t.Helper()
 	f.seed++
-	spec := images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(f.seed, sizes...)}
+	spec := images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(f.seed, sizes...)}
 	image, err := images.Build(t.Context(), t.TempDir(), spec)
 	check(t, err)
 	return image

@@ -40,7 +40,7 @@ func (w *world) checkArchives(
 	}
 
 	plain := w.image(t, w.hub, "library/plain", "1",
-		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(62, mib)})
+		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(62, mib)})
 	run("skopeo", "copy", "--src-tls-verify=false", "docker://127.0.0.1:5000/library/plain:1",
 		"oci:"+file("layout")+":7")
 	p2pctl("import", file("layout"), "--name", "offline")
@@ -51,7 +51,7 @@ func (w *world) checkArchives(
 	run("skopeo", "copy", "oci-archive:"+file("docker-format.tar"), "dir:"+file("alone"))
 
 	own, err := images.Build(w.ctx, file("images"),
-		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(63, mib)})
+		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(63, mib)})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -25,7 +25,7 @@ func (w *world) attestedImage(
 	t.Helper()
 	dir := filepath.Join(w.farm.Dir(), "images")
 	platform := w.image(t, registry, repo, "",
-		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(seed, 4096)})
+		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(seed, 4096)})
 	attestation, err := images.Attestation(dir, platform)
 	if err != nil {
 		t.Fatal(err)

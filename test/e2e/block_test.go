@@ -17,7 +17,7 @@ import (
 func (w *world) checkBlock(t *testing.T, hosts []*netfarm.Host, usual client) {
 	t.Helper()
 	const bad, good, reason = "docker.io/library/bad:1", "docker.io/library/app:1", "a backdoor"
-	spec := images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(24, 2048)}
+	spec := images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(24, 2048)}
 	image := w.image(t, w.hub, "library/bad", "1", spec)
 	block := []string{w.programs.p2pctl, "--socket", hosts[0].AdminSocket(), "image", "block", bad, "--reason", reason}
 	if _, err := hosts[0].Run(w.ctx, netfarm.Spec{Args: block}); err != nil {

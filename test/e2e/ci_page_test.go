@@ -111,7 +111,7 @@ func (c *ciHost) publish(repo, tag, script string, entrypoint ...string) {
 		cmd.Dir, cmd.Stdout = c.t.TempDir(), w
 		return cmd.Run()
 	}
-	spec := images.Spec{Packing: images.GzipStored, Layers: []images.Layer{{Write: write}}, Entrypoint: entrypoint}
+	spec := images.Spec{Compression: images.GzipStored, Layers: []images.Layer{{Write: write}}, Entrypoint: entrypoint}
 	c.w.image(c.t, c.w.hub, repo, tag, spec)
 }
 
@@ -120,7 +120,7 @@ func (c *ciHost) pullInsideDocker() {
 	c.publish("library/docker", "dind", "mkdir tmp; ln -s usr/bin usr/sbin usr/lib usr/lib64 .",
 		"env", "PATH=/opt:/usr/sbin:/usr/bin", "dockerd", "--iptables=false", "--storage-driver=vfs")
 	c.w.image(c.t, c.w.hub, "library/alpine", "3",
-		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(1, mib)})
+		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(1, mib)})
 	c.run("docker network create jobs\n" + c.page.Take("docker:dind"))
 	c.until("docker logs dind; docker inspect --format '{{.State.Status}}' dind", "API listen on|^exited$")
 	c.run("docker logs --tail 10 dind; docker exec dind docker pull alpine:3")
@@ -159,7 +159,7 @@ func (c *ciHost) deploy() {
 		c.until("docker pull team/web:stable", want.Digest.String())
 	}
 	version := func(seed uint64) *images.Image {
-		spec := images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(seed, 4096)}
+		spec := images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(seed, 4096)}
 		return c.w.image(c.t, c.w.hub, "team/web", "stable", spec)
 	}
 	first := version(2)

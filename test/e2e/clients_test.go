@@ -72,12 +72,12 @@ func TestEveryClientPullsByItsOwnConvention(t *testing.T) {
 	clients := append(w.containerd(t, hosts[0]), w.containersTools(t, hosts[1])...)
 	clients = append(clients, w.crane(hosts[1]))
 
-	own := images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(21, 5*mib, 2*mib, 2048)}
+	own := images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(21, 5*mib, 2*mib, 2048)}
 	app := w.image(t, w.hub, "library/app", "1", own)
 	tool := w.image(t, quay, "team/tool", "v2",
-		images.Spec{Docker: true, Packing: images.Gzip, Layers: images.RandomLayers(22, 3*mib, mib)})
+		images.Spec{Docker: true, Compression: images.Gzip, Layers: images.RandomLayers(22, 3*mib, mib)})
 	packed := w.image(t, w.hub, "team/packed", "1",
-		images.Spec{Packing: images.Zstd, Layers: images.RandomLayers(23, 3*mib, 4096)})
+		images.Spec{Compression: images.Zstd, Layers: images.RandomLayers(23, 3*mib, 4096)})
 
 	for _, c := range clients {
 		t.Run(c.name, func(t *testing.T) {
@@ -210,7 +210,7 @@ func TestClientsAskForMoreThanPulls(t *testing.T) {
 	var platforms []*images.Image
 	for i, architecture := range []string{"amd64", "arm64"} {
 		platforms = append(platforms, w.image(t, w.hub, "library/multi", "", images.Spec{
-			Packing: images.Gzip, Layers: images.RandomLayers(uint64(30+i), 4096),
+			Compression: images.Gzip, Layers: images.RandomLayers(uint64(30+i), 4096),
 			Platform: v1.Platform{OS: "linux", Architecture: architecture},
 		}))
 	}

@@ -162,7 +162,7 @@ func containerdHost(programs string, hosts map[string]string) engineStarter {
 func (f *engineFarm) newVersion(seed uint64) *images.Image {
 	program := systemtest.Program(f.t, "./test/kube/testdata/pause")
 	image, err := images.Build(f.ctx, filepath.Join(f.farm.Dir(), "images"), images.Spec{
-		Packing: images.GzipStored, Cmd: []string{program},
+		Compression: images.GzipStored, Cmd: []string{program},
 		Layers: append([]images.Layer{{Files: []string{program}}}, images.RandomLayers(seed, 4*mib)...),
 	})
 	f.must(err)

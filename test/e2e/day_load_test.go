@@ -313,9 +313,9 @@ func (l *load) importImage(ctx context.Context, h *dayHost) (pushed, error) {
 }
 
 // newImage makes an image with one layer that no other image has.
-func (l *load) newImage(packing images.Packing, size int64) (*images.Image, error) {
+func (l *load) newImage(packing images.Compression, size int64) (*images.Image, error) {
 	return images.Build(l.ctx, filepath.Join(l.farm.Dir(), "images"), images.Spec{
-		Docker: true, Packing: packing, Layers: images.RandomLayers(l.seeds.Add(1), size),
+		Docker: true, Compression: packing, Layers: images.RandomLayers(l.seeds.Add(1), size),
 	})
 }
 

@@ -238,7 +238,7 @@ func (d *day) reboot(hosts []*dayHost, program string) {
 // host, kill removes its node from the farm.
 func (d *day) kill(h *dayHost) {
 	d.load.abandon(h)
-	d.must(h.CutOff(d.ctx))
+	d.must(h.Disconnect(d.ctx))
 	h.node.Kill()
 	d.running = slices.DeleteFunc(d.running, func(other *dayHost) bool { return other == h })
 	d.leader()
@@ -265,7 +265,7 @@ func (d *day) switchOff(hosts ...*dayHost) {
 		}
 		d.load.stop(h)
 		h.off.Store(true)
-		return errors.Join(h.node.Stop(pullTime), h.CutOff(d.ctx))
+		return errors.Join(h.node.Stop(pullTime), h.Disconnect(d.ctx))
 	})
 	d.running = slices.DeleteFunc(d.running, func(h *dayHost) bool { return slices.Contains(hosts, h) })
 }

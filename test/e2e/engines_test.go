@@ -30,7 +30,7 @@ var (
 var anyRegistry = map[string]string{"_default": anyToml}
 
 // containerd2Clients starts containerd 2 on a host, and returns its two clients. They log in as who.
-func (w *world) containerd2Clients(t *testing.T, h *netfarm.Host, who netfarm.Login) (ctr, cri client) {
+func (w *world) containerd2Clients(t *testing.T, h *netfarm.Host, who netfarm.Credentials) (ctr, cri client) {
 	t.Helper()
 	h.UsePrograms(containerd2)
 	daemon, err := h.StartCRI(w.ctx, anyRegistry)
@@ -46,7 +46,7 @@ func (w *world) containerd2Clients(t *testing.T, h *netfarm.Host, who netfarm.Lo
 	}
 }
 
-func ctrClient(name string, daemon *netfarm.Containerd, who netfarm.Login) client {
+func ctrClient(name string, daemon *netfarm.Containerd, who netfarm.Credentials) client {
 	return client{name: name, pull: func(ctx context.Context, image string) (_ string, err error) {
 		if who == nobody {
 			err = daemon.Pull(ctx, "default", anyRegistry, image)
@@ -111,14 +111,14 @@ func TestNewerEnginesPullOnce(t *testing.T) {
 	}
 
 	for repo, spec := range map[string]images.Spec{
-		"schema2": {Docker: true, Packing: images.Gzip, Layers: images.RandomLayers(81, 5*mib, 2048)},
-		"zstd":    {Packing: images.Zstd, Layers: images.RandomLayers(82, 3*mib, 4096)},
+		"schema2": {Docker: true, Compression: images.Gzip, Layers: images.RandomLayers(81, 5*mib, 2048)},
+		"zstd":    {Compression: images.Zstd, Layers: images.RandomLayers(82, 3*mib, 4096)},
 	} {
 		t.Run(repo, func(t *testing.T) { pullOnce(t, "team/"+repo, w.image(t, w.hub, "team/"+repo, "1", spec)) })
 	}
 	t.Run("a layer that is cut in the middle", func(t *testing.T) {
 		image := w.image(t, w.hub, "team/cut", "1",
-			images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(83, 3*mib)})
+			images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(83, 3*mib)})
 		w.hub.MustFault(hub.Fault{
 			Kind: hub.Blob, Method: http.MethodGet, Ref: image.Layers[0].Digest.String(), Do: hub.CutAt, At: mib + 1,
 			Count: 1,
@@ -131,7 +131,7 @@ func TestNewerEnginesPullOnce(t *testing.T) {
 			n.Kill()
 		}
 		image := w.image(t, w.hub, "team/direct", "1",
-			images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(84, 4096)})
+			images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(84, 4096)})
 		w.pullAtOnce(t, clients, "docker.io/team/direct:1", image)
 	})
 }
@@ -143,7 +143,7 @@ func (w *world) pullIndex(t *testing.T, clients []client) {
 	var platforms []*images.Image
 	for i, architecture := range []string{runtime.GOARCH, "s390x"} {
 		platforms = append(platforms, w.image(t, w.hub, "team/multi", "", images.Spec{
-			Packing: images.Gzip, Layers: images.RandomLayers(uint64(85+i), mib),
+			Compression: images.Gzip, Layers: images.RandomLayers(uint64(85+i), mib),
 			Platform: v1.Platform{OS: "linux", Architecture: architecture},
 		}))
 	}
@@ -202,7 +202,7 @@ func TestContainerdDoesNotBypassTheFarmUnseen(t *testing.T) {
 		t.Helper()
 		_, tag, _ := strings.Cut(name, ":")
 		image := w.image(t, registry, "team/app", tag,
-			images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(seed, 2*mib)})
+			images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(seed, 2*mib)})
 		w.pullAtOnce(t, clients, name, image)
 		checkCrossed(t, registry, image, wantCopies)
 	}

@@ -26,7 +26,7 @@ func TestSetupDoesNotBypassAnExistingMirror(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker")
 	company := w.upstream(t, "company", hub.Config{}, netfarm.OneName("mirror.corp"))
-	w.image(t, company, "library/app", "1", images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(1, 4096)})
+	w.image(t, company, "library/app", "1", images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(1, 4096)})
 	hosts := w.hosts(t, "h", 1)
 	node := w.nodes(t, hosts, "")[0]
 	s := newShell(t, w, hosts[0], "docker")

@@ -48,7 +48,7 @@ func TestAnEngineFallsBackWhenTheNodesUpstreamFails(t *testing.T) {
 		{"gone", hub.Fault{}}, // not there at all, from before the node's start
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			spec := images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(uint64(410+10*i), 2*mib, 4096)}
+			spec := images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(uint64(410+10*i), 2*mib, 4096)}
 			image := w.image(t, w.hub, "library/app", "1", spec)
 			w.put(t, registry, "library/app", "1", image)
 			if err := errors.Join(registry.ClearFault(""), host.RemoveNodeData()); err != nil {
@@ -114,7 +114,7 @@ func TestABlobThatIsCutInTheMiddleIsResumed(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t, "dockerd", "docker", "containerd", "ctr", "podman")
 			image := w.image(t, w.hub, "library/app", "1",
-				images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(42, 8*mib, 4096)})
+				images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(42, 8*mib, 4096)})
 			big := image.Layers[0]
 			const at = 3*mib + 1234
 			w.hub.MustFault(hub.Fault{
@@ -139,7 +139,7 @@ func TestAnEngineWaitsForAnUpstreamThatIsSilentAtFirst(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "podman")
 	image := w.image(t, w.hub, "library/app", "1",
-		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(46, 2*mib)})
+		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(46, 2*mib)})
 	layer := image.Layers[0]
 	w.hub.MustFault(hub.Fault{
 		Kind: hub.Blob, Method: http.MethodGet, Ref: layer.Digest.String(), Do: hub.Delay, Wait: 12 * time.Second,
@@ -163,7 +163,7 @@ func TestBlobsThatHangDoNotHoldAnEngineForGood(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker", "containerd", "ctr", "podman")
 	image := w.image(t, w.hub, "library/app", "1",
-		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(43, 2*mib, 300<<10)})
+		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(43, 2*mib, 300<<10)})
 	registry, host := w.behind(t, "hang")
 	w.put(t, registry, "library/app", "1", image)
 	registry.MustFault(hub.Fault{Kind: hub.Blob, Do: hub.Hang})
@@ -201,9 +201,9 @@ func TestAnEngineFallsBackWhenItsNodeIsKilled(t *testing.T) {
 	t.Parallel()
 	w := newWorld(t, "dockerd", "docker", "containerd", "ctr", "podman")
 	first := w.image(t, w.hub, "team/first", "1",
-		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(44, 4*mib)})
+		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(44, 4*mib)})
 	image := w.image(t, w.hub, "library/app", "1",
-		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(45, 2*mib, 4096)})
+		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(45, 2*mib, 4096)})
 	hosts := w.hosts(t, "h", 1)
 	node := w.nodes(t, hosts, "")[0]
 	engines := w.startEngines(t, hosts[0])

@@ -66,7 +66,7 @@ func TestWhatIsPushedOnOneHostIsPulledOnAll(t *testing.T) {
 	nodes := w.nodes(t, hosts, "", "P2PD_REGISTRY_LISTEN=127.0.0.1:5000,127.0.0.1:80")
 	hasCatalog(t, nodes...)
 	image := w.image(t, w.hub, "library/app", "1", images.Spec{
-		Docker: true, Packing: images.Gzip, Layers: images.RandomLayers(61, 6*mib, mib, 2048),
+		Docker: true, Compression: images.Gzip, Layers: images.RandomLayers(61, 6*mib, mib, 2048),
 	})
 	var all []publisher
 	for i, h := range hosts {

@@ -35,7 +35,7 @@ func TestDocker29AndContainerdPullCachedImagesInOutages(t *testing.T) {
 		repo := fmt.Sprint("team/app", i)
 		name := "docker.io/" + repo + ":1"
 		push := func(seed int) *images.Image {
-			spec := images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(uint64(seed), 4096)}
+			spec := images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(uint64(seed), 4096)}
 			return w.image(t, w.hub, repo, "1", spec)
 		}
 		cached := push(4600 + i)

@@ -42,7 +42,9 @@ import (
 type privateClient struct {
 	name string // also the last element of its image's name
 	// pull pulls an image of Docker Hub, and returns the image id or the digest.
-	pull func(ctx context.Context, who netfarm.Login, image string) (string, error)
+	pull func(
+		ctx context.Context, who netfarm.Credentials, image string,
+	) (string, error)
 	// byFarm says that private images come through the farm. Otherwise the client gets them from Docker Hub.
 	byFarm bool
 	// password says that the client sends the user's password to the node.
@@ -62,21 +64,29 @@ func (f *privateFarm) privateClients(t *testing.T, h *netfarm.Host, bearer bool)
 		t.Fatal(err)
 	}
 	return []privateClient{
-		{name: "ctr", byFarm: true, pull: func(ctx context.Context, who netfarm.Login, image string) (string, error) {
+		{name: "ctr", byFarm: true, pull: func(
+			ctx context.Context, who netfarm.Credentials, image string,
+		) (string, error) {
 			return ctrPull(ctx, daemon, who, image)
 		}},
 		{
 			name: "podman", byFarm: bearer,
-			pull: func(ctx context.Context, who netfarm.Login, image string) (string, error) {
+			pull: func(
+				ctx context.Context, who netfarm.Credentials, image string,
+			) (string, error) {
 				return podmanPull(ctx, h, podman, who, image, "127.0.0.1:5000", "docker.io")
 			},
 		},
-		{name: "podman-hub-login", pull: func(ctx context.Context, who netfarm.Login, image string) (string, error) {
+		{name: "podman-hub-login", pull: func(
+			ctx context.Context, who netfarm.Credentials, image string,
+		) (string, error) {
 			return podmanPull(ctx, h, podman, who, image, "docker.io")
 		}},
 		{
 			name: "skopeo", byFarm: bearer,
-			pull: func(ctx context.Context, who netfarm.Login, image string) (string, error) {
+			pull: func(
+				ctx context.Context, who netfarm.Credentials, image string,
+			) (string, error) {
 				logins, err := loginFlags(h, who, "127.0.0.1:5000", "docker.io")
 				if err != nil {
 					return "", err
@@ -84,7 +94,9 @@ func (f *privateFarm) privateClients(t *testing.T, h *netfarm.Host, bearer bool)
 				return skopeoCopy(ctx, h, podman, image, logins...)
 			},
 		},
-		{name: "skopeo-src-creds", pull: func(ctx context.Context, who netfarm.Login, image string) (string, error) {
+		{name: "skopeo-src-creds", pull: func(
+			ctx context.Context, who netfarm.Credentials, image string,
+		) (string, error) {
 			if who == nobody {
 				return skopeoCopy(ctx, h, podman, image)
 			}
@@ -92,18 +104,22 @@ func (f *privateFarm) privateClients(t *testing.T, h *netfarm.Host, bearer bool)
 		}},
 		{
 			name: "crane", byFarm: true, password: !bearer,
-			pull: func(ctx context.Context, who netfarm.Login, image string) (string, error) {
+			pull: func(
+				ctx context.Context, who netfarm.Credentials, image string,
+			) (string, error) {
 				return f.cranePull(ctx, h, who, image)
 			},
 		},
-		{name: "oras", byFarm: true, pull: func(ctx context.Context, who netfarm.Login, image string) (string, error) {
+		{name: "oras", byFarm: true, pull: func(
+			ctx context.Context, who netfarm.Credentials, image string,
+		) (string, error) {
 			return f.orasCopy(ctx, h, who, image)
 		}},
 	}
 }
 
 // ctrPull pulls into a namespace for the user.
-func ctrPull(ctx context.Context, daemon *netfarm.Containerd, who netfarm.Login, image string) (string, error) {
+func ctrPull(ctx context.Context, daemon *netfarm.Containerd, who netfarm.Credentials, image string) (string, error) {
 	hosts := map[string]string{"docker.io": hubToml}
 	if who == nobody {
 		if err := daemon.Pull(ctx, "nobody", hosts, image); err != nil {
@@ -118,20 +134,22 @@ func ctrPull(ctx context.Context, daemon *netfarm.Containerd, who netfarm.Login,
 }
 
 // loginFlags returns the flags of podman and skopeo for a user who has logged in at the given registries.
-func loginFlags(h *netfarm.Host, who netfarm.Login, registries ...string) ([]string, error) {
+func loginFlags(h *netfarm.Host, who netfarm.Credentials, registries ...string) ([]string, error) {
 	if who == nobody {
 		return nil, nil
 	}
-	logins := map[string]netfarm.Login{}
+	logins := map[string]netfarm.Credentials{}
 	for _, registry := range registries {
 		logins[registry] = who
 	}
-	file, err := h.LoginFile(strings.ReplaceAll(strings.Join(append(registries, who.User), "-"), ":", "-"), logins)
+	file, err := h.CredentialsFile(strings.ReplaceAll(strings.Join(append(registries, who.User), "-"), ":", "-"),
+		logins)
 	return []string{"--authfile", file}, err
 }
 
 func podmanPull(
-	ctx context.Context, h *netfarm.Host, podman *netfarm.Podman, who netfarm.Login, image string, registries ...string,
+	ctx context.Context, h *netfarm.Host, podman *netfarm.Podman, who netfarm.Credentials, image string,
+	registries ...string,
 ) (string, error) {
 	logins, err := loginFlags(h, who, registries...)
 	if err != nil {
@@ -162,10 +180,12 @@ func atNodeByPort(image string) string {
 	return "127.0.0.1:5000/" + strings.TrimPrefix(image, "docker.io/")
 }
 
-func (f *privateFarm) cranePull(ctx context.Context, h *netfarm.Host, who netfarm.Login, image string) (string, error) {
+func (f *privateFarm) cranePull(
+	ctx context.Context, h *netfarm.Host, who netfarm.Credentials, image string,
+) (string, error) {
 	var env []string
 	if who != nobody {
-		file, err := h.LoginFile("crane-"+who.User, map[string]netfarm.Login{"127.0.0.1:5000": who})
+		file, err := h.CredentialsFile("crane-"+who.User, map[string]netfarm.Credentials{"127.0.0.1:5000": who})
 		if err != nil {
 			return "", err
 		}
@@ -181,7 +201,9 @@ func (f *privateFarm) cranePull(ctx context.Context, h *netfarm.Host, who netfar
 }
 
 // orasCopy pulls an image with the library of the oras command, in this process.
-func (f *privateFarm) orasCopy(ctx context.Context, h *netfarm.Host, who netfarm.Login, image string) (string, error) {
+func (f *privateFarm) orasCopy(
+	ctx context.Context, h *netfarm.Host, who netfarm.Credentials, image string,
+) (string, error) {
 	ca, err := os.ReadFile(f.farm.CAFile())
 	if err != nil {
 		return "", err

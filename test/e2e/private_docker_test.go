@@ -44,7 +44,7 @@ func dockerPulls(docker *netfarm.Docker, image string) func(context.Context) err
 }
 
 // dockersOf logs a user in at Docker Hub on all hosts, and returns clients with this login.
-func (f *privateFarm) dockersOf(t *testing.T, daemons []*netfarm.Docker, who netfarm.Login) []*netfarm.Docker {
+func (f *privateFarm) dockersOf(t *testing.T, daemons []*netfarm.Docker, who netfarm.Credentials) []*netfarm.Docker {
 	t.Helper()
 	as := make([]*netfarm.Docker, len(daemons))
 	onAll(t, daemons, func(i int, d *netfarm.Docker) (err error) {

@@ -80,7 +80,7 @@ func TestWithoutTheUpstreamARememberedPasswordIsGoodForAWhile(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	crane := func(who netfarm.Login) func(context.Context) error {
+	crane := func(who netfarm.Credentials) func(context.Context) error {
 		return func(ctx context.Context) error {
 			got, err := f.cranePull(ctx, f.hosts[0], who, name)
 			return isImage(secret, got, err)

@@ -42,7 +42,7 @@ func (f *privateFarm) pullAsAll(t *testing.T, seed uint64, clients ...privateCli
 	image, name := f.private(t, repo, seed), "docker.io/"+repo+":1"
 	strangers := func(c privateClient) {
 		t.Helper()
-		for _, who := range []netfarm.Login{nobody, bob} {
+		for _, who := range []netfarm.Credentials{nobody, bob} {
 			f.refuses(t, c.name+" of "+who.User, repo, func(ctx context.Context) error {
 				_, err := c.pull(ctx, who, name)
 				return err

@@ -18,10 +18,10 @@ import (
 
 // alice and the farm's own user may read private images. bob may not. nobody stands for no login.
 var (
-	alice     = netfarm.Login{User: "alice", Password: "a-pass"}
-	bob       = netfarm.Login{User: "bob", Password: "b-pass"}
-	farmLogin = netfarm.Login{User: "farm", Password: "f-pass"}
-	nobody    = netfarm.Login{}
+	alice     = netfarm.Credentials{User: "alice", Password: "a-pass"}
+	bob       = netfarm.Credentials{User: "bob", Password: "b-pass"}
+	farmLogin = netfarm.Credentials{User: "farm", Password: "f-pass"}
+	nobody    = netfarm.Credentials{}
 )
 
 // tokenRealm is the URL of the stand-in's token service.
@@ -57,7 +57,7 @@ func (p privacy) String() string {
 func newPrivateFarm(t *testing.T, n int, p privacy, needs ...string) *privateFarm {
 	t.Helper()
 	w := newWorld(t, needs...)
-	for _, user := range []netfarm.Login{alice, bob, farmLogin} {
+	for _, user := range []netfarm.Credentials{alice, bob, farmLogin} {
 		w.hub.SetPassword(user.User, user.Password)
 	}
 	upstream, mirror := p.upstream+"auth_realm: "+tokenRealm+", auth_service: registry.docker.io", ""
@@ -91,7 +91,7 @@ func (f *privateFarm) private(t *testing.T, repo string, seed uint64) *images.Im
 func (f *privateFarm) open(t *testing.T, repo string, seed uint64) *images.Image {
 	t.Helper()
 	return f.image(t, f.hub, repo, "1",
-		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(seed, 3*mib, mib, 2048)})
+		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(seed, 3*mib, mib, 2048)})
 }
 
 // refuses fails the test unless pull fails within pullTime and the nodes have sent no content of the repository.

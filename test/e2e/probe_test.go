@@ -43,7 +43,7 @@ func TestSetupOfDocker29KeepsTheCAOfARegistry(t *testing.T) {
 	harbor := w.upstream(t, "harbor", hub.Config{}, netfarm.OneName("harbor.test"))
 	for i, tag := range []string{"1", "2"} {
 		w.image(t, harbor, "team/app", tag,
-			images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(uint64(i), 4096)})
+			images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(uint64(i), 4096)})
 	}
 	hosts := w.hosts(t, "h", 1)
 	node := w.nodes(t, hosts, "upstreams: {harbor.test: {}}")[0]
@@ -72,7 +72,7 @@ func TestDoctorAcceptsAnAliasForARegistry(t *testing.T) {
 	programs := systemtest.Tool("docker-29")
 	w := newWorld(t, programs+"/dockerd")
 	harbor := w.upstream(t, "harbor", hub.Config{}, netfarm.OneName("harbor.test"))
-	w.image(t, harbor, "team/app", "1", images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(1, 4096)})
+	w.image(t, harbor, "team/app", "1", images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(1, 4096)})
 	hosts := w.hosts(t, "h", 1)
 	w.nodes(t, hosts, `upstreams: {own.example: {url: "https://harbor.test"}}`)
 	s := newShell(t, w, hosts[0], "docker")
@@ -132,7 +132,7 @@ func TestPodmanFindsSignaturesThroughTheNode(t *testing.T) {
 	t.Parallel()
 	s := newPodmanShell(t)
 	image := s.w.image(t, s.w.hub, "team/app", "1",
-		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(3, 4096)})
+		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(3, 4096)})
 	const payloadType = "application/vnd.dev.cosign.simplesigning.v1+json"
 	signature, err := images.Artifact(t.TempDir(), image, "", payloadType, []byte("a payload"))
 	if err != nil {

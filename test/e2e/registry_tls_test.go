@@ -46,7 +46,7 @@ func TestARegistryOfTheFarmServesOtherHostsByTheFarmsCA(t *testing.T) {
 		t.Fatal(err)
 	}
 	image := w.image(t, w.hub, "library/app", "1",
-		images.Spec{Docker: true, Packing: images.Gzip, Layers: images.RandomLayers(71, 2*mib, mib)})
+		images.Spec{Docker: true, Compression: images.Gzip, Layers: images.RandomLayers(71, 2*mib, mib)})
 
 	names := maps.Clone(w.names)
 	names["farm.internal"] = hosts[0].Addr()

@@ -36,7 +36,7 @@ func TestARestartFailsNoPull(t *testing.T) {
 	}
 	const name = atNode + "/team/app:1"
 	w.image(t, w.hub, "library/app", "1",
-		images.Spec{Docker: true, Packing: images.Gzip, Layers: images.RandomLayers(62, 2048)})
+		images.Spec{Docker: true, Compression: images.Gzip, Layers: images.RandomLayers(62, 2048)})
 	hasCatalog(t, server, agent)
 	if err := w.dockerPublisher(1, atNode, docker).push(w.ctx, name); err != nil {
 		t.Fatal(err)

@@ -96,9 +96,12 @@ func newSetupShell(t *testing.T, engine string, needs ...string) *shell {
 	t.Helper()
 	w := newWorld(t, needs...)
 	w.hub = w.upstream(t, "quota", hub.Config{PullLimit: 1000}, netfarm.DockerHub())
-	w.image(t, w.hub, "library/alpine", "3", images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(1, 4096)})
+	w.image(t, w.hub, "library/alpine", "3", images.Spec{
+		Compression: images.Gzip,
+		Layers:      images.RandomLayers(1, 4096),
+	})
 	w.image(t, w.hub, "library/hello-world", "latest",
-		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(2, 4096)})
+		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(2, 4096)})
 	hosts := w.hosts(t, "h", 1)
 	w.nodes(t, hosts, "")
 	return newShell(t, w, hosts[0], engine)

@@ -34,7 +34,7 @@ func TestAHostThatVanishesStopsNobody(t *testing.T) {
 			}
 			return nil
 		},
-		"cable": func(ctx context.Context, h *netfarm.Host, _ ...*process.Process) error { return h.CutOff(ctx) },
+		"cable": func(ctx context.Context, h *netfarm.Host, _ ...*process.Process) error { return h.Disconnect(ctx) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -43,8 +43,8 @@ func TestAHostThatVanishesStopsNobody(t *testing.T) {
 			docker := w.dockerds(t, hosts)
 			nodes := w.nodes(t, hosts, "")
 			image := w.image(t, w.hub, "library/app", "1", images.Spec{
-				Packing: images.GzipStored,
-				Layers:  images.RandomLayers(51, 6*mib, 6*mib, 6*mib, 6*mib, 6*mib, 6*mib, 6*mib, 6*mib),
+				Compression: images.GzipStored,
+				Layers:      images.RandomLayers(51, 6*mib, 6*mib, 6*mib, 6*mib, 6*mib, 6*mib, 6*mib, 6*mib),
 			})
 			w.hub.SetRate(vanishRate)
 

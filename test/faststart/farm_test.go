@@ -32,7 +32,7 @@ const waitLimit = 2 * time.Minute
 
 const pauseImage = "docker.io/library/pause:1"
 
-var alice = netfarm.Login{User: "alice", Password: "a-long-password"}
+var alice = netfarm.Credentials{User: "alice", Password: "a-long-password"}
 
 // A farm has one server, which unpacks, and a host for each engine.
 type farm struct {
@@ -176,14 +176,14 @@ func (f *farm) eachEngine(t *testing.T, test func(*testing.T, *host)) {
 }
 
 // layer returns a layer with the entries in this order.
-func (f *farm) layer(t *testing.T, packing images.Packing, entries ...entry) images.Blob {
+func (f *farm) layer(t *testing.T, packing images.Compression, entries ...entry) images.Blob {
 	t.Helper()
 	return f.pack(t, packing, images.Layer{Write: archiveOf(entries)})
 }
 
-func (f *farm) pack(t *testing.T, packing images.Packing, layer images.Layer) images.Blob {
+func (f *farm) pack(t *testing.T, packing images.Compression, layer images.Layer) images.Blob {
 	t.Helper()
-	image, err := images.Build(t.Context(), f.Dir(), images.Spec{Packing: packing, Layers: []images.Layer{layer}})
+	image, err := images.Build(t.Context(), f.Dir(), images.Spec{Compression: packing, Layers: []images.Layer{layer}})
 	must(t, err)
 	return image.Layers[0]
 }

@@ -20,7 +20,7 @@ import (
 func (f *farm) testRandomLayers(t *testing.T) {
 	g := newGenerator(*seed)
 	var layers []images.Blob
-	for _, packing := range []images.Packing{images.Gzip, images.Zstd, images.Plain, images.Zstd, images.Gzip} {
+	for _, packing := range []images.Compression{images.Gzip, images.Zstd, images.Plain, images.Zstd, images.Gzip} {
 		layers = append(layers, f.layer(t, packing, g.layer()...))
 	}
 	f.compare(t, "docker.io/team/random:1", layers, "/tree", "/implicit")

@@ -61,18 +61,18 @@ func (h *host) localName(name string) string {
 }
 
 func (h *host) pull(ctx context.Context, name string) error {
-	return h.pullAs(ctx, netfarm.Login{}, name)
+	return h.pullAs(ctx, netfarm.Credentials{}, name)
 }
 
-func (h *host) pullAs(ctx context.Context, who netfarm.Login, name string) error {
+func (h *host) pullAs(ctx context.Context, who netfarm.Credentials, name string) error {
 	if h.spec.CRI {
 		_, err := h.Containerd.PullByCRI(ctx, who, name)
 		return err
 	}
-	if who == (netfarm.Login{}) {
+	if who == (netfarm.Credentials{}) {
 		return h.Docker.Pull(ctx, name)
 	}
-	logins, err := h.LoginFile(who.User, map[string]netfarm.Login{"localhost:5000": who})
+	logins, err := h.CredentialsFile(who.User, map[string]netfarm.Credentials{"localhost:5000": who})
 	if err != nil {
 		return err
 	}

@@ -28,12 +28,12 @@ const (
 	tag        = "1"
 	imageName  = repository + ":" + tag
 	nodeConfig = "cache: {max_size: 16GiB}\n"
-	// waitLimit is the timeout for each wait. It should expire only if a program is broken.
-	waitLimit = 10 * time.Minute
-	// ownDocker is where scripts/setup-test-tools.sh installs Docker, relative to the repository root.
-	ownDocker = ".cache/tools/docker-26"
-	// oldestDocker is the oldest major version with which fast start was tested.
-	oldestDocker = 26
+	// waitTimeout is the timeout for each wait. It should expire only if a program is broken.
+	waitTimeout = 10 * time.Minute
+	// toolsDockerDir is where scripts/setup-test-tools.sh installs Docker, relative to the repository root.
+	toolsDockerDir = ".cache/tools/docker-26"
+	// minDockerVersion is the oldest major version with which fast start was tested.
+	minDockerVersion = 26
 )
 
 // Missing returns an error listing the Farm prerequisites that this machine lacks, or nil.
@@ -52,20 +52,20 @@ func findEROFS(ctx context.Context) error {
 
 // findDocker returns the directory of a dockerd that has the containerd image store.
 func findDocker(ctx context.Context) (string, error) {
-	for _, name := range []string{ownDocker + "/dockerd", "dockerd"} {
+	for _, name := range []string{toolsDockerDir + "/dockerd", "dockerd"} {
 		path, err := exec.LookPath(name)
 		if err != nil {
 			continue
 		}
 		out, _ := exec.CommandContext(ctx, path, "--version").Output()
 		var major int
-		if _, err := fmt.Sscanf(string(out), "Docker version %d", &major); err == nil && major >= oldestDocker {
+		if _, err := fmt.Sscanf(string(out), "Docker version %d", &major); err == nil && major >= minDockerVersion {
 			return filepath.Abs(filepath.Dir(path))
 		}
 	}
 	return "", fmt.Errorf("no Docker with the containerd image store (%d or newer): "+
 		"on Debian, scripts/setup-test-tools.sh puts one into %s",
-		oldestDocker, ownDocker)
+		minDockerVersion, toolsDockerDir)
 }
 
 // Config configures a Farm.
@@ -183,7 +183,7 @@ func (f *Farm) WaitUnpacked(ctx context.Context) error {
 }
 
 func wait(ctx context.Context, p *process.Process, check func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, waitLimit)
+	ctx, cancel := context.WithTimeout(ctx, waitTimeout)
 	defer cancel()
 	return p.Poll(ctx, check)
 }

@@ -58,9 +58,10 @@ func (i *Image) String() string {
 }
 
 // OpenImage returns an image of at least the given size, building it under cacheDir unless it is already cached.
-func OpenImage(ctx context.Context, cacheDir string, least Size) (*Image, error) {
+func OpenImage(ctx context.Context, cacheDir string, minSize Size) (*Image, error) {
 	key := sha256.Sum256([]byte(program))
-	dir, err := filepath.Abs(filepath.Join(cacheDir, fmt.Sprintf("image-%d-%d-%x", least.Files, least.Bytes, key[:4])))
+	dir, err := filepath.Abs(filepath.Join(cacheDir,
+		fmt.Sprintf("image-%d-%d-%x", minSize.Files, minSize.Bytes, key[:4])))
 	if err != nil {
 		return nil, err
 	}
@@ -68,7 +69,7 @@ func OpenImage(ctx context.Context, cacheDir string, least Size) (*Image, error)
 	if image, err := readImage(index); err == nil {
 		return image, nil
 	}
-	image, err := buildImage(ctx, dir, least)
+	image, err := buildImage(ctx, dir, minSize)
 	if err != nil {
 		return nil, fmt.Errorf("make an image of files of this machine: %w", err)
 	}
@@ -96,7 +97,7 @@ func readImage(index string) (*Image, error) {
 	return image, nil
 }
 
-func buildImage(ctx context.Context, dir string, least Size) (*Image, error) {
+func buildImage(ctx context.Context, dir string, minSize Size) (*Image, error) {
 	out, err := exec.CommandContext(ctx, python, append(command()[1:], "--files")...).Output()
 	if err != nil {
 		return nil, fmt.Errorf("run the image's program with %s: %w", python, err)
@@ -111,16 +112,16 @@ func buildImage(ctx context.Context, dir string, least Size) (*Image, error) {
 
 	files.paths = nil
 	for _, source := range fillSources(ctx) {
-		files.addTree(source, func() bool { return files.has(least) })
+		files.addTree(source, func() bool { return files.has(minSize) })
 	}
-	if !files.has(least) {
+	if !files.has(minSize) {
 		return nil, fmt.Errorf("found %d files with %d MB; want %d with %d MB",
-			files.size.Files, files.size.Bytes/1e6, least.Files, least.Bytes/1e6)
+			files.size.Files, files.size.Bytes/1e6, minSize.Files, minSize.Bytes/1e6)
 	}
 	for paths := range slices.Chunk(files.paths, len(files.paths)/fillLayers+1) {
 		layers = append(layers, images.Layer{Files: paths, Parents: true})
 	}
-	built, err := images.Build(ctx, dir, images.Spec{Packing: images.Gzip, Cmd: command(), Layers: layers})
+	built, err := images.Build(ctx, dir, images.Spec{Compression: images.Gzip, Cmd: command(), Layers: layers})
 	if err != nil {
 		return nil, err
 	}
@@ -143,8 +144,8 @@ type fileSet struct {
 	size  Size
 }
 
-func (s *fileSet) has(least Size) bool {
-	return s.size.Files >= least.Files && s.size.Bytes >= least.Bytes
+func (s *fileSet) has(minSize Size) bool {
+	return s.size.Files >= minSize.Files && s.size.Bytes >= minSize.Bytes
 }
 
 // addPython adds the files that the program needs.

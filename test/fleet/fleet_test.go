@@ -257,7 +257,7 @@ func (f *fleet) awaitReady(hosts ...*host) {
 	f.t.Helper()
 	for _, h := range hosts {
 		f.await("/readyz of "+h.name, func(ctx context.Context) error {
-			if err := h.process.Ended(); err != nil {
+			if err := h.process.Exited(); err != nil {
 				return err
 			}
 			return h.ready(ctx)

@@ -36,7 +36,7 @@ func (f *fleet) answeredCalls(thief *attacker.Attacker, h *host) []string {
 	target, err := thief.Dial(h.ip + ":5947")
 	f.must(err)
 	defer target.Close()
-	return slices.Sorted(maps.Keys(target.Answered(interrupted)))
+	return slices.Sorted(maps.Keys(target.ProbeAll(interrupted)))
 }
 
 func (f *fleet) checkShutOut(thief *attacker.Attacker) {

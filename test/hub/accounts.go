@@ -19,7 +19,7 @@ type accounts struct {
 	epoch     int64               // tokens from other epochs are rejected
 }
 
-var errLogin = errors.New("unknown user or wrong password")
+var errBadCredentials = errors.New("unknown user or wrong password")
 
 // allows reports whether user ("": anonymous) may perform the action on a repository.
 func (r *accounts) allows(user, repo, action string) bool {
@@ -77,8 +77,8 @@ func (h *Hub) userOfIdentityToken(token string) (string, error) {
 	name, mac, _ := strings.Cut(token, ".")
 	raw, err := base64.RawURLEncoding.DecodeString(name)
 	if err != nil ||
-		!hmac.Equal([]byte(h.mac("identity "+string(raw))), []byte(mac)) || !h.accounts.knows(string(raw)) {
-		return "", errLogin
+		!hmac.Equal([]byte(h.mac("identity "+string(raw))), []byte(mac)) || !h.accounts.hasUser(string(raw)) {
+		return "", errBadCredentials
 	}
 	return string(raw), nil
 }
@@ -128,12 +128,12 @@ func (r *accounts) check(user, password string) error {
 	want, known := r.passwords[user]
 	r.mu.Unlock()
 	if !known || !hmac.Equal([]byte(want), []byte(password)) {
-		return errLogin
+		return errBadCredentials
 	}
 	return nil
 }
 
-func (r *accounts) knows(user string) bool {
+func (r *accounts) hasUser(user string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	_, ok := r.passwords[user]

@@ -73,7 +73,7 @@ func (h *Hub) AdminHandler() http.Handler {
 		h.SetRate(in.Rate)
 		w.WriteHeader(http.StatusNoContent)
 	})
-	h.rightsAPI(mux)
+	h.permissionsAPI(mux)
 	return mux
 }
 
@@ -106,7 +106,7 @@ func (h *Hub) AdminURL() string {
 	return "http://" + h.adminAddr.String()
 }
 
-func (h *Hub) rightsAPI(mux *http.ServeMux) {
+func (h *Hub) permissionsAPI(mux *http.ServeMux) {
 	mux.HandleFunc("POST /hub/readers", func(w http.ResponseWriter, r *http.Request) {
 		var in struct {
 			Repo   string   `json:"repo"`

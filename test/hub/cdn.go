@@ -34,7 +34,7 @@ func (h *Hub) cdnLocation(r *http.Request, q request, expires time.Time) (string
 }
 
 // serveRedirect redirects the GET of a blob to the CDN if the repository has the blob.
-func (h *Hub) serveRedirect(a *response, r *http.Request, met []*activeFault) {
+func (h *Hub) serveRedirect(a *response, r *http.Request, matched []*activeFault) {
 	if status := h.statBlob(r); status != http.StatusOK {
 		if status == http.StatusNotFound {
 			writeErrorDetail(a, status, "BLOB_UNKNOWN", "blob unknown to registry", a.q.ref)
@@ -44,7 +44,7 @@ func (h *Hub) serveRedirect(a *response, r *http.Request, met []*activeFault) {
 		return
 	}
 	expires := time.Now().Add(h.cfg.RedirectTTL)
-	if findFault(met, Expired) != nil {
+	if findFault(matched, Expired) != nil {
 		expires = time.Now().Add(-time.Second)
 	}
 	location, err := h.cdnLocation(r, a.q, expires)
@@ -52,7 +52,7 @@ func (h *Hub) serveRedirect(a *response, r *http.Request, met []*activeFault) {
 		writeError(a, http.StatusBadRequest, "DIGEST_INVALID", err.Error())
 		return
 	}
-	if f := findFault(met, Elsewhere); f != nil {
+	if f := findFault(matched, Elsewhere); f != nil {
 		location = f.URL + strings.TrimPrefix(location, h.publicURL(cdnEndpoint, r))
 	}
 	http.Redirect(a, r, location, http.StatusTemporaryRedirect)

@@ -170,8 +170,8 @@ func (f Fault) Validate() error {
 	return errors.Join(errs...)
 }
 
-// meets reports whether the fault applies to a request.
-func (f Fault) meets(q request) bool {
+// matches reports whether the fault applies to a request.
+func (f Fault) matches(q request) bool {
 	return (f.Kind == Any || f.Kind == q.kind) && (f.Method == "" || f.Method == q.method) &&
 		(f.Repo == "" || f.Repo == q.repo) && (f.Ref == "" || f.Ref == q.ref) &&
 		(f.From == "" || f.From == q.from) && (!f.Anonymous || q.anonymous)
@@ -196,17 +196,17 @@ type faultSet struct {
 func (s *faultSet) clear(id string) []*activeFault {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var kept, ended []*activeFault
+	var kept, cleared []*activeFault
 	for _, f := range s.list {
 		if id != "" && f.id != id {
 			kept = append(kept, f)
 			continue
 		}
 		close(f.cleared)
-		ended = append(ended, f)
+		cleared = append(cleared, f)
 	}
 	s.list = kept
-	return ended
+	return cleared
 }
 
 // take returns the faults for which pick returns true, and decrements their counts. A fault whose count has reached 0
@@ -214,20 +214,20 @@ func (s *faultSet) clear(id string) []*activeFault {
 func (s *faultSet) take(pick func(f Fault) bool) []*activeFault {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var met []*activeFault
+	var matched []*activeFault
 	for _, f := range s.list {
 		if f.Count > 0 && f.remaining == 0 || !pick(f.Fault) {
 			continue
 		}
 		f.remaining--
-		met = append(met, f)
+		matched = append(matched, f)
 	}
-	return met
+	return matched
 }
 
 // findFault returns the first fault with the given effect, or nil.
-func findFault(met []*activeFault, do Effect) *activeFault {
-	for _, f := range met {
+func findFault(matched []*activeFault, do Effect) *activeFault {
+	for _, f := range matched {
 		if f.Do == do {
 			return f
 		}
@@ -300,13 +300,13 @@ func (h *Hub) isRefused(e *endpoint) bool {
 
 // isDown reports whether a fault resets a new connection, and counts that connection.
 func (h *Hub) isDown(e *endpoint) bool {
-	met := h.faults.take(func(f Fault) bool {
+	matched := h.faults.take(func(f Fault) bool {
 		if f.Do != Down && f.Do != Refuse {
 			return false
 		}
 		return slices.Contains(h.endpointsOf(f.Kind), e)
 	})
-	if len(met) == 0 {
+	if len(matched) == 0 {
 		return false
 	}
 	h.stats.change(func(s *Stats) { s.Faulted++ })
@@ -339,11 +339,11 @@ func (h *Hub) connectionFaults(q request) []*activeFault { return h.takeFaults(q
 func (h *Hub) requestFaults(q request) []*activeFault { return h.takeFaults(q, false) }
 
 func (h *Hub) takeFaults(q request, wantAny bool) []*activeFault {
-	met := h.faults.take(func(f Fault) bool {
-		return f.Do != Down && f.Do != Refuse && (f.Kind == Any) == wantAny && f.meets(q)
+	matched := h.faults.take(func(f Fault) bool {
+		return f.Do != Down && f.Do != Refuse && (f.Kind == Any) == wantAny && f.matches(q)
 	})
-	if len(met) > 0 {
+	if len(matched) > 0 {
 		h.stats.change(func(s *Stats) { s.Faulted++ })
 	}
-	return met
+	return matched
 }

@@ -59,19 +59,19 @@ func (h *Hub) serveRegistry(w http.ResponseWriter, r *http.Request) {
 		h.stats.change(func(s *Stats) { s.RateLimited++ })
 		return
 	}
-	met := h.requestFaults(q)
-	if !a.applyHeaderFaults(r, met) {
+	matched := h.requestFaults(q)
+	if !a.applyHeaderFaults(r, matched) {
 		return
 	}
-	h.dispatch(a, r, met)
+	h.dispatch(a, r, matched)
 }
 
-func (h *Hub) dispatch(a *response, r *http.Request, met []*activeFault) {
+func (h *Hub) dispatch(a *response, r *http.Request, matched []*activeFault) {
 	switch {
 	case a.q.kind == Ping:
 		writeJSON(a, http.StatusOK, struct{}{})
 	case a.q.kind == Redirect:
-		h.serveRedirect(a, r, met)
+		h.serveRedirect(a, r, matched)
 	case a.q.kind == Referrers && h.cfg.NoReferrersAPI:
 		http.NotFound(a, r)
 	case a.q.kind == Referrers:

@@ -8,8 +8,8 @@ import (
 )
 
 type pullCount struct {
-	used int
-	ends time.Time
+	used    int
+	expires time.Time
 }
 
 func newPullLimit(limit int, window time.Duration) *pullLimit {
@@ -37,8 +37,8 @@ func (p *pullLimit) take(source, method string) (remaining int, ok bool) {
 	defer p.mu.Unlock()
 	now := time.Now()
 	c := p.count[source]
-	if c == nil || now.After(c.ends) {
-		c = &pullCount{ends: now.Add(p.window)}
+	if c == nil || now.After(c.expires) {
+		c = &pullCount{expires: now.Add(p.window)}
 		p.count[source] = c
 	}
 	if method == http.MethodGet {

@@ -33,41 +33,41 @@ func (h *Hub) newResponse(w http.ResponseWriter, r *http.Request, q request) *re
 
 // applyHeaderFaults applies the faults that act before the headers, and keeps the others for the body. It returns
 // false when a fault has answered the request.
-func (a *response) applyHeaderFaults(r *http.Request, met []*activeFault) bool {
-	a.faults = append(a.faults, met...)
-	if f := findFault(met, Delay); f != nil {
+func (a *response) applyHeaderFaults(r *http.Request, matched []*activeFault) bool {
+	a.faults = append(a.faults, matched...)
+	if f := findFault(matched, Delay); f != nil {
 		a.wait(f, f.Wait)
 	}
-	if f := findFault(met, SlowSeek); f != nil {
+	if f := findFault(matched, SlowSeek); f != nil {
 		var offset int64
 		if _, err := fmt.Sscanf(r.Header.Get("Range"), "bytes=%d-", &offset); err == nil && offset > 0 {
 			a.wait(f, time.Duration(float64(offset)/float64(f.Rate)*float64(time.Second)))
 		}
 	}
-	if f := findFault(met, Hang); f != nil {
+	if f := findFault(matched, Hang); f != nil {
 		a.wait(f, 0)
 	}
-	if findFault(met, Reset) != nil {
+	if findFault(matched, Reset) != nil {
 		abort()
 	}
-	if findFault(met, NoRange) != nil || findFault(met, NoLength) != nil {
+	if findFault(matched, NoRange) != nil || findFault(matched, NoLength) != nil {
 		r.Header.Del("Range")
 	}
-	if findFault(met, LoginPage) != nil {
+	if findFault(matched, LoginPage) != nil {
 		a.Header().Set("Content-Type", "text/html; charset=utf-8")
 		a.Header().Set("Content-Length", strconv.Itoa(len(loginPage)))
 		_, _ = io.WriteString(a.ResponseWriter, loginPage)
 		return false
 	}
-	if findFault(met, Nowhere) != nil {
+	if findFault(matched, Nowhere) != nil {
 		http.Redirect(a.ResponseWriter, r, a.hub.publicURL(registryEndpoint, r)+"/nowhere",
 			http.StatusTemporaryRedirect)
 		return false
 	}
-	if f := findFault(met, Slow); f != nil {
+	if f := findFault(matched, Slow); f != nil {
 		a.slowLink = newNetworkLink(f.Rate)
 	}
-	f := findFault(met, Status)
+	f := findFault(matched, Status)
 	if f == nil {
 		return true
 	}

@@ -50,8 +50,8 @@ type access struct {
 	Actions []string `json:"actions"`
 }
 
-// tokenAnswer is the response of the token service. OAuth2 clients read access_token.
-type tokenAnswer struct {
+// tokenResponse is the response of the token service. OAuth2 clients read access_token.
+type tokenResponse struct {
 	Token       string    `json:"token"`
 	AccessToken string    `json:"access_token"`
 	Scope       string    `json:"scope,omitempty"`
@@ -117,7 +117,7 @@ func (h *Hub) authenticate(r *http.Request) (string, error) {
 }
 
 // issueToken returns a token for the requested scopes, limited to the user's permissions.
-func (h *Hub) issueToken(user string, scopes []string) tokenAnswer {
+func (h *Hub) issueToken(user string, scopes []string) tokenResponse {
 	issued := time.Now().UTC()
 	c := claims{
 		Issuer: "auth.docker.io", User: user, ID: rand.Text(), Audience: h.cfg.Service,
@@ -131,7 +131,7 @@ func (h *Hub) issueToken(user string, scopes []string) tokenAnswer {
 		}
 	}
 	token := h.signToken(c)
-	return tokenAnswer{
+	return tokenResponse{
 		Token: token, AccessToken: token, Scope: strings.Join(scopes, " "),
 		ExpiresIn: int(h.cfg.TokenTTL / time.Second), IssuedAt: issued,
 	}

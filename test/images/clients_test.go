@@ -27,14 +27,14 @@ func TestSystemSkopeoTakesEveryForm(t *testing.T) {
 	layers := images.RandomLayers(1, 300_000, 5000)
 	amd := v1.Platform{OS: "linux", Architecture: "amd64"}
 	for name, spec := range map[string]images.Spec{
-		"schema2":      {Layers: layers, Docker: true, Packing: images.Gzip, Platform: amd},
-		"schema2plain": {Layers: layers, Docker: true, Packing: images.Plain, Platform: amd},
-		"oci":          {Layers: layers, Packing: images.GzipStored, Platform: amd},
+		"schema2":      {Layers: layers, Docker: true, Compression: images.Gzip, Platform: amd},
+		"schema2plain": {Layers: layers, Docker: true, Compression: images.Plain, Platform: amd},
+		"oci":          {Layers: layers, Compression: images.GzipStored, Platform: amd},
 		"ociplain":     {Layers: layers, Platform: amd},
-		"ocizstd":      {Layers: layers, Packing: images.Zstd, Platform: amd},
+		"ocizstd":      {Layers: layers, Compression: images.Zstd, Platform: amd},
 		"files": {
 			Layers: []images.Layer{{Files: []string{"/etc/os-release", "/etc/hostname"}}}, Docker: true,
-			Packing: images.Gzip, Platform: amd,
+			Compression: images.Gzip, Platform: amd,
 		},
 	} {
 		image, err := images.Build(t.Context(), dir, spec)
@@ -49,7 +49,7 @@ func TestSystemSkopeoTakesEveryForm(t *testing.T) {
 			t.Fatal(err)
 		}
 		to := "docker-archive:" + dir + "/" + name + ".tar:x:1"
-		if spec.Packing == images.Zstd {
+		if spec.Compression == images.Zstd {
 			to = "dir:" + dir + "/" + name // Docker's archive knows no zstd
 		}
 		out, err := exec.CommandContext(t.Context(), skopeo, "copy", "--insecure-policy", "--src-tls-verify=false",

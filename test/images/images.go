@@ -113,24 +113,24 @@ type Layer struct {
 	Seed uint64
 }
 
-// Packing is the compression of a layer.
-type Packing string
+// Compression is the compression of a layer.
+type Compression string
 
-// The values of Packing. GzipStored is gzip without compression, which is fast and works with all clients.
+// The values of Compression. GzipStored is gzip without compression, which is fast and works with all clients.
 const (
-	Plain      Packing = "plain"
-	Gzip       Packing = "gzip"
-	GzipStored Packing = "gzip-stored"
-	Zstd       Packing = "zstd"
+	Plain      Compression = "plain"
+	Gzip       Compression = "gzip"
+	GzipStored Compression = "gzip-stored"
+	Zstd       Compression = "zstd"
 )
 
 // A Spec describes an image. Only Layers is required. The default is an OCI image for this machine's platform with
 // uncompressed layers.
 type Spec struct {
-	Layers   []Layer
-	Packing  Packing // empty: Plain
-	Docker   bool    // schema 2 instead of OCI
-	Platform v1.Platform
+	Layers      []Layer
+	Compression Compression // empty: Plain
+	Docker      bool        // schema 2 instead of OCI
+	Platform    v1.Platform
 	// Entrypoint, Cmd and Labels are part of the configuration.
 	Entrypoint []string
 	Cmd        []string
@@ -162,11 +162,11 @@ func Build(ctx context.Context, dir string, spec Spec) (*Image, error) {
 	group.SetLimit(runtime.GOMAXPROCS(0))
 	for i, l := range spec.Layers {
 		group.Go(func() error {
-			b, err := writeLayer(ctx, dir, l, spec.Packing)
+			b, err := writeLayer(ctx, dir, l, spec.Compression)
 			if err != nil {
 				return fmt.Errorf("make layer %d: %w", i, err)
 			}
-			b.MediaType, err = f.layer(spec.Packing)
+			b.MediaType, err = f.layer(spec.Compression)
 			layers[i] = b
 			return err
 		})
@@ -177,7 +177,7 @@ func Build(ctx context.Context, dir string, spec Spec) (*Image, error) {
 	return Assemble(dir, spec, layers)
 }
 
-// Assemble builds an image from existing layers. It ignores spec.Layers and spec.Packing.
+// Assemble builds an image from existing layers. It ignores spec.Layers and spec.Compression.
 func Assemble(dir string, spec Spec, layers []Blob) (*Image, error) {
 	f := formatOf(spec.Docker)
 	config, err := writeConfig(dir, spec, layers)
@@ -293,22 +293,22 @@ func descriptors(blobs []Blob) []v1.Descriptor {
 // A format has the media types of Docker or OCI images.
 type format struct {
 	manifest, config string
-	layers           map[Packing]string
+	layers           map[Compression]string
 }
 
 func formatOf(docker bool) format {
 	if docker {
-		return format{DockerManifest, DockerConfig, map[Packing]string{
+		return format{DockerManifest, DockerConfig, map[Compression]string{
 			Plain: DockerLayer, Gzip: DockerLayerGzip, GzipStored: DockerLayerGzip, Zstd: DockerLayerZstd,
 		}}
 	}
-	return format{v1.MediaTypeImageManifest, v1.MediaTypeImageConfig, map[Packing]string{
+	return format{v1.MediaTypeImageManifest, v1.MediaTypeImageConfig, map[Compression]string{
 		Plain: v1.MediaTypeImageLayer, Gzip: v1.MediaTypeImageLayerGzip,
 		GzipStored: v1.MediaTypeImageLayerGzip, Zstd: v1.MediaTypeImageLayerZstd,
 	}}
 }
 
-func (f format) layer(p Packing) (string, error) {
+func (f format) layer(p Compression) (string, error) {
 	if p == "" {
 		p = Plain
 	}

@@ -77,9 +77,9 @@ func entries(t *testing.T, archive []byte) map[string]string {
 }
 
 func TestImagesHaveTheBytesThatTheirDescriptorsName(t *testing.T) {
-	for _, packing := range []images.Packing{images.Plain, images.Gzip, images.GzipStored, images.Zstd} {
+	for _, packing := range []images.Compression{images.Plain, images.Gzip, images.GzipStored, images.Zstd} {
 		for _, docker := range []bool{false, true} {
-			spec := images.Spec{Layers: images.RandomLayers(7, 100_000, 5000), Packing: packing, Docker: docker}
+			spec := images.Spec{Layers: images.RandomLayers(7, 100_000, 5000), Compression: packing, Docker: docker}
 			image, err := images.Build(t.Context(), t.TempDir(), spec)
 			if err != nil {
 				t.Fatalf("Build(%s, docker=%v): %v", packing, docker, err)
@@ -165,7 +165,7 @@ func TestALayerOfFilesKeepsPathsContentAndLinks(t *testing.T) {
 		t.Fatal(err)
 	}
 	image, err := images.Build(t.Context(), t.TempDir(),
-		images.Spec{Docker: true, Packing: images.Gzip, Layers: []images.Layer{
+		images.Spec{Docker: true, Compression: images.Gzip, Layers: []images.Layer{
 			{Files: []string{filepath.Join(from, "a")}}, {Files: []string{filepath.Join(from, "three")}},
 		}})
 	if err != nil {

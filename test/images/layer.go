@@ -87,7 +87,7 @@ func writeBlob(dir string, data []byte) (Blob, error) {
 	return s.commit()
 }
 
-func writeLayer(ctx context.Context, dir string, l Layer, p Packing) (Blob, error) {
+func writeLayer(ctx context.Context, dir string, l Layer, p Compression) (Blob, error) {
 	s, err := newSink(dir)
 	if err != nil {
 		return Blob{}, err
@@ -113,13 +113,13 @@ func (c *byteCount) Write(p []byte) (int, error) {
 
 // pack writes the layer's compressed archive to s, and returns the digest of the uncompressed archive. tarBytes
 // receives the uncompressed size.
-func pack(ctx context.Context, s *sink, l Layer, p Packing, tarBytes *byteCount) (digest.Digest, error) {
+func pack(ctx context.Context, s *sink, l Layer, p Compression, tarBytes *byteCount) (digest.Digest, error) {
 	buffered := bufio.NewWriterSize(s, bufferSize)
-	packer, err := newPacker(buffered, p)
+	compressor, err := newCompressor(buffered, p)
 	if err != nil {
 		return "", err
 	}
-	archive := io.MultiWriter(tarBytes, packer)
+	archive := io.MultiWriter(tarBytes, compressor)
 	var inside hash.Hash
 	if p != Plain && p != "" {
 		inside = sha256.New()
@@ -133,7 +133,7 @@ func pack(ctx context.Context, s *sink, l Layer, p Packing, tarBytes *byteCount)
 	default:
 		err = tarRandom(ctx, archive, l)
 	}
-	if err := errors.Join(err, packer.Close(), buffered.Flush()); err != nil {
+	if err := errors.Join(err, compressor.Close(), buffered.Flush()); err != nil {
 		return "", err
 	}
 	if inside == nil {
@@ -146,7 +146,7 @@ type nopCloser struct{ io.Writer }
 
 func (nopCloser) Close() error { return nil }
 
-func newPacker(w io.Writer, p Packing) (io.WriteCloser, error) {
+func newCompressor(w io.Writer, p Compression) (io.WriteCloser, error) {
 	switch p {
 	case Plain, "":
 		return nopCloser{w}, nil

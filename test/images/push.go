@@ -15,14 +15,14 @@ import (
 	"oras.land/oras-go/v2/registry/remote/auth"
 )
 
-// A Keeper stores blobs and manifests in this process. It is implemented by hub.Hub.
-type Keeper interface {
+// A Store stores blobs and manifests in this process. It is implemented by hub.Hub.
+type Store interface {
 	PutBlobFile(repo string, d digest.Digest, path string, size int64) error
 	PutManifest(repo, reference, mediaType string, raw []byte) (digest.Digest, error)
 }
 
 // AddTo adds the image to a keeper, which reads the blobs from their files. If tag is empty, the image is untagged.
-func (i *Image) AddTo(k Keeper, repo, tag string) error {
+func (i *Image) AddTo(k Store, repo, tag string) error {
 	for _, b := range i.Blobs() {
 		if err := k.PutBlobFile(repo, b.Digest, b.Path, b.Size); err != nil {
 			return err
@@ -45,15 +45,15 @@ type Auth struct{ User, Password string }
 
 // Push uploads the image to the registry at registryURL, such as "http://127.0.0.1:5000". It skips blobs that the
 // registry has, and answers Bearer and Basic challenges. If tag is empty, the image is untagged.
-func Push(ctx context.Context, i *Image, registryURL, repo, tag string, who Auth) error {
+func Push(ctx context.Context, i *Image, registryURL, repo, tag string, creds Auth) error {
 	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, WriteBufferSize: bufferSize}
 	defer transport.CloseIdleConnections()
-	return PushWith(ctx, &http.Client{Transport: transport}, i, registryURL, repo, tag, who)
+	return PushWith(ctx, &http.Client{Transport: transport}, i, registryURL, repo, tag, creds)
 }
 
 // PushWith is like Push but sends its requests with client.
-func PushWith(ctx context.Context, client *http.Client, i *Image, registryURL, repo, tag string, who Auth) error {
-	p, err := newPusher(client, registryURL, repo, who)
+func PushWith(ctx context.Context, client *http.Client, i *Image, registryURL, repo, tag string, creds Auth) error {
+	p, err := newPusher(client, registryURL, repo, creds)
 	if err != nil {
 		return fmt.Errorf("push to %s: %w", registryURL, err)
 	}
@@ -84,15 +84,15 @@ type pusher struct {
 	client *auth.Client
 }
 
-func newPusher(plain *http.Client, registryURL, repo string, who Auth) (*pusher, error) {
+func newPusher(plain *http.Client, registryURL, repo string, creds Auth) (*pusher, error) {
 	base, err := url.Parse(registryURL)
 	if err != nil {
 		return nil, err
 	}
 	client := &auth.Client{Client: plain, Cache: auth.NewCache()}
-	if who.User != "" {
+	if creds.User != "" {
 		client.Credential = auth.StaticCredential(base.Host,
-			auth.Credential{Username: who.User, Password: who.Password})
+			auth.Credential{Username: creds.User, Password: creds.Password})
 	}
 	return &pusher{base: base, repo: repo, client: client}, nil
 }
@@ -103,8 +103,8 @@ func (p *pusher) url(parts ...string) string {
 
 // blob uploads one blob with POST and PUT.
 func (p *pusher) blob(ctx context.Context, b Blob) error {
-	there, err := p.do(ctx, http.MethodHead, p.url("blobs", b.Digest.String()), "", nil, 0)
-	if err == nil && there.StatusCode == http.StatusOK {
+	head, err := p.do(ctx, http.MethodHead, p.url("blobs", b.Digest.String()), "", nil, 0)
+	if err == nil && head.StatusCode == http.StatusOK {
 		return nil
 	}
 	session, err := p.want(ctx, http.StatusAccepted, http.MethodPost, p.url("blobs", "uploads")+"/", "", nil, 0)

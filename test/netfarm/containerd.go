@@ -80,9 +80,9 @@ func (c *Containerd) Pull(ctx context.Context, namespace string, hosts map[strin
 
 // PullAs is like Pull but authenticates with the given credentials.
 func (c *Containerd) PullAs(
-	ctx context.Context, namespace string, hosts map[string]string, who Login, image string,
+	ctx context.Context, namespace string, hosts map[string]string, creds Credentials, image string,
 ) error {
-	return c.pull(ctx, namespace, hosts, "--user", who.pair(), image)
+	return c.pull(ctx, namespace, hosts, "--user", creds.pair(), image)
 }
 
 func (c *Containerd) pull(ctx context.Context, namespace string, hosts map[string]string, args ...string) error {

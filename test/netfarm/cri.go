@@ -48,7 +48,7 @@ func (h *Host) startCRI(
 	if err := c.start(ctx, config+settings, map[string]string{"/run": run}); err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, readyLimit)
+	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	return c, process.Poll(ctx, func(ctx context.Context) error {
 		return withCRI(c.address, func(client criClient) error {
@@ -62,15 +62,15 @@ func (h *Host) startCRI(
 func (c *Containerd) HostsDir() string { return filepath.Join(c.host.dir, "ctd", "hosts-cri") }
 
 // PullByCRI pulls an image as the kubelet does, and returns its id. who may be the zero Login.
-func (c *Containerd) PullByCRI(ctx context.Context, who Login, image string) (string, error) {
-	return PullByCRI(ctx, c.address, who, image)
+func (c *Containerd) PullByCRI(ctx context.Context, creds Credentials, image string) (string, error) {
+	return PullByCRI(ctx, c.address, creds, image)
 }
 
 // PullByCRI is like Containerd.PullByCRI but uses the engine at the given unix socket.
-func PullByCRI(ctx context.Context, socket string, who Login, image string) (id string, err error) {
+func PullByCRI(ctx context.Context, socket string, creds Credentials, image string) (id string, err error) {
 	request := &cri.PullImageRequest{Image: &cri.ImageSpec{Image: image}}
-	if who != (Login{}) {
-		request.Auth = &cri.AuthConfig{Username: who.User, Password: who.Password}
+	if creds != (Credentials{}) {
+		request.Auth = &cri.AuthConfig{Username: creds.User, Password: creds.Password}
 	}
 	err = withCRI(socket, func(client criClient) error {
 		pulled, err := client.PullImage(ctx, request)

@@ -19,11 +19,11 @@ var firstAddress = netip.MustParseAddr("10.77.0.1")
 const (
 	addressBits = 24
 	maxHosts    = 200
-	// closeLimit is the timeout for Close, which must work even after the caller's context is done.
-	closeLimit = 3 * time.Minute
-	// readyLimit is the timeout for a program to become ready. Even on a busy machine, only a broken program should
+	// closeTimeout is the timeout for Close, which must work even after the caller's context is done.
+	closeTimeout = 3 * time.Minute
+	// readyTimeout is the timeout for a program to become ready. Even on a busy machine, only a broken program should
 	// exceed it.
-	readyLimit = 3 * time.Minute
+	readyTimeout = 3 * time.Minute
 )
 
 // farmCount numbers the farms of this process.
@@ -133,7 +133,7 @@ func (f *Farm) Close() error {
 	hosts := f.hosts
 	f.hosts = nil
 	f.mu.Unlock()
-	ctx, cancel := context.WithTimeout(context.Background(), closeLimit)
+	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
 	defer cancel()
 	errs := make([]error, len(hosts))
 	var group sync.WaitGroup

@@ -27,8 +27,8 @@ shift 2
 "$@" &
 wait $!`
 
-// everyRegistry is the hosts.toml that makes containerd ask the host's node first.
-const everyRegistry = `[host."http://127.0.0.1:5000"]
+// defaultHostsTOML is the hosts.toml that makes containerd ask the host's node first.
+const defaultHostsTOML = `[host."http://127.0.0.1:5000"]
   capabilities = ["pull", "resolve"]
 `
 
@@ -192,7 +192,7 @@ func (e *Engine) startMounts(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, readyLimit)
+	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	return e.mounts.Poll(ctx, func(context.Context) error {
 		if log := e.mounts.Log(); !strings.Contains(log, "ready") {
@@ -240,7 +240,8 @@ func (e *Engine) startCRI(ctx context.Context) (err error) {
   runtime_type = "io.containerd.runc.v2"
 `, engineconfig.Snapshotter)
 	}
-	e.Containerd, err = e.host.startCRI(ctx, map[string]string{"_default": everyRegistry}, settings, e.followMounts())
+	e.Containerd, err = e.host.startCRI(ctx, map[string]string{"_default": defaultHostsTOML}, settings,
+		e.followMounts())
 	return err
 }
 

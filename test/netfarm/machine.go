@@ -64,7 +64,7 @@ func (h *Host) StartMachine(ctx context.Context, system string, binds map[string
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, readyLimit)
+	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	if err := m.Poll(ctx, func(ctx context.Context) error {
 		state, err := m.Run(ctx, "systemctl is-system-running --wait || true")
@@ -81,7 +81,7 @@ func (h *Host) StartMachine(ctx context.Context, system string, binds map[string
 
 // Run runs a shell script as root in the machine, and returns its stdout. The error includes its stderr.
 func (m *Machine) Run(ctx context.Context, script string) (string, error) {
-	pid, err := m.firstProcess()
+	pid, err := m.initPID()
 	if err != nil {
 		return "", err
 	}
@@ -95,8 +95,8 @@ func (m *Machine) Run(ctx context.Context, script string) (string, error) {
 	}})
 }
 
-// firstProcess returns the PID of the Machine's systemd, as seen from outside.
-func (m *Machine) firstProcess() (int, error) {
+// initPID returns the PID of the Machine's systemd, as seen from outside.
+func (m *Machine) initPID() (int, error) {
 	nspawn, err := onlyChild(m.PID())
 	if err != nil {
 		return 0, err

@@ -119,7 +119,7 @@ func TestAHostThatIsCutOffFallsSilent(t *testing.T) {
 	if _, err := fetch(t.Context(), b, address); err != nil {
 		t.Fatal(err)
 	}
-	if err := a.CutOff(t.Context()); err != nil {
+	if err := a.Disconnect(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
@@ -163,7 +163,7 @@ func TestAProgramThatEndsBeforeItIsReadyIsSaidSoWithItsLog(t *testing.T) {
 		Args:  []string{"sh", "-c", "echo no luck >&2; exit 3"},
 		Ready: func(context.Context) error { return errors.New("not yet") },
 	})
-	if ended, ok := errors.AsType[*process.EndedError](err); !ok || !strings.Contains(err.Error(), "no luck") {
+	if ended, ok := errors.AsType[*process.ExitedError](err); !ok || !strings.Contains(err.Error(), "no luck") {
 		t.Errorf("the error is %v (%v); want that it ended, and its log", err, ended)
 	}
 }

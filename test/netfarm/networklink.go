@@ -66,10 +66,10 @@ func limitCommand(namespace, device string, rate int64) []string {
 	}
 }
 
-// CutOff drops all packets from and to the host, as when its cable is pulled. Programs on the host keep running.
-func (h *Host) CutOff(ctx context.Context) error { return h.setPort(ctx, "disabled") }
+// Disconnect drops all packets from and to the host, as when its cable is pulled. Programs on the host keep running.
+func (h *Host) Disconnect(ctx context.Context) error { return h.setPort(ctx, "disabled") }
 
-// Reconnect undoes CutOff.
+// Reconnect undoes Disconnect.
 func (h *Host) Reconnect(ctx context.Context) error { return h.setPort(ctx, "forwarding") }
 
 func (h *Host) setPort(ctx context.Context, state string) error {

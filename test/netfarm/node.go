@@ -16,9 +16,9 @@ import (
 )
 
 const (
-	gossipPort = 5946
-	peerPort   = 5947
-	askTimeout = 5 * time.Second
+	gossipPort     = 5946
+	peerPort       = 5947
+	requestTimeout = 5 * time.Second
 )
 
 // A Node is a p2pd on a host.
@@ -100,15 +100,15 @@ func (h *Host) joinEnv(ctx context.Context, spec NodeSpec) ([]string, error) {
 	if spec.Token != "" {
 		return []string{"P2PD_TRUST_TOKEN=" + spec.Token}, nil
 	}
-	file, founder := filepath.Join(h.dir, "founder.token"), spec.Seeds[0]
+	file, bootstrapHost := filepath.Join(h.dir, "founder.token"), spec.Seeds[0]
 	withFile := []string{"P2PD_TRUST_TOKEN_FILE=" + file}
 	if _, err := os.Stat(filepath.Join(h.dataDir(), "trust", "identity.json")); err == nil {
 		return withFile, nil // the node is a member already
 	}
-	if founder == h {
+	if bootstrapHost == h {
 		return []string{"P2PD_JOIN="}, os.RemoveAll(file)
 	}
-	token, err := founder.JoinToken(ctx, true)
+	token, err := bootstrapHost.JoinToken(ctx, true)
 	if err != nil {
 		return nil, err
 	}
@@ -121,7 +121,7 @@ func (h *Host) JoinToken(ctx context.Context, server bool) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	ctx, cancel := context.WithTimeout(ctx, readyLimit)
+	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	token := ""
 	err = process.Poll(ctx, func(ctx context.Context) error {
@@ -175,13 +175,13 @@ func (h *Host) RemoveNodeData() error { return os.RemoveAll(h.dataDir()) }
 
 // Status returns the farm's status as this node sees it.
 func (n *Node) Status(ctx context.Context) (adminapi.FarmStatus, error) {
-	return n.admin.Status(ctx, askTimeout)
+	return n.admin.Status(ctx, requestTimeout)
 }
 
 // WaitFarm waits until the given nodes form a farm with no other members and agree on the ring. It fails after 3
 // minutes or if a node exits.
 func WaitFarm(ctx context.Context, nodes ...*Node) error {
-	ctx, cancel := context.WithTimeout(ctx, readyLimit)
+	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	var errs []error
 	for _, n := range nodes {

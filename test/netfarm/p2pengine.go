@@ -15,7 +15,7 @@ func (h *Host) StartP2pengine(ctx context.Context, command ...string) (*process.
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, readyLimit)
+	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	return p, p.Poll(ctx, func(context.Context) error {
 		if log := p.Log(); !strings.Contains(log, "engine found") {

@@ -58,7 +58,7 @@ func (h *Host) Start(ctx context.Context, spec Spec) (*process.Process, error) {
 	if spec.Ready == nil {
 		return p, nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, readyLimit)
+	ctx, cancel := context.WithTimeout(ctx, readyTimeout)
 	defer cancel()
 	if err := p.Poll(ctx, spec.Ready); err != nil {
 		p.Kill()

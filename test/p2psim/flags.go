@@ -81,16 +81,16 @@ var faultHelp = map[sim.Kind]string{
 // addFault parses "owner@50%" or "peer@50%" and appends the fault to c.Faults. The fault affects the owner or another
 // host once the owner has that fraction of the blob. Without "@" the fraction is 0%.
 func addFault(c *sim.Config, kind sim.Kind, text string) error {
-	who, when, _ := strings.Cut(text, "@")
+	target, when, _ := strings.Cut(text, "@")
 	if when == "" {
 		when = "0%"
 	}
 	share, err := strconv.ParseFloat(strings.TrimSuffix(when, "%"), 64)
-	knownTarget := who == "owner" || who == "peer"
+	knownTarget := target == "owner" || target == "peer"
 	if err != nil || !knownTarget {
 		return errors.New("want owner@50% or peer@50%")
 	}
-	c.Faults = append(c.Faults, sim.Fault{Kind: kind, Owner: who == "owner", At: share / 100})
+	c.Faults = append(c.Faults, sim.Fault{Kind: kind, Owner: target == "owner", At: share / 100})
 	return nil
 }
 

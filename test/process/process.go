@@ -18,9 +18,9 @@ import (
 )
 
 const (
-	pollInterval = 20 * time.Millisecond
-	longestPause = 250 * time.Millisecond
-	logTailBytes = 4 << 10
+	pollInterval    = 20 * time.Millisecond
+	maxPollInterval = 250 * time.Millisecond
+	logTailBytes    = 4 << 10
 )
 
 // A Process is a program that was started.
@@ -32,14 +32,14 @@ type Process struct {
 	err  error // result of cmd.Wait; set before done is closed
 }
 
-// An EndedError reports that a program exited unexpectedly.
-type EndedError struct {
+// An ExitedError reports that a program exited unexpectedly.
+type ExitedError struct {
 	Name string
 	Err  error  // nil for exit code 0
 	Log  string // tail of the program's log
 }
 
-func (e *EndedError) Error() string {
+func (e *ExitedError) Error() string {
 	how := "exit status 0"
 	if e.Err != nil {
 		how = e.Err.Error()
@@ -48,7 +48,7 @@ func (e *EndedError) Error() string {
 }
 
 // Unwrap returns the exit error, such as *exec.ExitError.
-func (e *EndedError) Unwrap() error { return e.Err }
+func (e *ExitedError) Unwrap() error { return e.Err }
 
 // Start starts cmd and appends its output to the file log. The name appears in errors.
 //
@@ -61,7 +61,7 @@ func Start(cmd *exec.Cmd, name, log string) (*Process, error) {
 	}
 	defer func() { _ = file.Close() }()
 	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = file, file, Attributes()
-	started, ended := make(chan error, 1), make(chan error, 1)
+	started, exited := make(chan error, 1), make(chan error, 1)
 	go func() {
 		// The kernel kills the program when the thread that started it exits, so keep the thread locked until Wait
 		// returns.
@@ -70,13 +70,13 @@ func Start(cmd *exec.Cmd, name, log string) (*Process, error) {
 		err := cmd.Start()
 		started <- err
 		if err == nil {
-			ended <- cmd.Wait()
+			exited <- cmd.Wait()
 		}
 	}()
 	if err := <-started; err != nil {
 		return nil, fmt.Errorf("start %s: %w", name, err)
 	}
-	return watch(cmd, name, log, func() error { return <-ended }), nil
+	return watch(cmd, name, log, func() error { return <-exited }), nil
 }
 
 // Watch returns a Process for cmd, which the caller has started. The caller must not call cmd.Wait. The name appears in
@@ -98,11 +98,11 @@ func (p *Process) PID() int { return p.cmd.Process.Pid }
 // Done returns a channel that is closed when the program has exited.
 func (p *Process) Done() <-chan struct{} { return p.done }
 
-// Ended returns an *EndedError when the program has exited, and nil while it runs.
-func (p *Process) Ended() error {
+// Exited returns an *ExitedError when the program has exited, and nil while it runs.
+func (p *Process) Exited() error {
 	select {
 	case <-p.done:
-		return &EndedError{p.name, p.err, p.Log()}
+		return &ExitedError{p.name, p.err, p.Log()}
 	default:
 		return nil
 	}
@@ -161,18 +161,18 @@ func (p *Process) Log() string {
 	return string(text)
 }
 
-// Poll is like the package-level Poll but returns an *EndedError as soon as the program exits.
+// Poll is like the package-level Poll but returns an *ExitedError as soon as the program exits.
 func (p *Process) Poll(ctx context.Context, check func(context.Context) error) error {
 	return Poll(ctx, func(ctx context.Context) error {
-		if err := p.Ended(); err != nil {
+		if err := p.Exited(); err != nil {
 			return err
 		}
 		return check(ctx)
 	})
 }
 
-// Poll calls check until it returns nil, with pauses of 20 to 250 ms. It gives up when check returns an *EndedError, or
-// when ctx is done, and then returns the last error of check.
+// Poll calls check until it returns nil, with pauses of 20 to 250 ms. It gives up when check returns an *ExitedError,
+// or when ctx is done, and then returns the last error of check.
 func Poll(ctx context.Context, check func(context.Context) error) error {
 	var last error // prefers errors from checks that ctx did not interrupt
 	for {
@@ -181,16 +181,16 @@ func Poll(ctx context.Context, check func(context.Context) error) error {
 		if err == nil {
 			return nil
 		}
-		if _, ended := errors.AsType[*EndedError](err); ended {
+		if _, exited := errors.AsType[*ExitedError](err); exited {
 			return err
 		}
 		if last == nil || ctx.Err() == nil {
 			last = err
 		}
 		// Scale the pause so that an expensive check, such as running a program, does not saturate a core.
-		pause := min(max(3*time.Since(start), pollInterval), longestPause)
+		delay := min(max(3*time.Since(start), pollInterval), maxPollInterval)
 		select {
-		case <-time.After(pause):
+		case <-time.After(delay):
 		case <-ctx.Done():
 			return fmt.Errorf("%w (%w)", last, ctx.Err())
 		}

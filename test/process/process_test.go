@@ -25,9 +25,9 @@ func start(t *testing.T, script string) *process.Process {
 func TestPollReturnsTheLogOfAProgramThatEnded(t *testing.T) {
 	p := start(t, "echo out of luck >&2; exit 7")
 	err := p.Poll(t.Context(), func(context.Context) error { return errors.New("not ready") })
-	ended, ok := errors.AsType[*process.EndedError](err)
+	ended, ok := errors.AsType[*process.ExitedError](err)
 	if !ok || !strings.Contains(err.Error(), "exit status 7") || !strings.Contains(ended.Log, "out of luck") {
-		t.Errorf("Poll = %v; want an EndedError with the exit status and the log", err)
+		t.Errorf("Poll = %v; want an ExitedError with the exit status and the log", err)
 	}
 }
 
@@ -42,8 +42,8 @@ func TestStopKillsAProgramThatIgnoresSIGTERM(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := p.Stop(10 * time.Millisecond); err == nil || p.Ended() == nil {
-		t.Errorf("Stop = %v, and Ended = %v; want an error from both", err, p.Ended())
+	if err := p.Stop(10 * time.Millisecond); err == nil || p.Exited() == nil {
+		t.Errorf("Stop = %v, and Exited = %v; want an error from both", err, p.Exited())
 	}
 }
 

@@ -24,9 +24,9 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-// waitLimit is the timeout for Await. It is generous because a one-second operation can take a minute on a busy
+// waitTimeout is the timeout for Await. It is generous because a one-second operation can take a minute on a busy
 // machine.
-const waitLimit = 3 * time.Minute
+const waitTimeout = 3 * time.Minute
 
 // maxSeeds is the maximum number of servers in the join setting.
 const maxSeeds = 3
@@ -183,26 +183,26 @@ func (f *Farm) Close() error {
 }
 
 // Await polls check for up to 3 minutes until it returns nil. It returns check's last error on timeout, or a
-// *process.EndedError as soon as a node exits.
+// *process.ExitedError as soon as a node exits.
 func (f *Farm) Await(ctx context.Context, check func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, waitLimit)
+	ctx, cancel := context.WithTimeout(ctx, waitTimeout)
 	defer cancel()
 	return process.Poll(ctx, func(ctx context.Context) error {
-		if err := f.Ended(); err != nil {
+		if err := f.Exited(); err != nil {
 			return err
 		}
 		return check(ctx)
 	})
 }
 
-// Ended returns a *process.EndedError if any node has exited, and nil otherwise.
-func (f *Farm) Ended() error {
+// Exited returns a *process.ExitedError if any node has exited, and nil otherwise.
+func (f *Farm) Exited() error {
 	for _, n := range f.Nodes {
 		p := n.running()
 		if p == nil {
 			continue
 		}
-		if err := p.Ended(); err != nil {
+		if err := p.Exited(); err != nil {
 			return err
 		}
 	}
@@ -238,7 +238,7 @@ func (f *Farm) settled(ctx context.Context) error {
 			return errors.New("the nodes have different rings")
 		}
 		owned, partitions = owned+s.Ring.OwnedPartitions, s.Ring.Partitions
-		known, err := n.admin.Members(ctx, askTimeout)
+		known, err := n.admin.Members(ctx, requestTimeout)
 		if err != nil {
 			return err
 		}

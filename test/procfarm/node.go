@@ -24,7 +24,7 @@ import (
 )
 
 const (
-	askTimeout = 5 * time.Second
+	requestTimeout = 5 * time.Second
 	// stopGrace is how long a node may take to stop before it is killed.
 	stopGrace = 30 * time.Second
 	// tokenFile is the name of trust.token_file within the data directory.
@@ -204,7 +204,7 @@ func (n *Node) Control(ctx context.Context, p2pctl string, args ...string) *exec
 
 // Status returns the node's own status.
 func (n *Node) Status(ctx context.Context) (adminapi.NodeStatus, error) {
-	s, err := n.admin.Node(ctx, askTimeout)
+	s, err := n.admin.Node(ctx, requestTimeout)
 	if err != nil {
 		err = fmt.Errorf("status of the node at %s: %w", n.Name, err)
 	}

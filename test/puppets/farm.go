@@ -158,7 +158,7 @@ const statusTimeout = 30 * time.Second
 // them. The pause also lets a node finish one membership change before the next.
 func (f *Farm) awaitSlowly(ctx context.Context, check func(context.Context) error) error {
 	return f.Await(ctx, func(ctx context.Context) error {
-		if err := sleep.For(ctx, 2*gossip.LAN().Settle); err != nil {
+		if err := sleep.For(ctx, 2*gossip.LAN().Debounce); err != nil {
 			return err
 		}
 		return check(ctx)

@@ -30,9 +30,9 @@ const streamTimeout = time.Minute
 // A gossiper gossips on behalf of all puppets. They share one member list and echo the real nodes' ring hash.
 type gossiper struct {
 	sealer
-	tcp     net.Listener
-	udp     net.PacketConn
-	oldNews atomic.Int64
+	tcp              net.Listener
+	udp              net.PacketConn
+	redundantUpdates atomic.Int64
 
 	mu       sync.Mutex
 	puppets  map[string]entry
@@ -92,7 +92,7 @@ func (g *gossiper) run(ctx context.Context) {
 			if err != nil {
 				return
 			}
-			work.Go(func() { g.answerStream(conn) })
+			work.Go(func() { g.handleStream(conn) })
 		}
 	})
 	g.probe(ctx)
@@ -218,7 +218,7 @@ func (g *gossiper) handle(message []byte, from net.Addr) {
 			return
 		}
 		if a.Incarnation == 1 && a.Addr[len(a.Addr)-3] == firstNetwork {
-			g.oldNews.Add(1)
+			g.redundantUpdates.Add(1)
 		}
 		g.learn(entry{a.Node, a.Addr, a.Port, a.Meta, a.Incarnation, memberlist.StateAlive, a.Vsn})
 	case suspectType, deadType:
@@ -243,18 +243,18 @@ func (g *gossiper) refute(suspicion alive) {
 func (g *gossiper) learn(e entry) {
 	g.mu.Lock()
 	_, isPuppet := g.puppets[e.Name]
-	isNews := !isPuppet && e.State == memberlist.StateAlive && e.Incarnation > g.real[e.Name].Incarnation
-	if isNews {
+	isNewer := !isPuppet && e.State == memberlist.StateAlive && e.Incarnation > g.real[e.Name].Incarnation
+	if isNewer {
 		g.real[e.Name] = e
 	}
 	g.mu.Unlock()
-	if isNews {
+	if isNewer {
 		g.broadcast(encode(aliveType, e.alive()))
 	}
 }
 
-// answerStream answers a ping or a full exchange over TCP. After an error the real node tries another member.
-func (g *gossiper) answerStream(conn net.Conn) {
+// handleStream answers a ping or a full exchange over TCP. After an error the real node tries another member.
+func (g *gossiper) handleStream(conn net.Conn) {
 	defer func() { _ = conn.Close() }()
 	_ = conn.SetDeadline(time.Now().Add(streamTimeout))
 	message, err := g.read(conn)
@@ -281,11 +281,11 @@ func (g *gossiper) exchange(ctx context.Context, address string, join bool) erro
 	if err := g.write(conn, g.state(join)); err != nil {
 		return err
 	}
-	answer, err := g.read(conn)
+	reply, err := g.read(conn)
 	if err != nil {
 		return fmt.Errorf("exchange members with %s: %w", address, err)
 	}
-	return g.merge(answer)
+	return g.merge(reply)
 }
 
 // state returns a puppet's half of a full exchange.

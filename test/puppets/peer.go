@@ -53,7 +53,7 @@ func (h handshaker) Client(ctx context.Context, raw net.Conn, _, _ string) (net.
 
 func (h handshaker) Server(ctx context.Context, raw net.Conn) (net.Conn, peerid.Peer, string, error) {
 	conn, peer, err := h.handshake(ctx, raw, tls.Server)
-	return conn, peer, peers.ProtocolCalls, err
+	return conn, peer, peers.ProtocolGRPC, err
 }
 
 func (h handshaker) handshake(
@@ -64,7 +64,7 @@ func (h handshaker) handshake(
 		return nil, peerid.Peer{}, errors.New("no puppet has this address")
 	}
 	conn := side(raw, &tls.Config{
-		Certificates: []tls.Certificate{p.certificate}, NextProtos: []string{peers.ProtocolCalls},
+		Certificates: []tls.Certificate{p.certificate}, NextProtos: []string{peers.ProtocolGRPC},
 		MinVersion: tls.VersionTLS13,
 		ClientAuth: tls.RequireAnyClientCert, SessionTicketsDisabled: true, DynamicRecordSizingDisabled: true,
 		InsecureSkipVerify: true, //nolint:gosec // the real node checks; a second check would only cost the machine time

@@ -26,9 +26,9 @@ import (
 
 const (
 	repository = "library/puppets"
-	// maxArriving limits how many puppets contact the owner concurrently. Handshakes cost this process as much CPU as
-	// they cost the owner, so additional handshakes would queue and time out.
-	maxArriving = 64
+	// maxConcurrentCalls limits how many puppets contact the owner concurrently. Handshakes cost this process as much
+	// CPU as they cost the owner, so additional handshakes would queue and time out.
+	maxConcurrentCalls = 64
 )
 
 // A pull is the download of one cold blob by all puppets. The owner delegates most of them to its children. The
@@ -44,7 +44,7 @@ type pull struct {
 	mu        sync.Mutex
 	scattered map[int32]bool
 	bytes     int64
-	whole     chan struct{} // closed when the owner has scattered every piece
+	complete  chan struct{} // closed when the owner has scattered every piece
 }
 
 // PreparePull uploads a blob of size bytes to the upstream, choosing a digest that maps to owner. The returned function
@@ -66,7 +66,7 @@ func (f *Farm) PreparePull(
 	view := ring.NewBuilder(status.Ring.Partitions).Update(known.Members)
 	p := &pull{
 		size: size, owner: member.Member{ID: status.ID, PeerAddr: status.Addresses.Peer}, ringHash: view.Hash(),
-		scattered: map[int32]bool{}, whole: make(chan struct{}),
+		scattered: map[int32]bool{}, complete: make(chan struct{}),
 	}
 	var blob []byte
 	blob, p.digest = randomBlob(size, func(d oci.Digest) bool { return view.Owner(d) == status.ID })
@@ -102,7 +102,7 @@ func (p *pull) run(ctx context.Context, puppets []*puppet) error {
 	err := p.each(ctx, puppets, func(me *puppet, conn *peers.Conn) error { return p.register(ctx, me, conn, children) })
 	if err == nil {
 		select {
-		case <-p.whole:
+		case <-p.complete:
 		case <-ctx.Done():
 		}
 		err = p.each(ctx, puppets, func(me *puppet, conn *peers.Conn) error { return p.announce(ctx, me, conn) })
@@ -114,7 +114,7 @@ func (p *pull) run(ctx context.Context, puppets []*puppet) error {
 // each invokes call with every puppet's connection to the owner.
 func (p *pull) each(ctx context.Context, puppets []*puppet, call func(*puppet, *peers.Conn) error) error {
 	calls, ctx := errgroup.WithContext(ctx)
-	calls.SetLimit(maxArriving)
+	calls.SetLimit(maxConcurrentCalls)
 	for _, me := range puppets {
 		calls.Go(func() error {
 			conn, err := me.conn(p.owner.PeerAddr)
@@ -177,7 +177,7 @@ func (p *pull) follow(ctx context.Context, stream transferpb.Transfer_RegisterCl
 	for {
 		_, err := receive(stream)
 		select {
-		case <-p.whole:
+		case <-p.complete:
 			if err != nil {
 				return nil
 			}
@@ -213,7 +213,7 @@ func (s transferService) Scatter(_ context.Context, q *transferpb.ScatterRequest
 		p.scattered[q.GetPiece()] = true
 		p.bytes += int64(len(q.GetData()))
 		if p.bytes == p.size {
-			close(p.whole)
+			close(p.complete)
 		}
 	}
 	return &transferpb.ScatterReply{Accepted: true}, nil

@@ -117,8 +117,8 @@ func (c *Crowd) Add() (string, error) {
 // Calls returns how many calls the real nodes have made to puppets.
 func (c *Crowd) Calls() int64 { return c.calls.Load() }
 
-// OldNews returns the number of redundant announcements that real nodes have sent about the initial puppets.
-func (c *Crowd) OldNews() int64 { return c.gossip.oldNews.Load() }
+// RedundantUpdates returns the number of redundant announcements that real nodes have sent about the initial puppets.
+func (c *Crowd) RedundantUpdates() int64 { return c.gossip.redundantUpdates.Load() }
 
 // KnowsActive reports whether gossip has told the puppets that a real node is active.
 func (c *Crowd) KnowsActive(id string) bool { return c.gossip.knowsActive(id) }

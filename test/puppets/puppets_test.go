@@ -32,7 +32,7 @@ func TestSystemWhatAnAgentCostsDoesNotGrowWithTheFarm(t *testing.T) {
 
 			agent, err := f.StartAgent(ctx)
 			must(t, err)
-			started, oldNews := handshakes(t, agent), f.Crowd.OldNews()
+			started, oldNews := handshakes(t, agent), f.Crowd.RedundantUpdates()
 			must(t, f.AddPuppets(ctx, 4, agent))
 			metrics, err := agent.Metrics(ctx)
 			must(t, err)
@@ -40,7 +40,7 @@ func TestSystemWhatAnAgentCostsDoesNotGrowWithTheFarm(t *testing.T) {
 			atMost(t, "handshakes for four joins", handshakes(t, agent)-started, 4)
 			atMost(t, "connections", metrics["p2pd_trust_connections"], 16)
 			atMost(t, "goroutines", metrics["go_goroutines"], 150)
-			atMost(t, "announcements of old members after the start", float64(f.Crowd.OldNews()-oldNews), 15)
+			atMost(t, "announcements of old members after the start", float64(f.Crowd.RedundantUpdates()-oldNews), 15)
 
 			before := handshakes(t, agent)
 			must(t, f.QueryStatus(ctx, agent))

@@ -147,7 +147,7 @@ func (d *day) partition(n *testfarm.Node) fault {
 	cut := func() {
 		for _, a := range side {
 			for _, b := range d.Others(side...) {
-				d.Network.Cut(a.Host, b.Host)
+				d.Network.Partition(a.Host, b.Host)
 			}
 		}
 	}
@@ -260,7 +260,7 @@ func (d *day) leaveWrongFiles(image upstreamImage, layer images.Blob) fault {
 
 	ctx, cancel := context.WithTimeout(d.t.Context(), 3*time.Second)
 	defer cancel()
-	n.Ask(ctx, http.MethodGet, u.Name+"/"+upstreamRepo+"/blobs/"+layer.Digest.String())
+	n.Request(ctx, http.MethodGet, u.Name+"/"+upstreamRepo+"/blobs/"+layer.Digest.String())
 	time.Sleep(3 * time.Minute) // until all swarms have ended
 	_ = u.ClearFault(flipID)    // it may be used up
 	d.check(u.ClearFault(hangID))
@@ -282,7 +282,7 @@ func (d *day) failingUpstream(e *episode) fault {
 
 // badUplink breaks or slows the path from one host to a registry.
 func (d *day) badUplink(n *testfarm.Node, u *testfarm.Upstream) fault {
-	what, begin := "is silently cut off from ", func() { d.Network.Cut(n.Host, u.Host) }
+	what, begin := "is silently cut off from ", func() { d.Network.Partition(n.Host, u.Host) }
 	switch d.random.IntN(3) {
 	case 0:
 		what, begin = "is refused by ", func() { d.Network.SetPath(n.Host, u.Host, simnet.Path{Rejects: true}) }

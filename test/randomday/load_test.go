@@ -173,7 +173,7 @@ func (d *day) pullUpstream(e *episode, n *testfarm.Node, image upstreamImage) {
 	repo := image.registry.Name + "/" + upstreamRepo
 	start := time.Now()
 	err := d.pull(n, repo, image.Image)
-	mayHaveOldBytes := time.Since(start) >= timing.Unproven && slices.Contains(d.corrupted, image)
+	mayHaveOldBytes := time.Since(start) >= timing.VerificationWait && slices.Contains(d.corrupted, image)
 	if errors.Is(err, io.ErrUnexpectedEOF) && mayHaveOldBytes && !mayFail {
 		// The download was too slow to prove the pieces of an interrupted one before the client got them.
 		err = d.pull(n, repo, image.Image)
@@ -231,7 +231,7 @@ func (d *day) pull(n *testfarm.Node, repo string, image *images.Image) error {
 // get returns an error unless the response is complete and has this SHA-256. A complete response with other bytes
 // breaks P2.
 func (d *day) get(ctx context.Context, n *testfarm.Node, path, sum string) error {
-	r := n.Ask(ctx, http.MethodGet, path, "Accept", oci.MediaTypeOCIManifest)
+	r := n.Request(ctx, http.MethodGet, path, "Accept", oci.MediaTypeOCIManifest)
 	request := fmt.Sprintf("GET %.45s on %s", path, n.Name())
 	switch {
 	case r.Err != nil:
@@ -284,7 +284,7 @@ func (d *day) pin(server *testfarm.Node, version *images.Image) (err error) {
 func (d *day) resolve(n *testfarm.Node, repo string) (testfarm.Reply, string) {
 	ctx, cancel := context.WithTimeout(d.t.Context(), patience)
 	defer cancel()
-	r := n.Ask(ctx, http.MethodHead, repo+"/manifests/"+movingTag, "Accept", oci.MediaTypeOCIManifest)
+	r := n.Request(ctx, http.MethodHead, repo+"/manifests/"+movingTag, "Accept", oci.MediaTypeOCIManifest)
 	return r, r.Header.Get("Docker-Content-Digest")
 }
 

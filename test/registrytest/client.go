@@ -43,13 +43,13 @@ func Config() registryapi.Config {
 	return cfg
 }
 
-func Quiet() *slog.Logger { return slog.New(slog.DiscardHandler) }
+func DiscardLogger() *slog.Logger { return slog.New(slog.DiscardHandler) }
 
 func NewHandler(
 	t testing.TB, cfg registryapi.Config, registry registryapi.Registry, reg prometheus.Registerer,
 ) *registryapi.Handler {
 	t.Helper()
-	handler, err := registryapi.New(cfg, registry, Quiet(), reg)
+	handler, err := registryapi.New(cfg, registry, DiscardLogger(), reg)
 	if err != nil {
 		t.Fatalf("New: %v", err)
 	}

@@ -47,7 +47,7 @@ func NewHosted(t testing.TB, change func(*blobstore.Config)) *Hosted {
 	if change != nil {
 		change(&cfg)
 	}
-	store, err := blobstore.Open(cfg, Quiet())
+	store, err := blobstore.Open(cfg, DiscardLogger())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -80,7 +80,7 @@ func ServeHosted(t testing.TB, cfg HostedSetup, f *Hosted) *httptest.Server {
 	t.Helper()
 	server := httptest.NewUnstartedServer(nil)
 	cfg.Listen = []string{server.Listener.Addr().String()}
-	server.Config = registryapi.NewServer(cfg.Config, NewHostedHandler(t, cfg, f), Quiet())
+	server.Config = registryapi.NewServer(cfg.Config, NewHostedHandler(t, cfg, f), DiscardLogger())
 	server.Start()
 	t.Cleanup(server.Close)
 	return server

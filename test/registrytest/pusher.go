@@ -170,7 +170,7 @@ func PushedImage(t *testing.T) (p Pusher, host, name, digest string) {
 	t.Helper()
 	p, _ = NewPusher(t)
 	image, err := images.Build(t.Context(), t.TempDir(),
-		images.Spec{Layers: images.RandomLayers(1, 3_000_000, 5000), Packing: images.Gzip})
+		images.Spec{Layers: images.RandomLayers(1, 3_000_000, 5000), Compression: images.Gzip})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -24,11 +24,11 @@ func (s settings) Settings(context.Context, string, bool) (map[string][]byte, er
 // SetSetting implements access.Settings. It drops the login records, which these tests do not read.
 func (s settings) SetSetting(context.Context, string, []byte) error { return nil }
 
-// WithRights returns a setup with the given permissions document and the users alice and bob. Each password is
+// WithPermissions returns a setup with the given permissions document and the users alice and bob. Each password is
 // "password of " followed by the user name.
-func WithRights(t testing.TB, rights string) HostedSetup {
+func WithPermissions(t testing.TB, perms string) HostedSetup {
 	t.Helper()
-	farm := settings{access.RightsKey: rights}
+	farm := settings{access.RightsKey: perms}
 	for _, name := range []string{"alice", "bob"} {
 		hash, err := bcrypt.GenerateFromPassword([]byte("password of "+name), bcrypt.MinCost)
 		if err != nil {
@@ -36,12 +36,12 @@ func WithRights(t testing.TB, rights string) HostedSetup {
 		}
 		farm[access.UserKeys+name] = string(hash)
 	}
-	authority := access.NewAuthority(HostedPrefix, farm, func() bool { return true }, Quiet())
+	authority := access.NewAuthority(HostedPrefix, farm, func() bool { return true }, DiscardLogger())
 	cfg := HostedConfig()
 	cfg.Access = access.NewPolicy(HostedPrefix,
-		func(ctx context.Context, login auth.Credential) (access.Grant, bool, error) {
-			g, err := authority.Grant(ctx, "n1", login)
+		func(ctx context.Context, creds auth.Credential) (access.Grant, bool, error) {
+			g, err := authority.Grant(ctx, "n1", creds)
 			return g, true, err
-		}, Quiet())
+		}, DiscardLogger())
 	return cfg
 }

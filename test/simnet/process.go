@@ -243,15 +243,15 @@ func (p *Process) connect(ctx context.Context, network string, to endpoint, cont
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	remote := p.host.destination(to.Addr())
-	giveUp := time.Now().Add(connectTimeout)
+	deadline := time.Now().Add(connectTimeout)
 	for !n.isOpen(p.host, remote) && ctx.Err() == nil {
 		if p.killed {
 			return nil, errKilled
 		}
-		if hasPassed(giveUp) {
+		if hasPassed(deadline) {
 			return nil, os.NewSyscallError("connect", syscall.ETIMEDOUT)
 		}
-		n.wait(n.pathsChanged, ctx.Done(), giveUp)
+		n.wait(n.pathsChanged, ctx.Done(), deadline)
 	}
 	if ctx.Err() == nil {
 		n.wait(nil, ctx.Done(), time.Now().Add(2*p.host.delay(remote)))

@@ -46,7 +46,7 @@ type Network struct {
 	mu            sync.Mutex
 	hosts         map[netip.Addr]*Host
 	names         map[string][]netip.Addr
-	cuts          map[[2]*Host]bool
+	partitions    map[[2]*Host]bool
 	paths         map[[2]*Host]Path
 	pathBusyUntil map[[2]*Host]time.Time
 	lookupTime    time.Duration
@@ -58,7 +58,7 @@ func New() *Network {
 	return &Network{
 		hosts:         map[netip.Addr]*Host{},
 		names:         map[string][]netip.Addr{},
-		cuts:          map[[2]*Host]bool{},
+		partitions:    map[[2]*Host]bool{},
 		paths:         map[[2]*Host]Path{},
 		pathBusyUntil: map[[2]*Host]time.Time{},
 		pathsChanged:  make(chan struct{}),
@@ -106,11 +106,11 @@ func (n *Network) SetName(name string, ips ...netip.Addr) {
 	n.names[name] = slices.Clone(ips)
 }
 
-// Cut silently drops all traffic between a and b, in both directions, until Heal.
-func (n *Network) Cut(a, b *Host) {
+// Partition silently drops all traffic between a and b, in both directions, until Heal.
+func (n *Network) Partition(a, b *Host) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.cuts[[2]*Host{a, b}], n.cuts[[2]*Host{b, a}] = true, true
+	n.partitions[[2]*Host{a, b}], n.partitions[[2]*Host{b, a}] = true, true
 }
 
 // SetPath changes the path between a and b until Heal.
@@ -127,9 +127,9 @@ func (n *Network) SetLookupTime(d time.Duration) {
 	n.lookupTime = d
 }
 
-// Forget silently drops all traffic on existing connections between a and b, like a NAT gateway that has lost its
-// state. New connections are unaffected.
-func (n *Network) Forget(a, b *Host) {
+// BlackholeConns silently drops all traffic on existing connections between a and b, like a NAT gateway that has lost
+// its state. New connections are unaffected.
+func (n *Network) BlackholeConns(a, b *Host) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for _, p := range a.processes {
@@ -141,11 +141,11 @@ func (n *Network) Forget(a, b *Host) {
 	}
 }
 
-// Heal undoes every Cut and SetPath. Connections that have not timed out resume.
+// Heal undoes every Partition and SetPath. Connections that have not timed out resume.
 func (n *Network) Heal() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	clear(n.cuts)
+	clear(n.partitions)
 	clear(n.paths)
 	n.wakePathWaiters()
 }
@@ -171,7 +171,7 @@ func (n *Network) isOpen(from, to *Host) bool {
 	if from == to {
 		return true
 	}
-	return to != nil && !from.disconnected && !to.disconnected && !n.cuts[[2]*Host{from, to}]
+	return to != nil && !from.disconnected && !to.disconnected && !n.partitions[[2]*Host{from, to}]
 }
 
 // wait releases mu until a or b is ready or the deadline passes. It ignores nil channels and a zero deadline.

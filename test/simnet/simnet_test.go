@@ -126,7 +126,7 @@ func TestAWriterLearnsThatItsReaderHasClosed(t *testing.T) {
 func TestAShortCutOnlyDelaysAConnection(t *testing.T) {
 	inBubble(t, func(t *testing.T, p *pair) {
 		client, server := p.connect(t)
-		p.Cut(p.client, p.server)
+		p.Partition(p.client, p.server)
 		start := time.Now()
 		time.AfterFunc(time.Minute, p.Heal)
 		_, _ = client.Write([]byte("x"))
@@ -197,7 +197,7 @@ func TestACutLosesPackets(t *testing.T) {
 			t.Fatal(err)
 		}
 		to := &net.UDPAddr{IP: p.server.IP().AsSlice(), Port: 53}
-		p.Cut(p.client, p.server)
+		p.Partition(p.client, p.server)
 		_, _ = sender.WriteTo([]byte("lost"), to)
 		p.Heal()
 		_, _ = sender.WriteTo([]byte("delivered"), to)

@@ -38,7 +38,7 @@ type conn struct {
 
 	closed  bool      // Close was called; unsent bytes are still delivered
 	gone    bool      // the host has discarded the connection and answers packets with a reset
-	dropped bool      // all packets are dropped; see Network.Forget
+	dropped bool      // all packets are dropped; see Network.BlackholeConns
 	readErr error     // returned by Read after the last byte, once readEnd has passed
 	readEnd time.Time // when the peer's FIN or reset arrives
 
@@ -106,13 +106,13 @@ func (c *conn) hasWork() bool {
 
 // awaitPath blocks while the path to the peer is cut. The connection fails if that lasts for keepaliveTimeout.
 func (c *conn) awaitPath() {
-	giveUp := time.Now().Add(keepaliveTimeout)
+	deadline := time.Now().Add(keepaliveTimeout)
 	for !c.gone && (c.dropped || !c.network.isOpen(c.process.host, c.peer.process.host)) {
-		if hasPassed(giveUp) {
+		if hasPassed(deadline) {
 			c.fail(syscall.ETIMEDOUT)
 			return
 		}
-		c.network.wait(c.network.pathsChanged, c.sendable.next(), giveUp)
+		c.network.wait(c.network.pathsChanged, c.sendable.next(), deadline)
 	}
 }
 
@@ -183,7 +183,7 @@ func (c *conn) Read(b []byte) (int, error) {
 	c.network.mu.Lock()
 	defer c.network.mu.Unlock()
 	if len(b) == 0 {
-		return 0, c.readRefused()
+		return 0, c.checkRead()
 	}
 	if err := c.awaitBytes(); err != nil {
 		return 0, err
@@ -199,8 +199,8 @@ func (c *conn) AwaitReadable() {
 	_ = c.awaitBytes() // Read returns the error
 }
 
-// readRefused returns an error if the connection is closed or its read deadline has passed.
-func (c *conn) readRefused() error {
+// checkRead returns an error if the connection is closed or its read deadline has passed.
+func (c *conn) checkRead() error {
 	switch {
 	case c.closed:
 		return c.opError("read", net.ErrClosed)
@@ -213,7 +213,7 @@ func (c *conn) readRefused() error {
 // awaitBytes blocks until data arrives, or returns the error that Read should report.
 func (c *conn) awaitBytes() error {
 	for {
-		if err := c.readRefused(); err != nil {
+		if err := c.checkRead(); err != nil {
 			return err
 		}
 		next := c.readEnd

@@ -12,8 +12,8 @@ func (n *Node) Steal() *attacker.Attacker {
 	return a
 }
 
-// Attacked connects an attacker to the node. The returned clients are closed when the test ends.
-func (n *Node) Attacked(by *attacker.Attacker) *attacker.Target {
+// DialAs connects an attacker to the node. The returned clients are closed when the test ends.
+func (n *Node) DialAs(by *attacker.Attacker) *attacker.Target {
 	n.farm.t.Helper()
 	target, err := by.Dial(n.MustStatus().Addresses.Peer)
 	if err != nil {

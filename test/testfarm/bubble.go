@@ -20,14 +20,14 @@ const (
 	clockTick  = 100 * time.Millisecond
 	// maxVirtualTime limits a test that hangs while its nodes' timers keep the clock advancing.
 	maxVirtualTime = 2 * time.Hour
-	// lastTimers is how long each test sleeps during cleanup, so that lingering library goroutines, such as
+	// cleanupGrace is how long each test sleeps during cleanup, so that lingering library goroutines, such as
 	// memberlist's final probe, can exit.
-	lastTimers = 2 * time.Minute
+	cleanupGrace = 2 * time.Minute
 )
 
-// startOfTime replaces synctest's year 2000, in which the farm's certificates are not valid yet. It is in the past
+// clockEpoch replaces synctest's year 2000, in which the farm's certificates are not valid yet. It is in the past
 // because files get their times from the real clock, and would otherwise seem to have expired.
-var startOfTime = time.Date(2025, time.January, 1, 0, 0, 0, 0, time.UTC)
+var clockEpoch = time.Date(2025, time.January, 1, 0, 0, 0, 0, time.UTC)
 
 // Test runs test in parallel with other tests, in a bubble: a group of goroutines with a virtual clock (see
 // testing/synctest). It fails if a goroutine outlives the test, or if the test takes more than two virtual hours.
@@ -42,7 +42,7 @@ func Test(t *testing.T, test func(t *testing.T)) {
 // TestAlone is like Test but does not run in parallel. Use it for tests that measure process memory.
 func TestAlone(t *testing.T, test func(t *testing.T)) {
 	t.Helper()
-	collectLessOften()
+	tuneGC()
 	var clock clockState
 	done := make(chan struct{})
 	defer close(done)
@@ -59,20 +59,20 @@ func TestAlone(t *testing.T, test func(t *testing.T)) {
 		t.Errorf("these goroutines have not ended:\n\n%s", clock.stacks(func(string) bool { return true }))
 	}()
 	synctest.Test(t, func(t *testing.T) {
-		time.Sleep(time.Until(startOfTime))
+		time.Sleep(time.Until(clockEpoch))
 		clock.bubble.Store(bubbleOf(string(debug.Stack())))
-		ended := make(chan struct{})
-		go clock.countTicks(t.Name(), ended)
+		finished := make(chan struct{})
+		go clock.countTicks(t.Name(), finished)
 		t.Cleanup(func() {
-			time.Sleep(lastTimers)
-			close(ended)
+			time.Sleep(cleanupGrace)
+			close(finished)
 		})
 		test(t)
 	})
 }
 
-// collectLessOften trades memory for less GC time, except under make test-long, whose farms already need gigabytes.
-var collectLessOften = sync.OnceFunc(func() {
+// tuneGC trades memory for less GC time, except under make test-long, whose farms already need gigabytes.
+var tuneGC = sync.OnceFunc(func() {
 	if !testsize.Long() {
 		debug.SetGCPercent(400)
 		debug.SetMemoryLimit(2 << 30)
@@ -85,12 +85,12 @@ type clockState struct {
 	ticks  atomic.Int64
 }
 
-func (c *clockState) countTicks(test string, ended <-chan struct{}) {
+func (c *clockState) countTicks(test string, finished <-chan struct{}) {
 	ticker := time.NewTicker(clockTick)
 	defer ticker.Stop()
-	for time.Since(startOfTime) < maxVirtualTime {
+	for time.Since(clockEpoch) < maxVirtualTime {
 		select {
-		case <-ended:
+		case <-finished:
 			return
 		case <-ticker.C:
 			c.ticks.Add(1)

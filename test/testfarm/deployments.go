@@ -59,7 +59,7 @@ func WarmAll(t *testing.T, f *Farm, image string, seconds float64) {
 }
 
 func StableAt(t *testing.T, n *Node) string {
-	return n.Ask(t.Context(), http.MethodHead, Web+"/manifests/stable",
+	return n.Request(t.Context(), http.MethodHead, Web+"/manifests/stable",
 		AcceptAll...).Header.Get("Docker-Content-Digest")
 }
 
@@ -77,7 +77,7 @@ func WantStable(t *testing.T, want *images.Image, nodes ...*Node) {
 func ImageAt(t *testing.T, f *Farm, repo string, seed uint64, sizes ...int64) *images.Image {
 	t.Helper()
 	i, err := images.Build(t.Context(), t.TempDir(),
-		images.Spec{Layers: images.RandomLayers(seed, sizes...), Packing: images.Gzip})
+		images.Spec{Layers: images.RandomLayers(seed, sizes...), Compression: images.Gzip})
 	if err == nil && repo != "" {
 		err = i.AddTo(f.Hub, repo, "1")
 	}

@@ -47,8 +47,8 @@ func StartMirrorFarm(t *testing.T, o Options, changes ...func(*node.Config)) Mir
 	return MirrorFarm{f, t, f.Nodes[0], f.Nodes[len(f.Nodes)-1]}
 }
 
-// MirrorLogin configures a node with FarmUser's upstream credentials.
-func MirrorLogin(c *node.Config) {
+// MirrorCredentials configures a node with FarmUser's upstream credentials.
+func MirrorCredentials(c *node.Config) {
 	ChangeUpstream(func(u *mirror.Upstream) { u.Client.Username, u.Client.Password = FarmUser, "f-pass" })(c)
 }
 
@@ -71,14 +71,14 @@ func (m MirrorFarm) PushBlob(content string) string {
 }
 
 func (m MirrorFarm) Get(n *Node, user, object string) Reply {
-	var login []string
+	var creds []string
 	if user != "" {
-		login = []string{
+		creds = []string{
 			"Authorization",
 			"Basic " + base64.StdEncoding.EncodeToString(fmt.Appendf(nil, "%s:%c-pass", user, user[0])),
 		}
 	}
-	return n.Ask(m.T.Context(), http.MethodGet, SecretRepo+"/"+object, append(login, AcceptAll...)...)
+	return n.Request(m.T.Context(), http.MethodGet, SecretRepo+"/"+object, append(creds, AcceptAll...)...)
 }
 
 func (m MirrorFarm) Want(status int, user, object string, nodes ...*Node) {

@@ -106,8 +106,8 @@ func (n *Node) Stop() {
 	}
 }
 
-// stopLimit is a generous shutdown timeout.
-const stopLimit = 10 * time.Minute
+// stopTimeout is a generous shutdown timeout.
+const stopTimeout = 10 * time.Minute
 
 // wait waits for Run to return and then closes any remaining sockets, as a process exit would.
 func (n *Node) wait() error {
@@ -120,7 +120,7 @@ func (n *Node) wait() error {
 	select {
 	case err := <-n.done:
 		return err
-	case <-time.After(stopLimit):
+	case <-time.After(stopTimeout):
 		panic(n.Name() + " does not stop")
 	}
 }
@@ -188,7 +188,7 @@ func (n *Node) copyDataDir(to string, cutPower bool) error {
 			return err
 		}
 		if cutPower {
-			n.Disk.AfterPowerCut(path, content)
+			n.Disk.ZeroUnsynced(path, content)
 		}
 		return errors.Join(os.WriteFile(target, content, info.Mode().Perm()),
 			os.Chtimes(target, time.Time{}, info.ModTime()))

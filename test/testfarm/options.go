@@ -61,7 +61,7 @@ func WithQuorum[T any](t *testing.T, f *Farm, change func(context.Context) (T, e
 	f.Eventually("a quorum", func() bool {
 		var err error
 		result, err = change(t.Context())
-		if refused, ok := errors.AsType[*adminapi.Error](err); ok && refused.Code == "no_quorum" {
+		if apiErr, ok := errors.AsType[*adminapi.Error](err); ok && apiErr.Code == "no_quorum" {
 			return false
 		}
 		if err != nil {

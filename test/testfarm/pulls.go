@@ -63,7 +63,7 @@ func PutData(t *testing.T, f *Farm, repo string, data []byte) oci.Digest {
 	if err != nil {
 		t.Fatal(err)
 	}
-	f.rememberBlob(d, data)
+	f.recordChecksum(d, data)
 	return oci.MustDigest(d.String())
 }
 
@@ -86,7 +86,7 @@ func PutImage(t *testing.T, f *Farm, seed uint64, repo, tag string, sizes ...int
 	for _, layer := range i.Layers {
 		data, err := os.ReadFile(layer.Path)
 		f.check(err)
-		f.rememberBlob(layer.Digest, data)
+		f.recordChecksum(layer.Digest, data)
 	}
 	return i
 }
@@ -95,20 +95,20 @@ func PutImage(t *testing.T, f *Farm, seed uint64, repo, tag string, sizes ...int
 func UpstreamBytes(f *Farm, d fmt.Stringer) int64 { return f.Hub.Stats().Blobs[d.String()].Bytes }
 
 // WantCopies fails the test if the upstream has sent more than the given number of copies of the image's layers.
-func WantCopies(t *testing.T, f *Farm, i *images.Image, most float64) {
+func WantCopies(t *testing.T, f *Farm, i *images.Image, maxCopies float64) {
 	t.Helper()
 	var sent, size int64
 	for _, layer := range i.Layers {
 		sent += UpstreamBytes(f, layer.Digest)
 		size += layer.Size
 	}
-	if copies := float64(sent) / float64(size); copies > most {
-		t.Errorf("upstream sent %.3f copies of the layers; want at most %v", copies, most)
+	if copies := float64(sent) / float64(size); copies > maxCopies {
+		t.Errorf("upstream sent %.3f copies of the layers; want at most %v", copies, maxCopies)
 	}
 }
 
-// AtOnce calls all functions concurrently, and reports their errors.
-func AtOnce(t *testing.T, all ...func() error) {
+// Concurrently calls all functions concurrently, and reports their errors.
+func Concurrently(t *testing.T, all ...func() error) {
 	t.Helper()
 	var group sync.WaitGroup
 	for _, f := range all {
@@ -128,7 +128,7 @@ func PullAt(t *testing.T, repo string, d fmt.Stringer, nodes ...*Node) {
 	for _, n := range nodes {
 		all = append(all, func() error { return n.Pull(t.Context(), repo, d) })
 	}
-	AtOnce(t, all...)
+	Concurrently(t, all...)
 }
 
 // StartPulls calls pull for each node in the background. wait reports any errors and returns the longest duration.
@@ -161,7 +161,7 @@ func BlobPull(t *testing.T, d fmt.Stringer) func(*Node) error {
 // parallelism.
 func LayerPulls(t *testing.T, i *images.Image, parallel int) func(*Node) error {
 	return func(n *Node) error {
-		r := n.Ask(t.Context(), http.MethodGet, AppRepo+"/manifests/"+i.Digest.String(), AcceptAll...)
+		r := n.Request(t.Context(), http.MethodGet, AppRepo+"/manifests/"+i.Digest.String(), AcceptAll...)
 		if r.Status != http.StatusOK {
 			return errors.Join(fmt.Errorf("manifest at %s: status %d: %s", n.Name(), r.Status, r.Body), r.Err)
 		}
@@ -197,7 +197,7 @@ func PullImage(ctx context.Context, n *Node, repo, reference string) error {
 // PullImageOnce fetches a manifest, then downloads and verifies its blobs concurrently. For an index, it pulls the
 // first entry.
 func PullImageOnce(ctx context.Context, n *Node, repo, reference string) error {
-	r := n.Ask(ctx, http.MethodGet, repo+"/manifests/"+reference, AcceptAll...)
+	r := n.Request(ctx, http.MethodGet, repo+"/manifests/"+reference, AcceptAll...)
 	if r.Err != nil || r.Status != http.StatusOK {
 		return fmt.Errorf("manifest %s at %s: status %d, %w: %s", reference, n.ID(), r.Status, r.Err, r.Body)
 	}

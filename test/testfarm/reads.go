@@ -16,7 +16,7 @@ import (
 // ManifestAt fails the test unless the node serves the image's manifest by digest.
 func ManifestAt(t *testing.T, n *Node, repo string, i *images.Image) {
 	t.Helper()
-	r := n.Ask(t.Context(), http.MethodGet, repo+"/manifests/"+i.Digest.String(), AcceptAll...)
+	r := n.Request(t.Context(), http.MethodGet, repo+"/manifests/"+i.Digest.String(), AcceptAll...)
 	if r.Status != http.StatusOK || !bytes.Equal(r.Body, i.Raw) || r.Header.Get("Content-Type") != i.MediaType {
 		t.Errorf("GET of manifest %s at %s = %d %s %.200s, %v; want the manifest", i.Digest, n.ID(), r.Status,
 			r.Header.Get("Content-Type"), r.Body, r.Err)
@@ -31,23 +31,23 @@ func GetBytes(n *Node, d oci.Digest, want []byte, header ...string) error {
 	case r.StatusCode != http.StatusOK && r.StatusCode != http.StatusPartialContent:
 		return fmt.Errorf("status %d: %s", r.StatusCode, body)
 	case !bytes.Equal(body, want):
-		return ErrWrongBytes
+		return ErrCorruptData
 	}
 	return nil
 }
 
-var ErrWrongBytes = errors.New("a complete response has wrong bytes")
+var ErrCorruptData = errors.New("a complete response has wrong bytes")
 
 func GetManifest(t *testing.T, n *Node, path string) {
 	t.Helper()
-	if r := n.Ask(t.Context(), http.MethodGet, path, AcceptAll...); r.Status != http.StatusOK {
+	if r := n.Request(t.Context(), http.MethodGet, path, AcceptAll...); r.Status != http.StatusOK {
 		t.Fatalf("GET %s = %d, %v: %s", path, r.Status, r.Err, r.Body)
 	}
 }
 
 func StatusOf(t *testing.T, n *Node, method, path string, header ...string) int {
 	t.Helper()
-	r := n.Ask(t.Context(), method, path, header...)
+	r := n.Request(t.Context(), method, path, header...)
 	if r.Err != nil {
 		t.Errorf("%s %s: %v", method, path, r.Err)
 	}
@@ -56,7 +56,7 @@ func StatusOf(t *testing.T, n *Node, method, path string, header ...string) int 
 
 const ColdRangeBytes = "p2pd_uncached_range_bytes_total"
 
-// GetRange requests n bytes of a blob of AppRepo, and returns ErrWrongBytes when they differ from data.
+// GetRange requests n bytes of a blob of AppRepo, and returns ErrCorruptData when they differ from data.
 func GetRange(at *Node, data []byte, off, n int64) error {
 	return GetBytes(at, oci.FromBytes(oci.SHA256, data), data[off:off+n], "Range",
 		fmt.Sprintf("bytes=%d-%d", off, off+n-1))
@@ -71,10 +71,10 @@ func TagTTL(d time.Duration) func(int, *node.Config) {
 	}
 }
 
-// AskForStale requests a tag and fails the test unless the node returns want's manifest with a Warning header.
-func AskForStale(t *testing.T, n *Node, path string, want *images.Image) {
+// WantStale requests a tag and fails the test unless the node returns want's manifest with a Warning header.
+func WantStale(t *testing.T, n *Node, path string, want *images.Image) {
 	t.Helper()
-	r := n.Ask(t.Context(), http.MethodGet, path, AcceptAll...)
+	r := n.Request(t.Context(), http.MethodGet, path, AcceptAll...)
 	if r.Status != http.StatusOK || !bytes.Equal(r.Body, want.Raw) || r.Header.Get("Warning") == "" {
 		t.Errorf("GET %s at %s = %d %.200s, Warning %q, %v; want the last known manifest and a warning",
 			path, n.ID(), r.Status, r.Body,

@@ -23,7 +23,7 @@ func (n *Node) URL() string { return "http://" + n.Config.Registry.Listen[0] }
 // Client returns an HTTP client on the node's host.
 func (n *Node) Client() *http.Client { return n.farm.Client(n.Host) }
 
-// Get is like Ask with GET but returns the entire body.
+// Get is like Request with GET but returns the entire body.
 func (n *Node) Get(path string, header ...string) (*http.Response, []byte, error) {
 	r, err := n.roundTrip(n.farm.t.Context(), http.MethodGet, path, nil, header)
 	if err != nil {
@@ -70,12 +70,12 @@ type Reply struct {
 
 const maxBody = 64 << 10
 
-// Ask sends a request without a body for a path under /v2/. header is a list of pairs: name, value, name, value.
-func (n *Node) Ask(ctx context.Context, method, path string, header ...string) Reply {
+// Request sends a request without a body for a path under /v2/. header is a list of pairs: name, value, name, value.
+func (n *Node) Request(ctx context.Context, method, path string, header ...string) Reply {
 	return n.Send(ctx, method, path, nil, header...)
 }
 
-// Send is like Ask, with a body. It sends a Content-Length when body is a *bytes.Reader, *bytes.Buffer or
+// Send is like Request, with a body. It sends a Content-Length when body is a *bytes.Reader, *bytes.Buffer or
 // *strings.Reader, and uses chunked encoding otherwise. The path may begin with /v2/, as in a Location header.
 func (n *Node) Send(ctx context.Context, method, path string, body io.Reader, header ...string) Reply {
 	return n.send(ctx, method, path, body, header, sha256.New())
@@ -118,9 +118,9 @@ func (n *Node) Pull(ctx context.Context, repo string, d fmt.Stringer) error {
 	return nil
 }
 
-// rememberBlob lets Pull check a blob by xxHash. SHA-256 in every client would take a sixth of the tests' time on a CPU
-// without SHA instructions. The nodes still hash every byte.
-func (f *Farm) rememberBlob(d fmt.Stringer, data []byte) {
+// recordChecksum lets Pull check a blob by xxHash. SHA-256 in every client would take a sixth of the tests' time on a
+// CPU without SHA instructions. The nodes still hash every byte.
+func (f *Farm) recordChecksum(d fmt.Stringer, data []byte) {
 	f.checksums.Store(d.String(), fmt.Sprintf("%016x", xxhash.Sum64(data)))
 }
 

@@ -77,7 +77,7 @@ type Farm struct {
 	upstreams int // number of upstream hosts other than HubHost
 	everAdded []*Node
 	expect    int      // number of servers that Start will add
-	checksums sync.Map // by digest; see rememberBlob
+	checksums sync.Map // by digest; see recordChecksum
 }
 
 // Options describe a farm.
@@ -225,7 +225,7 @@ func (f *Farm) stopAll() {
 	for _, n := range f.everAdded {
 		n.Disk.Repair()
 	}
-	f.checkLeftovers()
+	f.checkLeaks()
 	var stopping sync.WaitGroup
 	for _, n := range f.everAdded {
 		stopping.Go(n.Stop)
@@ -294,8 +294,8 @@ func (f *Farm) Servers() []*Node {
 func (f *Farm) Agents() []*Node { return f.Others(f.Servers()...) }
 
 // Others returns the farm's nodes, excluding the given ones.
-func (f *Farm) Others(but ...*Node) []*Node {
-	return slices.DeleteFunc(slices.Clone(f.Nodes), func(n *Node) bool { return slices.Contains(but, n) })
+func (f *Farm) Others(except ...*Node) []*Node {
+	return slices.DeleteFunc(slices.Clone(f.Nodes), func(n *Node) bool { return slices.Contains(except, n) })
 }
 
 // check fails the test on a harness error.

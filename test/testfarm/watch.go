@@ -123,8 +123,8 @@ func (f *Farm) byID(id string) *Node {
 	return nil
 }
 
-// eventLimit is the virtual-time limit for await. Tests that depend on a longer timer must sleep first.
-const eventLimit = 3 * time.Minute
+// awaitTimeout is the virtual-time limit for await. Tests that depend on a longer timer must sleep first.
+const awaitTimeout = 3 * time.Minute
 
 const statusTimeout = 30 * time.Second
 
@@ -144,8 +144,8 @@ func (f *Farm) await(what string, check func() error) {
 	f.t.Helper()
 	start := time.Now()
 	for err := check(); err != nil; err = check() {
-		if time.Since(start) > eventLimit {
-			f.t.Fatalf("waited %v for %s: %v", eventLimit, what, err)
+		if time.Since(start) > awaitTimeout {
+			f.t.Fatalf("waited %v for %s: %v", awaitTimeout, what, err)
 		}
 		time.Sleep(min(5*time.Millisecond+time.Since(start)/4, time.Second))
 	}

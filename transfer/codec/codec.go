@@ -43,7 +43,10 @@ func DecodeList(h *transferpb.ListHeader) (*piece.List, error) {
 // EncodeProgress converts r to a protobuf message. Times are encoded as ages, because node clocks may differ.
 func EncodeProgress(r progress.Report) *transferpb.Progress {
 	age := func(t time.Time) int64 { return max(0, time.Since(t).Milliseconds()) }
-	return &transferpb.Progress{MovedAgeMs: age(r.Moved), OpenAgeMs: age(r.Open), TimeoutMs: r.Timeout.Milliseconds()}
+	return &transferpb.Progress{
+		MovedAgeMs: age(r.LastProgress), OpenAgeMs: age(r.LastInFlight),
+		TimeoutMs: r.Timeout.Milliseconds(),
+	}
 }
 
 // DecodeProgress converts a peer's progress report to local time. It returns the zero Report if p is nil.
@@ -53,7 +56,7 @@ func DecodeProgress(p *transferpb.Progress) progress.Report {
 	}
 	at := func(age int64) time.Time { return time.Now().Add(-time.Duration(age) * time.Millisecond) }
 	return progress.Report{
-		Moved: at(p.GetMovedAgeMs()), Open: at(p.GetOpenAgeMs()),
+		LastProgress: at(p.GetMovedAgeMs()), LastInFlight: at(p.GetOpenAgeMs()),
 		Timeout: time.Duration(p.GetTimeoutMs()) * time.Millisecond,
 	}
 }

@@ -40,7 +40,7 @@ func (a *announcer) choose(offered []string) []string {
 	if wanted == MaxNeighbours || a.offered {
 		return offered
 	}
-	shared := slices.DeleteFunc(a.partners.Keys(), func(id string) bool {
+	shared := slices.DeleteFunc(a.recentNeighbours.Keys(), func(id string) bool {
 		m, ok := a.lookup(id)
 		return ok && m.Zone != a.cfg.Self.Zone
 	})
@@ -74,7 +74,7 @@ func (a *announcer) findNeighbours(now time.Duration) {
 // isBusy reports whether local CPU contention could explain late pieces. If so, handshakes with more neighbours would
 // only add load.
 func (a *announcer) isBusy() bool {
-	return a.peers.IsShortOfCPU() && time.Since(a.meter().Report().Moved) < timing.MaxPatience
+	return a.peers.IsCPUStarved() && time.Since(a.meter().Report().LastProgress) < timing.MaxHedgeDelay
 }
 
 // connect opens an Exchange stream to each of the members that is not a neighbour yet. Errors are only logged, because
@@ -106,7 +106,7 @@ func (a *announcer) connect(ids []string) {
 func (a *announcer) call(n *neighbour) error {
 	ctx, cancel := context.WithCancel(a.ctx)
 	defer cancel()
-	stream, err := transferpb.NewTransferClient(n.call()).Exchange(ctx)
+	stream, err := transferpb.NewTransferClient(n.boundConn()).Exchange(ctx)
 	if err != nil {
 		return err
 	}
@@ -118,7 +118,7 @@ func (a *announcer) call(n *neighbour) error {
 	if err != nil {
 		return err
 	}
-	return a.talk(n, stream, first, announced)
+	return a.runStream(n, stream, first, announced)
 }
 
 func (a *announcer) accept(stream transferpb.Transfer_ExchangeServer, first *transferpb.Haves) error {
@@ -132,7 +132,7 @@ func (a *announcer) accept(stream transferpb.Transfer_ExchangeServer, first *tra
 	if err := stream.Send(own); err != nil {
 		return err
 	}
-	err = a.talk(n, stream, first, announced)
+	err = a.runStream(n, stream, first, announced)
 	if errors.Is(err, outbox.ErrClosed) || errors.Is(err, io.EOF) {
 		return nil
 	}
@@ -161,9 +161,9 @@ type haveStream interface {
 	Context() context.Context
 }
 
-// talk runs an Exchange stream until either side closes it. first is the neighbour's first message, and announced holds
-// the pieces that this node has already announced. It always returns an error.
-func (a *announcer) talk(n *neighbour, stream haveStream, first *transferpb.Haves, announced *piece.Bitmap) error {
+// runStream runs an Exchange stream until either side closes it. first is the neighbour's first message, and announced
+// holds the pieces that this node has already announced. It always returns an error.
+func (a *announcer) runStream(n *neighbour, stream haveStream, first *transferpb.Haves, announced *piece.Bitmap) error {
 	out, err := a.join(n, first, announced)
 	if err != nil {
 		return err
@@ -174,7 +174,7 @@ func (a *announcer) talk(n *neighbour, stream haveStream, first *transferpb.Have
 	a.group.Go(func() {
 		h, err := stream.Recv()
 		for ; err == nil; h, err = stream.Recv() {
-			a.noteHaves(n, h)
+			a.recordHaves(n, h)
 		}
 		ended <- err
 	})
@@ -200,7 +200,7 @@ func (a *announcer) join(
 	if err != nil {
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	}
-	sameZone := a.neighbours.isNear(n)
+	sameZone := a.neighbours.isSameZone(n)
 	offered := have
 	n.standby = nil
 	if !sameZone && !a.role.Gateway {
@@ -212,9 +212,9 @@ func (a *announcer) join(
 	}
 	a.fetcher.Load(n.handle, int(first.GetLoad()))
 	a.neighbours.checkHealth(n, a.fetcher)
-	a.partners.Add(n.node.ID)
+	a.recentNeighbours.Add(n.node.ID)
 	if have.Full() && sameZone && !n.impaired {
-		a.uploads.noteHolder(n)
+		a.uploads.recordHolder(n)
 	}
 	out := outbox.New[*transferpb.Haves]()
 	if pieces := addedPieces(announced, a.fetcher.Bitmap()); len(pieces) > 0 {
@@ -249,7 +249,7 @@ func (a *announcer) compatiblePieces(first *transferpb.Haves) (*piece.Bitmap, er
 	if err != nil {
 		return nil, err
 	}
-	if !a.isList(first.GetList()) && !have.Full() {
+	if !a.isCompatibleList(first.GetList()) && !have.Full() {
 		return nil, ErrIncompatibleList
 	}
 	return have, nil
@@ -268,8 +268,8 @@ func (a *announcer) leave(n *neighbour, out *outbox.Outbox[*transferpb.Haves]) {
 	}
 }
 
-// noteHaves records the pieces, load and seeding state that a neighbour has announced.
-func (a *announcer) noteHaves(n *neighbour, h *transferpb.Haves) {
+// recordHaves records the pieces, load and seeding state that a neighbour has announced.
+func (a *announcer) recordHaves(n *neighbour, h *transferpb.Haves) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	pieces := h.GetPieces()
@@ -285,7 +285,7 @@ func (a *announcer) noteHaves(n *neighbour, h *transferpb.Haves) {
 	a.fetcher.Load(n.handle, int(h.GetLoad()))
 	a.fetcher.SetSeeding(n.handle, h.GetSeeding())
 	if !n.impaired {
-		a.uploads.noteElsewhere(n, pieces)
+		a.uploads.recordPeerPieces(n, pieces)
 	}
 	a.Notify()
 }

@@ -35,14 +35,14 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ 
 	if err != nil {
 		return nil, nil, status.Error(codes.InvalidArgument, "request is missing the node's address")
 	}
-	register := x.uploads.openRegister()
+	roster := x.uploads.ensureRoster()
 	if len(n.registrations) > 0 && q.GetNeighbours() == 0 {
-		register.Leave(n.handle) // the node started over, so reset its neighbours and pieces
+		roster.Leave(n.handle) // the node started over, so reset its neighbours and pieces
 	}
 	c := &Child{Replies: outbox.New[*transferpb.RegisterReply](), x: x, node: n}
 	n.registrations = append(n.registrations, c.Replies)
 	// Don't scatter to a node with a download limit: it enforces the limit by pacing its requests.
-	takesScatters := x.neighbours.isNear(n) && q.GetDownloadLimit() == 0
+	takesScatters := x.neighbours.isSameZone(n) && q.GetDownloadLimit() == 0
 	isFetchingElsewhere := q.GetList() != nil && q.GetNeighbours() > 0
 	if isFetchingElsewhere && x.fetcher.Bitmap().Full() {
 		takesScatters = false // scatters would duplicate its requests to other holders
@@ -51,7 +51,7 @@ func (x *Exchange) AddChild(q *transferpb.RegisterRequest, otherHolders int) (_ 
 	if x.isImpaired(n.node.ID) {
 		takesScatters, have = false, nil // other nodes cannot rely on it for pieces
 	}
-	introduced := register.Join(n.handle, false, have, neighboursToOffer(q, x.List))
+	introduced := roster.Join(n.handle, false, have, neighboursToOffer(q, x.List))
 	if takesScatters {
 		x.uploads.addReceiver(n.handle, otherHolders)
 	}
@@ -85,25 +85,25 @@ func (c *Child) Remove() {
 		return o == c.Replies
 	})
 	if len(n.registrations) == 0 {
-		x.uploads.register.Leave(n.handle)
+		x.uploads.roster.Leave(n.handle)
 		delete(x.uploads.receivers, n.handle)
 	}
 	x.Notify()
 }
 
-// NoteReport handles a follow-up message from the child. It offers more neighbours on request, and records the child as
-// a holder once it has the whole blob.
-func (c *Child) NoteReport(q *transferpb.RegisterRequest) {
+// HandleReport handles a follow-up message from the child. It offers more neighbours on request, and records the child
+// as a holder once it has the whole blob.
+func (c *Child) HandleReport(q *transferpb.RegisterRequest) {
 	x, n := c.x, c.node
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if q.GetMore() {
-		more := x.uploads.register.More(n.handle, neighboursToOffer(q, x.List))
+		more := x.uploads.roster.More(n.handle, neighboursToOffer(q, x.List))
 		c.Replies.Put(&transferpb.RegisterReply{Neighbours: x.neighbours.ids(more)})
 	}
 	if q.GetComplete() {
 		delete(x.uploads.receivers, n.handle)
-		x.uploads.register.Join(n.handle, false, piece.FullBitmap(x.List.Count()), 0)
+		x.uploads.roster.Join(n.handle, false, piece.FullBitmap(x.List.Count()), 0)
 	}
 	x.Notify()
 }

@@ -57,7 +57,7 @@ const maxGap = 2 * timing.Tick
 // requestPieces starts and cancels requests as directed by the fetcher. It returns the delay imposed by the download
 // limit, or the maximum duration if there is none. The caller holds mu.
 func (d *downloader) requestPieces(now time.Duration) time.Duration {
-	d.noteProgress(now)
+	d.recordProgress(now)
 	d.cancelUnneeded() // must precede Next, which may reissue a cancelled request
 	for _, r := range d.fetcher.Next(now, d.requestLimit()) {
 		d.request(r)
@@ -68,7 +68,7 @@ func (d *downloader) requestPieces(now time.Duration) time.Duration {
 	}
 	// Waiting for a local limit does not count as a stall.
 	if len(d.requests) == 0 && d.requestable(d.List.PieceSize()) == 0 {
-		d.meter().Note()
+		d.meter().Record()
 	}
 	return limitWait(d.peers.Download, d.meter())
 }
@@ -86,18 +86,18 @@ func (d *downloader) requestLimit() int {
 	return limit
 }
 
-// noteProgress tells the scheduler and the blob's meter which requests are still receiving data. It also releases the
+// recordProgress tells the scheduler and the blob's meter which requests are still receiving data. It also releases the
 // memory budget held by requests to unresponsive peers.
-func (d *downloader) noteProgress(now time.Duration) {
-	usual := d.pieceTimes.Recent() // across all swarms, because a small blob provides too few samples
+func (d *downloader) recordProgress(now time.Duration) {
+	typical := d.pieceTimes.Recent() // across all swarms, because a small blob provides too few samples
 	for r, open := range d.requests {
 		n := d.neighbours.byHandle[r.Peer]
-		if min(now-open.sent, n.conn.Load().Silent()) > timing.MinPatience {
+		if min(now-open.sent, n.conn.Load().IdleTime()) > timing.MinHedgeDelay {
 			open.releaseBudget()
 		}
-		d.meter().Add(progress.Report{Moved: n.conn.Load().LastData()})
-		isUnusual := usual > 0 && now-open.sent > 4*usual
-		if n.isActive() && !isUnusual {
+		d.meter().Add(progress.Report{LastProgress: n.conn.Load().LastData()})
+		isLate := typical > 0 && now-open.sent > 4*typical
+		if n.isActive() && !isLate {
 			d.fetcher.Progress(r.Peer, r.Piece, now)
 		}
 		lastData := max(open.sent, now-time.Since(n.conn.Load().LastData()))
@@ -127,8 +127,8 @@ func (d *downloader) request(r swarm.Request) {
 	d.requests[r] = open
 	d.group.Go(func() {
 		defer cancel()
-		err := n.conn.Load().MovePiece(ctx, n.node.ID, size, func(conn peers.Invoker, isClear bool) error {
-			return d.fetchPiece(ctx, conn, isClear, n, r)
+		err := n.conn.Load().TransferPiece(ctx, n.node.ID, size, func(conn peers.Invoker, isUnencrypted bool) error {
+			return d.fetchPiece(ctx, conn, isUnencrypted, n, r)
 		})
 		open.releaseBudget()
 		if errors.Is(err, errBusy) || errors.Is(err, errNoPiece) {
@@ -143,9 +143,9 @@ func (d *downloader) request(r swarm.Request) {
 		if err == nil {
 			took := d.now() - open.sent
 			d.pieceTimes.Observe(took)
-			d.pipeline.note(size, took, len(d.requests))
+			d.pipeline.record(size, took, len(d.requests))
 			d.fetcher.SetOutstanding(d.pipeline.depth)
-			d.noteStored(r.Piece, r.Peer, true)
+			d.recordStored(r.Piece, r.Peer, true)
 		}
 		if err != nil && ctx.Err() != nil && d.fetcher.Has(r.Piece) {
 			d.traffic.Duplicates.Add(1) // most of the piece was already in flight
@@ -162,7 +162,7 @@ func (d *downloader) request(r swarm.Request) {
 
 // fetchPiece fetches one piece from a neighbour, checks it and stores it. requestFailed handles its errors.
 func (d *downloader) fetchPiece(
-	ctx context.Context, conn peers.Invoker, isClear bool, n *neighbour, r swarm.Request,
+	ctx context.Context, conn peers.Invoker, isUnencrypted bool, n *neighbour, r swarm.Request,
 ) error {
 	id := d.List.ID()
 	head := &transferpb.PieceReply{}
@@ -182,7 +182,7 @@ func (d *downloader) fetchPiece(
 	case transferpb.PieceReply_STATUS_OK:
 		return d.savePiece(ctx, r.Piece, reply.Data, n)
 	case transferpb.PieceReply_STATUS_BUSY:
-		if !isClear {
+		if !isUnencrypted {
 			d.meter().Add(codec.DecodeProgress(head.GetProgress()))
 		}
 		return errBusy
@@ -227,14 +227,14 @@ func (d *downloader) receiveScatter(
 	if err == nil {
 		err = d.savePiece(ctx, i, b.Data, from)
 	}
-	mayBeForged := oci.IsMismatch(err) && peers.OnClearLane(ctx)
+	mayBeForged := oci.IsMismatch(err) && peers.OnUnencryptedLane(ctx)
 	if !mayBeForged {
 		d.logBadPiece(from.node.ID, i, err)
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if err == nil {
-		d.noteStored(i, from.handle, false)
+		d.recordStored(i, from.handle, false)
 		return &transferpb.ScatterReply{Accepted: true}, nil
 	}
 	d.fetcher.Unexpect(i)
@@ -253,7 +253,7 @@ func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isParent bool) 
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	i := int(q.GetPiece())
-	if !d.isList(q.GetList()) || i < 0 || i >= d.List.Count() {
+	if !d.isCompatibleList(q.GetList()) || i < 0 || i >= d.List.Count() {
 		return nil, false
 	}
 	if d.closed || d.fetcher.Has(i) {
@@ -275,7 +275,7 @@ func (d *downloader) expectScatter(q *transferpb.ScatterRequest, isParent bool) 
 // awaitMidstate waits, with a timeout, until piece i can be verified. Midstates are sent on a separate stream, so a
 // scatter may arrive first.
 func (d *downloader) awaitMidstate(ctx context.Context, i int) error {
-	deadline := time.NewTimer(d.peers.Patience() + d.peers.CPUDelay())
+	deadline := time.NewTimer(d.peers.HedgeDelay() + d.peers.CPUDelay())
 	defer deadline.Stop()
 	for {
 		grown := d.List.Grown()
@@ -327,11 +327,11 @@ func (d *downloader) savePiece(ctx context.Context, i int, data mem.BufferSlice,
 	return nil
 }
 
-// noteStored records that piece i is verified and stored, and notifies the observer if the blob is complete. from is
+// recordStored records that piece i is verified and stored, and notifies the observer if the blob is complete. from is
 // the sender, or selfHandle if the piece came from the upstream or the disk. requested is false for scattered pieces.
 // The caller holds mu.
-func (d *downloader) noteStored(i int, from swarm.Peer, requested bool) {
-	d.meter().Note()
+func (d *downloader) recordStored(i int, from swarm.Peer, requested bool) {
+	d.meter().Record()
 	var isNew bool
 	if requested {
 		isNew = d.fetcher.Received(from, i, d.now())
@@ -358,7 +358,7 @@ func (d *downloader) logBadPiece(node string, i int, err error) {
 	case oci.IsMismatch(err):
 		d.traffic.Mismatches.Add(1)
 		d.log.Warn("peer sent a corrupt piece", slog.String("peer", node), slog.Int("piece", i))
-	case errors.Is(err, errNotSaved) && !errors.Is(err, ErrOtherList):
+	case errors.Is(err, errNotSaved) && !errors.Is(err, ErrListReplaced):
 		d.log.Warn("cannot store a piece", slog.Int("piece", i), slog.Any("error", err))
 	}
 }
@@ -367,10 +367,10 @@ func (d *downloader) logBadPiece(node string, i int, err error) {
 // piece list also makes the last piece fail verification, so for that piece n is blocked only on the second failure.
 // The caller holds mu.
 func (d *downloader) blameForPiece(n *neighbour, i int) {
-	why := swarm.Mismatch
-	if i == d.List.Count()-1 && !n.sentWrongLast {
-		why, n.sentWrongLast = swarm.Gone, true
+	reason := swarm.Mismatch
+	if i == d.List.Count()-1 && !n.sentCorruptLast {
+		reason, n.sentCorruptLast = swarm.Gone, true
 	}
-	d.fetcher.Failed(n.handle, i, why, d.now())
-	d.observer.ReceivedWrongPiece(d.List, i, n.node.ID)
+	d.fetcher.Failed(n.handle, i, reason, d.now())
+	d.observer.ReceivedCorruptPiece(d.List, i, n.node.ID)
 }

@@ -32,9 +32,9 @@ type Exchange struct {
 	downloads  *downloader // receives pieces (Piece and Scatter RPCs)
 	streams    *announcer  // handles the Exchange RPC
 
-	cancel    context.CancelFunc
-	elsewhere *piece.Bitmap // pieces that live nodes had when this node took over from a lost owner; may be nil
-	checked   time.Duration // time of the last check for impaired neighbours
+	cancel     context.CancelFunc
+	peerPieces *piece.Bitmap // pieces that live nodes had when this node took over from a lost owner; may be nil
+	checked    time.Duration // time of the last check for impaired neighbours
 }
 
 // A Role describes a node's responsibilities in a swarm.
@@ -50,9 +50,9 @@ func (r Role) hasOwnPieces() bool { return r.Root || r.Gateway }
 // An Observer receives the events of an exchange. It is called with the exchange's lock held and must not call back
 // into the exchange.
 type Observer interface {
-	BlobComplete()                                           // this node has all pieces
-	NeedsNeighbours()                                        // neighbours are too few or are not sending
-	ReceivedWrongPiece(list *piece.List, i int, node string) // piece i from node failed verification
+	BlobComplete()                                             // this node has all pieces
+	NeedsNeighbours()                                          // neighbours are too few or are not sending
+	ReceivedCorruptPiece(list *piece.List, i int, node string) // piece i from node failed verification
 }
 
 // A Store holds a blob's pieces on this node. Its methods take the piece list because the list can be replaced.
@@ -70,8 +70,8 @@ type Store interface {
 	IsWhole() bool
 }
 
-// ErrOtherList is returned by a Store whose piece list has been replaced. The reader must start over.
-var ErrOtherList = oci.FarmError("the farm restarted the download")
+// ErrListReplaced is returned by a Store whose piece list has been replaced. The reader must start over.
+var ErrListReplaced = oci.FarmError("the farm restarted the download")
 
 // A Blob describes the blob that an exchange transfers.
 type Blob struct {
@@ -138,7 +138,7 @@ func (x *Exchange) step() time.Duration {
 	now := x.now()
 	if now-x.checked >= timing.Tick {
 		x.checked = now
-		x.noteImpaired()
+		x.updateImpaired()
 		slack := x.peers.CPUDelay() / 2
 		x.fetcher.SetSlack(slack)
 		x.uploads.setSlack(slack)
@@ -152,10 +152,10 @@ func (x *Exchange) step() time.Duration {
 	return max(wait, 200*time.Microsecond)
 }
 
-// noteImpaired tells the fetcher which neighbours are impaired, lost or bypassed. They become the last choice for
+// updateImpaired tells the fetcher which neighbours are impaired, lost or bypassed. They become the last choice for
 // requests, and a root downloads their pieces from the upstream instead. Requests in flight continue. The caller holds
 // mu.
-func (x *Exchange) noteImpaired() {
+func (x *Exchange) updateImpaired() {
 	for _, n := range x.neighbours.byHandle {
 		x.neighbours.checkHealth(n, x.fetcher)
 		if n.impaired {
@@ -188,7 +188,7 @@ func (x *Exchange) StorePiece(i int, data []byte) error {
 	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.downloads.noteStored(i, selfHandle, false)
+	x.downloads.recordStored(i, selfHandle, false)
 	return nil
 }
 

@@ -4,22 +4,22 @@ import (
 	"github.com/pullonce/pullonce/internal/blobstore/piece"
 )
 
-// SetElsewhere records pieces that live nodes have, so that they are not read from the upstream before those nodes have
-// had time to send them.
-func (x *Exchange) SetElsewhere(pieces *piece.Bitmap) {
+// SetPeerPieces records pieces that live nodes have, so that they are not read from the upstream before those nodes
+// have had time to send them.
+func (x *Exchange) SetPeerPieces(pieces *piece.Bitmap) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.elsewhere = pieces
+	x.peerPieces = pieces
 }
 
 // ExpectKnown records that all pieces with a midstate are on other nodes.
-func (x *Exchange) ExpectKnown() { x.SetElsewhere(piece.FullBitmap(x.List.Count())) }
+func (x *Exchange) ExpectKnown() { x.SetPeerPieces(piece.FullBitmap(x.List.Count())) }
 
 // MarkStalled stops relying on other nodes for pieces. Call it when no piece has arrived for too long.
 func (x *Exchange) MarkStalled() {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.elsewhere = nil
+	x.peerPieces = nil
 	x.fetcher.MarkStalled()
 }
 
@@ -29,7 +29,7 @@ func (x *Exchange) SetBypassed(id string) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	x.neighbours.bypassed = id
-	x.noteImpaired()
+	x.updateImpaired()
 }
 
 // missing returns a predicate that reports whether a piece must be downloaded from the upstream: it is not stored, and
@@ -46,7 +46,7 @@ func (x *Exchange) missing() func(i int) bool {
 		if x.fetcher.Held(i) {
 			return false
 		}
-		return x.elsewhere == nil || !x.elsewhere.Has(i)
+		return x.peerPieces == nil || !x.peerPieces.Has(i)
 	}
 }
 

@@ -28,14 +28,16 @@ type neighbour struct {
 	dialing       bool                                        // an outgoing Exchange stream is opening or open
 	// standby holds the pieces of a node in another zone, which are requested only if the download is starving. It is
 	// nil for same-zone nodes and when this node is a gateway.
-	standby       *piece.Bitmap
-	impaired      bool // see checkHealth
-	sentWrongLast bool // its copy of the last piece failed verification
+	standby         *piece.Bitmap
+	impaired        bool // see checkHealth
+	sentCorruptLast bool // its copy of the last piece failed verification
 }
 
-// call returns a connection that verifies the node's ID. The address comes from other nodes, so without this check a
-// corrupt piece could be blamed on the wrong node.
-func (n *neighbour) call() grpc.ClientConnInterface { return peerid.Bind(n.conn.Load(), n.node.ID) }
+// boundConn returns a connection that verifies the node's ID. The address comes from other nodes, so without this check
+// a corrupt piece could be blamed on the wrong node.
+func (n *neighbour) boundConn() grpc.ClientConnInterface {
+	return peerid.Bind(n.conn.Load(), n.node.ID)
+}
 
 // inUse reports whether there are streams to or from the node.
 func (n *neighbour) inUse() bool {
@@ -43,7 +45,7 @@ func (n *neighbour) inUse() bool {
 }
 
 // isActive reports whether data was recently received from the node.
-func (n *neighbour) isActive() bool { return n.conn.Load().Silent() < 2*timing.Tick }
+func (n *neighbour) isActive() bool { return n.conn.Load().IdleTime() < 2*timing.Tick }
 
 // A neighbourTable holds every node that an exchange has seen, including nodes that have left. It is guarded by
 // pieceTable.mu.
@@ -78,8 +80,8 @@ func (t *neighbourTable) add(m member.Member) (*neighbour, error) {
 	return n, nil
 }
 
-// isNear reports whether a neighbour is in this node's zone.
-func (t *neighbourTable) isNear(n *neighbour) bool { return n.node.Zone == t.cfg.Self.Zone }
+// isSameZone reports whether a neighbour is in this node's zone.
+func (t *neighbourTable) isSameZone(n *neighbour) bool { return n.node.Zone == t.cfg.Self.Zone }
 
 // checkHealth updates n.impaired, and tells f whether to avoid the node.
 func (t *neighbourTable) checkHealth(n *neighbour, f *swarm.Fetcher) {
@@ -123,7 +125,7 @@ func (t *neighbourTable) ids(handles []swarm.Peer) []string {
 func (t *neighbourTable) useStandby(f *swarm.Fetcher) {
 	for _, n := range t.byHandle {
 		if n.standby != nil && len(n.exchanges) > 0 {
-			f.AddPeer(n.handle, swarm.PeerInfo{OtherZone: !t.isNear(n)}, n.standby)
+			f.AddPeer(n.handle, swarm.PeerInfo{OtherZone: !t.isSameZone(n)}, n.standby)
 			n.standby = nil
 		}
 	}

@@ -109,9 +109,9 @@ func (t *pieceTable) NeighbourCount() int {
 	return t.fetcher.Peers()
 }
 
-// isList reports whether the piece list with the given ID is compatible with this node's list. A node with the whole
-// blob accepts any list, because its pieces have been verified against the digest. The caller holds mu.
-func (t *pieceTable) isList(id []byte) bool {
+// isCompatibleList reports whether the piece list with the given ID is compatible with this node's list. A node with
+// the whole blob accepts any list, because its pieces have been verified against the digest. The caller holds mu.
+func (t *pieceTable) isCompatibleList(id []byte) bool {
 	if t.fetcher.Complete() {
 		return true
 	}

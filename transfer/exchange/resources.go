@@ -52,10 +52,10 @@ type Resources struct {
 	group         *sync.WaitGroup
 	upstreamBytes func() int64
 
-	start      time.Time
-	sendMeter  progress.Meter      // upload progress
-	partners   *recent.Set[string] // nodes that have recently been neighbours in any swarm
-	pieceTimes latency.Meter       // from request to arrival, in all swarms
+	start            time.Time
+	sendMeter        progress.Meter      // upload progress
+	recentNeighbours *recent.Set[string] // nodes that have recently been neighbours in any swarm
+	pieceTimes       latency.Meter       // from request to arrival, in all swarms
 
 	receiving atomic.Int64        // bytes of pieces in flight from peers
 	sending   sendWindow          // bytes of pieces in flight to peers
@@ -68,11 +68,11 @@ func NewResources(cfg Config, parts Parts) *Resources {
 	return &Resources{
 		cfg: cfg, peers: parts.Peers, lookup: parts.Lookup, buffers: parts.Buffers, traffic: parts.Traffic,
 		group: parts.Group, upstreamBytes: parts.UpstreamBytes, start: time.Now(),
-		partners:   recent.NewSet[string](timing.Remember),
-		pieceTimes: latency.Meter{Max: timing.MaxPatience},
-		sending:    sendWindow{limit: cfg.Budget / 4, to: make(map[string]backlog)}, // enough for any network
-		hashing:    make(chan struct{}, 2*runtime.GOMAXPROCS(0)),
-		writing:    semaphore.NewWeighted(max(cfg.Budget/8, peers.MaxMessage)),
+		recentNeighbours: recent.NewSet[string](timing.HintTTL),
+		pieceTimes:       latency.Meter{Max: timing.MaxHedgeDelay},
+		sending:          sendWindow{limit: cfg.Budget / 4, to: make(map[string]backlog)}, // enough for any network
+		hashing:          make(chan struct{}, 2*runtime.GOMAXPROCS(0)),
+		writing:          semaphore.NewWeighted(max(cfg.Budget/8, peers.MaxMessage)),
 	}
 }
 
@@ -125,7 +125,7 @@ func limitWait(limit peers.Limiter, m *progress.Meter) time.Duration {
 	if delay == 0 {
 		return math.MaxInt64
 	}
-	m.Add(progress.Report{Moved: time.Now().Add(delay)})
+	m.Add(progress.Report{LastProgress: time.Now().Add(delay)})
 	return delay
 }
 
@@ -134,10 +134,11 @@ func limitWait(limit peers.Limiter, m *progress.Meter) time.Duration {
 func (r *Resources) sendProgress() progress.Report {
 	report := r.sendMeter.Report()
 	if r.peers.Upload.Delay() > 0 {
-		report.Moved = time.Now()
+		report.LastProgress = time.Now()
 	}
 	if !r.sending.isIdle() {
-		report.Open, report.Timeout = time.Now(), timing.GiveUp // progress within a piece is not observable
+		// Progress within a piece is not observable.
+		report.LastInFlight, report.Timeout = time.Now(), timing.StallTimeout
 	}
 	return report
 }

@@ -20,14 +20,14 @@ import (
 type sendWindow struct {
 	limit int64 // maximum window in bytes; including overdue pieces, twice this may be in flight
 
-	mu        sync.Mutex
-	all       int64
-	to        map[string]backlog // by node id
-	busySince time.Time          // when all was last 0
-	lastSent  time.Time          // when the last send completed
-	newest    time.Time          // latest start time of any completed send
-	carried   float64            // exponentially decayed count of bytes sent, as of lastSent
-	usual     time.Duration      // moving average of the time to send a piece
+	mu          sync.Mutex
+	inFlight    int64
+	to          map[string]backlog // by node id
+	busySince   time.Time          // when all was last 0
+	lastSent    time.Time          // when the last send completed
+	newest      time.Time          // latest start time of any completed send
+	recentBytes float64            // exponentially decayed count of bytes sent, as of lastSent
+	avgSendTime time.Duration      // moving average of the time to send a piece
 }
 
 // minWindow is the window, in bytes, of a node that has not sent anything recently. It is raised if necessary to fit
@@ -71,7 +71,7 @@ func (w *sendWindow) admits(node string, pieceSize int64) bool {
 
 // size returns the window in bytes. The caller holds mu.
 func (w *sendWindow) size(pieceSize int64) int64 {
-	return min(max(minWindow, 2*pieceSize, 2*int64(w.carriedNow())), w.limit)
+	return min(max(minWindow, 2*pieceSize, 2*int64(w.decayedBytes())), w.limit)
 }
 
 // room returns the unused bytes of a window of that size. The caller holds mu.
@@ -80,22 +80,22 @@ func (w *sendWindow) room(size int64) int64 {
 	for _, b := range w.to {
 		room -= min(b.onTime, size/2)
 	}
-	return max(0, min(room, 2*w.limit-w.all))
+	return max(0, min(room, 2*w.limit-w.inFlight))
 }
 
-func (w *sendWindow) carriedNow() float64 {
-	return w.carried * math.Exp(-time.Since(w.lastSent).Seconds())
+func (w *sendWindow) decayedBytes() float64 {
+	return w.recentBytes * math.Exp(-time.Since(w.lastSent).Seconds())
 }
 
 // begin counts a piece as in flight until end is called. It returns the time until the piece is overdue.
 func (w *sendWindow) begin(f flight) time.Duration {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.all == 0 {
+	if w.inFlight == 0 {
 		w.busySince = f.began
 	}
 	w.add(f.node, f.size, 0)
-	return min(max(timing.MinPatience, 2*w.usual), timing.MaxPatience)
+	return min(max(timing.MinHedgeDelay, 2*w.avgSendTime), timing.MaxHedgeDelay)
 }
 
 func (w *sendWindow) markOverdue(f flight) {
@@ -112,8 +112,8 @@ func (w *sendWindow) end(f flight, isSent bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if isSent {
-		w.carried, w.lastSent = w.carriedNow()+float64(f.size), time.Now()
-		w.usual += (time.Since(f.began) - w.usual) / 4
+		w.recentBytes, w.lastSent = w.decayedBytes()+float64(f.size), time.Now()
+		w.avgSendTime += (time.Since(f.began) - w.avgSendTime) / 4
 		if f.began.After(w.newest) {
 			w.newest = f.began
 		}
@@ -127,7 +127,7 @@ func (w *sendWindow) end(f flight, isSent bool) {
 
 // add changes the backlog of a node. The caller holds mu.
 func (w *sendWindow) add(node string, onTime, overdue int64) {
-	w.all += onTime + overdue
+	w.inFlight += onTime + overdue
 	b := w.to[node]
 	b.onTime += onTime
 	b.overdue += overdue
@@ -148,7 +148,7 @@ func (w *sendWindow) hasSentLater(t time.Time) bool {
 func (w *sendWindow) isIdle() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.all == 0
+	return w.inFlight == 0
 }
 
 // isBacklogged reports whether pieces have been in flight continuously for a while. If not, this node's upload
@@ -156,35 +156,38 @@ func (w *sendWindow) isIdle() bool {
 func (w *sendWindow) isBacklogged() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.all > 0 && time.Since(w.busySince) > timing.MinPatience/2
+	return w.inFlight > 0 && time.Since(w.busySince) > timing.MinHedgeDelay/2
 }
 
 // A pipeline determines how many of a blob's pieces to keep in flight in one direction. As in TCP Vegas, its depth
 // tracks the bandwidth-delay product: it grows while latency stays near the minimum and shrinks when pieces queue. The
 // sendWindow and Config.Budget limit the total across a node's pipelines.
 type pipeline struct {
-	depth, least, most int
-	pieceSize          int64
-	fastest            time.Duration
+	depth, minDepth, maxDepth int
+	pieceSize                 int64
+	fastest                   time.Duration
 }
 
-func newPipeline(least int, maxBytes, pieceSize int64) pipeline {
-	return pipeline{depth: least, least: least, most: max(least, int(maxBytes/pieceSize)), pieceSize: pieceSize}
+func newPipeline(minDepth int, maxBytes, pieceSize int64) pipeline {
+	return pipeline{
+		depth: minDepth, minDepth: minDepth, maxDepth: max(minDepth, int(maxBytes/pieceSize)),
+		pieceSize: pieceSize,
+	}
 }
 
-// note adjusts the depth after a piece has arrived. inFlight includes that piece.
-func (p *pipeline) note(size int64, took time.Duration, inFlight int) {
+// record adjusts the depth after a piece has arrived. inFlight includes that piece.
+func (p *pipeline) record(size int64, took time.Duration, inFlight int) {
 	if size < p.pieceSize {
 		return
 	}
 	p.fastest = min(cmp.Or(p.fastest, took), took)
 	switch isUsed := 2*inFlight >= p.depth; {
 	case took > 2*p.fastest:
-		p.depth = max(p.depth-1, p.least)
+		p.depth = max(p.depth-1, p.minDepth)
 	case took < p.fastest*3/2 && isUsed:
-		p.depth = min(p.depth+1, p.most)
+		p.depth = min(p.depth+1, p.maxDepth)
 	}
 }
 
 // extra returns the depth in excess of the minimum.
-func (p *pipeline) extra() int { return p.depth - p.least }
+func (p *pipeline) extra() int { return p.depth - p.minDepth }

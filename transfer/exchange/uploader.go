@@ -32,7 +32,7 @@ type uploader struct {
 	neighbours *neighbourTable
 	slots      *uploadSlots
 
-	register  *swarm.Register     // nil until the first node registers
+	roster    *swarm.Roster       // nil until the first node registers
 	receivers map[swarm.Peer]bool // nodes eligible for scatters; true once added as a seeder target
 	scatters  map[swarm.Scatter]openScatter
 	pipeline  pipeline      // limits concurrent scatters
@@ -46,7 +46,7 @@ type openScatter struct {
 
 func (u *uploader) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*bulk.Message, error) {
 	// An immediate "busy" would make the neighbour poll, and a long wait for the limit would look like a stall.
-	if err := sleep.For(ctx, min(u.peers.Upload.Delay(), timing.MinPatience)); err != nil {
+	if err := sleep.For(ctx, min(u.peers.Upload.Delay(), timing.MinHedgeDelay)); err != nil {
 		return nil, err
 	}
 	head := &transferpb.PieceReply{Status: transferpb.PieceReply_STATUS_ABSENT}
@@ -56,7 +56,8 @@ func (u *uploader) sendPiece(ctx context.Context, q *transferpb.PieceRequest) (*
 		head.Progress = codec.EncodeProgress(u.sendProgress())
 		return reply, nil
 	}
-	if err := u.attach(ctx, reply, int(q.GetPiece()), peers.OnClearLane(ctx), func() { up.end(true) }); err != nil {
+	unencrypted := peers.OnUnencryptedLane(ctx)
+	if err := u.attach(ctx, reply, int(q.GetPiece()), unencrypted, func() { up.end(true) }); err != nil {
 		up.abandon()
 		if ctx.Err() != nil {
 			return nil, err
@@ -104,19 +105,19 @@ func (u *uploader) admit(ctx context.Context, q *transferpb.PieceRequest, head *
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	i, to := int(q.GetPiece()), u.neighbours.byID[q.GetNode()]
-	if u.closed || to == nil || !u.isList(q.GetList()) || !u.fetcher.Has(i) {
+	if u.closed || to == nil || !u.isCompatibleList(q.GetList()) || !u.fetcher.Has(i) {
 		return nil
 	}
 	_, size := u.List.Bounds(i)
 	scatter, isScattered := u.scatters[swarm.Scatter{Peer: to.handle, Piece: i}]
-	isOnItsWay := isScattered && !scatter.upload.isOvertaken()
+	isInFlight := isScattered && !scatter.upload.isOvertaken()
 	isUrgent := q.GetUrgent() || q.GetOnlySource()
 	up := u.slots.begin(ctx, to, size, func(shares *swarm.Uploads) bool {
-		if isOnItsWay || !shares.Admit(to.handle, isUrgent, u.now()) {
+		if isInFlight || !shares.Admit(to.handle, isUrgent, u.now()) {
 			return false
 		}
 		// Check the seeder last, because its Admit marks the piece as sent.
-		if u.isSeeding() && !u.register.Seeder().Admit(to.handle, i, q.GetOnlySource()) {
+		if u.isSeeding() && !u.roster.Seeder().Admit(to.handle, i, q.GetOnlySource()) {
 			shares.Done(to.handle)
 			return false
 		}
@@ -124,7 +125,7 @@ func (u *uploader) admit(ctx context.Context, q *transferpb.PieceRequest, head *
 	})
 	head.Load = int32(u.slots.load())
 	if up == nil {
-		head.Status, u.busyUntil = transferpb.PieceReply_STATUS_BUSY, u.now()+timing.ServeFor
+		head.Status, u.busyUntil = transferpb.PieceReply_STATUS_BUSY, u.now()+timing.SeedTime
 		u.traffic.Busy.Add(1)
 		limitWait(u.peers.Upload, u.meter())
 	}
@@ -133,12 +134,12 @@ func (u *uploader) admit(ctx context.Context, q *transferpb.PieceRequest, head *
 
 func (u *uploader) expectsRetry() bool { return u.now() < u.busyUntil }
 
-// openRegister returns the register of the swarm's nodes. The first call creates it, with this node and its pieces.
-func (u *uploader) openRegister() *swarm.Register {
-	if u.register != nil {
-		return u.register
+// ensureRoster returns the register of the swarm's nodes. The first call creates it, with this node and its pieces.
+func (u *uploader) ensureRoster() *swarm.Roster {
+	if u.roster != nil {
+		return u.roster
 	}
-	cfg := swarm.DefaultRegister(u.List.Count())
+	cfg := swarm.DefaultRoster(u.List.Count())
 	// On a slow link, fewer concurrent scatters let each piece arrive and be forwarded sooner.
 	cfg.Seeder.Slots, cfg.Seeder.PerPeer = u.pipeline.depth, scattersPerNode
 	cfg.Connected = func(a, b swarm.Peer) bool { // known only for this node's own connections
@@ -148,11 +149,11 @@ func (u *uploader) openRegister() *swarm.Register {
 		n := u.neighbours.byHandle[max(a, b)]
 		return n != nil && u.peers.Connected(n.node.PeerAddr)
 	}
-	u.register = swarm.NewRegister(cfg, newRand())
+	u.roster = swarm.NewRoster(cfg, newRand())
 	u.receivers = make(map[swarm.Peer]bool)
-	u.register.JoinOwner(selfHandle, u.fetcher.Bitmap())
+	u.roster.JoinOwner(selfHandle, u.fetcher.Bitmap())
 	u.seedAll()
-	return u.register
+	return u.roster
 }
 
 // addReceiver adds a registered node that accepts scatters. Scattering starts only once receivers outnumber the other
@@ -164,24 +165,24 @@ func (u *uploader) addReceiver(p swarm.Peer, otherHolders int) {
 	}
 	for receiver, isTarget := range u.receivers {
 		if !isTarget {
-			u.register.Seeder().AddTarget(receiver, nil)
+			u.roster.Seeder().AddTarget(receiver, nil)
 			u.receivers[receiver] = true
 		}
 	}
 }
 
 // mayScatter reports whether nodes have registered here, and this node gets pieces that they cannot get elsewhere.
-func (u *uploader) mayScatter() bool { return u.register != nil && u.role.hasOwnPieces() }
+func (u *uploader) mayScatter() bool { return u.roster != nil && u.role.hasOwnPieces() }
 
 // isSeeding reports whether this node still has pieces that were never sent to another node.
 func (u *uploader) isSeeding() bool {
-	return u.mayScatter() && !u.register.Seeder().Done() && u.register.Seeder().HasTargets()
+	return u.mayScatter() && !u.roster.Seeder().Done() && u.roster.Seeder().HasTargets()
 }
 
 // seed queues piece i, which no other node has, for scattering.
 func (u *uploader) seed(i int) {
-	if u.register != nil {
-		u.register.Seeder().Add(i)
+	if u.roster != nil {
+		u.roster.Seeder().Add(i)
 	}
 }
 
@@ -197,25 +198,25 @@ func (u *uploader) seedAll() {
 }
 
 func (u *uploader) setSlack(slack time.Duration) {
-	if u.register != nil {
-		u.register.Seeder().SetSlack(slack)
+	if u.roster != nil {
+		u.roster.Seeder().SetSlack(slack)
 	}
 }
 
-// noteHolder records that a neighbour has the whole blob.
-func (u *uploader) noteHolder(n *neighbour) {
-	if u.register != nil {
-		u.register.Join(n.handle, false, piece.FullBitmap(u.List.Count()), 0)
+// recordHolder records that a neighbour has the whole blob.
+func (u *uploader) recordHolder(n *neighbour) {
+	if u.roster != nil {
+		u.roster.Join(n.handle, false, piece.FullBitmap(u.List.Count()), 0)
 	}
 }
 
-// noteElsewhere records that a neighbour has these pieces, so that they are no longer scattered.
-func (u *uploader) noteElsewhere(n *neighbour, pieces []uint32) {
-	if u.register == nil {
+// recordPeerPieces records that a neighbour has these pieces, so that they are no longer scattered.
+func (u *uploader) recordPeerPieces(n *neighbour, pieces []uint32) {
+	if u.roster == nil {
 		return
 	}
-	u.register.Have(n.handle, pieces)
-	u.register.Seeder().Elsewhere(pieces)
+	u.roster.Have(n.handle, pieces)
+	u.roster.Seeder().RecordPeerPieces(pieces)
 	// The receiver of a scatter announces the piece before it replies.
 	u.cancelScatters(func(p swarm.Scatter) bool {
 		return p.Peer != n.handle && slices.Contains(pieces, uint32(p.Piece))
@@ -223,8 +224,8 @@ func (u *uploader) noteElsewhere(n *neighbour, pieces []uint32) {
 }
 
 func (u *uploader) stopScattersTo(n *neighbour) {
-	if u.register != nil {
-		u.register.Seeder().RemoveTarget(n.handle)
+	if u.roster != nil {
+		u.roster.Seeder().RemoveTarget(n.handle)
 		u.cancelScatters(func(p swarm.Scatter) bool { return p.Peer == n.handle })
 	}
 }
@@ -243,7 +244,7 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 	if !u.mayScatter() {
 		return math.MaxInt64
 	}
-	s, slots := u.register.Seeder(), u.slots.free(u.List.PieceSize())
+	s, slots := u.roster.Seeder(), u.slots.free(u.List.PieceSize())
 	for p, open := range u.scatters {
 		if u.neighbours.byHandle[p.Peer].isActive() {
 			s.Progress(p.Peer, p.Piece, now)
@@ -270,12 +271,12 @@ func (u *uploader) scatterPieces(now time.Duration) (wait time.Duration) {
 
 // scatter starts a goroutine that sends a piece to a registered node, and reports the result to the seeder.
 func (u *uploader) scatter(p swarm.Scatter) {
-	n, s := u.neighbours.byHandle[p.Peer], u.register.Seeder()
+	n, s := u.neighbours.byHandle[p.Peer], u.roster.Seeder()
 	if _, ok := u.scatters[p]; ok { // the same scatter is overdue but still running
 		return
 	}
 	if !u.fetcher.Has(p.Piece) {
-		s.Refused(p.Peer, p.Piece, true, u.now())
+		s.Rejected(p.Peer, p.Piece, true, u.now())
 		return
 	}
 	_, size := u.List.Bounds(p.Piece)
@@ -287,7 +288,7 @@ func (u *uploader) scatter(p swarm.Scatter) {
 		return true
 	})
 	if up == nil {
-		s.Refused(p.Peer, p.Piece, false, u.now())
+		s.Rejected(p.Peer, p.Piece, false, u.now())
 		return
 	}
 	ctx, cancel := context.WithCancel(u.ctx)
@@ -301,19 +302,19 @@ func (u *uploader) scatter(p swarm.Scatter) {
 		delete(u.scatters, p)
 		switch now := u.now(); {
 		case err != nil && ctx.Err() != nil: // another node has the piece
-			s.Refused(p.Peer, p.Piece, true, now)
+			s.Rejected(p.Peer, p.Piece, true, now)
 		case err != nil:
 			s.Failed(p.Peer, p.Piece, now)
 		case reply.GetAccepted():
-			u.meter().Note() // other nodes get the piece from its receiver
-			u.pipeline.note(size, time.Since(up.began), len(u.scatters)+1)
+			u.meter().Record() // other nodes get the piece from its receiver
+			u.pipeline.record(size, time.Since(up.began), len(u.scatters)+1)
 			s.SetSlots(u.pipeline.depth)
 			u.slots.resize(u.pipeline.extra())
 			s.Acked(p.Peer, p.Piece, now)
-			u.register.Have(p.Peer, []uint32{uint32(p.Piece)})
+			u.roster.Have(p.Peer, []uint32{uint32(p.Piece)})
 			u.cancelScatters(func(other swarm.Scatter) bool { return other.Piece == p.Piece })
 		default:
-			s.Refused(p.Peer, p.Piece, reply.GetHad(), now)
+			s.Rejected(p.Peer, p.Piece, reply.GetHad(), now)
 		}
 		u.Notify()
 	})
@@ -325,9 +326,9 @@ func (u *uploader) sendScatter(ctx context.Context, n *neighbour, i int) (*trans
 		Digest: u.List.Digest().String(), List: id[:], Piece: int32(i), Node: u.cfg.Self.ID,
 	}
 	_, size := u.List.Bounds(i)
-	err := n.conn.Load().MovePiece(ctx, n.node.ID, size, func(conn peers.Invoker, isClear bool) error {
+	err := n.conn.Load().TransferPiece(ctx, n.node.ID, size, func(conn peers.Invoker, isUnencrypted bool) error {
 		request := &bulk.Message{Head: head}
-		if err := u.attach(ctx, request, i, isClear, func() {}); err != nil {
+		if err := u.attach(ctx, request, i, isUnencrypted, func() {}); err != nil {
 			return err
 		}
 		u.traffic.Scatters.Add(1)

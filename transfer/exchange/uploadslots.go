@@ -94,7 +94,7 @@ func (u *upload) expire() {
 	}
 	u.isOverdue = true
 	// gRPC can leak the reply buffer if the call is cancelled, so abandon the upload after a timeout.
-	u.timer = time.AfterFunc(timing.GiveUp, u.abandon)
+	u.timer = time.AfterFunc(timing.StallTimeout, u.abandon)
 	s.shares.Done(u.to)
 	s.sending.markOverdue(u.flight)
 	chans.Notify(s.freed)
@@ -103,7 +103,7 @@ func (u *upload) expire() {
 // isOvertaken reports whether the piece is overdue even though a later piece has been sent. If so, the bottleneck is
 // the receiver rather than this node's link.
 func (u *upload) isOvertaken() bool {
-	if time.Since(u.began) < timing.MinPatience {
+	if time.Since(u.began) < timing.MinHedgeDelay {
 		return false // avoid locking in the common case
 	}
 	s := u.slots
@@ -130,7 +130,7 @@ func (u *upload) end(isSent bool) {
 		s.shares.Done(u.to)
 	}
 	if isSent {
-		s.sendMeter.Note()
+		s.sendMeter.Record()
 	}
 	s.sending.end(u.flight, isSent)
 	chans.Notify(s.freed)

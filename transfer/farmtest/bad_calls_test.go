@@ -28,7 +28,7 @@ func startWithThief(t *testing.T) (f *testfarm.Farm, server, agent *testfarm.Nod
 	t.Helper()
 	f = testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 	server, agent = f.Nodes[0], f.Nodes[1]
-	return f, server, agent, server.Attacked(agent.Steal())
+	return f, server, agent, server.DialAs(agent.Steal())
 }
 
 // FuzzCalls merges fields into a valid call about a blob that a node is fetching. The node must go on serving its
@@ -137,7 +137,7 @@ func TestAMemberWithoutRightsGetsNoPrivateBlobAndKeepsNobodyFromIt(t *testing.T)
 		owner, agent := f.Nodes[0], f.AddAgent(nil)
 		f.Settle()
 		d := testfarm.PutData(t, f, testfarm.SecretRepo, testfarm.BytesOwnedBy(f, owner, 1, size))
-		target, q := owner.Attacked(agent.Steal()), registration(agent, d)
+		target, q := owner.DialAs(agent.Steal()), registration(agent, d)
 		q.Repository = testfarm.SecretRepo
 		register(t.Context(), t, target, q)
 		for _, mode := range []transferpb.RangeRequest_Mode{
@@ -161,7 +161,7 @@ func TestAMemberWithoutRightsGetsNoPrivateBlobAndKeepsNobodyFromIt(t *testing.T)
 				time.Sleep(time.Millisecond)
 			}
 		})
-		r := f.Nodes[1].Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+"/blobs/"+d.String(),
+		r := f.Nodes[1].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/blobs/"+d.String(),
 			testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
 		if "sha256:"+r.Sum != d.String() {
 			t.Errorf("GET as alice = %d, %d bytes, %v; want the blob", r.Status, r.Size, r.Err)
@@ -188,7 +188,7 @@ func TestAMemberLinksNoBlobToAHostedRepository(t *testing.T) {
 			q := registration(stolen, d)
 			q.Upstream, q.Repository = "farm.internal", "team/app"
 			q.Lost = []string{server.ID()} // so the owner fetches the blob, and does not redirect to its holder
-			register(t.Context(), t, owner.Attacked(stolen.Steal()), q)
+			register(t.Context(), t, owner.DialAs(stolen.Steal()), q)
 		}
 		f.Eventually("the blobs on their owner", func() bool { return owner.MustStatus().Store.Bytes >= 2*mib+1000 })
 		server.Stop()
@@ -210,7 +210,7 @@ func TestGarbageFromAMemberEndsItsConnectionAndNothingElse(t *testing.T) {
 			"preface, junk": append([]byte(preface), testfarm.RandomBytes(2, 64<<10)...),
 			"huge frame":    append([]byte(preface), 0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 1),
 		} {
-			conn, err := agent.Steal().DialTLS(t.Context(), target.Address, attacker.ProtocolCalls)
+			conn, err := agent.Steal().DialTLS(t.Context(), target.Address, attacker.ProtocolGRPC)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -222,7 +222,7 @@ func TestAPullThatIsCutOffGoesOnWithARange(t *testing.T) {
 				t.Fatal(err)
 			}
 			_ = r.conn.Close()
-			rest := n.Ask(ctx, http.MethodGet, "library/resumed/blobs/"+d.String(), "Range",
+			rest := n.Request(ctx, http.MethodGet, "library/resumed/blobs/"+d.String(), "Range",
 				fmt.Sprintf("bytes=%d-", 3*mib+77))
 			cancel()
 			want := sha256.Sum256(data[3*mib+77:])

@@ -35,7 +35,7 @@ func pullTogether(t *testing.T, f *testfarm.Farm, d oci.Digest) {
 			return err
 		})
 	}
-	testfarm.AtOnce(t, steps...)
+	testfarm.Concurrently(t, steps...)
 }
 
 // P1.

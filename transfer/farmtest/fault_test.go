@@ -104,7 +104,7 @@ func TestWhatCannotBeResumedEndsWithoutAByteTooMuch(t *testing.T) {
 						return nil
 					})
 				}
-				testfarm.AtOnce(t, pulls...)
+				testfarm.Concurrently(t, pulls...)
 				if err := f.Hub.ClearFault(fault); err != nil {
 					t.Fatal(err)
 				}
@@ -176,7 +176,7 @@ func TestWrongBytesFromUpstreamReachNoClientWhole(t *testing.T) {
 				var pulls []func() error
 				for _, n := range f.Nodes {
 					pulls = append(pulls, func() error {
-						r := n.Ask(t.Context(), http.MethodGet, "library/wrong/blobs/"+d.String())
+						r := n.Request(t.Context(), http.MethodGet, "library/wrong/blobs/"+d.String())
 						if r.Status == http.StatusOK && r.Err == nil {
 							t.Errorf("GET at %s = 200 with %d bytes and a clean end although the upstream lied",
 								n.ID(), r.Size)
@@ -189,7 +189,7 @@ func TestWrongBytesFromUpstreamReachNoClientWhole(t *testing.T) {
 						return nil
 					})
 				}
-				testfarm.AtOnce(t, pulls...)
+				testfarm.Concurrently(t, pulls...)
 				if err := f.Hub.ClearFault(fault); err != nil {
 					t.Fatal(err)
 				}
@@ -222,7 +222,7 @@ func TestAnUpstreamThatHangsIsAnsweredForInTime(t *testing.T) {
 				{http.MethodGet, "tags/list"},
 			} {
 				asks = append(asks, func() error {
-					r := n.Ask(t.Context(), c[0], "library/hang/"+c[1])
+					r := n.Request(t.Context(), c[0], "library/hang/"+c[1])
 					if r.Status != http.StatusServiceUnavailable || r.Took > 61*time.Second {
 						t.Errorf("%s %s at %s = %d after %v, %v; want 503 after the upstream's timeout of a minute",
 							c[0], c[1], n.ID(), r.Status, r.Took, r.Err)
@@ -231,7 +231,7 @@ func TestAnUpstreamThatHangsIsAnsweredForInTime(t *testing.T) {
 				})
 			}
 		}
-		testfarm.AtOnce(t, asks...)
+		testfarm.Concurrently(t, asks...)
 	})
 }
 
@@ -261,7 +261,7 @@ func TestAnUpstreamThatHangsInTheBodyDoesNotHangThePull(t *testing.T) {
 		}}
 		for _, n := range f.Nodes {
 			asks = append(asks, func() error {
-				r := n.Ask(t.Context(), http.MethodGet, "library/stall/blobs/"+always.String())
+				r := n.Request(t.Context(), http.MethodGet, "library/stall/blobs/"+always.String())
 				if isComplete := r.Err == nil && r.Status == http.StatusOK; isComplete || r.Took > 90*time.Second {
 					t.Errorf("GET at %s = %d, %d bytes, %v after %v; want it cut off after one stall and one timeout "+
 						"of the upstream", n.ID(), r.Status, r.Size, r.Err, r.Took)
@@ -269,7 +269,7 @@ func TestAnUpstreamThatHangsInTheBodyDoesNotHangThePull(t *testing.T) {
 				return nil
 			})
 		}
-		testfarm.AtOnce(t, asks...)
+		testfarm.Concurrently(t, asks...)
 	})
 }
 
@@ -278,7 +278,7 @@ func TestAnUpstreamAtItsLimit(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: testfarm.TagTTL(1)})
 		i := testfarm.PutImage(t, f, 180, "library/limit", "cached", mib)
 		testfarm.PutImage(t, f, 181, "library/limit", "uncached", mib)
-		if r := f.Nodes[0].Ask(t.Context(), http.MethodGet, "library/limit/manifests/cached",
+		if r := f.Nodes[0].Request(t.Context(), http.MethodGet, "library/limit/manifests/cached",
 			testfarm.AcceptAll...); r.Status != http.StatusOK {
 			t.Fatalf("GET = %d %s", r.Status, r.Body)
 		}
@@ -288,11 +288,11 @@ func TestAnUpstreamAtItsLimit(t *testing.T) {
 		})
 		for _, n := range f.Nodes {
 			start := time.Now()
-			testfarm.AskForStale(t, n, "library/limit/manifests/cached", i)
+			testfarm.WantStale(t, n, "library/limit/manifests/cached", i)
 			if took := time.Since(start); took > waitOfLimit/2 {
 				t.Errorf("GET of a cached tag at %s took %v; want it at once", n.ID(), took)
 			}
-			r := n.Ask(t.Context(), http.MethodGet, "library/limit/manifests/uncached", testfarm.AcceptAll...)
+			r := n.Request(t.Context(), http.MethodGet, "library/limit/manifests/uncached", testfarm.AcceptAll...)
 			if r.Status != http.StatusTooManyRequests ||
 				r.Header.Get("Retry-After") != "60" || r.Took > waitOfLimit/2 ||
 				!strings.Contains(string(r.Body), "TOOMANYREQUESTS") {
@@ -328,12 +328,12 @@ func TestANodeStartsWithoutItsUpstreamAndServesWhatItHas(t *testing.T) {
 			if err := testfarm.PullImage(t.Context(), n, "library/kept", i.Digest.String()); err != nil {
 				t.Errorf("cached image by digest: %v", err)
 			}
-			testfarm.AskForStale(t, n, "library/kept/manifests/latest", i)
+			testfarm.WantStale(t, n, "library/kept/manifests/latest", i)
 			for _, path := range []string{
 				"manifests/other", "manifests/" + lacking.String(), "blobs/" + lacking.String(), "tags/list",
 				"referrers/" + lacking.String(),
 			} {
-				if r := n.Ask(t.Context(), http.MethodGet,
+				if r := n.Request(t.Context(), http.MethodGet,
 					"library/kept/"+path); r.Status != http.StatusServiceUnavailable || r.Took > 61*time.Second {
 					t.Errorf("GET %s at %s = %d %s after %v; want 503", path, n.ID(), r.Status, r.Body, r.Took)
 				}

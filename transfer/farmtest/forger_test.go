@@ -101,7 +101,7 @@ func startForger(t *testing.T) (*testfarm.Farm, *forger) {
 	l := f.Listen(stolen.Host, ":0")
 	a := &forger{
 		node:   stolen,
-		server: grpc.NewServer(grpc.Creds(credentials.NewTLS(stolen.Steal().TLS(attacker.ProtocolCalls)))),
+		server: grpc.NewServer(grpc.Creds(credentials.NewTLS(stolen.Steal().TLS(attacker.ProtocolGRPC)))),
 	}
 	a.play(newScript(oci.FromBytes(oci.SHA256, nil), forgedBytes(1)))
 	peerspb.RegisterPeersServer(a.server, a)
@@ -142,7 +142,7 @@ func (a *forger) putBlob(t *testing.T, f *testfarm.Farm, seed uint64, size int) 
 }
 
 // call returns clients with which the forger calls a node.
-func (a *forger) call(n *testfarm.Node) *attacker.Target { return n.Attacked(a.node.Steal()) }
+func (a *forger) call(n *testfarm.Node) *attacker.Target { return n.DialAs(a.node.Steal()) }
 
 // registration returns the request with which a member asks for a blob of appRepo.
 func registration(member *testfarm.Node, d oci.Digest) *transferpb.RegisterRequest {
@@ -313,7 +313,7 @@ func wantSoon(t *testing.T, f *testfarm.Farm, lie string, get func() error) {
 	t.Helper()
 	f.Eventually("the blob after "+lie, func() bool {
 		err := get()
-		if errors.Is(err, testfarm.ErrWrongBytes) {
+		if errors.Is(err, testfarm.ErrCorruptData) {
 			t.Fatalf("%s: %v", lie, err)
 		}
 		return err == nil

@@ -81,7 +81,7 @@ func TestHostsWithoutEgressWaitForTheOnlyOneWithIt(t *testing.T) {
 					f.Nodes[0].Disk.Fill()
 				}
 				for _, n := range f.Agents() {
-					f.Network.Cut(n.Host, f.HubHost)
+					f.Network.Partition(n.Host, f.HubHost)
 				}
 				d := testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo)
 				wait := testfarm.StartPulls(t, testfarm.BlobPull(t, d), f.Agents()...)
@@ -107,6 +107,6 @@ func TestAHostThatCannotWriteReturnsToTheOwnerWhenTheUpstreamFails(t *testing.T)
 		pause(owner, 5*time.Second)
 		defer testfarm.StartPulls(t, testfarm.BlobPull(t, d), n)()
 		time.Sleep(8 * time.Second)
-		f.Network.Cut(n.Host, f.HubHost)
+		f.Network.Partition(n.Host, f.HubHost)
 	})
 }

@@ -112,7 +112,7 @@ func TestPiecesOfTwoListsMakeNoWholeBlob(t *testing.T) {
 					go func() { first <- get(n, data) }()
 					f.Eventually("the forged piece", func() bool { return n.MustStatus().Store.PartialBytes >= mib })
 					a.play(next(forged, data))
-					if err := <-first; errors.Is(err, testfarm.ErrWrongBytes) {
+					if err := <-first; errors.Is(err, testfarm.ErrCorruptData) {
 						t.Errorf("%s: %v", request, err)
 					}
 					wantSoon(t, f, request, func() error { return get(n, data) })
@@ -233,7 +233,7 @@ func TestAWrongPieceThatIsScatteredIsRefused(t *testing.T) {
 		if got := n.MustStatus().Peers.Mismatches; reply.GetAccepted() || got != 1 {
 			t.Errorf("Scatter of a wrong piece = %v, %v, and %d mismatches; want a refusal and 1", reply, err, got)
 		}
-		if err := <-first; errors.Is(err, testfarm.ErrWrongBytes) {
+		if err := <-first; errors.Is(err, testfarm.ErrCorruptData) {
 			t.Error(err)
 		}
 		wantSoon(t, f, "a wrong scattered piece", func() error { return getWhole(n, data) })
@@ -305,7 +305,7 @@ func TestAForgedRangeFromTheUpstreamSpoilsNoWholeBlob(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		data, d := testfarm.RandomBytes(1, size), testfarm.PutBlob(t, f, 1, size, testfarm.AppRepo, proxy)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.FlipAt, At: at, Count: 1})
-		r := f.Nodes[0].Ask(t.Context(), http.MethodGet, proxy+"/blobs/"+d.String(), "Range",
+		r := f.Nodes[0].Request(t.Context(), http.MethodGet, proxy+"/blobs/"+d.String(), "Range",
 			fmt.Sprintf("bytes=%d-%d", at, at))
 		if r.Size != 1 || r.Body[0] == data[at] {
 			t.Fatalf("GET of the forged byte = %d, %q; the test shows nothing", r.Status, r.Body)
@@ -342,7 +342,7 @@ func FuzzOwnerReplies(f *testing.F) {
 			}
 			a.play(s)
 			for range 2 {
-				if err := getWhole(farm.Nodes[0], data); errors.Is(err, testfarm.ErrWrongBytes) {
+				if err := getWhole(farm.Nodes[0], data); errors.Is(err, testfarm.ErrCorruptData) {
 					t.Fatal(err)
 				}
 			}

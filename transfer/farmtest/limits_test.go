@@ -38,7 +38,7 @@ func TestLimitsBetweenNodesAreKeptAndNotWasted(t *testing.T) {
 					}
 				}
 				start := time.Now()
-				testfarm.AtOnce(t, pulls...)
+				testfarm.Concurrently(t, pulls...)
 				least, most := testfarm.TimeFor(limited, limit), testfarm.TimeFor(count*size, limit)*4/3
 				if took := time.Since(start); took < least || took > most {
 					t.Errorf("the pulls took %v; want %v to %v", took, least, most)
@@ -69,7 +69,7 @@ func TestTheLimitOnUpstreamsHoldsForTheWholeNode(t *testing.T) {
 			pulls = append(pulls, func() error { return n.Pull(t.Context(), repo, d) })
 		}
 		start := time.Now()
-		testfarm.AtOnce(t, pulls...)
+		testfarm.Concurrently(t, pulls...)
 		if took := time.Since(start); took < 2500*time.Millisecond {
 			t.Errorf("12 MiB of two upstreams took %v at 4 MiB/s; want about 3 s", took)
 		}
@@ -90,7 +90,7 @@ func TestMoreLayersThanAreReadAtOnceAllComeInTheEnd(t *testing.T) {
 		n := f.Nodes[0]
 		testfarm.GetManifest(t, n, "library/many/manifests/latest")
 		for _, l := range i.Layers {
-			r := n.Ask(t.Context(), http.MethodGet, "library/many/blobs/"+l.Digest.String())
+			r := n.Request(t.Context(), http.MethodGet, "library/many/blobs/"+l.Digest.String())
 			if r.Status != http.StatusOK || "sha256:"+r.Sum != l.Digest.String() {
 				t.Fatalf("GET of a layer = %d, %d bytes, %v", r.Status, r.Size, r.Err)
 			}

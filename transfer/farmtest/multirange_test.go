@@ -44,7 +44,7 @@ func askParts(t *testing.T, n *testfarm.Node, repo string, data []byte, wanted .
 			return fmt.Errorf("part %d at %s: %w", i, n.ID(), err)
 		}
 		if !bytes.Equal(got, data[p.Off:p.Off+p.N]) {
-			return fmt.Errorf("part %d at %s, the %d bytes from %d: %w", i, n.ID(), p.N, p.Off, testfarm.ErrWrongBytes)
+			return fmt.Errorf("part %d at %s, the %d bytes from %d: %w", i, n.ID(), p.N, p.Off, testfarm.ErrCorruptData)
 		}
 	}
 	if _, err := parts.NextRawPart(); err != io.EOF {
@@ -101,7 +101,7 @@ func TestVeryManyRangesInOneRequestComeFromTheSwarm(t *testing.T) {
 		for _, n := range f.Nodes {
 			asks = append(asks, func() error { return askParts(t, n, "library/scattered", data, wanted...) })
 		}
-		testfarm.AtOnce(t, asks...)
+		testfarm.Concurrently(t, asks...)
 		testfarm.PullAt(t, "library/scattered", d, f.Nodes...)
 		wantOnlyTheSwarm(t, f, d, size)
 	})

@@ -58,7 +58,7 @@ func TestAnUncachedBlobCrossesOnceHoweverItIsAskedFor(t *testing.T) {
 			for i, repo := range repos {
 				pulls = append(pulls, func() error { return f.Nodes[i%4].Pull(t.Context(), repo, d) })
 			}
-			testfarm.AtOnce(t, pulls...)
+			testfarm.Concurrently(t, pulls...)
 			if got := testfarm.UpstreamBytes(f, d); got != size {
 				t.Errorf("upstream sent %d bytes for 8 repositories; want %d", got, size)
 			}
@@ -82,7 +82,7 @@ func TestAnUncachedBlobCrossesOnceHoweverItIsAskedFor(t *testing.T) {
 					return testfarm.PullImage(t.Context(), f.Nodes[k%4], "library/tags", tag)
 				})
 			}
-			testfarm.AtOnce(t, pulls...)
+			testfarm.Concurrently(t, pulls...)
 			for _, b := range i.Blobs() {
 				if got := testfarm.UpstreamBytes(f, b.Digest); got != b.Size {
 					t.Errorf("upstream sent %d bytes of a blob of %d for 8 tags", got, b.Size)
@@ -118,7 +118,7 @@ func TestACachedBlobIsNotServedThroughARepositoryThatLacksIt(t *testing.T) {
 			testfarm.PullAt(t, "library/has", d, f.Nodes...)
 			for _, n := range f.Nodes {
 				for _, method := range []string{http.MethodGet, http.MethodHead} {
-					r := n.Ask(t.Context(), method, "library/lacks/blobs/"+d.String())
+					r := n.Request(t.Context(), method, "library/lacks/blobs/"+d.String())
 					if r.Status != http.StatusNotFound ||
 						method == http.MethodGet && !strings.Contains(string(r.Body), "BLOB_UNKNOWN") {
 						t.Errorf("%s of a blob of %d bytes through a repository without it = %d %s; "+
@@ -143,7 +143,7 @@ func TestABlobThatIsBeingFetchedIsNotServedThroughARepositoryThatLacksIt(t *test
 		go func() { done <- f.Nodes[0].Pull(t.Context(), "library/has", d) }()
 		f.Eventually("the fetch", func() bool { return testfarm.UpstreamBytes(f, d) > 0 })
 		for _, n := range f.Nodes {
-			if r := n.Ask(t.Context(), http.MethodGet,
+			if r := n.Request(t.Context(), http.MethodGet,
 				"library/lacks/blobs/"+d.String()); r.Status != http.StatusNotFound {
 				t.Errorf("GET through a repository without the blob at %s = %d, %d bytes; want 404",
 					n.ID(), r.Status, r.Size)
@@ -202,7 +202,7 @@ func TestSmallBlobsTravelInsideTheAnswer(t *testing.T) {
 			if got := testfarm.UpstreamBytes(f, d); got != int64(size) {
 				t.Errorf("upstream sent %d bytes of a blob of %d", got, size)
 			}
-			if r := f.Nodes[1].Ask(t.Context(), http.MethodGet,
+			if r := f.Nodes[1].Request(t.Context(), http.MethodGet,
 				"library/small/blobs/"+d.String()); r.Header.Get("Docker-Content-Digest") != d.String() {
 				t.Errorf("GET of a blob of %d bytes names digest %q", size, r.Header.Get("Docker-Content-Digest"))
 			}
@@ -226,7 +226,8 @@ func TestSHA512BlobsAreServedToo(t *testing.T) {
 		putFile(t, f, "library/long", d, path, data)
 		want := strings.TrimPrefix(oci.FromBytes(oci.SHA256, data).String(), "sha256:")
 		for _, n := range f.Nodes {
-			if r := n.Ask(t.Context(), http.MethodGet, "library/long/blobs/"+d.String()); r.Status != http.StatusOK ||
+			if r := n.Request(t.Context(), http.MethodGet,
+				"library/long/blobs/"+d.String()); r.Status != http.StatusOK ||
 				r.Sum != want {
 				t.Errorf("GET %s at %s = %d, %d bytes, %v; want the blob", d, n.ID(), r.Status, r.Size, r.Err)
 			}

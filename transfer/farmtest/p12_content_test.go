@@ -43,7 +43,7 @@ func TestAnAgentCannotForgeAManifest(t *testing.T) {
 			}
 			i := testfarm.PutImage(t, f, seed, testfarm.AppRepo, "latest", 3000)
 			for _, n := range f.Nodes[:2] {
-				r := n.Ask(t.Context(), http.MethodGet, testfarm.AppRepo+"/manifests/"+i.Digest.String(),
+				r := n.Request(t.Context(), http.MethodGet, testfarm.AppRepo+"/manifests/"+i.Digest.String(),
 					testfarm.AcceptAll...)
 				if r.Status != http.StatusOK || !bytes.Equal(r.Body, i.Raw) {
 					t.Errorf("GET of a manifest at %s = %d, %q; want the true one", n.ID(), r.Status, r.Body)

@@ -17,7 +17,7 @@ func TestAPassThroughCompletesNoWrongBlobOfTheUpstream(t *testing.T) {
 		data := testfarm.RandomBytes(1, 3*mib)
 		testfarm.PutData(t, f, testfarm.AppRepo, data)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.FlipAt, At: mib + 1})
-		if err := getWhole(f.Nodes[0], data); err == nil || errors.Is(err, testfarm.ErrWrongBytes) {
+		if err := getWhole(f.Nodes[0], data); err == nil || errors.Is(err, testfarm.ErrCorruptData) {
 			t.Errorf("GET of a blob with a flipped bit = %v; want an aborted response", err)
 		}
 	})

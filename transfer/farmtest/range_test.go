@@ -248,8 +248,8 @@ func TestARangeOfAnUpstreamWithoutRangesComesInOrder(t *testing.T) {
 				asks = append(asks, func() error { return testfarm.GetRange(n, data, off, 1000) })
 			}
 		}
-		testfarm.AtOnce(t, asks[0])
-		testfarm.AtOnce(t, asks[1:]...)
+		testfarm.Concurrently(t, asks[0])
+		testfarm.Concurrently(t, asks[1:]...)
 		// The one answer without a range has cost what the kernels held before it was closed.
 		if got := testfarm.UpstreamBytes(f, d); got > size+12*mib {
 			t.Errorf("upstream sent %d bytes for six ranges of a blob of %d; want about the blob once", got, size)
@@ -274,7 +274,7 @@ func TestARangeOfABlobThatIsBeingFetchedComesFromTheSwarm(t *testing.T) {
 			off := int64(32+4*i) * mib
 			asks = append(asks, func() error { return testfarm.GetRange(n, data, off, 1000) })
 		}
-		testfarm.AtOnce(t, asks...)
+		testfarm.Concurrently(t, asks...)
 		if err := <-pulled; err != nil {
 			t.Error(err)
 		}

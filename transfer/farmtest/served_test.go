@@ -22,7 +22,7 @@ func TestARangeCountsAsOneAnswerFromWhereItsBytesCame(t *testing.T) {
 			if n == other {
 				testfarm.PullAt(t, "library/served", d, f.Others(owner)[1])
 			}
-			if r := n.Ask(t.Context(), http.MethodGet, path+d.String(), "Range",
+			if r := n.Request(t.Context(), http.MethodGet, path+d.String(), "Range",
 				from+to); r.Status != http.StatusPartialContent || r.Size != 4*mib {
 				t.Fatalf("GET of a range at %s = %d, %d bytes, %v", n.ID(), r.Status, r.Size, r.Err)
 			}

@@ -66,7 +66,7 @@ func TestAPullOnAHostWithAFrozenDiskEndsAndDelaysTheOthersLittle(t *testing.T) {
 		others := testfarm.StartPulls(t, testfarm.LayerPulls(t, i, 3), f.Others(frozen)...)
 		own := testfarm.StartPulls(t, testfarm.LayerPulls(t, i, 3), frozen)
 		start := time.Now()
-		frozen.Ask(t.Context(), http.MethodGet, testfarm.AppRepo+"/manifests/1", testfarm.AcceptAll...)
+		frozen.Request(t.Context(), http.MethodGet, testfarm.AppRepo+"/manifests/1", testfarm.AcceptAll...)
 		_ = open(t, frozen, testfarm.AppRepo, layerDigest(i, 0)).conn.Close()
 		testfarm.WantWithin(t, "the headers of a layer", time.Since(start), 25*time.Second)
 		testfarm.WantWithin(t, "the pull on the other hosts", others(), maxBadHostDelay)

@@ -64,7 +64,7 @@ func TestARefusedListMakesNoRepositoryPrivate(t *testing.T) {
 		testfarm.PutImage(t, f, 7010, "library/nolist", "latest", mib)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Tags, Do: hub.Status, Status: http.StatusUnauthorized})
 		for _, n := range f.Nodes {
-			if r := n.Ask(t.Context(), http.MethodGet,
+			if r := n.Request(t.Context(), http.MethodGet,
 				"library/nolist/tags/list"); r.Status != http.StatusUnauthorized {
 				t.Errorf("GET of the tags = %d; want the upstream's 401", r.Status)
 			}
@@ -82,7 +82,7 @@ func TestReferrersNeedNoListOfTags(t *testing.T) {
 			repo := fmt.Sprint("library/nolist", status)
 			i := testfarm.PutImage(t, f, 7011, repo, "latest", 3000)
 			f.Hub.MustFault(hub.Fault{Kind: hub.Tags, Repo: repo, Do: hub.Status, Status: status})
-			if r := f.Nodes[0].Ask(t.Context(), http.MethodGet,
+			if r := f.Nodes[0].Request(t.Context(), http.MethodGet,
 				repo+"/referrers/"+i.Digest.String()); r.Status != http.StatusOK {
 				t.Errorf("GET of referrers while lists of tags get %d = %d; want 200", status, r.Status)
 			}
@@ -98,8 +98,8 @@ func TestARefusedListEndsNoPermissionToPull(t *testing.T) {
 		testfarm.PutImage(t, f, 7012, "team/app", "latest", 3000)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Tags, Do: hub.Status, Status: http.StatusForbidden})
 		header := append([]string{"Authorization", "Basic YTpi"}, testfarm.AcceptAll...) // a:b
-		list := f.Nodes[0].Ask(t.Context(), http.MethodGet, "team/app/tags/list", header...)
-		pull := f.Nodes[0].Ask(t.Context(), http.MethodGet, "team/app/manifests/latest", header...)
+		list := f.Nodes[0].Request(t.Context(), http.MethodGet, "team/app/tags/list", header...)
+		pull := f.Nodes[0].Request(t.Context(), http.MethodGet, "team/app/manifests/latest", header...)
 		if list.Status != http.StatusForbidden || pull.Status != http.StatusOK {
 			t.Errorf("GET of the tags = %d, and then of a manifest = %d; want 403 and 200", list.Status, pull.Status)
 		}
@@ -115,7 +115,7 @@ func TestAForbiddenLayerMakesNoRepositoryPrivate(t *testing.T) {
 		for _, n := range f.Nodes {
 			testfarm.GetManifest(t, n, "library/app/manifests/blocked")
 			for _, method := range []string{http.MethodGet, http.MethodHead} {
-				if r := n.Ask(t.Context(), method, "library/app/blobs/"+d); r.Status != http.StatusForbidden {
+				if r := n.Request(t.Context(), method, "library/app/blobs/"+d); r.Status != http.StatusForbidden {
 					t.Errorf("%s of the layer = %d; want the upstream's 403", method, r.Status)
 				}
 			}
@@ -144,14 +144,14 @@ func TestALoginPageIsNoContent(t *testing.T) {
 				"blobs/" + hidden.String(), // the farm has it, but a login page does not say that this repository does
 			} {
 				for _, method := range []string{http.MethodGet, http.MethodHead} {
-					r := n.Ask(t.Context(), method, "library/portal/"+path, testfarm.AcceptAll...)
+					r := n.Request(t.Context(), method, "library/portal/"+path, testfarm.AcceptAll...)
 					if r.Status < 400 || strings.Contains(string(r.Body), "<html>") {
 						t.Errorf("%s %s while the upstream sends a login page = %d %.100q; want an error",
 							method, path, r.Status, r.Body)
 					}
 				}
 			}
-			testfarm.AskForStale(t, n, "library/portal/manifests/known", known)
+			testfarm.WantStale(t, n, "library/portal/manifests/known", known)
 		}
 		if err := f.Hub.ClearFault(fault); err != nil {
 			t.Fatal(err)
@@ -193,7 +193,7 @@ func TestOnlyTheDigestDecidesTheSize(t *testing.T) {
 					if err := testfarm.PullImage(t.Context(), n, "library/size", "latest"); err != nil {
 						t.Error(err)
 					}
-					r := n.Ask(t.Context(), http.MethodHead, "library/size/blobs/"+i.Layers[0].Digest.String())
+					r := n.Request(t.Context(), http.MethodHead, "library/size/blobs/"+i.Layers[0].Digest.String())
 					if got := r.Header.Get("Content-Length"); got != fmt.Sprint(c.size) {
 						t.Errorf("HEAD of the layer = %d with length %q; want %d", r.Status, got, c.size)
 					}
@@ -239,7 +239,7 @@ func TestAWrongSizeKeepsNoClientFromPartsOfALayer(t *testing.T) {
 						testfarm.GetManifest(t, n, "library/parts/manifests/latest")
 					}
 					for _, off := range []int64{mib, size - 10} {
-						r := n.Ask(t.Context(), http.MethodGet, "library/parts/blobs/"+d.String(), "Range",
+						r := n.Request(t.Context(), http.MethodGet, "library/parts/blobs/"+d.String(), "Range",
 							fmt.Sprintf("bytes=%d-%d", off, off+9))
 						want := fmt.Sprintf("bytes %d-%d/%d", off, off+9, size)
 						if r.Status != http.StatusPartialContent ||
@@ -301,7 +301,7 @@ func TestAWrongSizeIsForgottenWhenTheUpstreamIsRepaired(t *testing.T) {
 			f.Hub.MustFault(do)
 		}
 		for _, n := range f.Nodes {
-			if r := n.Ask(t.Context(), http.MethodGet,
+			if r := n.Request(t.Context(), http.MethodGet,
 				"library/repaired/blobs/"+d.String()); r.Status == http.StatusOK && r.Err == nil {
 				t.Errorf("GET of 7 bytes too many = 200 with %d bytes and a clean end", r.Size)
 			}
@@ -337,7 +337,7 @@ func TestReferrersThatLeadNowhereAreNone(t *testing.T) {
 				f.Hub.MustFault(fault)
 				testfarm.GetManifest(t, f.Nodes[0], "library/signed/manifests/latest")
 				count := func(d string) int {
-					r := f.Nodes[0].Ask(t.Context(), http.MethodGet, "library/signed/referrers/"+d)
+					r := f.Nodes[0].Request(t.Context(), http.MethodGet, "library/signed/referrers/"+d)
 					var index struct{ Manifests []json.RawMessage }
 					if err := json.Unmarshal(r.Body, &index); err != nil || r.Status != http.StatusOK {
 						t.Errorf("GET of the referrers = %d %s; want an index", r.Status, r.Body)
@@ -372,7 +372,8 @@ func TestManifestsThatAreStoredElsewhereCanBePulled(t *testing.T) {
 				if err := testfarm.PullImage(t.Context(), n, "library/stored", reference); err != nil {
 					t.Error(err)
 				}
-				r := n.Ask(t.Context(), http.MethodHead, "library/stored/manifests/"+reference, testfarm.AcceptAll...)
+				r := n.Request(t.Context(), http.MethodHead, "library/stored/manifests/"+reference,
+					testfarm.AcceptAll...)
 				if r.Status != http.StatusOK || r.Header.Get("Docker-Content-Digest") != i.Digest.String() {
 					t.Errorf("HEAD of %s = %d %s; want %s",
 						reference, r.Status, r.Header.Get("Docker-Content-Digest"), i.Digest)
@@ -391,7 +392,7 @@ func TestAllTagsAreListedWhateverTheLinkHeadersLookLike(t *testing.T) {
 		}
 		for _, n := range f.Nodes {
 			for _, query := range []string{"", "?n=2"} {
-				r := n.Ask(t.Context(), http.MethodGet, "library/tags/tags/list"+query)
+				r := n.Request(t.Context(), http.MethodGet, "library/tags/tags/list"+query)
 				var list struct{ Tags []string }
 				if err := json.Unmarshal(r.Body, &list); err != nil ||
 					!slices.Equal(list.Tags, want) || r.Header.Get("Link") != "" {
@@ -415,7 +416,7 @@ func TestAnUpstreamCanBeAProjectOfAnotherRegistry(t *testing.T) {
 			if err := testfarm.PullImage(t.Context(), n, "library/app", "latest"); err != nil {
 				t.Error(err)
 			}
-			if r := n.Ask(t.Context(), http.MethodGet, "library/app/tags/list"); r.Status != http.StatusOK ||
+			if r := n.Request(t.Context(), http.MethodGet, "library/app/tags/list"); r.Status != http.StatusOK ||
 				!strings.Contains(string(r.Body), "latest") {
 				t.Errorf("GET of the tags = %d %s", r.Status, r.Body)
 			}
@@ -472,7 +473,7 @@ func TestAStorageThatRefusesIsNotAskedAgainAndAgain(t *testing.T) {
 						testfarm.GetManifest(t, n, "library/refused/manifests/latest")
 					}
 					f.Hub.Reset()
-					r := f.Nodes[0].Ask(t.Context(), http.MethodGet, "library/refused/blobs/"+d)
+					r := f.Nodes[0].Request(t.Context(), http.MethodGet, "library/refused/blobs/"+d)
 					if r.Status < 400 {
 						t.Errorf("GET of a layer that the storage refuses = %d", r.Status)
 					}
@@ -483,7 +484,7 @@ func TestAStorageThatRefusesIsNotAskedAgainAndAgain(t *testing.T) {
 					if got := s.Redirects + s.Blobs[d].Gets + s.Blobs[d].Heads; got > most {
 						t.Errorf("one GET of a client made %d requests at the upstream; want at most %d", got, most)
 					}
-					if r := f.Nodes[0].Ask(t.Context(), http.MethodGet, "library/refused/manifests/latest",
+					if r := f.Nodes[0].Request(t.Context(), http.MethodGet, "library/refused/manifests/latest",
 						testfarm.AcceptAll...); r.Status != http.StatusOK {
 						t.Errorf("GET of the manifest afterwards = %d; want 200: the repository is still public",
 							r.Status)
@@ -535,7 +536,7 @@ func TestManyLargeBlobsOfASlowUpstreamAllStart(t *testing.T) {
 			all = append(all, func() error { return begin("library/large", d) })
 		}
 		all = append(all, func() error { return testfarm.PullImage(ctx, n, "library/little", "latest") })
-		testfarm.AtOnce(t, all...)
+		testfarm.Concurrently(t, all...)
 		if err := n.Pull(t.Context(), "library/little", small.Layers[0].Digest); err != nil {
 			t.Error(err)
 		}

@@ -19,7 +19,7 @@ func TestAFarmRetriesAFailingBlobOnlyOnTwoNodes(t *testing.T) {
 				f.Hub.MustFault(hub.Fault{
 					Kind: hub.Blob, Method: method, Ref: d.String(), Do: hub.Status, Status: http.StatusBadGateway,
 				})
-				r := f.Others(f.Owner(d))[0].Ask(t.Context(), http.MethodGet, "library/app/blobs/"+d.String())
+				r := f.Others(f.Owner(d))[0].Request(t.Context(), http.MethodGet, "library/app/blobs/"+d.String())
 				if r.Status != http.StatusServiceUnavailable {
 					t.Errorf("GET = %d, %v; want 503", r.Status, r.Err)
 				}

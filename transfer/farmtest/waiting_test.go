@@ -54,7 +54,7 @@ func TestAClientWaitsForASilentUpstreamAsLongAsItsTimeoutSays(t *testing.T) {
 		}})
 		d := testfarm.PutOwnedBy(t, f, f.Nodes[0], 1, 2*mib)
 		f.Hub.MustFault(hub.Fault{Kind: hub.Blob, Method: http.MethodGet, Do: hub.Hang})
-		r := f.Nodes[1].Ask(t.Context(), http.MethodGet, testfarm.AppRepo+"/blobs/"+d.String())
+		r := f.Nodes[1].Request(t.Context(), http.MethodGet, testfarm.AppRepo+"/blobs/"+d.String())
 		if r.Status != http.StatusServiceUnavailable || !strings.Contains(string(r.Body), oci.DockerHub) {
 			t.Errorf("GET = %d %s; want 503, with the name of the upstream", r.Status, r.Body)
 		}
@@ -80,7 +80,7 @@ func TestADownloadThatTheUpstreamAlwaysRefusesEndsWithItsAnswer(t *testing.T) {
 				})
 				replies := make(chan testfarm.Reply, 1)
 				go func() {
-					replies <- f.Nodes[1].Ask(t.Context(), http.MethodGet,
+					replies <- f.Nodes[1].Request(t.Context(), http.MethodGet,
 						testfarm.AppRepo+"/blobs/"+d.String())
 				}()
 				time.Sleep(time.Second)

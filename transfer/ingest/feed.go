@@ -19,8 +19,8 @@ const (
 	// longRequest is the number of pieces per request while measuring a single connection. shortRequest applies with
 	// multiple connections, where read-ahead must be buffered in memory.
 	longRequest, shortRequest = 16, 4
-	// early is the number of remaining pieces at which the next request is sent, to hide its round trip.
-	early = 3
+	// lookaheadPieces is the number of remaining pieces at which the next request is sent, to hide its round trip.
+	lookaheadPieces = 3
 )
 
 // A feed delivers a blob's pieces in order. If one upstream connection does not saturate the link, it reads ahead on
@@ -29,7 +29,7 @@ const (
 type feed struct {
 	*Upstreams
 	open      func(ctx context.Context, part Range) (Body, error)
-	speed     *speedometer
+	speed     *rateMeter
 	x         *exchange.Exchange
 	to        int             // end of the piece range, exclusive
 	ctx       context.Context //nolint:containedctx // of the requests; it ends with close
@@ -37,13 +37,13 @@ type feed struct {
 	readers   sync.WaitGroup
 	requests  []*upstreamRequest
 	requested int // all pieces before this one have been requested
-	width     int // connections in use
+	conns     int // connections in use
 	depth     int // maximum buffered pieces per request
-	pacer     pacer
+	tuner     connTuner
 
-	arrived atomic.Int64 // total bytes received
-	running atomic.Int64 // requests that use a connection
-	widest  atomic.Int64 // largest width of any request that has delivered a piece
+	arrived   atomic.Int64 // total bytes received
+	running   atomic.Int64 // requests that use a connection
+	peakConns atomic.Int64 // largest width of any request that has delivered a piece
 
 	firstStored chan struct{} // closed when piece 0 from this feed is stored
 }
@@ -51,18 +51,18 @@ type feed struct {
 // An upstreamRequest reads a run of pieces from one upstream response.
 type upstreamRequest struct {
 	from, to int
-	width    int // feed.width when the request was sent
+	conns    int // feed.conns when the request was sent
 	pieces   chan *[]byte
 	err      error // set before pieces is closed
 	taken    int
 }
 
-// waitingPieces returns how many pieces each request may buffer, given the number of concurrent feeds.
-func waitingPieces(feeds int64) int { return int(min(shortRequest, 4*shortRequest/max(feeds, 1))) }
+// bufferDepth returns how many pieces each request may buffer, given the number of concurrent feeds.
+func bufferDepth(feeds int64) int { return int(min(shortRequest, 4*shortRequest/max(feeds, 1))) }
 
 // start reads the pieces of r in a new goroutine, from body or, if body is empty, from a new upstream request.
 func (f *feed) start(r *upstreamRequest, body Body) {
-	r.pieces, r.width = make(chan *[]byte, f.depth), f.width
+	r.pieces, r.conns = make(chan *[]byte, f.depth), f.conns
 	f.running.Add(1)
 	f.requests = append(f.requests, r)
 	f.readers.Go(func() {
@@ -94,8 +94,8 @@ func (f *feed) read(r *upstreamRequest, body Body) error {
 		if err != nil {
 			return err
 		}
-		if int64(r.width) > f.widest.Load() {
-			f.widest.Store(int64(r.width))
+		if int64(r.conns) > f.peakConns.Load() {
+			f.peakConns.Store(int64(r.conns))
 		}
 		select {
 		case r.pieces <- buf:
@@ -152,8 +152,8 @@ func (f *feed) hasMore(at int) bool {
 	return at < f.to
 }
 
-// hasWaiting reports whether the next piece has arrived.
-func (f *feed) hasWaiting() bool { return len(f.requests) > 0 && len(f.requests[0].pieces) > 0 }
+// hasBuffered reports whether the next piece has arrived.
+func (f *feed) hasBuffered() bool { return len(f.requests) > 0 && len(f.requests[0].pieces) > 0 }
 
 // next waits for the next piece and returns it. The caller must recycle the buffer.
 func (f *feed) next(ctx context.Context) (*[]byte, error) {
@@ -168,8 +168,8 @@ func (f *feed) next(ctx context.Context) (*[]byte, error) {
 			if ok {
 				r.taken++
 				// Exclude connection setup time from the measurement.
-				if f.widest.Load() >= int64(f.width) {
-					f.width = f.pacer.noteTotal(f.arrived.Load(), time.Now())
+				if f.peakConns.Load() >= int64(f.conns) {
+					f.conns = f.tuner.recordTotal(f.arrived.Load(), time.Now())
 				}
 				return buf, nil
 			}
@@ -190,9 +190,9 @@ func (f *feed) next(ctx context.Context) (*[]byte, error) {
 func (f *feed) requestMore() {
 	for f.requested < f.to {
 		length := longRequest
-		if f.width > 1 {
+		if f.conns > 1 {
 			length = shortRequest
-		} else if f.pacer.settled {
+		} else if f.tuner.settled {
 			// Splitting gains nothing on one connection, and some registries scan from byte 0 for every range.
 			length = f.to - f.requested
 		}
@@ -215,15 +215,15 @@ func (f *feed) requestMore() {
 // hasFreeConnection reports whether one more request may be sent now.
 func (f *feed) hasFreeConnection() bool {
 	open := len(f.requests)
-	if f.width == 1 && open == 1 {
-		return f.unread() <= early
+	if f.conns == 1 && open == 1 {
+		return f.unread() <= lookaheadPieces
 	}
-	if f.width == 1 {
+	if f.conns == 1 {
 		return open == 0
 	}
 	// A finished request frees its connection, but its pieces stay buffered until earlier pieces are consumed.
-	hasMemory := open < f.width || f.buffered.Load() < f.budget/4
-	return hasMemory && f.running.Load() < int64(f.width)
+	hasMemory := open < f.conns || f.buffered.Load() < f.budget/4
+	return hasMemory && f.running.Load() < int64(f.conns)
 }
 
 // unread returns the number of requested pieces not yet consumed.
@@ -259,72 +259,73 @@ const (
 	minGain = 1.2
 )
 
-// A pacer finds the number of connections that saturates the link by doubling it while throughput improves. Connections
-// to a distant upstream take a second to ramp up, so in that case it goes straight to the maximum, unless the link may
-// be slow.
-type pacer struct {
-	distant bool
-	most    int
-	width   int // current number of connections
-	best    int // width with the highest throughput so far
-	rate    float64
-	settled bool
-	since   time.Time // when the measurement began; zero between measurements
-	before  int64     // total bytes at the start of the measurement
+// A connTuner finds the number of connections that saturates the link by doubling it while throughput improves.
+// Connections to a distant upstream take a second to ramp up, so in that case it goes straight to the maximum, unless
+// the link may be slow.
+type connTuner struct {
+	distant  bool
+	maxConns int
+	conns    int // current number of connections
+	best     int // width with the highest throughput so far
+	rate     float64
+	settled  bool
+	since    time.Time // when the measurement began; zero between measurements
+	before   int64     // total bytes at the start of the measurement
 }
 
-// newPacer returns a pacer that starts with one connection and tries up to most. The first response took responseTime.
-func newPacer(most int, responseTime time.Duration) pacer {
-	return pacer{distant: responseTime >= distantLatency, most: most, width: 1, best: 1, settled: most < 2}
+// newConnTuner returns a pacer that starts with one connection and tries up to most. The first response took
+// responseTime.
+func newConnTuner(limit int, responseTime time.Duration) connTuner {
+	return connTuner{distant: responseTime >= distantLatency, maxConns: limit, conns: 1, best: 1, settled: limit < 2}
 }
 
-// noteTotal records the total bytes received so far, including read-ahead, and returns how many connections to use from
-// now on. The result changes after each measurement until the fastest number is found.
-func (p *pacer) noteTotal(total int64, now time.Time) int {
+// recordTotal records the total bytes received so far, including read-ahead, and returns how many connections to use
+// from now on. The result changes after each measurement until the fastest number is found.
+func (p *connTuner) recordTotal(total int64, now time.Time) int {
 	if p.settled {
-		return p.width
+		return p.conns
 	}
 	if p.since.IsZero() {
 		p.since, p.before = now, total
-		return p.width
+		return p.conns
 	}
 	spent := now.Sub(p.since)
 	period := laterSample
-	if p.width == 1 {
+	if p.conns == 1 {
 		period = firstSample
 	}
 	if spent < period {
-		return p.width
+		return p.conns
 	}
 	p.compare(float64(total-p.before) / spent.Seconds())
 	p.since = time.Time{}
-	return p.width
+	return p.conns
 }
 
 // compare evaluates a measured rate in bytes per second. If throughput improved by minGain, it tries more connections,
 // up to p.most. Otherwise it settles on the best width so far.
-func (p *pacer) compare(rate float64) {
-	if p.width == 1 || rate >= minGain*p.rate {
-		p.rate, p.best = rate, p.width
-		if p.width < p.most {
-			p.width = min(2*p.width, p.most)
+func (p *connTuner) compare(rate float64) {
+	if p.conns == 1 || rate >= minGain*p.rate {
+		p.rate, p.best = rate, p.conns
+		if p.conns < p.maxConns {
+			p.conns = min(2*p.conns, p.maxConns)
 			if p.distant && rate >= fastConnection {
-				p.width = p.most
+				p.conns = p.maxConns
 			}
 			return
 		}
 	}
-	p.width, p.settled = p.best, true
+	p.conns, p.settled = p.best, true
 }
 
-// A speedometer measures download speed, starting at the first byte.
-type speedometer struct {
+// A rateMeter measures download speed, starting at the first byte.
+type rateMeter struct {
 	mu    sync.Mutex
 	first time.Time
 	bytes int64
 }
 
-func (m *speedometer) add(n int) {
+func (m *rateMeter) add(n int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.bytes == 0 {
@@ -334,7 +335,7 @@ func (m *speedometer) add(n int) {
 }
 
 // read returns the bytes received and the time since the first byte.
-func (m *speedometer) read() (bytes int64, took time.Duration) {
+func (m *rateMeter) read() (bytes int64, took time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.bytes == 0 {

@@ -8,18 +8,18 @@ import (
 // paced feeds a pacer from a link on which connections bring perConnection bytes a second each, and together at most
 // link, and gives the number of connections that it settles on.
 func paced(most int, perConnection, link float64) int {
-	p := newPacer(most, 0)
+	p := newConnTuner(most, 0)
 	now := time.Unix(0, 0)
 	for i := range int64(100_000) {
-		rate := min(float64(p.width)*perConnection, link)
+		rate := min(float64(p.conns)*perConnection, link)
 		const n = 1 << 20
 		now = now.Add(time.Duration(float64(n) / rate * float64(time.Second)))
-		p.noteTotal(i*n, now)
+		p.recordTotal(i*n, now)
 		if p.settled {
 			break
 		}
 	}
-	return p.width
+	return p.conns
 }
 
 func TestThePacerUsesTheConnectionsThatFillTheLink(t *testing.T) {

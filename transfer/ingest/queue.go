@@ -16,12 +16,12 @@ const (
 	bytesPerBlob = 1 << 20
 	// smallBlob is the maximum size of a blob that does not queue behind large blobs.
 	smallBlob = 1 << 20
-	// slowStart is how long a client waits for a blob's first piece before other downloads yield. They pause for at
-	// most maxYield per piece.
-	slowStart, maxYield = 500 * time.Millisecond, time.Second
+	// slowFirstPiece is how long a client waits for a blob's first piece before other downloads yield. They pause for
+	// at most maxYield per piece.
+	slowFirstPiece, maxYield = 500 * time.Millisecond, time.Second
 	// A download that takes longer than slowPiece per piece needs more bandwidth, so prefetches yield to it. They pause
-	// for at most maxAheadPause per piece, because upstreams close connections that go unread for a minute.
-	slowPiece, maxAheadPause = 2 * time.Second, 20 * time.Second
+	// for at most maxPrefetchPause per piece, because upstreams close connections that go unread for a minute.
+	slowPiece, maxPrefetchPause = 2 * time.Second, 20 * time.Second
 )
 
 // A readQueue limits concurrent upstream downloads. Blobs that a client is waiting for have priority over prefetches;
@@ -31,10 +31,10 @@ const (
 // All blobs of an upstream share its bandwidth. While a client waits for the first piece of one blob, the others yield
 // to it. For as long as that blob is slow, prefetches keep yielding.
 type readQueue struct {
-	most        int // maximum concurrent downloads
-	ahead       int // maximum concurrent prefetches
-	perUpstream int
-	spare       int // extra slots for upstreams with no active download
+	maxRunning    int // maximum concurrent downloads
+	maxPrefetches int // maximum concurrent prefetches
+	perUpstream   int
+	spare         int // extra slots for upstreams with no active download
 
 	mu      sync.Mutex
 	running []*queueSlot
@@ -43,20 +43,20 @@ type readQueue struct {
 
 // A queueSlot represents a running or queued download.
 type queueSlot struct {
-	upstream string
-	wanted   *atomic.Bool  // a client waits for the blob
-	ready    chan struct{} // closed when the blob may be read
-	small    bool          // the blob has at most smallBlob bytes
-	resting  bool          // paused after status 429
-	since    time.Time     // time of admission or of the latest piece
-	started  bool          // its first piece has arrived
-	slow     bool          // its last piece took longer than slowPiece
+	upstream  string
+	wanted    *atomic.Bool  // a client waits for the blob
+	ready     chan struct{} // closed when the blob may be read
+	small     bool          // the blob has at most smallBlob bytes
+	throttled bool          // paused after status 429
+	since     time.Time     // time of admission or of the latest piece
+	started   bool          // its first piece has arrived
+	slow      bool          // its last piece took longer than slowPiece
 }
 
 // newReadQueue returns a queue with as many slots as budget bytes of memory allow.
 func newReadQueue(budget int64) *readQueue {
-	most := max(4, int(budget/bytesPerBlob))
-	return &readQueue{most: most, ahead: max(2, most/8), perUpstream: most - most/4, spare: most / 2}
+	limit := max(4, int(budget/bytesPerBlob))
+	return &readQueue{maxRunning: limit, maxPrefetches: max(2, limit/8), perUpstream: limit - limit/4, spare: limit / 2}
 }
 
 // enqueue queues a download and returns its slot; see queueSlot for the parameters. The caller must call await and then
@@ -92,18 +92,18 @@ func (q *readQueue) leave(s *queueSlot) {
 	q.admit()
 }
 
-// setResting records whether a blob's read is paused, which frees its slot for another blob. s may be nil.
-func (q *readQueue) setResting(s *queueSlot, resting bool) {
+// setThrottled records whether a blob's read is paused, which frees its slot for another blob. s may be nil.
+func (q *readQueue) setThrottled(s *queueSlot, throttled bool) {
 	if s == nil {
 		return
 	}
 	q.mu.Lock()
-	s.resting = resting
+	s.throttled = throttled
 	q.mu.Unlock()
 	q.admit()
 }
 
-func (q *readQueue) notePiece(s *queueSlot) {
+func (q *readQueue) recordPiece(s *queueSlot) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	s.started, s.slow, s.since = true, time.Since(s.since) > slowPiece, time.Now()
@@ -126,13 +126,13 @@ func (q *readQueue) pauseFor(s *queueSlot) (pause time.Duration) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for _, r := range q.running {
-		if r == s || r.upstream != s.upstream || !r.wanted.Load() || r.resting {
+		if r == s || r.upstream != s.upstream || !r.wanted.Load() || r.throttled {
 			continue
 		}
-		startsSlowly := !r.started && time.Since(r.since) > slowStart
+		startsSlowly := !r.started && time.Since(r.since) > slowFirstPiece
 		isSlow := startsSlowly || r.slow || time.Since(r.since) > slowPiece
 		if isSlow && !s.wanted.Load() {
-			return maxAheadPause
+			return maxPrefetchPause
 		}
 		if startsSlowly && s.started {
 			pause = maxYield
@@ -163,13 +163,13 @@ func (q *readQueue) admit() {
 // not apply if wanted is true, meaning that a client is waiting. Small and large blobs are counted separately. The
 // caller holds mu.
 func (q *readQueue) hasSlotFor(s *queueSlot, wanted bool) bool {
-	all, same, ahead, resting := 0, 0, 0, 0
+	all, same, prefetches, throttled := 0, 0, 0, 0
 	for _, r := range q.running {
 		if r.small != s.small {
 			continue
 		}
-		if r.resting && resting < q.most { // paused downloads still use memory
-			resting++
+		if r.throttled && throttled < q.maxRunning { // paused downloads still use memory
+			throttled++
 			continue
 		}
 		all++
@@ -177,15 +177,15 @@ func (q *readQueue) hasSlotFor(s *queueSlot, wanted bool) bool {
 			same++
 		}
 		if !r.wanted.Load() {
-			ahead++
+			prefetches++
 		}
 	}
-	most := q.most
+	limit := q.maxRunning
 	if same == 0 {
-		most += q.spare
+		limit += q.spare
 	}
-	if all >= most || same >= q.perUpstream {
+	if all >= limit || same >= q.perUpstream {
 		return false
 	}
-	return wanted || ahead < q.ahead
+	return wanted || prefetches < q.maxPrefetches
 }

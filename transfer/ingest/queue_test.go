@@ -139,13 +139,13 @@ func TestABlobThatWaitsForItsReadersTakesNoSlot(t *testing.T) {
 			in = append(in, enqueue(t.Context(), p, "a", true))
 		}
 		next, other := enqueue(t.Context(), p, "a", true), enqueue(t.Context(), p, "a", true)
-		p.setResting(in[0].slot, true)
+		p.setThrottled(in[0].slot, true)
 		synctest.Wait()
 		if !next.in || other.in {
 			t.Errorf("beside a blob that waits for its readers one is read %v, two %v; want true, false",
 				next.in, other.in)
 		}
-		p.setResting(in[0].slot, false)
+		p.setThrottled(in[0].slot, false)
 		in[1].leave()
 		synctest.Wait()
 		if other.in {
@@ -173,8 +173,8 @@ func TestBlobsGiveWayToOneWhoseClientWaitsForItsFirstPiece(t *testing.T) {
 		p := newReadQueue(16 * bytesPerBlob)
 		running, ahead, other := enqueue(t.Context(), p, "a", true), enqueue(t.Context(), p, "a",
 			false), enqueue(t.Context(), p, "b", true)
-		p.notePiece(running.slot)
-		p.notePiece(other.slot)
+		p.recordPiece(running.slot)
+		p.recordPiece(other.slot)
 		starting := enqueue(t.Context(), p, "a", true)
 		took := func(b *queuedBlob) time.Duration {
 			start := time.Now()
@@ -186,23 +186,23 @@ func TestBlobsGiveWayToOneWhoseClientWaitsForItsFirstPiece(t *testing.T) {
 		if d := took(running); d != 0 {
 			t.Errorf("a blob gives way for %v to one that has just begun; want not at all", d)
 		}
-		time.Sleep(2 * slowStart)
+		time.Sleep(2 * slowFirstPiece)
 		if a, b, c, d := took(running), took(ahead), took(other), took(starting); a != maxYield ||
-			b != maxAheadPause || c != 0 || d != 0 {
+			b != maxPrefetchPause || c != 0 || d != 0 {
 			t.Errorf("a started blob, one ahead, one of another upstream and the waiting one give way for %v, %v, "+
-				"%v, %v; want %v, %v, then 0", a, b, c, d, maxYield, maxAheadPause)
+				"%v, %v; want %v, %v, then 0", a, b, c, d, maxYield, maxPrefetchPause)
 		}
-		p.notePiece(starting.slot)
+		p.recordPiece(starting.slot)
 		if d := took(running); d != 0 {
 			t.Errorf("a blob gives way for %v after the other has started; want not at all", d)
 		}
 		p.leave(running.slot)
-		if d := took(ahead); d != maxAheadPause {
+		if d := took(ahead); d != maxPrefetchPause {
 			t.Errorf("a blob that is fetched ahead gives way for %v after a slow piece of a client; want %v",
-				d, maxAheadPause)
+				d, maxPrefetchPause)
 		}
-		p.notePiece(starting.slot)
-		p.notePiece(starting.slot)
+		p.recordPiece(starting.slot)
+		p.recordPiece(starting.slot)
 		if d := took(ahead); d != 0 {
 			t.Errorf("a blob that is fetched ahead gives way for %v after a fast piece of a client; want not at all", d)
 		}

@@ -53,7 +53,7 @@ type Reader struct {
 	local     Blob
 	demand    Demand
 	gaps      chan struct{} // see CheckGaps
-	speed     speedometer
+	speed     rateMeter
 	stored    atomic.Int64 // bytes
 
 	isTrial      atomic.Bool
@@ -61,7 +61,7 @@ type Reader struct {
 
 	slot             *queueSlot  // held while pieces are read
 	sizeFromManifest bool        // the list uses the manifest's size because the upstream reported none
-	sizeIsProven     atomic.Bool // the list's size has been verified against the digest
+	sizeVerified     atomic.Bool // the list's size has been verified against the digest
 }
 
 // NewReader returns a Reader for blob d. Call Run to start it.
@@ -119,7 +119,7 @@ func (r *Reader) fillGaps(ctx context.Context) error {
 		if ok {
 			if err := r.readPieces(ctx, from, to); err != nil {
 				if x := r.local.Exchange(); x != nil && r.sizeFromManifest && ctx.Err() == nil {
-					_ = r.proveSize(ctx, x.List) // the manifest may be wrong
+					_ = r.verifySize(ctx, x.List) // the manifest may be wrong
 				}
 				return err
 			}
@@ -181,11 +181,11 @@ func (r *Reader) readPieces(ctx context.Context, from, to int) error {
 // The response creates the piece list if there is none. It returns nil without an error when there is nothing left to
 // read. The caller closes the feed.
 func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
-	most := max(1, r.upstreams.connections(r.demand.Access().Repository))
+	limit := max(1, r.upstreams.connections(r.demand.Access().Repository))
 	if r.isTrial.Load() {
-		most = 1
+		limit = 1
 	}
-	to, part := r.firstRequest(from, to, most)
+	to, part := r.firstRequest(from, to, limit)
 	if to == from {
 		return nil, nil //nolint:nilnil // there is nothing to read
 	}
@@ -202,14 +202,14 @@ func (r *Reader) openFeed(ctx context.Context, from, to int) (*feed, error) {
 	}
 	f := &feed{
 		Upstreams: r.upstreams, x: x, open: r.request, speed: &r.speed,
-		to: to, ctx: ctx, cancel: cancel, width: 1, firstStored: make(chan struct{}),
+		to: to, ctx: ctx, cancel: cancel, conns: 1, firstStored: make(chan struct{}),
 	}
-	f.depth = waitingPieces(r.upstreams.feeds.Add(1))
+	f.depth = bufferDepth(r.upstreams.feeds.Add(1))
 	if f.depth < shortRequest || body.Skip > 0 {
 		// Concurrent downloads already saturate the link. Without range support, every request would start at byte 0.
-		most = 1
+		limit = 1
 	}
-	f.pacer = newPacer(most, time.Since(sent))
+	f.tuner = newConnTuner(limit, time.Since(sent))
 	end := to
 	if body.End >= 0 && body.End < x.List.Size() {
 		end = int(body.End / x.List.PieceSize())
@@ -236,8 +236,8 @@ func (r *Reader) firstRequest(from, to, connections int) (end int, part Range) {
 	off, _ := x.List.Bounds(from)
 	part = exactRange(off, -1)
 	if end < x.List.Count() {
-		behind, _ := x.List.Bounds(end)
-		part = exactRange(off, behind-off)
+		endOff, _ := x.List.Bounds(end)
+		part = exactRange(off, endOff-off)
 	}
 	if end-from >= 2*longRequest && connections > 1 {
 		part.Length = longRequest * x.List.PieceSize()
@@ -277,7 +277,7 @@ func (r *Reader) useFeed(ctx context.Context, f *feed, w *pieceWriter) error {
 		}
 		w.start(buf)
 		// Continuing costs the memory of one more piece, and saves time only if that piece has already arrived.
-		if i == 0 || !f.hasWaiting() {
+		if i == 0 || !f.hasBuffered() {
 			if err := w.wait(); err != nil {
 				return err
 			}
@@ -306,7 +306,7 @@ func (w *pieceWriter) start(buf *[]byte) {
 		}
 		w.stored.Add(int64(len(*buf)))
 		w.x.ListGrew()
-		w.upstreams.queue.notePiece(w.slot)
+		w.upstreams.queue.recordPiece(w.slot)
 		w.next++
 		return nil
 	})
@@ -347,16 +347,16 @@ func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 		list = x.List
 	}
 	body, err := r.upstreams.open(ctx, blob, part)
-	if oci.IsMismatch(err) && list != nil && !r.sizeIsProven.Load() {
-		return Body{}, errors.Join(err, r.proveSize(ctx, list))
+	if oci.IsMismatch(err) && list != nil && !r.sizeVerified.Load() {
+		return Body{}, errors.Join(err, r.verifySize(ctx, list))
 	}
 	if err != nil {
 		return Body{}, err
 	}
 	r.demand.Confirm(blob.access.Repository)
-	if r.isDoubtful(list, body.Size) {
+	if r.needsSizeCheck(list, body.Size) {
 		_ = body.Close() // the upstream may allow only one connection
-		if err := r.proveSize(ctx, list); err != nil {
+		if err := r.verifySize(ctx, list); err != nil {
 			return Body{}, err
 		}
 		return r.request(ctx, part)
@@ -369,7 +369,7 @@ func (r *Reader) request(ctx context.Context, part Range) (Body, error) {
 	err = r.issueList(body.Size)
 	if err == nil && chans.IsClosed(r.local.Whole()) {
 		// Another writer stored the blob in the meantime.
-		err = fmt.Errorf("read %s: %w", r.digest, blobstore.ErrWhole)
+		err = fmt.Errorf("read %s: %w", r.digest, blobstore.ErrAlreadyComplete)
 	}
 	if err != nil {
 		_ = body.Close()

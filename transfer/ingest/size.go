@@ -14,11 +14,11 @@ import (
 // maxMeasured is the capacity of the measured-size cache.
 const maxMeasured = 4096
 
-// isDoubtful reports whether the blob's size must be measured before the blob is read: the sizes from the upstream, the
-// manifest and list disagree, or none of them is usable. announced is the upstream's size, negative for none. list may
-// be nil.
-func (r *Reader) isDoubtful(list *piece.List, announced int64) bool {
-	if r.sizeIsProven.Load() {
+// needsSizeCheck reports whether the blob's size must be measured before the blob is read: the sizes from the upstream,
+// the manifest and list disagree, or none of them is usable. announced is the upstream's size, negative for none. list
+// may be nil.
+func (r *Reader) needsSizeCheck(list *piece.List, announced int64) bool {
+	if r.sizeVerified.Load() {
 		return false
 	}
 	inManifest := r.demand.ManifestSize()
@@ -36,9 +36,9 @@ func (r *Reader) isDoubtful(list *piece.List, announced int64) bool {
 	return inManifest > 0 && inManifest != announced
 }
 
-// proveSize measures the blob and refutes list if its size differs. If list is nil, it creates a list with the measured
-// size.
-func (r *Reader) proveSize(ctx context.Context, list *piece.List) error {
+// verifySize measures the blob and refutes list if its size differs. If list is nil, it creates a list with the
+// measured size.
+func (r *Reader) verifySize(ctx context.Context, list *piece.List) error {
 	size, err := r.upstreams.measure(ctx, r.blob(), r.demand.ManifestSize())
 	if err != nil {
 		return err
@@ -48,7 +48,7 @@ func (r *Reader) proveSize(ctx context.Context, list *piece.List) error {
 		return fmt.Errorf("blob %s is %d bytes long, but its transfer metadata specifies %d bytes: %w",
 			r.digest, size, list.Size(), &oci.MismatchError{Digest: r.digest, Piece: -1})
 	}
-	r.sizeIsProven.Store(true)
+	r.sizeVerified.Store(true)
 	if list != nil {
 		return nil
 	}

@@ -33,10 +33,10 @@ func exactRange(off, n int64) Range { return Range{Offset: off, Length: n, Total
 
 // A Flow describes the downloads of one node from one upstream.
 type Flow struct {
-	Bytes    int64         // received since the node started
-	Limited  bool          // currently throttled by a configured rate limit or status 429
-	Patience time.Duration // how long downloads may be stalled or slow before the successor tries the upstream
-	Silence  time.Duration // how long the upstream has been unresponsive
+	Bytes           int64         // received since the node started
+	Limited         bool          // currently throttled by a configured rate limit or status 429
+	HedgeDelay      time.Duration // how long downloads may be stalled or slow before the successor tries the upstream
+	UnresponsiveFor time.Duration // how long the upstream has been unresponsive
 }
 
 // An Access is a repository together with the credential for reading a blob from it.

@@ -23,9 +23,9 @@ const (
 	// maxThrottled is how long a download is retried after status 429 while no other download from its upstream makes
 	// progress on this node.
 	maxThrottled = 45 * time.Second
-	// retryWanted is the delay after status 429 if a client is waiting. Prefetches use the longer retryAhead so that
-	// clients get the upstream's next free connection.
-	retryWanted, retryAhead = 500 * time.Millisecond, 10 * time.Second
+	// clientRetryDelay is the delay after status 429 if a client is waiting. Prefetches use the longer
+	// prefetchRetryDelay so that clients get the upstream's next free connection.
+	clientRetryDelay, prefetchRetryDelay = 500 * time.Millisecond, 10 * time.Second
 )
 
 // An OpenFunc is like Upstream.Blob, for n bytes from off.
@@ -64,7 +64,7 @@ func New(budget int64, parts Parts, log *slog.Logger) *Upstreams {
 	return &Upstreams{
 		budget: budget, upstream: parts.Upstream, connections: parts.Connections, proxy: parts.Proxy,
 		buffers: parts.Buffers, traffic: parts.Traffic, log: log,
-		queue: newReadQueue(budget), measured: lru.New[oci.Digest, int64](maxMeasured, timing.Distrust),
+		queue: newReadQueue(budget), measured: lru.New[oci.Digest, int64](maxMeasured, timing.BanDuration),
 	}
 }
 
@@ -115,14 +115,14 @@ func (u *Upstreams) open(ctx context.Context, blob upstreamBlob, part Range) (Bo
 	}
 	defer meter.Open(maxThrottled + maxRetryAfter)()
 	defer u.meters.Follow(meter, r.Repository.Upstream)()
-	u.queue.setResting(blob.slot, true) // otherwise other blobs would yield to it, and keep their connections
-	defer u.queue.setResting(blob.slot, false)
+	u.queue.setThrottled(blob.slot, true) // otherwise other blobs would yield to it, and keep their connections
+	defer u.queue.setThrottled(blob.slot, false)
 	for ok {
-		isStuck := time.Since(start) > maxThrottled && time.Since(meter.Report().Moved) > maxThrottled
+		isStuck := time.Since(start) > maxThrottled && time.Since(meter.Report().LastProgress) > maxThrottled
 		if isStuck || time.Since(start) > timing.Prefetch {
 			break
 		}
-		if err := pauseThrottled(ctx, blob.slot, retryAfter); err != nil {
+		if err := awaitRetry(ctx, blob.slot, retryAfter); err != nil {
 			return Body{}, err
 		}
 		body, err = u.upstream.Blob(ctx, r, d, part)
@@ -140,14 +140,14 @@ func mayRetry(err error) (time.Duration, bool) {
 	return limit.RetryAfter, limit.RetryAfter <= maxRetryAfter
 }
 
-// pauseThrottled blocks until a blob may be requested again after status 429. slot may be nil.
-func pauseThrottled(ctx context.Context, slot *queueSlot, retryAfter time.Duration) error {
+// awaitRetry blocks until a blob may be requested again after status 429. slot may be nil.
+func awaitRetry(ctx context.Context, slot *queueSlot, retryAfter time.Duration) error {
 	start := time.Now()
-	for pause := max(retryAfter, retryWanted); ; pause = retryWanted {
+	for pause := max(retryAfter, clientRetryDelay); ; pause = clientRetryDelay {
 		if err := sleep.For(ctx, pause); err != nil {
 			return err
 		}
-		if slot == nil || slot.wanted.Load() || time.Since(start) >= retryAhead {
+		if slot == nil || slot.wanted.Load() || time.Since(start) >= prefetchRetryDelay {
 			return nil
 		}
 	}

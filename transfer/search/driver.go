@@ -93,7 +93,7 @@ type result struct {
 
 func (d *driver) launch(ctx context.Context, c call) {
 	if c.attempt.Trial == nil {
-		progress.From(ctx).Note() // a failover extends the client's timeout
+		progress.From(ctx).Record() // a failover extends the client's timeout
 	}
 	run := d.callRemote
 	if c.node == d.Self {
@@ -145,8 +145,8 @@ func (d *driver) callRemote(ctx context.Context, c call) error {
 
 // watch wakes the search whenever the peer is unresponsive.
 func (d *driver) watch(ctx context.Context, peer member.Member) {
-	for d.Prober.AwaitSilence(ctx, peer) {
+	for d.Prober.AwaitUnresponsive(ctx, peer) {
 		chans.Notify(d.statusChanged)
-		_ = sleep.For(ctx, timing.MinPatience)
+		_ = sleep.For(ctx, timing.MinHedgeDelay)
 	}
 }

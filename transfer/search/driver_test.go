@@ -32,7 +32,7 @@ type driverTest struct {
 
 func (d *driverTest) Reachable(context.Context, member.Member) bool { return !d.unreachable }
 
-func (d *driverTest) AwaitSilence(ctx context.Context, m member.Member) bool {
+func (d *driverTest) AwaitUnresponsive(ctx context.Context, m member.Member) bool {
 	return sleep.For(ctx, time.Second) == nil && d.farm.Status(m.ID) == Unresponsive
 }
 
@@ -109,7 +109,7 @@ func TestRun(t *testing.T) {
 			d.farm.order, d.req.Delays, d.latency = "a self", delays, 10*time.Second
 			start := time.Now()
 			d.check("a local", nil)
-			if got := d.meter.Report().Moved; !got.Equal(start) {
+			if got := d.meter.Report().LastProgress; !got.Equal(start) {
 				d.t.Errorf("last progress at %v; want %v", got, start)
 			}
 		},

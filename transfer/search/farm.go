@@ -40,6 +40,6 @@ const (
 type Prober interface {
 	// Reachable reports whether the peer responds to a ping.
 	Reachable(ctx context.Context, m member.Member) bool
-	// AwaitSilence blocks until the peer stops responding. It returns false if ctx is cancelled first.
-	AwaitSilence(ctx context.Context, m member.Member) bool
+	// AwaitUnresponsive blocks until the peer stops responding. It returns false if ctx is cancelled first.
+	AwaitUnresponsive(ctx context.Context, m member.Member) bool
 }

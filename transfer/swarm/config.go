@@ -20,21 +20,21 @@ type Config struct {
 	// from the start, so without a limit nodes would fetch the same pieces and have nothing to exchange. The default is
 	// 2.
 	WantedOutstanding int
-	// HaveEvery is the maximum delay before announcing a new piece. Rare pieces are announced immediately. The default
-	// is 5 ms.
-	HaveEvery time.Duration
+	// HaveInterval is the maximum delay before announcing a new piece. Rare pieces are announced immediately. The
+	// default is 5 ms.
+	HaveInterval time.Duration
 	// BusyRetry is the initial backoff for a busy peer that did not specify a retry delay. The default is 2 ms.
 	BusyRetry time.Duration
 	// StallAfter is how long a node may receive nothing before it is considered starving. A request is never cancelled
 	// just for being slow. Once it is overdue, it is also sent to a second neighbour. The default is 2 s.
 	StallAfter time.Duration
-	// Patience is how long a node waits for other neighbours before requesting a piece from a seeding peer. On a slow
-	// link, a piece scattered to another node can take this long to arrive, and asking sooner would waste the seeder's
-	// bandwidth on duplicates. The default is 1 s.
-	Patience time.Duration
-	// FewPeers is the neighbour count below which a node requests more. When upload capacity is scarce, nodes with
+	// SeederDelay is how long a node waits for other neighbours before requesting a piece from a seeding peer. On a
+	// slow link, a piece scattered to another node can take this long to arrive, and asking sooner would waste the
+	// seeder's bandwidth on duplicates. The default is 1 s.
+	SeederDelay time.Duration
+	// MinPeers is the neighbour count below which a node requests more. When upload capacity is scarce, nodes with
 	// fewer neighbours get a smaller share. The default is NeighboursFor(Pieces).
-	FewPeers int
+	MinPeers int
 }
 
 // NeighboursFor returns how many neighbours a node wants for a blob with this number of pieces. Each neighbour costs a
@@ -44,9 +44,9 @@ func NeighboursFor(pieces int) int { return min(max(3, pieces/2), 24) }
 // Default returns the default configuration for a blob with this number of pieces.
 func Default(pieces int) Config {
 	return Config{
-		Pieces: pieces, Outstanding: 8, WantedOutstanding: 2, HaveEvery: 5 * time.Millisecond,
+		Pieces: pieces, Outstanding: 8, WantedOutstanding: 2, HaveInterval: 5 * time.Millisecond,
 		BusyRetry: 2 * time.Millisecond, StallAfter: 2 * time.Second,
-		Patience: time.Second, FewPeers: NeighboursFor(pieces),
+		SeederDelay: time.Second, MinPeers: NeighboursFor(pieces),
 	}
 }
 
@@ -61,12 +61,12 @@ func (c Config) Validate() error {
 	positive("Pieces", int64(c.Pieces))
 	positive("Outstanding", int64(c.Outstanding))
 	positive("WantedOutstanding", int64(c.WantedOutstanding))
-	positive("HaveEvery", int64(c.HaveEvery))
+	positive("HaveInterval", int64(c.HaveInterval))
 	positive("BusyRetry", int64(c.BusyRetry))
 	positive("StallAfter", int64(c.StallAfter))
-	positive("Patience", int64(c.Patience))
-	if c.FewPeers < 0 {
-		bad = append(bad, fmt.Errorf("FewPeers is %d, but must not be negative", c.FewPeers))
+	positive("SeederDelay", int64(c.SeederDelay))
+	if c.MinPeers < 0 {
+		bad = append(bad, fmt.Errorf("MinPeers is %d, but must not be negative", c.MinPeers))
 	}
 	return errors.Join(bad...)
 }

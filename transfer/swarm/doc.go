@@ -8,7 +8,7 @@
 //     neighbours.
 //   - Uploads shares a node's upload slots between the peers that request pieces.
 //   - Seeder scatters the pieces that only one node has to different peers, each piece once before any piece twice.
-//   - Register is the owner's list of members: it gives them neighbours, and knows which pieces no member has.
+//   - Roster is the owner's list of members: it gives them neighbours, and knows which pieces no member has.
 //   - Tree delegates the nodes of a large swarm to those that have registered before.
 //
 // Pieces are requested rarest first. They are bucketed by the number of neighbours that have them, and each piece's

@@ -12,8 +12,8 @@ import (
 type PeerInfo struct {
 	// OtherZone marks a peer in another zone. It loses ties against other peers, and never gets a duplicate request.
 	OtherZone bool
-	// Seeding marks a peer that has not yet sent each of its pieces once. It is used only after waiting Config.Patience
-	// for other neighbours.
+	// Seeding marks a peer that has not yet sent each of its pieces once. It is used only after waiting
+	// Config.SeederDelay for other neighbours.
 	Seeding bool
 }
 
@@ -53,23 +53,23 @@ type Fetcher struct {
 	order       *order        // requestable pieces, by rarity
 
 	// Each neighbour occupies a slot. Sets of neighbours are bitmasks indexed by slot.
-	slots    [MaxNeighbours]neighbour
-	slotOf   map[Peer]int8
-	present  uint64   // slots in use
-	seeding  uint64   // neighbours with PeerInfo.Seeding set
-	impaired uint64   // neighbours that are known to be slow
-	stalled  uint64   // neighbours that have sent nothing since MarkStalled
-	useless  uint64   // neighbours with no requestable pieces
-	holders  []uint64 // neighbours that have each piece
-	blocked  map[Peer]struct{}
+	slots         [MaxNeighbours]neighbour
+	slotOf        map[Peer]int8
+	present       uint64   // slots in use
+	seeding       uint64   // neighbours with PeerInfo.Seeding set
+	impaired      uint64   // neighbours that are known to be slow
+	stalled       uint64   // neighbours that have sent nothing since MarkStalled
+	uninteresting uint64   // neighbours with no requestable pieces
+	holders       []uint64 // neighbours that have each piece
+	blocked       map[Peer]struct{}
 
 	pending     pending
-	usual       estimate      // time from request to arrival
+	pieceTime   estimate      // time from request to arrival
 	idleSince   time.Duration // when the fetcher ran out of pieces to request despite spare capacity, or never
 	lastArrival time.Duration
 	slack       time.Duration // see SetSlack
 	search      search
-	news        news
+	haves       haveQueue
 	requests    []Request // result of Next
 	cancel      []Request // result of Cancels
 }
@@ -89,9 +89,9 @@ func NewFetcher(cfg Config, has *piece.Bitmap, rng *rand.Rand) *Fetcher {
 	}
 	f := &Fetcher{
 		cfg: cfg, rng: rng,
-		holders: make([]uint64, cfg.Pieces), pending: pending{ways: make([]uint8, cfg.Pieces)},
+		holders: make([]uint64, cfg.Pieces), pending: pending{perPiece: make([]uint8, cfg.Pieces)},
 		order: newOrder(cfg.Pieces), slotOf: map[Peer]int8{}, blocked: map[Peer]struct{}{},
-		news: news{due: never}, idleSince: never, wantedSince: never,
+		haves: haveQueue{due: never}, idleSince: never, wantedSince: never,
 	}
 	if has == nil {
 		f.has = piece.NewBitmap(cfg.Pieces)
@@ -112,8 +112,8 @@ func (f *Fetcher) SetKnown(n int) {
 }
 
 // SetWanted records that the local client is waiting for the pieces in [from, to), which are then requested first and
-// in order. If only a seeding peer has the first piece, it is requested from that peer after Config.Patience. An empty
-// range means that the client is not waiting.
+// in order. If only a seeding peer has the first piece, it is requested from that peer after Config.SeederDelay. An
+// empty range means that the client is not waiting.
 func (f *Fetcher) SetWanted(from, to int) {
 	if from != f.wanted.from {
 		f.wantedSince = never // Next sets it
@@ -147,7 +147,7 @@ func (f *Fetcher) HasCandidates() bool { return f.order.count > 0 }
 // piece counts as outstanding and is not requested until it is overdue. If it is already stored or in flight, Expect
 // does nothing and returns false.
 func (f *Fetcher) Expect(piece int, now time.Duration) bool {
-	if f.has.Has(piece) || f.pending.ways[piece] > 0 {
+	if f.has.Has(piece) || f.pending.perPiece[piece] > 0 {
 		return false
 	}
 	f.addPending(pendingPiece{piece: int32(piece), slot: notRequested, sent: now, touched: now})
@@ -215,13 +215,13 @@ func (f *Fetcher) store(piece int32, slot int8, now time.Duration) bool {
 // p also removes its holders from f.useless.
 func (f *Fetcher) updateOrder(p int32) {
 	i := int(p)
-	may := i < f.known && f.pending.ways[p] == 0 && f.holders[p] != 0 && !f.has.Has(i)
+	requestable := i < f.known && f.pending.perPiece[p] == 0 && f.holders[p] != 0 && !f.has.Has(i)
 	switch {
-	case may && f.order.has(p):
+	case requestable && f.order.has(p):
 		f.order.move(p, bits.OnesCount64(f.holders[p]))
-	case may:
+	case requestable:
 		f.order.add(p, bits.OnesCount64(f.holders[p]))
-		f.useless &^= f.holders[p]
+		f.uninteresting &^= f.holders[p]
 	case f.order.has(p):
 		f.order.remove(p)
 	}

@@ -283,7 +283,7 @@ func TestAClientThatWaitsLongIsServedByASeedingPeer(t *testing.T) {
 		}
 	}
 	at, ok := f.NextWake(0)
-	patience := swarm.Default(64).Patience
+	patience := swarm.Default(64).SeederDelay
 	if !ok || at > patience {
 		t.Fatalf("NextWake = %v; want when patience ends, after %v", at, patience)
 	}

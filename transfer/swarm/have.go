@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// fewHave is the rarity threshold: a piece held by at most this many neighbours is announced immediately.
-const fewHave = 2
+// rareThreshold is the rarity threshold: a piece held by at most this many neighbours is announced immediately.
+const rareThreshold = 2
 
 // A Batch announces new pieces to one neighbour.
 type Batch struct {
@@ -14,8 +14,8 @@ type Batch struct {
 	Pieces []uint32
 }
 
-// news holds the new pieces that this node still has to announce to its neighbours.
-type news struct {
+// haveQueue holds the new pieces that this node still has to announce to its neighbours.
+type haveQueue struct {
 	// log lists pieces in arrival order. neighbour.announced is an offset into it.
 	log     []int32
 	due     time.Duration // when the next batches are sent
@@ -25,30 +25,30 @@ type news struct {
 
 // announce queues a piece for the next batches. A rare piece makes them due immediately.
 func (f *Fetcher) announce(piece int32, now time.Duration) {
-	f.news.log = append(f.news.log, piece)
-	wait := f.cfg.HaveEvery
-	if bits.OnesCount64(f.holders[piece]) <= fewHave {
+	f.haves.log = append(f.haves.log, piece)
+	wait := f.cfg.HaveInterval
+	if bits.OnesCount64(f.holders[piece]) <= rareThreshold {
 		wait = 0
 	}
-	f.news.due = min(f.news.due, now+wait)
+	f.haves.due = min(f.haves.due, now+wait)
 }
 
 // Haves returns a batch of new pieces for each neighbour and marks them as announced, omitting pieces that the
 // neighbour has. It returns nil if no announcements are due. The result is valid until the next method call.
 func (f *Fetcher) Haves(now time.Duration) []Batch {
-	f.news.batches, f.news.buffer = f.news.batches[:0], f.news.buffer[:0]
-	if now < f.news.due {
+	f.haves.batches, f.haves.buffer = f.haves.batches[:0], f.haves.buffer[:0]
+	if now < f.haves.due {
 		return nil
 	}
-	f.news.due = never
+	f.haves.due = never
 	for m := f.present; m != 0; m &= m - 1 {
 		s := int8(bits.TrailingZeros64(m))
-		if from := len(f.news.buffer); f.collectNews(s) {
-			f.news.batches = append(f.news.batches,
-				Batch{f.slots[s].id, f.news.buffer[from:len(f.news.buffer):len(f.news.buffer)]})
+		if from := len(f.haves.buffer); f.collectHaves(s) {
+			f.haves.batches = append(f.haves.batches,
+				Batch{f.slots[s].id, f.haves.buffer[from:len(f.haves.buffer):len(f.haves.buffer)]})
 		}
 	}
-	return f.news.batches
+	return f.haves.batches
 }
 
 // TakeHaves returns the unannounced pieces that p lacks and marks them as announced, so that the driver can piggyback
@@ -56,23 +56,23 @@ func (f *Fetcher) Haves(now time.Duration) []Batch {
 // method call.
 func (f *Fetcher) TakeHaves(p Peer) []uint32 {
 	s, ok := f.slotOf[p]
-	f.news.buffer = f.news.buffer[:0]
-	if !ok || !f.collectNews(s) {
+	f.haves.buffer = f.haves.buffer[:0]
+	if !ok || !f.collectHaves(s) {
 		return nil
 	}
-	return f.news.buffer
+	return f.haves.buffer
 }
 
-// collectNews appends the unannounced pieces that the neighbour in slot s lacks to f.news.buffer and marks them as
+// collectHaves appends the unannounced pieces that the neighbour in slot s lacks to f.news.buffer and marks them as
 // announced. It reports whether there were any.
-func (f *Fetcher) collectNews(s int8) bool {
+func (f *Fetcher) collectHaves(s int8) bool {
 	n := &f.slots[s]
-	before := len(f.news.buffer)
-	for _, piece := range f.news.log[n.announced:] {
+	before := len(f.haves.buffer)
+	for _, piece := range f.haves.log[n.announced:] {
 		if f.holders[piece]>>s&1 == 0 {
-			f.news.buffer = append(f.news.buffer, uint32(piece))
+			f.haves.buffer = append(f.haves.buffer, uint32(piece))
 		}
 	}
-	n.announced = len(f.news.log)
-	return len(f.news.buffer) > before
+	n.announced = len(f.haves.log)
+	return len(f.haves.buffer) > before
 }

@@ -16,8 +16,8 @@ type neighbour struct {
 	inFlight  int           // requests that are not overdue
 	late      int           // requests that are overdue
 	busyUntil time.Duration // earliest time of the next request
-	refusals  int           // consecutive busy replies and failures
-	usual     estimate
+	failures  int           // consecutive busy replies and failures
+	pieceTime estimate
 	announced int // number of news.log entries already announced
 }
 
@@ -36,7 +36,7 @@ func (f *Fetcher) AddPeer(p Peer, info PeerInfo, have *piece.Bitmap) bool {
 		s = int8(bits.TrailingZeros64(^f.present))
 		f.slotOf[p] = s
 		f.present |= 1 << s
-		f.slots[s] = neighbour{id: p, announced: len(f.news.log)}
+		f.slots[s] = neighbour{id: p, announced: len(f.haves.log)}
 	}
 	f.slots[s].otherZone = info.OtherZone
 	f.setSeeding(s, info.Seeding)
@@ -66,7 +66,7 @@ func (f *Fetcher) RemovePeer(p Peer) {
 	f.seeding &^= bit
 	f.impaired &^= bit
 	f.stalled &^= bit
-	f.useless &^= bit
+	f.uninteresting &^= bit
 	for i, h := range f.holders {
 		if h&bit != 0 {
 			f.holders[i] = h &^ bit
@@ -138,7 +138,7 @@ func (f *Fetcher) addHolder(s int8, piece int32) {
 	}
 	f.holders[piece] |= bit
 	f.updateOrder(piece)
-	f.useless &^= bit
+	f.uninteresting &^= bit
 }
 
 // Load records how many upload slots p reports in use. Negative values are treated as 0, because they would attract all
@@ -149,8 +149,8 @@ func (f *Fetcher) Load(p Peer, load int) {
 	}
 }
 
-// maxRetry caps the backoff for a busy peer. The cap rises to half the mean piece time if that is longer.
-const maxRetry = 250 * time.Millisecond
+// maxBusyBackoff caps the backoff for a busy peer. The cap rises to half the mean piece time if that is longer.
+const maxBusyBackoff = 250 * time.Millisecond
 
 // Busy records that p rejected a request because its upload slots are full. The piece can immediately be requested
 // elsewhere. Requests to p are paused for retryAfter, or with exponential backoff if retryAfter is 0. Busy ignores
@@ -165,11 +165,11 @@ func (f *Fetcher) Busy(p Peer, piece int, now, retryAfter time.Duration) {
 	}
 	n := &f.slots[s]
 	if retryAfter <= 0 {
-		retryAfter = max(f.cfg.BusyRetry, f.usual.mean/4) << min(n.refusals, 3)
-		retryAfter = min(retryAfter, max(maxRetry, f.usual.mean/2))
+		retryAfter = max(f.cfg.BusyRetry, f.pieceTime.mean/4) << min(n.failures, 3)
+		retryAfter = min(retryAfter, max(maxBusyBackoff, f.pieceTime.mean/2))
 		retryAfter += time.Duration(f.rng.Int64N(int64(retryAfter)/2 + 1))
 	}
-	n.refusals++
+	n.failures++
 	n.busyUntil = max(n.busyUntil, now+retryAfter)
 }
 
@@ -203,8 +203,8 @@ func (f *Fetcher) Postpone(p Peer, piece int, until time.Duration) {
 // fastestExcept returns the lowest mean piece time among the other neighbours, or 0 if none is known.
 func (f *Fetcher) fastestExcept(slot int8) (fastest time.Duration) {
 	for m := f.present &^ (1 << slot); m != 0; m &= m - 1 {
-		if usual := f.slots[bits.TrailingZeros64(m)].usual; usual.n > 0 {
-			fastest = min(cmp.Or(fastest, usual.mean), usual.mean)
+		if pieceTime := f.slots[bits.TrailingZeros64(m)].pieceTime; pieceTime.n > 0 {
+			fastest = min(cmp.Or(fastest, pieceTime.mean), pieceTime.mean)
 		}
 	}
 	return fastest
@@ -213,7 +213,7 @@ func (f *Fetcher) fastestExcept(slot int8) (fastest time.Duration) {
 // Failed records that a request to p failed, so the piece can immediately be requested elsewhere. Mismatch blocks p
 // permanently, Gone removes p as a source for this piece only, and any other reason causes exponential backoff. Failed
 // ignores unknown neighbours.
-func (f *Fetcher) Failed(p Peer, piece int, why Reason, now time.Duration) {
+func (f *Fetcher) Failed(p Peer, piece int, reason Reason, now time.Duration) {
 	s, ok := f.slotOf[p]
 	if !ok {
 		return
@@ -222,7 +222,7 @@ func (f *Fetcher) Failed(p Peer, piece int, why Reason, now time.Duration) {
 		f.removePending(i)
 	}
 	n := &f.slots[s]
-	switch why {
+	switch reason {
 	case Mismatch:
 		f.blocked[p] = struct{}{}
 		f.RemovePeer(p)
@@ -232,8 +232,8 @@ func (f *Fetcher) Failed(p Peer, piece int, why Reason, now time.Duration) {
 		f.updateOrder(int32(piece))
 		return
 	}
-	n.busyUntil = max(n.busyUntil, now+(100*time.Millisecond)<<min(n.refusals, 6))
-	n.refusals++
+	n.busyUntil = max(n.busyUntil, now+(100*time.Millisecond)<<min(n.failures, 6))
+	n.failures++
 }
 
 // MarkStalled stops relying on each current neighbour until it sends a piece. Their requests stay open.
@@ -261,13 +261,13 @@ type search struct {
 }
 
 // NeedsPeers reports whether to request more neighbours from the owner: pieces are missing, and the node is starving or
-// has fewer than Config.FewPeers neighbours. The first call returns false, because the initial neighbours may still be
+// has fewer than Config.MinPeers neighbours. The first call returns false, because the initial neighbours may still be
 // connecting. True results are spaced with exponential backoff.
 func (f *Fetcher) NeedsPeers(now time.Duration) bool {
 	if now < f.search.at || f.has.Full() {
 		return false
 	}
-	if f.Peers() >= f.cfg.FewPeers && !f.Starving(now) {
+	if f.Peers() >= f.cfg.MinPeers && !f.Starving(now) {
 		return false
 	}
 	if f.search.at == 0 { // the first neighbours may still be joining

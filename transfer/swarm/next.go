@@ -44,7 +44,7 @@ func (f *Fetcher) Cancels() []Request {
 // NextWake returns the time at which to call Next, Haves and NeedsPeers again if nothing happens until then. It returns
 // false when no such call is necessary. Call it after those three; otherwise the time may be in the past.
 func (f *Fetcher) NextWake(now time.Duration) (time.Duration, bool) {
-	at := f.news.due
+	at := f.haves.due
 	for i := range f.pending.all {
 		pd := &f.pending.all[i]
 		if !pd.overdue {
@@ -56,7 +56,7 @@ func (f *Fetcher) NextWake(now time.Duration) (time.Duration, bool) {
 	}
 	if !f.has.Full() {
 		more := max(f.lastArrival+f.cfg.StallAfter+f.slack, f.search.at)
-		if f.Peers() < f.cfg.FewPeers {
+		if f.Peers() < f.cfg.MinPeers {
 			more = f.search.at
 		}
 		if more > now { // otherwise NeedsPeers has returned true
@@ -69,18 +69,19 @@ func (f *Fetcher) NextWake(now time.Duration) (time.Duration, bool) {
 				at = min(at, b)
 			}
 		}
-		if begAt := f.wantedSince + f.patience(); f.wantedSince != never && begAt > now && f.needsSeeder(begAt) {
-			at = min(at, begAt)
+		seederAt := f.wantedSince + f.seederDelay()
+		if f.wantedSince != never && seederAt > now && f.needsSeeder(seederAt) {
+			at = min(at, seederAt)
 		}
-		if f.idleSince != never && f.seeding != 0 && f.idleSince+f.patience() > now {
-			at = min(at, f.idleSince+f.patience())
+		if f.idleSince != never && f.seeding != 0 && f.idleSince+f.seederDelay() > now {
+			at = min(at, f.idleSince+f.seederDelay())
 		}
 	}
 	return at, at != never
 }
 
-// patience returns how long to wait for other neighbours before falling back to a seeding one.
-func (f *Fetcher) patience() time.Duration { return f.cfg.Patience + f.slack }
+// seederDelay returns how long to wait for other neighbours before falling back to a seeding one.
+func (f *Fetcher) seederDelay() time.Duration { return f.cfg.SeederDelay + f.slack }
 
 // SetOutstanding changes Config.Outstanding without affecting requests in flight.
 func (f *Fetcher) SetOutstanding(requests int) { f.cfg.Outstanding = requests }
@@ -99,11 +100,11 @@ func (f *Fetcher) requestsPerPeer() int {
 // available returns the neighbours that are neither in backoff nor at the requestsPerPeer limit.
 func (f *Fetcher) available(now time.Duration) uint64 {
 	free := f.present
-	most := f.requestsPerPeer()
+	limit := f.requestsPerPeer()
 	for m := f.present; m != 0; m &= m - 1 {
 		s := bits.TrailingZeros64(m)
 		n := &f.slots[s]
-		if n.busyUntil > now || n.inFlight+n.late >= most {
+		if n.busyUntil > now || n.inFlight+n.late >= limit {
 			free &^= 1 << s
 		}
 	}
@@ -111,8 +112,8 @@ func (f *Fetcher) available(now time.Duration) uint64 {
 }
 
 // pickRequest chooses the next request to a neighbour in free and marks it as pending. It first tries to duplicate an
-// overdue request, then looks for a piece on a non-seeding neighbour, and after Config.Patience falls back to seeding
-// neighbours. It returns false if there is nothing to request.
+// overdue request, then looks for a piece on a non-seeding neighbour, and after Config.SeederDelay falls back to
+// seeding neighbours. It returns false if there is nothing to request.
 func (f *Fetcher) pickRequest(free uint64, now time.Duration) (Request, bool) {
 	peers := free &^ f.seeding
 	if r, ok := f.pickDuplicate(peers, now); ok {
@@ -132,7 +133,7 @@ func (f *Fetcher) pickRequest(free uint64, now time.Duration) (Request, bool) {
 	if f.idleSince == never {
 		f.idleSince = now
 	}
-	if f.seeding == 0 || now-f.idleSince < f.patience() || f.Outstanding() > 0 {
+	if f.seeding == 0 || now-f.idleSince < f.seederDelay() || f.Outstanding() > 0 {
 		return Request{}, false
 	}
 	if piece, ok := f.rarest(free & f.seeding); ok {
@@ -141,10 +142,11 @@ func (f *Fetcher) pickRequest(free uint64, now time.Duration) (Request, bool) {
 	return Request{}, false
 }
 
-// needsSeeder reports whether the local client has waited for Config.Patience for a piece that only seeding peers have.
+// needsSeeder reports whether the local client has waited for Config.SeederDelay for a piece that only seeding peers
+// have.
 func (f *Fetcher) needsSeeder(now time.Duration) bool {
 	i := f.wanted.from
-	return f.seeding != 0 && i < f.wanted.to && f.wantedSince <= now && now-f.wantedSince >= f.patience() &&
+	return f.seeding != 0 && i < f.wanted.to && f.wantedSince <= now && now-f.wantedSince >= f.seederDelay() &&
 		f.order.has(int32(i)) && f.holders[i]&^f.seeding == 0
 }
 
@@ -228,7 +230,7 @@ func (f *Fetcher) pickPiece(peers uint64) (piece int32, from uint64, ok bool) {
 // rarest returns the rarest requestable piece held by any of peers, breaking ties randomly. If there is none, it
 // returns false and adds peers to f.useless to avoid repeating the search.
 func (f *Fetcher) rarest(peers uint64) (int32, bool) {
-	if peers&^f.useless == 0 || f.order.count == 0 {
+	if peers&^f.uninteresting == 0 || f.order.count == 0 {
 		return 0, false
 	}
 	for c := 1; c <= MaxNeighbours; c++ {
@@ -248,7 +250,7 @@ func (f *Fetcher) rarest(peers uint64) (int32, bool) {
 			}
 		}
 	}
-	f.useless |= peers
+	f.uninteresting |= peers
 	return 0, false
 }
 
@@ -285,7 +287,7 @@ func (f *Fetcher) isSlow(n *neighbour) bool {
 	if n.late > 0 {
 		return true
 	}
-	return n.usual.n >= 2 && n.usual.mean > 2*f.usual.mean
+	return n.pieceTime.n >= 2 && n.pieceTime.mean > 2*f.pieceTime.mean
 }
 
 // request records and returns a request to the neighbour in slot s. The caller sets only pd's wanted and duplicate

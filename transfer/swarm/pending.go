@@ -21,15 +21,15 @@ type pendingPiece struct {
 
 // pending holds the pieces in flight.
 type pending struct {
-	all     []pendingPiece
-	ways    []uint8 // number of entries in all for each piece
-	overdue int     // number of elements in all that are overdue
-	wanted  int     // number of elements in all that are wanted
+	all      []pendingPiece
+	perPiece []uint8 // number of entries in all for each piece
+	overdue  int     // number of elements in all that are overdue
+	wanted   int     // number of elements in all that are wanted
 }
 
 func (p *pending) add(pd pendingPiece) {
 	p.all = append(p.all, pd)
-	p.ways[pd.piece]++
+	p.perPiece[pd.piece]++
 	if pd.wanted {
 		p.wanted++
 	}
@@ -41,7 +41,7 @@ func (p *pending) remove(i int) pendingPiece {
 	last := len(p.all) - 1
 	p.all[i] = p.all[last]
 	p.all = p.all[:last]
-	p.ways[pd.piece]--
+	p.perPiece[pd.piece]--
 	if pd.overdue {
 		p.overdue--
 	}
@@ -94,10 +94,10 @@ func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 	}
 	took := now - pd.sent
 	n := &f.slots[pd.slot]
-	n.usual.add(took)
-	f.usual.add(took)
+	n.pieceTime.add(took)
+	f.pieceTime.add(took)
 	if pd.slot == slot {
-		n.refusals = 0
+		n.failures = 0
 		n.busyUntil = 0 // the piece has freed an upload slot there
 		f.stalled &^= 1 << slot
 	}
@@ -106,10 +106,10 @@ func (f *Fetcher) recordTime(pd pendingPiece, slot int8, now time.Duration) {
 // overdueAt returns the time at which a piece counts as overdue. Before four pieces have arrived, this is a quarter of
 // Config.StallAfter after the last byte.
 func (f *Fetcher) overdueAt(pd *pendingPiece) time.Duration {
-	if f.usual.n < 4 {
+	if f.pieceTime.n < 4 {
 		return max(pd.postponed, pd.touched+f.cfg.StallAfter/4) + f.slack
 	}
-	return max(pd.postponed, pd.sent+max(f.usual.limit(), f.cfg.HaveEvery)) + f.slack
+	return max(pd.postponed, pd.sent+max(f.pieceTime.limit(), f.cfg.HaveInterval)) + f.slack
 }
 
 // expiresAt returns the time at which this node stops waiting for a piece that it has not requested.

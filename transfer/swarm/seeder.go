@@ -35,25 +35,25 @@ type Scatter struct {
 
 // A Seeder distributes the pieces that no other node has. It scatters each piece to one peer, which passes it on. No
 // piece is sent twice before all have been sent once, unless a scatter fails. The owner of a blob has a Seeder for the
-// nodes in its Register; the gateway of a zone and a lone holder have one for their neighbours.
+// nodes in its Roster; the gateway of a zone and a lone holder have one for their neighbours.
 type Seeder struct {
-	cfg      SeederConfig
-	rng      *rand.Rand
-	mine     *piece.Bitmap // pieces stored locally
-	out      *piece.Bitmap // pieces that were scattered or that others have
-	heard    *piece.Bitmap // pieces that others have announced
-	to       []Peer        // the peer that each piece was scattered to, or none
-	again    *piece.Bitmap // pieces whose scatter failed; they are scattered next
-	queue    []int32       // pieces in the order they were added
-	head     int           // all pieces before this index of queue are in out
-	targets  []target
-	indexOf  map[Peer]int
-	cursor   int // index in targets at which the search for the next target starts
-	scatters []scatter
-	result   []Scatter // reused by Next
-	lost     []Scatter // result of Overdue
-	usual    estimate
-	slack    time.Duration // see SetSlack
+	cfg         SeederConfig
+	rng         *rand.Rand
+	local       *piece.Bitmap // pieces stored locally
+	distributed *piece.Bitmap // pieces that were scattered or that others have
+	announced   *piece.Bitmap // pieces that others have announced
+	to          []Peer        // the peer that each piece was scattered to, or none
+	retry       *piece.Bitmap // pieces whose scatter failed; they are scattered next
+	queue       []int32       // pieces in the order they were added
+	head        int           // all pieces before this index of queue are in out
+	targets     []target
+	indexOf     map[Peer]int
+	cursor      int // index in targets at which the search for the next target starts
+	scatters    []scatter
+	result      []Scatter // reused by Next
+	overdue     []Scatter // result of Overdue
+	scatterTime estimate
+	slack       time.Duration // see SetSlack
 
 	delivered bool // a scatter has been acknowledged
 }
@@ -67,8 +67,9 @@ type scatter struct {
 func NewSeeder(cfg SeederConfig, rng *rand.Rand) *Seeder {
 	s := &Seeder{
 		cfg: cfg, rng: rng, indexOf: map[Peer]int{}, to: make([]Peer, cfg.Pieces),
-		mine: piece.NewBitmap(cfg.Pieces), out: piece.NewBitmap(cfg.Pieces), heard: piece.NewBitmap(cfg.Pieces),
-		again: piece.NewBitmap(cfg.Pieces),
+		local: piece.NewBitmap(cfg.Pieces), distributed: piece.NewBitmap(cfg.Pieces),
+		announced: piece.NewBitmap(cfg.Pieces),
+		retry:     piece.NewBitmap(cfg.Pieces),
 	}
 	for i := range s.to {
 		s.to[i] = none
@@ -79,7 +80,7 @@ func NewSeeder(cfg SeederConfig, rng *rand.Rand) *Seeder {
 // Add records that this node has a new, verified piece. Pieces are scattered in the order in which
 // they were added.
 func (s *Seeder) Add(piece int) {
-	if s.mine.Set(piece) {
+	if s.local.Set(piece) {
 		s.queue = append(s.queue, int32(piece))
 	}
 }
@@ -93,44 +94,44 @@ func (s *Seeder) SetSlots(slots int) { s.cfg.Slots = slots }
 // requeue makes Next scatter piece i again, unless another node is known to have it.
 func (s *Seeder) requeue(i int) {
 	s.to[i] = none
-	if !s.heard.Has(i) {
-		s.again.Set(i)
+	if !s.announced.Has(i) {
+		s.retry.Set(i)
 	}
 }
 
-// forgotten records that the last known remote copy of piece i is gone, so it must be scattered again once it is
+// markLost records that the last known remote copy of piece i is gone, so it must be scattered again once it is
 // available locally. It does nothing if no remote copy was known.
-func (s *Seeder) forgotten(i int) {
-	if !s.out.Has(i) || !s.heard.Clear(i) {
+func (s *Seeder) markLost(i int) {
+	if !s.distributed.Has(i) || !s.announced.Clear(i) {
 		return
 	}
-	if s.mine.Has(i) {
+	if s.local.Has(i) {
 		s.requeue(i)
 	} else {
-		s.out.Clear(i)
+		s.distributed.Clear(i)
 	}
 }
 
-// Elsewhere records that another node has these pieces, so they need not be scattered.
-func (s *Seeder) Elsewhere(pieces []uint32) {
+// RecordPeerPieces records that another node has these pieces, so they need not be scattered.
+func (s *Seeder) RecordPeerPieces(pieces []uint32) {
 	for _, i := range pieces {
 		if int64(i) < int64(s.cfg.Pieces) {
-			s.out.Set(int(i))
-			s.heard.Set(int(i))
-			s.again.Clear(int(i))
+			s.distributed.Set(int(i))
+			s.announced.Set(int(i))
+			s.retry.Clear(int(i))
 		}
 	}
 }
 
-// MarkOut is like Elsewhere but takes a bitmap, which may be nil.
-func (s *Seeder) MarkOut(pieces *piece.Bitmap) {
+// RecordPeerBitmap is like RecordPeerPieces but takes a bitmap, which may be nil.
+func (s *Seeder) RecordPeerBitmap(pieces *piece.Bitmap) {
 	if pieces == nil {
 		return
 	}
 	for i := pieces.Next(0); i >= 0 && i < s.cfg.Pieces; i = pieces.Next(i + 1) {
-		s.out.Set(i)
-		s.heard.Set(i)
-		s.again.Clear(i)
+		s.distributed.Set(i)
+		s.announced.Set(i)
+		s.retry.Clear(i)
 	}
 }
 
@@ -142,7 +143,7 @@ func (s *Seeder) Next(now time.Duration, slots int) []Scatter {
 	s.expire(now)
 	slots = min(slots, s.cfg.Slots-len(s.scatters))
 	for len(s.result) < slots {
-		p, again, ok := s.nextWaiting()
+		p, retry, ok := s.nextWaiting()
 		if !ok {
 			break
 		}
@@ -150,10 +151,10 @@ func (s *Seeder) Next(now time.Duration, slots int) []Scatter {
 		if t == nil {
 			break
 		}
-		if again {
-			s.again.Clear(p)
+		if retry {
+			s.retry.Clear(p)
 		}
-		s.out.Set(p)
+		s.distributed.Set(p)
 		s.to[p] = t.id
 		t.unacked++
 		s.scatters = append(s.scatters, scatter{Scatter{t.id, p}, now, now})
@@ -165,18 +166,18 @@ func (s *Seeder) Next(now time.Duration, slots int) []Scatter {
 // Overdue returns the scatters that have timed out since the last call. The driver may let them continue while the
 // pieces are also scattered to other peers. The slice is valid until the next call to Next.
 func (s *Seeder) Overdue() []Scatter {
-	l := s.lost
-	s.lost = s.lost[:0]
+	l := s.overdue
+	s.overdue = s.overdue[:0]
 	return l
 }
 
 // nextWaiting returns the next piece to scatter. again reports whether it is a retry, and ok is false if nothing is
 // queued.
-func (s *Seeder) nextWaiting() (i int, again, ok bool) {
-	if i := s.again.Next(0); i >= 0 {
+func (s *Seeder) nextWaiting() (i int, retry, ok bool) {
+	if i := s.retry.Next(0); i >= 0 {
 		return i, true, true
 	}
-	for s.head < len(s.queue) && s.out.Has(int(s.queue[s.head])) {
+	for s.head < len(s.queue) && s.distributed.Has(int(s.queue[s.head])) {
 		s.head++
 	}
 	if s.head == len(s.queue) {
@@ -189,7 +190,7 @@ func (s *Seeder) nextWaiting() (i int, again, ok bool) {
 func (s *Seeder) Acked(p Peer, piece int, now time.Duration) {
 	s.delivered = true
 	if j := s.find(p, piece); j >= 0 {
-		s.usual.add(now - s.scatters[j].sent)
+		s.scatterTime.add(now - s.scatters[j].sent)
 		s.drop(j)
 	}
 	if i, ok := s.indexOf[p]; ok {
@@ -197,9 +198,9 @@ func (s *Seeder) Acked(p Peer, piece int, now time.Duration) {
 	}
 }
 
-// Refused records that p rejected a scatter. If had is true, p already has or is receiving the piece. Otherwise p is at
-// capacity, so the piece is requeued and scatters to p are paused briefly. Unknown scatters are ignored.
-func (s *Seeder) Refused(p Peer, piece int, had bool, now time.Duration) {
+// Rejected records that p rejected a scatter. If had is true, p already has or is receiving the piece. Otherwise p is
+// at capacity, so the piece is requeued and scatters to p are paused briefly. Unknown scatters are ignored.
+func (s *Seeder) Rejected(p Peer, piece int, had bool, now time.Duration) {
 	j := s.find(p, piece)
 	if j < 0 {
 		return
@@ -210,7 +211,7 @@ func (s *Seeder) Refused(p Peer, piece int, had bool, now time.Duration) {
 	}
 	s.requeue(piece)
 	if i, ok := s.indexOf[p]; ok {
-		s.targets[i].blockedUntil = now + max(5*time.Millisecond, s.usual.mean/2)
+		s.targets[i].blockedUntil = now + max(5*time.Millisecond, s.scatterTime.mean/2)
 	}
 }
 
@@ -252,8 +253,8 @@ func (s *Seeder) expire(now time.Duration) {
 			s.scatters[j].touched = now
 			continue
 		}
-		s.lost = append(s.lost, p.Scatter)
-		s.usual.add(now - p.sent)
+		s.overdue = append(s.overdue, p.Scatter)
+		s.scatterTime.add(now - p.sent)
 		s.Failed(p.Peer, p.Piece, now)
 	}
 }
@@ -271,10 +272,10 @@ func (s *Seeder) deadline(p scatter, after time.Duration) time.Duration {
 // stallAfter returns the timeout for a scatter that makes no progress. Expired scatters count as samples, so each one
 // increases the timeout.
 func (s *Seeder) stallAfter() time.Duration {
-	if s.usual.n < 4 {
+	if s.scatterTime.n < 4 {
 		return s.cfg.StallAfter
 	}
-	return max(4*s.usual.mean, s.usual.limit(), 50*time.Millisecond)
+	return max(4*s.scatterTime.mean, s.scatterTime.limit(), 50*time.Millisecond)
 }
 
 // NextWake returns the time at which to call Next again if nothing happens until then. It returns false when no such
@@ -301,10 +302,10 @@ func (s *Seeder) NextWake(now time.Duration) (time.Duration, bool) {
 //
 // A target's request for a queued piece is always admitted, and the piece is recorded as scattered to it.
 func (s *Seeder) Admit(p Peer, piece int, lastResort bool) bool {
-	isWaiting := !s.out.Has(piece) || s.again.Has(piece)
+	isWaiting := !s.distributed.Has(piece) || s.retry.Has(piece)
 	if s.Target(p) && isWaiting {
-		s.again.Clear(piece)
-		s.out.Set(piece)
+		s.retry.Clear(piece)
+		s.distributed.Set(piece)
 		s.to[piece] = p
 		return true
 	}
@@ -320,7 +321,7 @@ func (s *Seeder) HasTargets() bool { return len(s.targets) > 0 }
 
 // Done reports whether every piece has reached at least one other node, after which this node acts as an ordinary peer.
 func (s *Seeder) Done() bool {
-	if len(s.scatters) > 0 || !s.out.Full() {
+	if len(s.scatters) > 0 || !s.distributed.Full() {
 		return false
 	}
 	_, _, waiting := s.nextWaiting()

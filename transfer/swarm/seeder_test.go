@@ -97,7 +97,7 @@ func TestAPieceThatOnlyALostPeerHadLeavesAgain(t *testing.T) {
 			s.Acked(1, p.Piece, ms)
 		}
 	}
-	s.Elsewhere([]uint32{0}) // somebody else has it
+	s.RecordPeerPieces([]uint32{0}) // somebody else has it
 	s.RemoveTarget(1)
 	s.AddTarget(2, nil)
 	var again []int
@@ -176,14 +176,14 @@ func TestRequestsWaitWhilePiecesHaveNotLeft(t *testing.T) {
 func TestPiecesOfOtherNodesAreNotScattered(t *testing.T) {
 	s := seeder(4)
 	s.AddTarget(1, bitmap(4, 0, 1))
-	s.MarkOut(bitmap(4, 2))
+	s.RecordPeerBitmap(bitmap(4, 2))
 	for i := range 4 {
 		s.Add(i)
 	}
 	if got := s.Next(0, 8); len(got) != 1 || got[0].Piece != 3 {
 		t.Errorf("Next = %v; want piece 3 alone", got)
 	}
-	s.MarkOut(piece.FullBitmap(4))
+	s.RecordPeerBitmap(piece.FullBitmap(4))
 	s.Acked(1, 3, 0)
 	if !s.Done() {
 		t.Error("Done = false; all are out")

@@ -17,7 +17,7 @@ type target struct {
 // AddTarget adds p as a scatter target if it is not one already. The pieces in have, which may be nil, are no longer
 // scattered to any peer.
 func (s *Seeder) AddTarget(p Peer, have *piece.Bitmap) {
-	s.MarkOut(have)
+	s.RecordPeerBitmap(have)
 	if _, ok := s.indexOf[p]; ok {
 		return
 	}

@@ -40,7 +40,7 @@ func NewTree[N comparable](rng *rand.Rand) *Tree[N] { return &Tree[N]{rng: rng} 
 // With MaxChildren children, Admit delegates n instead: it returns the next usable child as the parent that n must
 // register with, and some neighbours for n. If no child is usable, n becomes a child despite the limit.
 func (t *Tree[N]) Admit(n N, usable func(child N) bool) (parent N, neighbours []N, delegated bool) {
-	defer t.note(n)
+	defer t.addSample(n)
 	if len(t.children) >= MaxChildren && !slices.Contains(t.children, n) {
 		for range t.children {
 			t.cursor = (t.cursor + 1) % len(t.children)
@@ -63,8 +63,8 @@ func (t *Tree[N]) Remove(n N) {
 // Children returns the children. The slice is valid until the next call.
 func (t *Tree[N]) Children() []N { return t.children }
 
-// note adds n to the sample, by reservoir sampling (Vitter 1985).
-func (t *Tree[N]) note(n N) {
+// addSample adds n to the sample, by reservoir sampling (Vitter 1985).
+func (t *Tree[N]) addSample(n N) {
 	t.seen++
 	if len(t.sample) < maxSample {
 		t.sample = append(t.sample, sampled[N]{node: n})

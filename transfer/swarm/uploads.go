@@ -5,17 +5,17 @@ import "time"
 // Uploads divides a node's upload slots for one swarm among requesting peers. It has no queue: if no slot is free, a
 // request is rejected immediately.
 type Uploads struct {
-	slots   int
-	used    int
-	byPeer  map[Peer]int
-	refused map[Peer]time.Duration // time of the last rejection, for peers that held no slot
-	wait    time.Duration
+	slots    int
+	used     int
+	byPeer   map[Peer]int
+	rejected map[Peer]time.Duration // time of the last rejection, for peers that held no slot
+	wait     time.Duration
 }
 
 // NewUploads returns Uploads with this number of free slots.
 func NewUploads(slots int) *Uploads {
 	return &Uploads{
-		slots: slots, byPeer: map[Peer]int{}, refused: map[Peer]time.Duration{}, wait: 50 * time.Millisecond,
+		slots: slots, byPeer: map[Peer]int{}, rejected: map[Peer]time.Duration{}, wait: 50 * time.Millisecond,
 	}
 }
 
@@ -33,14 +33,14 @@ func (u *Uploads) Admit(p Peer, urgent bool, now time.Duration) bool {
 	}
 	if u.used >= slots {
 		if mine == 0 {
-			u.refused[p] = now
+			u.rejected[p] = now
 		}
 		return false
 	}
 	if mine > 0 && mine >= u.share(p, now) {
 		return false
 	}
-	delete(u.refused, p)
+	delete(u.rejected, p)
 	u.used++
 	u.byPeer[p] = mine + 1
 	return true
@@ -50,14 +50,14 @@ func (u *Uploads) Admit(p Peer, urgent bool, now time.Duration) bool {
 // all. After a recent rejection, each peer gets an equal share of at least one slot.
 func (u *Uploads) share(p Peer, now time.Duration) int {
 	requesters := len(u.byPeer)
-	for q, at := range u.refused {
+	for q, at := range u.rejected {
 		if now-at > u.wait {
-			delete(u.refused, q)
+			delete(u.rejected, q)
 		} else if q != p && u.byPeer[q] == 0 {
 			requesters++
 		}
 	}
-	if len(u.refused) == 0 {
+	if len(u.rejected) == 0 {
 		return u.largestShare()
 	}
 	return max(1, u.slots/max(requesters, 1))

@@ -23,23 +23,23 @@ import (
 )
 
 const (
-	// announceEvery is the interval between checks for ring and membership changes.
-	announceEvery = timing.MinPatience / 2
-	// membersPerPause scales that interval with the farm's size, because each check visits every member.
-	membersPerPause = 32
+	// announceInterval is the interval between checks for ring and membership changes.
+	announceInterval = timing.MinHedgeDelay / 2
+	// membersPerInterval scales that interval with the farm's size, because each check visits every member.
+	membersPerInterval = 32
 	// maxAnnouncing limits the number of concurrent announcements.
 	maxAnnouncing = 32
 	// smallFarm is the largest farm in which nodes send announcements even if they have nothing new, so that an owner
 	// knows immediately when its records are complete. The cost is quadratic, so owners in larger farms wait for
 	// timing.Settle instead.
 	smallFarm = 16
-	// spreadPerMember spreads the announcements to a new owner over time: 10 s for 10,000 members.
-	spreadPerMember = time.Millisecond
+	// jitterPerMember spreads the announcements to a new owner over time: 10 s for 10,000 members.
+	jitterPerMember = time.Millisecond
 )
 
 var (
-	errOtherRing = errors.New("the peer disagrees with this node about which nodes are responsible for which blobs")
-	errUnknown   = errors.New("the peer has not discovered this node yet")
+	errRingMismatch = errors.New("the peer disagrees with this node about which nodes are responsible for which blobs")
+	errUnknown      = errors.New("the peer has not discovered this node yet")
 )
 
 // An announcer tells the owners of this node's blobs that this node has them. An owner gets a full announcement when it
@@ -59,9 +59,9 @@ type announcer struct {
 
 // A recipient holds the announcement state for one member.
 type recipient struct {
-	informed bool      // no full announcement is needed for this boot and placement
-	known    digestSet // blobs announced to the member since it started
-	busy     bool      // an announcement is in flight
+	synced bool      // no full announcement is needed for this boot and placement
+	known  digestSet // blobs announced to the member since it started
+	busy   bool      // an announcement is in flight
 
 	boot      string // member's boot ID at the last attempt
 	placement string // placement key at the last attempt
@@ -80,7 +80,7 @@ type placement struct {
 
 func (t *Tracker) placement() placement {
 	p := placement{view: t.parts.Members.View()}
-	if slices.ContainsFunc(p.view.Owners(), t.isOtherAndGone) {
+	if slices.ContainsFunc(p.view.Owners(), t.isGonePeer) {
 		p.gone = t.gone()
 	}
 	return p
@@ -109,11 +109,11 @@ func (a *announcer) run(ctx context.Context) {
 	defer a.group.Wait()
 	for {
 		a.round(ctx)
-		pause := announceEvery * time.Duration(1+a.t.parts.Members.View().Len()/membersPerPause)
+		delay := announceInterval * time.Duration(1+a.t.parts.Members.View().Len()/membersPerInterval)
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(min(pause, timing.Heartbeat)):
+		case <-time.After(min(delay, timing.Heartbeat)):
 		case <-a.wake:
 		}
 	}
@@ -215,7 +215,7 @@ func (a *announcer) begin(m *message) bool {
 	if r == nil {
 		r = &recipient{
 			backoff: backoff.ExponentialBackOff{
-				InitialInterval: announceEvery, Multiplier: 2, MaxInterval: timing.MaxPatience,
+				InitialInterval: announceInterval, Multiplier: 2, MaxInterval: timing.MaxHedgeDelay,
 			},
 		}
 		a.members[m.to.ID] = r
@@ -225,16 +225,16 @@ func (a *announcer) begin(m *message) bool {
 			r.known = digestSet{}
 		}
 		r.boot, r.placement = m.to.BootID, m.placement
-		r.informed = false // even if the ring reverts, since changes went to other owners in between
+		r.synced = false // even if the ring reverts, since changes went to other owners in between
 		r.failed, r.next = false, time.Time{}
 		r.backoff.Reset()
 		if m.farmSize > smallFarm {
-			r.next = time.Now().Add(rand.N(time.Duration(m.farmSize) * spreadPerMember))
+			r.next = time.Now().Add(rand.N(time.Duration(m.farmSize) * jitterPerMember))
 		}
 	}
-	m.full, m.retry, m.known = !r.informed, r.failed, r.known
-	hasNews := m.full || len(m.changes) > 0
-	if r.busy || !hasNews || time.Now().Before(r.next) {
+	m.full, m.retry, m.known = !r.synced, r.failed, r.known
+	hasUpdates := m.full || len(m.changes) > 0
+	if r.busy || !hasUpdates || time.Now().Before(r.next) {
 		return false
 	}
 	r.busy = true
@@ -257,7 +257,7 @@ func (a *announcer) end(ctx context.Context, m *message) {
 	}
 	r.backoff.Reset()
 	if r.boot == m.to.BootID && r.placement == m.placement {
-		r.informed = true
+		r.synced = true
 	}
 	for d, at := range m.changes {
 		if a.changed[d] == at {
@@ -282,7 +282,7 @@ func (a *announcer) forget(others []member.Member) {
 }
 
 // inventoryDigests lists the local blobs that belong to one owner.
-type inventoryDigests struct{ whole, parts []oci.Digest }
+type inventoryDigests struct{ whole, partial []oci.Digest }
 
 // takeInventory returns all local blobs, grouped by owner, with at most maxAnnounced partial blobs per owner.
 func (a *announcer) takeInventory(p placement) map[string]*inventoryDigests {
@@ -296,8 +296,8 @@ func (a *announcer) takeInventory(p placement) map[string]*inventoryDigests {
 	}
 	// List partial blobs first, so that a blob that completes concurrently is not missed.
 	for _, d := range a.t.partialBlobs() {
-		if i := of(d); len(i.parts) < maxAnnounced {
-			i.parts = append(i.parts, d)
+		if i := of(d); len(i.partial) < maxAnnounced {
+			i.partial = append(i.partial, d)
 		}
 	}
 	a.t.parts.Store.Each(func(d oci.Digest, _ int64) bool {
@@ -317,7 +317,7 @@ func (a *announcer) send(ctx context.Context, m *message) error {
 	if i == nil {
 		i = &inventoryDigests{}
 	}
-	all := slices.Concat(i.whole, i.parts)
+	all := slices.Concat(i.whole, i.partial)
 	isNew := func(d oci.Digest) bool { _, known := m.known[d]; return !known }
 	if m.farmSize <= smallFarm || len(m.changes) > 0 || slices.ContainsFunc(all, isNew) {
 		if err := a.sendInventory(ctx, m, i); err != nil {
@@ -343,7 +343,7 @@ func (a *announcer) sendInventory(ctx context.Context, m *message, i *inventoryD
 		q := &trackerpb.AnnounceRequest{Digests: digests[:min(len(digests), maxAnnounced)], First: first}
 		digests = digests[len(q.GetDigests()):]
 		if len(digests) == 0 {
-			q.Last, q.Partial = true, oci.Strings(i.parts)
+			q.Last, q.Partial = true, oci.Strings(i.partial)
 			return a.call(ctx, m, q)
 		}
 		if err := a.call(ctx, m, q); err != nil {
@@ -366,7 +366,7 @@ func (a *announcer) sendChanges(ctx context.Context, m *message) error {
 				q.Dropped = append(q.Dropped, d.String())
 			}
 		}
-		if err := a.call(ctx, m, q); err != nil && !errors.Is(err, errOtherRing) {
+		if err := a.call(ctx, m, q); err != nil && !errors.Is(err, errRingMismatch) {
 			clear(m.known)
 			return err
 		}
@@ -374,8 +374,8 @@ func (a *announcer) sendChanges(ctx context.Context, m *message) error {
 	return nil
 }
 
-// call sends one message. errOtherRing means that the member has stored the digests but uses another ring. errUnknown
-// means that it has ignored them, because it does not know this node yet.
+// call sends one message. errRingMismatch means that the member has stored the digests but uses another ring.
+// errUnknown means that it has ignored them, because it does not know this node yet.
 func (a *announcer) call(ctx context.Context, m *message, q *trackerpb.AnnounceRequest) error {
 	c, err := a.t.client(m.to)
 	if err != nil {
@@ -383,7 +383,7 @@ func (a *announcer) call(ctx context.Context, m *message, q *trackerpb.AnnounceR
 	}
 	self := a.t.cfg.Self
 	q.Node, q.Boot, q.RingHash = self.ID, self.BootID, m.ringHash
-	ctx, cancel := context.WithTimeout(ctx, timing.Silence)
+	ctx, cancel := context.WithTimeout(ctx, timing.IdleTimeout)
 	defer cancel()
 	r, err := c.Announce(ctx, q)
 	switch {
@@ -392,7 +392,7 @@ func (a *announcer) call(ctx context.Context, m *message, q *trackerpb.AnnounceR
 	case r.GetRingHash() == 0:
 		return errUnknown
 	case r.GetRingHash() != m.ringHash:
-		return errOtherRing
+		return errRingMismatch
 	}
 	return nil
 }

@@ -19,22 +19,22 @@ type ClaimRequest struct {
 	HasPieces bool     // this node has pieces of the blob already
 	Without   []string // holders that the search for the blob has skipped
 	Avoid     []string // nodes to ignore because they stalled or sent corrupt data
-	Everybody bool     // hosted blob: always query the servers and other members; see whoMayKnow
+	QueryAll  bool     // hosted blob: always query the servers and other members; see nodesToQuery
 	Final     bool     // last resort: download regardless of other claims
 }
 
 // A Claim is this node's announcement that it will fetch a blob from the upstream, made after checking that no other
 // node takes precedence.
 type Claim struct {
-	Found   []Holding // nodes that have a part of the blob
-	tracker *Tracker
-	of      oci.Digest
-	once    sync.Once
+	Partials []Holding // nodes that have a part of the blob
+	tracker  *Tracker
+	digest   oci.Digest
+	once     sync.Once
 }
 
 // Release releases the claim. ok indicates that the download succeeded, in which case peers are still redirected to
-// this node for timing.Remember.
-func (c *Claim) Release(ok bool) { c.once.Do(func() { c.tracker.claims.release(c.of, ok) }) }
+// this node for timing.HintTTL.
+func (c *Claim) Release(ok bool) { c.once.Do(func() { c.tracker.claims.release(c.digest, ok) }) }
 
 // Claim announces that this node will download a blob from the upstream. It returns a MovedError if another node has
 // the whole blob, is downloading it, or has a claim that takes precedence. An owner that knows all holders decides
@@ -45,7 +45,7 @@ func (c *Claim) Release(ok bool) { c.once.Do(func() { c.tracker.claims.release(c
 // before deciding. A node that has pieces wins, and ties go to the lower ID. This is not a consensus protocol: nodes
 // that cannot reach each other both download the blob.
 func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
-	c := &Claim{tracker: t, of: q.Digest}
+	c := &Claim{tracker: t, digest: q.Digest}
 	if q.Final {
 		t.claims.begin(q.Digest, q.HasPieces)
 		t.claims.start(q.Digest, 0, nil, true)
@@ -56,30 +56,30 @@ func (t *Tracker) Claim(ctx context.Context, q ClaimRequest) (*Claim, error) {
 		return nil, &search.MovedError{Node: holder}
 	}
 	reading, began := t.claims.begin(q.Digest, q.HasPieces)
-	if !reading || q.Everybody {
-		found, err := t.queryRivals(ctx, q)
+	if !reading || q.QueryAll {
+		found, err := t.queryClaimants(ctx, q)
 		if err != nil {
 			c.Release(false)
 			return nil, err
 		}
-		c.Found = found
+		c.Partials = found
 	}
 	// A rival that has queried this node in the meantime relies on it to yield, even if the search has skipped that
 	// rival.
-	if rival := t.claims.start(q.Digest, began, q.Avoid, false); rival != "" {
+	if winner := t.claims.start(q.Digest, began, q.Avoid, false); winner != "" {
 		c.Release(false)
-		return nil, &search.MovedError{Node: rival}
+		return nil, &search.MovedError{Node: winner}
 	}
 	return c, nil
 }
 
-// queryRivals announces this node's claim to peers that may know of the blob and returns their partial copies. It
+// queryClaimants announces this node's claim to peers that may know of the blob and returns their partial copies. It
 // returns a MovedError if a peer has the whole blob, is downloading it, or has a claim that takes precedence.
-func (t *Tracker) queryRivals(ctx context.Context, q ClaimRequest) ([]Holding, error) {
-	mine := &rivalClaim{node: t.cfg.Self.ID, hasPieces: q.HasPieces}
-	nodes := t.whoMayKnow(q.Digest, q.Everybody)
+func (t *Tracker) queryClaimants(ctx context.Context, q ClaimRequest) ([]Holding, error) {
+	mine := &nodeClaim{node: t.cfg.Self.ID, hasPieces: q.HasPieces}
+	nodes := t.nodesToQuery(q.Digest, q.QueryAll)
 	found := t.locate(ctx, q.Digest, nodes, mine)
-	found = append(found, t.locate(ctx, q.Digest, t.rivalsNamedBy(found, nodes), mine)...)
+	found = append(found, t.locate(ctx, q.Digest, t.referredNodes(found, nodes), mine)...)
 	if ctx.Err() != nil {
 		return nil, context.Cause(ctx)
 	}
@@ -94,7 +94,7 @@ func (t *Tracker) queryRivals(ctx context.Context, q ClaimRequest) ([]Holding, e
 		i = slices.IndexFunc(found, func(h Holding) bool { return h.reading })
 	}
 	if i < 0 {
-		i = slices.IndexFunc(found, func(h Holding) bool { return h.claim != nil && h.claim.goesBefore(mine) })
+		i = slices.IndexFunc(found, func(h Holding) bool { return h.claim != nil && h.claim.takesPrecedence(mine) })
 	}
 	if i >= 0 {
 		return nil, &search.MovedError{Node: found[i].Node.ID}
@@ -102,20 +102,20 @@ func (t *Tracker) queryRivals(ctx context.Context, q ClaimRequest) ([]Holding, e
 	return slices.DeleteFunc(found, func(h Holding) bool { return h.List == nil }), nil
 }
 
-// rivalsNamedBy returns the rivals, holders and owners listed in found that have not been queried yet. It skips a dead
+// referredNodes returns the rivals, holders and owners listed in found that have not been queried yet. It skips a dead
 // owner, which every response lists until it is removed from the ring.
-func (t *Tracker) rivalsNamedBy(found []Holding, queried []member.Member) []member.Member {
+func (t *Tracker) referredNodes(found []Holding, queried []member.Member) []member.Member {
 	seen := map[string]bool{t.cfg.Self.ID: true}
 	for _, m := range queried {
 		seen[m.ID] = true
 	}
 	var more []member.Member
 	for _, h := range found {
-		named := slices.Concat(h.claims, h.holders)
+		listed := slices.Concat(h.claims, h.holders)
 		if !t.isGone(h.owner) {
-			named = append(named, h.owner)
+			listed = append(listed, h.owner)
 		}
-		for _, id := range named {
+		for _, id := range listed {
 			m, ok := t.parts.Members.Lookup(id)
 			if ok && !seen[id] {
 				seen[id] = true
@@ -130,37 +130,37 @@ func (t *Tracker) rivalsNamedBy(found []Holding, queried []member.Member) []memb
 type claims struct {
 	self string // this node's id
 
-	mu    sync.Mutex
-	mine  map[oci.Digest]*ownClaim
-	all   map[oci.Digest][]rivalClaim // peers' claims
-	clock uint64                      // logical clock that orders peers' claims relative to local claims
+	mu     sync.Mutex
+	local  map[oci.Digest]*localClaim
+	remote map[oci.Digest][]nodeClaim // peers' claims
+	clock  uint64                     // logical clock that orders peers' claims relative to local claims
 }
 
-type ownClaim struct {
+type localClaim struct {
 	users     int  // number of unreleased Claim calls
 	reading   bool // the claim succeeded and this node is downloading
 	hasPieces bool
-	until     time.Time // expiry time once there are no users
+	expires   time.Time // expiry time once there are no users
 }
 
-// counts reports whether other nodes must respect the claim, which may be nil.
-func (m *ownClaim) counts() bool {
+// isActive reports whether other nodes must respect the claim, which may be nil.
+func (m *localClaim) isActive() bool {
 	if m == nil {
 		return false
 	}
-	return m.users > 0 || time.Now().Before(m.until)
+	return m.users > 0 || time.Now().Before(m.expires)
 }
 
-// A rivalClaim is a node's announcement that it is about to download a blob.
-type rivalClaim struct {
+// A nodeClaim is a node's announcement that it is about to download a blob.
+type nodeClaim struct {
 	node      string
 	hasPieces bool
 	arrived   uint64    // value of claims.clock on arrival
-	until     time.Time // expiry time
+	expires   time.Time // expiry time
 }
 
-// goesBefore reports whether r takes precedence over other.
-func (r *rivalClaim) goesBefore(other *rivalClaim) bool {
+// takesPrecedence reports whether r takes precedence over other.
+func (r *nodeClaim) takesPrecedence(other *nodeClaim) bool {
 	if r.hasPieces != other.hasPieces {
 		return r.hasPieces
 	}
@@ -168,7 +168,7 @@ func (r *rivalClaim) goesBefore(other *rivalClaim) bool {
 }
 
 func newClaims(self string) *claims {
-	return &claims{self: self, mine: make(map[oci.Digest]*ownClaim), all: make(map[oci.Digest][]rivalClaim)}
+	return &claims{self: self, local: make(map[oci.Digest]*localClaim), remote: make(map[oci.Digest][]nodeClaim)}
 }
 
 // begin adds a user to this node's claim on d, creating the claim if necessary. It reports whether this node is already
@@ -177,10 +177,10 @@ func newClaims(self string) *claims {
 func (c *claims) begin(d oci.Digest, hasPieces bool) (reading bool, began uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	m := c.mine[d]
+	m := c.local[d]
 	if m == nil || m.users == 0 {
-		m = &ownClaim{}
-		c.mine[d] = m
+		m = &localClaim{}
+		c.local[d] = m
 	}
 	m.users++
 	m.hasPieces = m.hasPieces || hasPieces
@@ -190,14 +190,14 @@ func (c *claims) begin(d oci.Digest, hasPieces bool) (reading bool, began uint64
 // start marks d as being downloaded by this node and returns "". If a peer's claim takes precedence, it returns that
 // peer instead. Only claims received since begin are considered, because the caller has already queried earlier
 // claimants. It ignores claims from nodes in without, and all claims if final is set.
-func (c *claims) start(d oci.Digest, began uint64, without []string, final bool) (rival string) {
+func (c *claims) start(d oci.Digest, began uint64, without []string, final bool) (winner string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	m := c.mine[d]
+	m := c.local[d]
 	if !m.reading && !final {
-		mine := &rivalClaim{node: c.self, hasPieces: m.hasPieces}
-		for _, r := range c.rivals(d) {
-			if r.arrived > began && r.goesBefore(mine) && !slices.Contains(without, r.node) {
+		mine := &nodeClaim{node: c.self, hasPieces: m.hasPieces}
+		for _, r := range c.peerClaims(d) {
+			if r.arrived > began && r.takesPrecedence(mine) && !slices.Contains(without, r.node) {
 				return r.node
 			}
 		}
@@ -207,87 +207,88 @@ func (c *claims) start(d oci.Digest, began uint64, without []string, final bool)
 }
 
 // release removes a user from this node's claim on d, and deletes the claim when no users remain. After a successful
-// download (ok), the claim stays visible for timing.Remember, so that peers have time to learn that this node has the
+// download (ok), the claim stays visible for timing.HintTTL, so that peers have time to learn that this node has the
 // blob.
 func (c *claims) release(d oci.Digest, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	m := c.mine[d]
+	m := c.local[d]
 	m.users--
 	if m.users > 0 {
 		return
 	}
-	m.until = time.Now().Add(timing.Remember)
+	m.expires = time.Now().Add(timing.HintTTL)
 	if !ok || !m.reading {
-		delete(c.mine, d)
+		delete(c.local, d)
 	}
 }
 
 // compare records the caller's claim, if any, and returns the competing claims. reading reports whether this node is
 // downloading the blob, about is this node's pending claim or nil, and others lists the remaining claimants.
 func (c *claims) compare(
-	d oci.Digest, caller string, claim *rivalClaim,
-) (reading bool, about *rivalClaim, others []string) {
+	d oci.Digest, caller string, claim *nodeClaim,
+) (reading bool, pending *nodeClaim, others []string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if m := c.mine[d]; m.counts() {
+	if m := c.local[d]; m.isActive() {
 		reading = m.reading
 		if !reading {
-			about = &rivalClaim{node: c.self, hasPieces: m.hasPieces}
+			pending = &nodeClaim{node: c.self, hasPieces: m.hasPieces}
 		}
 	}
-	for _, r := range c.rivals(d) {
+	for _, r := range c.peerClaims(d) {
 		if r.node != caller {
 			others = append(others, r.node)
 		}
 	}
 	if claim != nil && !reading {
-		c.all[d] = slices.DeleteFunc(c.all[d], func(r rivalClaim) bool { return r.node == caller })
+		c.remote[d] = slices.DeleteFunc(c.remote[d], func(r nodeClaim) bool { return r.node == caller })
 		c.clock++
-		claim.arrived, claim.until = c.clock, time.Now().Add(timing.Remember)
-		c.all[d] = append(c.all[d], *claim)
+		claim.arrived, claim.expires = c.clock, time.Now().Add(timing.HintTTL)
+		c.remote[d] = append(c.remote[d], *claim)
 	}
-	return reading, about, others
+	return reading, pending, others
 }
 
 func (c *claims) isReading(d oci.Digest) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	m := c.mine[d]
-	return m.counts() && m.reading
+	m := c.local[d]
+	return m.isActive() && m.reading
 }
 
-// IsReading reports whether this node is downloading d from the upstream, or finished doing so within timing.Remember.
+// IsReading reports whether this node is downloading d from the upstream, or finished doing so within timing.HintTTL.
 // If so, it serves the blob to peers regardless of ring ownership.
 func (t *Tracker) IsReading(d oci.Digest) bool { return t.claims.isReading(d) }
 
-// rivalNodes returns the other nodes that have recently claimed a blob.
-func (c *claims) rivalNodes(d oci.Digest) (nodes []string) {
+// claimants returns the other nodes that have recently claimed a blob.
+func (c *claims) claimants(d oci.Digest) (nodes []string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, r := range c.rivals(d) {
+	for _, r := range c.peerClaims(d) {
 		nodes = append(nodes, r.node)
 	}
 	return nodes
 }
 
-// rivals returns the claims that other nodes have on a blob, and deletes those that have expired. The caller holds mu.
-func (c *claims) rivals(d oci.Digest) []rivalClaim {
+// peerClaims returns the claims that other nodes have on a blob, and deletes those that have expired. The caller holds
+// mu.
+func (c *claims) peerClaims(d oci.Digest) []nodeClaim {
 	now := time.Now()
-	left := slices.DeleteFunc(c.all[d], func(r rivalClaim) bool { return now.After(r.until) })
+	left := slices.DeleteFunc(c.remote[d], func(r nodeClaim) bool { return now.After(r.expires) })
 	if len(left) == 0 {
-		delete(c.all, d)
+		delete(c.remote, d)
 		return nil
 	}
-	c.all[d] = left
+	c.remote[d] = left
 	return left
 }
 
 func (c *claims) expire() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for d := range c.all {
-		c.rivals(d)
+	for d := range c.remote {
+		c.peerClaims(d)
 	}
-	maps.DeleteFunc(c.mine, func(_ oci.Digest, m *ownClaim) bool { return !m.counts() })
+	maps.DeleteFunc(c.local, func(_ oci.Digest, m *localClaim) bool { return !m.isActive() })
 }

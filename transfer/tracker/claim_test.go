@@ -15,7 +15,7 @@ func TestOfTwoClaimsThatCrossOneIsGranted(t *testing.T) {
 		for self, other := range map[string]string{"a": "b", "b": "a"} {
 			c := newClaims(self)
 			_, began := c.begin(d, self == withPieces)
-			c.compare(d, other, &rivalClaim{node: other, hasPieces: other == withPieces})
+			c.compare(d, other, &nodeClaim{node: other, hasPieces: other == withPieces})
 			if granted := c.start(d, began, nil, false) == ""; granted != (self == want) {
 				t.Errorf("with pieces at %q, the claim of %s is granted: %t; want only that of %s",
 					withPieces, self, granted, want)
@@ -38,7 +38,7 @@ func TestWhichRivalClaimsDoNotCount(t *testing.T) {
 	} {
 		c := newClaims("b")
 		_, began := c.begin(d, false)
-		c.compare(d, "a", &rivalClaim{node: "a"})
+		c.compare(d, "a", &nodeClaim{node: "a"})
 		if rival := start(c, began); rival != "" {
 			t.Errorf("start gives way to a claim %s; want it ignored", name)
 		}
@@ -50,7 +50,7 @@ func TestAReadThatHasBegunGoesOnUntilItFails(t *testing.T) {
 	c, d := newClaims("b"), digestOf("begun")
 	_, began := c.begin(d, false)
 	c.start(d, began, nil, false)
-	if reading, _, _ := c.compare(d, "a", &rivalClaim{node: "a", hasPieces: true}); !reading {
+	if reading, _, _ := c.compare(d, "a", &nodeClaim{node: "a", hasPieces: true}); !reading {
 		t.Error("a later rival is not told of the read")
 	}
 	c.release(d, false)
@@ -63,20 +63,20 @@ func TestAnotherNodesClaimExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, d := newClaims("b"), digestOf("expires")
 		_, began := c.begin(d, false)
-		c.compare(d, "a", &rivalClaim{node: "a"})
+		c.compare(d, "a", &nodeClaim{node: "a"})
 		if rival := c.start(d, began, nil, false); rival != "a" {
 			t.Errorf("start = %q; want a, which goes first", rival)
 		}
-		time.Sleep(timing.Remember + time.Second)
+		time.Sleep(timing.HintTTL + time.Second)
 		if rival := c.start(d, began, nil, false); rival != "" {
-			t.Errorf("start after %v = %q; want the old claim forgotten", timing.Remember, rival)
+			t.Errorf("start after %v = %q; want the old claim forgotten", timing.HintTTL, rival)
 		}
 		c.release(d, true)
 		if !c.isReading(d) {
 			t.Error("a finished read does not count any more; want it to for a while")
 		}
-		time.Sleep(timing.Remember + time.Second)
-		if c.expire(); c.isReading(d) || len(c.all) > 0 {
+		time.Sleep(timing.HintTTL + time.Second)
+		if c.expire(); c.isReading(d) || len(c.remote) > 0 {
 			t.Error("a finished read counts for ever")
 		}
 	})

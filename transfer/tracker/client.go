@@ -44,7 +44,7 @@ func (t *Tracker) QueryOwner(
 			return keep(t.queryServer(ctx, m, q))
 		},
 		Local:      func(ctx context.Context, a search.Attempt) error { return keep(local(ctx, a)) },
-		HedgeDelay: q.Patience,
+		HedgeDelay: q.HedgeDelay,
 		// If the upstream is slow for all nodes, they all end up querying it. That is harmless only for tags: manifests
 		// count against rate limits, and a blob may have to be downloaded for verification.
 		RepeatHedge: q.Kind == ResolveTag,
@@ -100,15 +100,15 @@ func (t *Tracker) checkedResponse(m member.Member, q Query, reply *trackerpb.Doc
 		return a, err
 	}
 	a.Digest = q.Reference.Digest
-	if !t.isManifest(m.ID, a.Digest, a.Body) {
+	if !t.verifyManifest(m.ID, a.Digest, a.Body) {
 		mismatch := &oci.MismatchError{Digest: a.Digest, Piece: -1}
 		return Response{}, &search.CorruptPeerDataError{Node: m.ID, Err: mismatch}
 	}
 	return a, nil
 }
 
-// isManifest reports whether raw matches d. If not, it temporarily distrusts the sender, id, as a holder of d.
-func (t *Tracker) isManifest(id string, d oci.Digest, raw []byte) bool {
+// verifyManifest reports whether raw matches d. If not, it temporarily distrusts the sender, id, as a holder of d.
+func (t *Tracker) verifyManifest(id string, d oci.Digest, raw []byte) bool {
 	if oci.FromBytes(d.Algorithm(), raw) == d {
 		return true
 	}
@@ -139,7 +139,7 @@ const maxHolders = 3
 
 // FetchManifest gets the manifest d from any node that has it, and verifies it against the digest. It tries the known
 // holders first, then the holders reported by the digest's owner. Finally, if everywhere is set or the owner may not
-// know every holder, it queries the members selected by whoMayKnow, which in a large farm are only a subset.
+// know every holder, it queries the members selected by nodesToQuery, which in a large farm are only a subset.
 func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, everywhere bool) (manifest []byte, ok bool) {
 	tried := t.Distrusted(d)
 	trySome := func(ids []string) bool {
@@ -155,15 +155,15 @@ func (t *Tracker) FetchManifest(ctx context.Context, d oci.Digest, everywhere bo
 	if trySome(t.Holders(d, t.Lost(), maxHolders)) {
 		return manifest, true
 	}
-	named, complete := t.queryOwnerForHolders(ctx, d)
-	if trySome(named) {
+	listed, complete := t.queryOwnerForHolders(ctx, d)
+	if trySome(listed) {
 		return manifest, true
 	}
 	if complete && !everywhere {
 		return nil, false
 	}
 	var found []string
-	for _, h := range t.locate(ctx, d, t.whoMayKnow(d, everywhere), nil) {
+	for _, h := range t.locate(ctx, d, t.nodesToQuery(d, everywhere), nil) {
 		if h.Whole {
 			found = append(found, h.Node.ID)
 		}
@@ -177,8 +177,8 @@ func (t *Tracker) IsHeld(ctx context.Context, d oci.Digest) bool {
 	if t.isStored(d) || len(t.Holders(d, nil, 1)) > 0 {
 		return true
 	}
-	if named, complete := t.queryOwnerForHolders(ctx, d); len(named) > 0 || complete {
-		return len(named) > 0
+	if listed, complete := t.queryOwnerForHolders(ctx, d); len(listed) > 0 || complete {
+		return len(listed) > 0
 	}
 	return t.FindHolder(ctx, d, nil, false) != ""
 }
@@ -217,7 +217,7 @@ func (t *Tracker) fetchFromHolder(ctx context.Context, id string, d oci.Digest) 
 	if status.Code(err) == codes.NotFound {
 		t.holders.remove(d, id)
 	}
-	if err != nil || !t.isManifest(id, d, reply.GetBody()) {
+	if err != nil || !t.verifyManifest(id, d, reply.GetBody()) {
 		return nil, false
 	}
 	_ = t.parts.Peers.Download.Spend(int64(len(reply.GetBody())))

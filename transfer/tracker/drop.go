@@ -19,11 +19,11 @@ func (t *Tracker) MayDrop(ctx context.Context, digests []oci.Digest) []oci.Diges
 		owner := p.owner(d)
 		byOwner[owner] = append(byOwner[owner], d)
 	}
-	var may []oci.Digest
+	var droppable []oci.Digest
 	for owner, owned := range byOwner {
-		may = append(may, t.mayDropAt(ctx, owner, owned)...)
+		droppable = append(droppable, t.mayDropAt(ctx, owner, owned)...)
 	}
-	return may
+	return droppable
 }
 
 // mayDropAt is MayDrop for the blobs of one owner. An empty owner stands for this node.
@@ -53,14 +53,14 @@ func (t *Tracker) mayDropAt(ctx context.Context, owner string, digests []oci.Dig
 
 // release implements the owner's side of MayDrop. It returns the blobs that holder may evict.
 func (t *Tracker) release(holder string, digests []oci.Digest) []oci.Digest {
-	var may []oci.Digest
+	var droppable []oci.Digest
 	for _, d := range digests {
 		storedHere := holder != t.cfg.Self.ID && t.isStored(d)
 		if t.holders.release(d, holder, storedHere) {
-			may = append(may, d)
+			droppable = append(droppable, d)
 		}
 	}
-	return may
+	return droppable
 }
 
 func (t *Tracker) isStored(d oci.Digest) bool {

@@ -15,10 +15,10 @@ import (
 const (
 	// maxAnnounced limits the digests per message and the partial blobs recorded per member.
 	maxAnnounced = 4096
-	// partFor is how long the announcement of a partial blob is valid. Nodes keep partial blobs for about a day.
-	partFor = 24 * time.Hour
-	// pruneEvery is how often outdated records are removed.
-	pruneEvery = 10 * time.Second
+	// partialTTL is how long the announcement of a partial blob is valid. Nodes keep partial blobs for about a day.
+	partialTTL = 24 * time.Hour
+	// pruneInterval is how often outdated records are removed.
+	pruneInterval = 10 * time.Second
 )
 
 // holders is an owner's record of which member has which blob. It is not stored on disk, because the members announce
@@ -41,23 +41,23 @@ type holders struct {
 
 // An inventory is what one member has announced.
 type inventory struct {
-	whole map[oci.Digest]uint64    // value of holders.clock when each blob was announced
-	parts map[oci.Digest]time.Time // expiry time of each partial blob
-	begun uint64                   // value of holders.clock when the current full announcement began
-	boot  string                   // member's boot ID at its last announcement
-	heard time.Time                // time of the last update
-	life  life                     // boot and ring for which the inventory is complete; zero if incomplete
+	whole      map[oci.Digest]uint64    // value of holders.clock when each blob was announced
+	partial    map[oci.Digest]time.Time // expiry time of each partial blob
+	begun      uint64                   // value of holders.clock when the current full announcement began
+	boot       string                   // member's boot ID at its last announcement
+	updated    time.Time                // time of the last update
+	generation generation               // boot and ring for which the inventory is complete; zero if incomplete
 }
 
 // isOutdated reports whether m has restarted and announced nothing since. In a large farm, a node with an empty cache
 // sends no announcements. Comparing boot IDs is not enough, because an announcement can arrive before gossip reports
 // the restart.
 func (i *inventory) isOutdated(m member.Member) bool {
-	return i.boot != m.BootID && m.Since.After(i.heard)
+	return i.boot != m.BootID && m.Since.After(i.updated)
 }
 
-// A life identifies one boot of a member and the ring it used.
-type life struct {
+// A generation identifies one boot of a member and the ring it used.
+type generation struct {
 	boot string
 	ring uint64
 }
@@ -85,26 +85,26 @@ func (h *holders) find(d oci.Digest, limit int, accept func(id string) bool) []s
 	return ids
 }
 
-// withPart returns at most maxQueried members that have announced a part of a blob within partFor.
-func (h *holders) withPart(d oci.Digest) []string {
+// withPartial returns at most maxQueried members that have announced a part of a blob within partialTTL.
+func (h *holders) withPartial(d oci.Digest) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	var ids []string
 	now := time.Now()
 	for id, i := range h.byNode {
-		if len(ids) < maxQueried && now.Before(i.parts[d]) {
+		if len(ids) < maxQueried && now.Before(i.partial[d]) {
 			ids = append(ids, id)
 		}
 	}
 	return ids
 }
 
-// addPart records that a member has part of a blob. The record expires after partFor.
-func (h *holders) addPart(d oci.Digest, id string) {
+// addPartial records that a member has part of a blob. The record expires after partialTTL.
+func (h *holders) addPartial(d oci.Digest, id string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if i := h.inventory(id); len(i.parts) < maxAnnounced {
-		i.parts[d] = time.Now().Add(partFor)
+	if i := h.inventory(id); len(i.partial) < maxAnnounced {
+		i.partial[d] = time.Now().Add(partialTTL)
 	}
 }
 
@@ -112,8 +112,8 @@ func (h *holders) addPart(d oci.Digest, id string) {
 func (h *holders) inventory(id string) *inventory {
 	i := h.byNode[id]
 	if i == nil {
-		i = &inventory{whole: make(map[oci.Digest]uint64), parts: make(map[oci.Digest]time.Time)}
-		i.heard = time.Now()
+		i = &inventory{whole: make(map[oci.Digest]uint64), partial: make(map[oci.Digest]time.Time)}
+		i.updated = time.Now()
 		h.byNode[id] = i
 	}
 	return i
@@ -133,8 +133,8 @@ func (h *holders) put(d oci.Digest, id string) {
 		h.byDigest[d] = append(h.byDigest[d], id)
 	}
 	h.clock++
-	i.whole[d], i.heard = h.clock, time.Now()
-	delete(i.parts, d)
+	i.whole[d], i.updated = h.clock, time.Now()
+	delete(i.partial, d)
 }
 
 // remove records that members do not have the whole blob.
@@ -168,11 +168,11 @@ func (h *holders) drop(d oci.Digest, id string) {
 func (h *holders) unannounced(others []member.Member, view *ring.View, ringsDiffer bool) []string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.noteRing(view)
+	h.recordRing(view)
 	newRing := time.Since(h.since) < timing.Settle
 	var ids []string
 	for _, m := range others {
-		if i := h.byNode[m.ID]; i != nil && i.life == (life{m.BootID, view.Hash()}) {
+		if i := h.byNode[m.ID]; i != nil && i.generation == (generation{m.BootID, view.Hash()}) {
 			continue
 		}
 		newMember := time.Since(m.Since) < timing.Settle
@@ -183,8 +183,8 @@ func (h *holders) unannounced(others []member.Member, view *ring.View, ringsDiff
 	return ids
 }
 
-// noteRing records the current ring. The caller holds mu.
-func (h *holders) noteRing(view *ring.View) {
+// recordRing records the current ring. The caller holds mu.
+func (h *holders) recordRing(view *ring.View) {
 	if h.view != nil && h.view.Hash() != view.Hash() {
 		if h.previous == nil || time.Since(h.since) >= timing.Settle {
 			h.previous = h.view
@@ -206,22 +206,22 @@ func (h *holders) previousOwner(d oci.Digest) string {
 
 // An announcement is one message listing a member's blobs.
 type announcement struct {
-	node                  string
-	life                  life
-	first, last           bool // mark the start and end of a full announcement
-	whole, parts, dropped []oci.Digest
+	node                    string
+	generation              generation
+	first, last             bool // mark the start and end of a full announcement
+	whole, partial, dropped []oci.Digest
 }
 
-// announced applies one announcement message. A full announcement may span several messages, the last of which removes
-// any whole or partial blobs that were not listed. view is this node's ring.
-func (h *holders) announced(view *ring.View, a announcement) {
+// applyAnnouncement applies one announcement message. A full announcement may span several messages, the last of which
+// removes any whole or partial blobs that were not listed. view is this node's ring.
+func (h *holders) applyAnnouncement(view *ring.View, a announcement) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.noteRing(view)
+	h.recordRing(view)
 	i := h.inventory(a.node)
-	i.boot, i.heard = a.life.boot, time.Now()
-	if a.life != i.life {
-		i.life = life{}
+	i.boot, i.updated = a.generation.boot, time.Now()
+	if a.generation != i.generation {
+		i.generation = generation{}
 	}
 	if a.first {
 		h.clock++
@@ -232,7 +232,7 @@ func (h *holders) announced(view *ring.View, a announcement) {
 	}
 	for _, d := range a.dropped {
 		h.drop(d, a.node)
-		delete(i.parts, d)
+		delete(i.partial, d)
 	}
 	if !a.last {
 		return
@@ -242,29 +242,29 @@ func (h *holders) announced(view *ring.View, a announcement) {
 			h.drop(d, a.node)
 		}
 	}
-	clear(i.parts)
-	for _, d := range a.parts {
-		i.parts[d] = time.Now().Add(partFor)
+	clear(i.partial)
+	for _, d := range a.partial {
+		i.partial[d] = time.Now().Add(partialTTL)
 	}
-	if a.life.ring == view.Hash() {
-		i.life = a.life
+	if a.generation.ring == view.Hash() {
+		i.generation = a.generation
 	}
 }
 
 // prune removes the records of members that have restarted or permanently left the ring, of expired partial blobs, and
-// of blobs that other nodes now own. It runs at most once per pruneEvery.
+// of blobs that other nodes now own. It runs at most once per pruneInterval.
 func (h *holders) prune(p placement, lookup func(id string) (member.Member, bool)) {
 	view := p.view
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	now := time.Now()
-	h.noteRing(view)
+	h.recordRing(view)
 	if now.Before(h.pruneAt) {
 		return
 	}
-	h.pruneAt = now.Add(pruneEvery)
+	h.pruneAt = now.Add(pruneInterval)
 	for id, i := range h.byNode {
-		maps.DeleteFunc(i.parts, func(_ oci.Digest, until time.Time) bool { return now.After(until) })
+		maps.DeleteFunc(i.partial, func(_ oci.Digest, until time.Time) bool { return now.After(until) })
 		_, onRing := view.Member(id)
 		hasLeft := !onRing && h.isGone(id)
 		if m, _ := lookup(id); !hasLeft && !i.isOutdated(m) {
@@ -286,7 +286,7 @@ func (h *holders) prune(p placement, lookup func(id string) (member.Member, bool
 func (h *holders) dropForeign(p placement) {
 	isForeign := func(d oci.Digest) bool { return p.owner(d) != h.self.ID }
 	for id, i := range h.byNode {
-		maps.DeleteFunc(i.parts, func(d oci.Digest, _ time.Time) bool { return isForeign(d) })
+		maps.DeleteFunc(i.partial, func(d oci.Digest, _ time.Time) bool { return isForeign(d) })
 		for d := range i.whole {
 			if isForeign(d) {
 				h.drop(d, id)

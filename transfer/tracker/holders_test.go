@@ -40,22 +40,22 @@ func wantHolders(t *testing.T, h *holders, d oci.Digest, want ...string) {
 func TestAFullAnnouncementReplacesEarlierOnes(t *testing.T) {
 	h, view := newTestHolders(), ringOf("a", "b")
 	gone, kept, late, part := digestOf("gone"), digestOf("kept"), digestOf("late"), digestOf("part")
-	h.announced(view,
-		announcement{node: "b", first: true, last: true, whole: []oci.Digest{gone, kept}, parts: []oci.Digest{part}})
+	h.applyAnnouncement(view,
+		announcement{node: "b", first: true, last: true, whole: []oci.Digest{gone, kept}, partial: []oci.Digest{part}})
 	wantHolders(t, h, gone, "b")
-	if len(h.withPart(part)) == 0 {
+	if len(h.withPartial(part)) == 0 {
 		t.Error("the announced part is not known")
 	}
-	h.announced(view, announcement{node: "b", first: true, whole: []oci.Digest{kept}})
-	h.announced(view, announcement{node: "b", whole: []oci.Digest{late}})
-	h.announced(view, announcement{node: "b", last: true})
+	h.applyAnnouncement(view, announcement{node: "b", first: true, whole: []oci.Digest{kept}})
+	h.applyAnnouncement(view, announcement{node: "b", whole: []oci.Digest{late}})
+	h.applyAnnouncement(view, announcement{node: "b", last: true})
 	wantHolders(t, h, gone)
 	wantHolders(t, h, kept, "b")
 	wantHolders(t, h, late, "b")
-	if len(h.withPart(part)) > 0 {
+	if len(h.withPartial(part)) > 0 {
 		t.Error("a part that the second announcement left out is still known")
 	}
-	h.announced(view, announcement{node: "b", dropped: []oci.Digest{kept}})
+	h.applyAnnouncement(view, announcement{node: "b", dropped: []oci.Digest{kept}})
 	wantHolders(t, h, kept)
 }
 
@@ -69,8 +69,14 @@ func TestAnOwnerAsksMembersThatHaveNotAnnouncedByItsRing(t *testing.T) {
 			}
 		}
 		check("at first", false, "b", "c")
-		h.announced(view, announcement{node: "b", life: life{ring: view.Hash()}, first: true, last: true})
-		h.announced(view, announcement{node: "c", life: life{ring: view.Hash() + 1}, first: true, last: true})
+		h.applyAnnouncement(view, announcement{
+			node: "b", generation: generation{ring: view.Hash()}, first: true,
+			last: true,
+		})
+		h.applyAnnouncement(view, announcement{
+			node: "c", generation: generation{ring: view.Hash() + 1}, first: true,
+			last: true,
+		})
 		check("after c has used another ring", false, "c")
 		time.Sleep(timing.Settle)
 		check("while the rings go on differing", true, "c")
@@ -131,14 +137,14 @@ func TestPartsAreBoundedAndKeptForADay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newTestHolders()
 		for i := range 2 * maxAnnounced {
-			h.addPart(digestOf(i), "b")
+			h.addPartial(digestOf(i), "b")
 		}
-		if got := len(h.byNode["b"].parts); got != maxAnnounced {
+		if got := len(h.byNode["b"].partial); got != maxAnnounced {
 			t.Errorf("%d parts are kept; want %d", got, maxAnnounced)
 		}
-		time.Sleep(partFor + time.Minute)
+		time.Sleep(partialTTL + time.Minute)
 		h.prune(placement{view: ringOf("a")}, neverRestarted)
-		if got := len(h.byNode["b"].parts); got != 0 {
+		if got := len(h.byNode["b"].partial); got != 0 {
 			t.Errorf("%d parts are kept after a day; want none", got)
 		}
 	})

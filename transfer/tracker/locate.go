@@ -19,17 +19,17 @@ type Holding struct {
 	// Restored indicates that List was restored from an interrupted download and has not been confirmed since.
 	Restored bool
 
-	reading bool        // Node is downloading the blob from the upstream
-	claim   *rivalClaim // Node's pending claim, or nil
-	claims  []string    // other claimants and partial holders known to Node
-	owner   string      // the blob's owner according to Node's ring
-	holders []string    // some holders of the whole blob known to Node
-	settled bool        // Node owns the blob and knows all holders
+	reading bool       // Node is downloading the blob from the upstream
+	claim   *nodeClaim // Node's pending claim, or nil
+	claims  []string   // other claimants and partial holders known to Node
+	owner   string     // the blob's owner according to Node's ring
+	holders []string   // some holders of the whole blob known to Node
+	settled bool       // Node owns the blob and knows all holders
 }
 
 // locate queries nodes for their copies of d and returns the successful responses. It also announces claim, if non-nil.
 // Nodes marked as lost are queried too, because they may just have been busy.
-func (t *Tracker) locate(ctx context.Context, d oci.Digest, nodes []member.Member, claim *rivalClaim) []Holding {
+func (t *Tracker) locate(ctx context.Context, d oci.Digest, nodes []member.Member, claim *nodeClaim) []Holding {
 	q := &trackerpb.LocateRequest{Digest: d.String(), Node: t.cfg.Self.ID}
 	if claim != nil {
 		q.Claim, q.HasPieces = true, claim.hasPieces
@@ -54,7 +54,7 @@ func (t *Tracker) locateAt(
 		holders: r.GetHolders(), settled: r.GetSettled(),
 	}
 	if r.GetClaim() {
-		h.claim = &rivalClaim{node: m.ID, hasPieces: r.GetHasPieces()}
+		h.claim = &nodeClaim{node: m.ID, hasPieces: r.GetHasPieces()}
 	}
 	if len(r.GetList()) == 0 {
 		return h, nil
@@ -71,8 +71,8 @@ func (t *Tracker) locateAt(
 
 // FindHolder returns a node that has the whole blob and is not in without, or "" if there is none. It does not announce
 // a claim. If everybody is set, it does not rely on announcements to choose which members to query.
-func (t *Tracker) FindHolder(ctx context.Context, d oci.Digest, without []string, everybody bool) string {
-	for _, h := range t.locate(ctx, d, t.whoMayKnow(d, everybody), nil) {
+func (t *Tracker) FindHolder(ctx context.Context, d oci.Digest, without []string, allMembers bool) string {
+	for _, h := range t.locate(ctx, d, t.nodesToQuery(d, allMembers), nil) {
 		if h.Whole && !slices.Contains(without, h.Node.ID) {
 			return h.Node.ID
 		}
@@ -85,7 +85,7 @@ func (t *Tracker) FindHolder(ctx context.Context, d oci.Digest, without []string
 func (t *Tracker) IsCold(ctx context.Context, d oci.Digest) bool {
 	id := t.parts.Members.View().Owner(d)
 	if id == "" || id == t.cfg.Self.ID {
-		return t.isSettled() && len(t.whoMayKnow(d, false)) == 0
+		return t.isSettled() && len(t.nodesToQuery(d, false)) == 0
 	}
 	owner, ok := t.parts.Members.Lookup(id)
 	if !ok || slices.Contains(t.Lost(), id) {
@@ -103,7 +103,7 @@ func (t *Tracker) IsCold(ctx context.Context, d oci.Digest) bool {
 // maxQueried limits how many members a node queries about a blob without any sign that they have it.
 const maxQueried = 32
 
-// whoMayKnow returns the nodes to query before downloading d from the upstream.
+// nodesToQuery returns the nodes to query before downloading d from the upstream.
 //
 // The owner queries the blob's claimants and its whole or partial holders, one member of each differing ring, and
 // members that have not announced their blobs yet. A settled owner therefore sends no queries for a blob that is new to
@@ -113,18 +113,18 @@ const maxQueried = 32
 //
 // If more than maxQueried members have unknown holdings, only the maxQueried with the lowest IDs are queried, so that
 // competing claims reach the same members. The nodes that received the announcements are then queried as well.
-func (t *Tracker) whoMayKnow(d oci.Digest, everybody bool) []member.Member {
+func (t *Tracker) nodesToQuery(d oci.Digest, allMembers bool) []member.Member {
 	others, view := t.parts.Members.Others(), t.parts.Members.View()
 	otherRings := t.parts.Rings.OtherRings()
 	owner := view.Owner(d)
 	owns := owner == "" || owner == t.cfg.Self.ID
 	unknown := t.holders.unannounced(others, view, len(otherRings) > 0)
-	if everybody || !owns {
+	if allMembers || !owns {
 		unknown = memberIDs(others)
 	}
 	ids := slices.Concat(
-		t.holders.withPart(d),
-		t.claims.rivalNodes(d),
+		t.holders.withPartial(d),
+		t.claims.claimants(d),
 		t.Holders(d, nil, maxHolders), // the search has skipped them, but they may only have been busy
 		otherRings,
 	)
@@ -138,7 +138,7 @@ func (t *Tracker) whoMayKnow(d oci.Digest, everybody bool) []member.Member {
 	var nodes []member.Member
 	for _, m := range others {
 		_, listed := slices.BinarySearch(ids, m.ID)
-		hasReplicas := everybody && m.Server
+		hasReplicas := allMembers && m.Server
 		if listed || hasReplicas {
 			nodes = append(nodes, m)
 		}

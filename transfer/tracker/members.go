@@ -21,23 +21,23 @@ import (
 // members, which stay on the ring for the gossip hold-down time.
 func (t *Tracker) Lost() []string { return slices.Concat(t.parts.Peers.Lost(), t.gone(), t.impaired()) }
 
-// absences caches the members that a search avoids, for one ring and membership version.
-type absences struct {
+// unavailableNodes caches the members that a search avoids, for one ring and membership version.
+type unavailableNodes struct {
 	view           *ring.View
 	version        uint64
 	gone, impaired []string
 }
 
-// absent returns the current absences. Every registration needs them, so they are recomputed only after a change.
-func (t *Tracker) absent() *absences {
+// unavailable returns the current absences. Every registration needs them, so they are recomputed only after a change.
+func (t *Tracker) unavailable() *unavailableNodes {
 	members := t.parts.Members
 	version, view := members.Version(), members.View()
-	if a := t.absences.Load(); a != nil && a.version == version && a.view == view {
+	if a := t.unavailableCache.Load(); a != nil && a.version == version && a.view == view {
 		return a
 	}
-	a := &absences{view: view, version: version}
+	a := &unavailableNodes{view: view, version: version}
 	for id := range view.IDs() {
-		if t.isOtherAndGone(id) {
+		if t.isGonePeer(id) {
 			a.gone = append(a.gone, id)
 		}
 	}
@@ -46,25 +46,25 @@ func (t *Tracker) absent() *absences {
 			a.impaired = append(a.impaired, m.ID)
 		}
 	}
-	t.absences.Store(a)
+	t.unavailableCache.Store(a)
 	return a
 }
 
 // impaired returns the live peers that report being impaired. The caller must not modify the result.
-func (t *Tracker) impaired() []string { return slices.Clip(t.absent().impaired) }
+func (t *Tracker) impaired() []string { return slices.Clip(t.unavailable().impaired) }
 
 // gone returns the ring members that are no longer running. The caller must not modify the result.
-func (t *Tracker) gone() []string { return slices.Clip(t.absent().gone) }
+func (t *Tracker) gone() []string { return slices.Clip(t.unavailable().gone) }
 
-func (t *Tracker) isOtherAndGone(id string) bool { return id != t.cfg.Self.ID && t.isGone(id) }
+func (t *Tracker) isGonePeer(id string) bool { return id != t.cfg.Self.ID && t.isGone(id) }
 
 func (t *Tracker) isGone(id string) bool {
 	m, ok := t.parts.Members.Lookup(id)
 	return !ok || !m.Alive()
 }
 
-// reachesNobody reports whether the ring has other members, and all of them are lost or gone.
-func (t *Tracker) reachesNobody() bool {
+// isIsolated reports whether the ring has other members, and all of them are lost or gone.
+func (t *Tracker) isIsolated() bool {
 	hasOthers := false
 	for id := range t.parts.Members.View().IDs() {
 		if id == t.cfg.Self.ID {
@@ -94,8 +94,8 @@ func (t *Tracker) serverOwner(view *ring.View, key string, without []string) str
 	return ""
 }
 
-// call makes a short RPC outside of a search. It waits as long as the node responds to pings, up to timing.MaxPatience.
-// It retries once on Unavailable, because the connection may predate a restart of the node.
+// call makes a short RPC outside of a search. It waits as long as the node responds to pings, up to
+// timing.MaxHedgeDelay. It retries once on Unavailable, because the connection may predate a restart of the node.
 func (t *Tracker) call(
 	ctx context.Context, m member.Member, call func(context.Context, trackerpb.TrackerClient) error,
 ) error {
@@ -103,7 +103,7 @@ func (t *Tracker) call(
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, timing.MaxPatience)
+	ctx, cancel := context.WithTimeout(ctx, timing.MaxHedgeDelay)
 	defer cancel()
 	err = t.parts.Peers.Watch(ctx, m, func(ctx context.Context) error {
 		err := call(ctx, client)

@@ -26,9 +26,9 @@ type Query struct {
 	// the repository is unverified.
 	Background bool
 
-	// Patience is how long QueryOwner waits for the owner before also querying the next server. If zero, it waits as
-	// long as the owner is alive. Patience is not sent to the server.
-	Patience time.Duration
+	// HedgeDelay is how long QueryOwner waits for the owner before also querying the next server. If zero, it waits as
+	// long as the owner is alive. HedgeDelay is not sent to the server.
+	HedgeDelay time.Duration
 }
 
 // A Kind is the type of a Query.

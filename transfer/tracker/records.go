@@ -25,7 +25,7 @@ import (
 
 const (
 	copySources    = 4                // number of servers to copy from
-	copyEvery      = 5 * time.Second  // interval between rounds
+	copyInterval   = 5 * time.Second  // interval between rounds
 	firstCopyWait  = 10 * time.Second // maximum time that the first copy may delay readiness
 	firstCopyRetry = time.Second      // interval between rounds until ready
 	copyTimeout    = 5 * time.Minute  // per call, which can carry tens of megabytes
@@ -73,7 +73,7 @@ func (s *service) Records(q *trackerpb.RecordsRequest, stream trackerpb.Tracker_
 // outage even after losing a server (ADR 46).
 type Copier struct {
 	t     *Tracker
-	keep  func(r Record, asked time.Time)
+	keep  func(r Record, requestedAt time.Time)
 	ready atomic.Bool
 
 	mu      sync.Mutex
@@ -82,7 +82,7 @@ type Copier struct {
 
 // NewCopier returns a Copier that calls keep with each record and the time that its age is relative to. keep must be
 // safe for concurrent use.
-func (t *Tracker) NewCopier(keep func(r Record, asked time.Time)) *Copier {
+func (t *Tracker) NewCopier(keep func(r Record, requestedAt time.Time)) *Copier {
 	return &Copier{t: t, keep: keep, cursors: map[string]uint64{}}
 }
 
@@ -100,11 +100,11 @@ func (c *Copier) Run(ctx context.Context) error {
 			c.ready.Store(true)
 		}
 		c.forgetRemoved()
-		pause := copyEvery
+		delay := copyInterval
 		if !c.Ready() {
-			pause = firstCopyRetry
+			delay = firstCopyRetry
 		}
-		if err := sleep.For(ctx, pause); err != nil {
+		if err := sleep.For(ctx, delay); err != nil {
 			return err
 		}
 	}
@@ -114,7 +114,7 @@ func (c *Copier) Run(ctx context.Context) error {
 func (t *Tracker) liveServers() []member.Member {
 	var servers []member.Member
 	for _, m := range t.parts.Members.Others() {
-		if t.IsServer(m.ID) && t.parts.Peers.StatusOf(m.ID) != peers.Silent {
+		if t.IsServer(m.ID) && t.parts.Peers.StatusOf(m.ID) != peers.Unresponsive {
 			servers = append(servers, m)
 		}
 	}
@@ -160,7 +160,7 @@ func (c *Copier) receive(ctx context.Context, m member.Member) error {
 	c.mu.Lock()
 	cursor := c.cursors[m.ID]
 	c.mu.Unlock()
-	asked := time.Now() // taken before the request, so that copying never reduces a record's age
+	requestedAt := time.Now() // taken before the request, so that copying never reduces a record's age
 	stream, err := client.Records(ctx, &trackerpb.RecordsRequest{Cursor: cursor})
 	if err != nil {
 		return err
@@ -175,7 +175,7 @@ func (c *Copier) receive(ctx context.Context, m member.Member) error {
 			query, queryErr := parseQuery(r.GetQuery())
 			response, responseErr := decodeResponse(m.Label(), r.GetResponse())
 			if queryErr == nil && responseErr == nil { // a newer release may send names that this one cannot parse
-				c.keep(Record{query, response}, asked)
+				c.keep(Record{query, response}, requestedAt)
 			}
 		}
 		if page.GetCursor() != 0 {

@@ -22,11 +22,11 @@ func (f searchFarm) Lookup(id string) (member.Member, bool) { return f.t.parts.M
 func (f searchFarm) Gone() []string                         { return f.t.gone() }
 func (f searchFarm) Impaired() []string                     { return f.t.impaired() }
 func (f searchFarm) Lost() []string                         { return f.t.Lost() }
-func (f searchFarm) IsIsolated() bool                       { return f.t.reachesNobody() }
+func (f searchFarm) IsIsolated() bool                       { return f.t.isIsolated() }
 
 func (f searchFarm) Status(id string) search.Status {
 	switch f.t.parts.Peers.StatusOf(id) {
-	case peers.Silent:
+	case peers.Unresponsive:
 		return search.Unresponsive
 	case peers.Down:
 		return search.Down

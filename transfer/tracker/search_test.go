@@ -74,7 +74,7 @@ func startNodes(t *testing.T, nodes sources) (members succession, self *peers.Ne
 			ID: id, PeerAddr: host.IP().String() + ":1", State: member.Active, Egress: true,
 			Impaired: nodes[id].impaired,
 		}
-		identity := must(ca.Identity(id, peers.ProtocolCalls))
+		identity := must(ca.Identity(id, peers.ProtocolGRPC))
 		n := must(peers.New(peers.Config{Self: m, Dial: peers.Dialer(process)}, identity, peers.Options{},
 			slog.New(slog.DiscardHandler)))
 		t.Cleanup(n.Close)

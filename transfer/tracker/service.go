@@ -36,13 +36,13 @@ func (s *service) Locate(ctx context.Context, q *trackerpb.LocateRequest) (*trac
 	if s.t.parts.Store.IsFrozen() { // this node can neither read nor serve the blob
 		return r, nil
 	}
-	var theirs *rivalClaim
+	var theirs *nodeClaim
 	if q.GetClaim() {
-		theirs = &rivalClaim{node: q.GetNode(), hasPieces: q.GetHasPieces()}
+		theirs = &nodeClaim{node: q.GetNode(), hasPieces: q.GetHasPieces()}
 	}
-	var mine *rivalClaim
+	var mine *nodeClaim
 	r.Reading, mine, r.Claims = s.t.claims.compare(d, q.GetNode(), theirs)
-	r.Claims = append(r.Claims, s.t.holders.withPart(d)...) // a partial holder may be downloading for its zone
+	r.Claims = append(r.Claims, s.t.holders.withPartial(d)...) // a partial holder may be downloading for its zone
 	if mine != nil {
 		r.Claim, r.HasPieces = true, mine.hasPieces
 	}
@@ -96,11 +96,12 @@ func (s *service) Announce(ctx context.Context, q *trackerpb.AnnounceRequest) (*
 	if _, ok := s.t.parts.Members.Lookup(q.GetNode()); !ok {
 		return &trackerpb.AnnounceReply{}, nil
 	}
-	s.t.Heard(q.GetNode(), q.GetRingHash())
+	s.t.RecordContact(q.GetNode(), q.GetRingHash())
 	view := s.t.parts.Members.View()
-	s.t.holders.announced(view, announcement{
-		node: q.GetNode(), life: life{q.GetBoot(), q.GetRingHash()}, first: q.GetFirst(), last: q.GetLast(),
-		whole: parseDigests(q.GetDigests()), parts: parseDigests(q.GetPartial()), dropped: parseDigests(q.GetDropped()),
+	s.t.holders.applyAnnouncement(view, announcement{
+		node: q.GetNode(), generation: generation{q.GetBoot(), q.GetRingHash()}, first: q.GetFirst(), last: q.GetLast(),
+		whole: parseDigests(q.GetDigests()), partial: parseDigests(q.GetPartial()),
+		dropped: parseDigests(q.GetDropped()),
 	})
 	return &trackerpb.AnnounceReply{RingHash: view.Hash()}, nil
 }
@@ -110,8 +111,8 @@ func (s *service) MayDrop(ctx context.Context, q *trackerpb.MayDropRequest) (*tr
 	if err := peerid.Check(ctx, q.GetNode()); err != nil {
 		return nil, err
 	}
-	may := s.t.release(q.GetNode(), parseDigests(q.GetDigests()))
-	return &trackerpb.MayDropReply{Digests: oci.Strings(may)}, nil
+	droppable := s.t.release(q.GetNode(), parseDigests(q.GetDigests()))
+	return &trackerpb.MayDropReply{Digests: oci.Strings(droppable)}, nil
 }
 
 // parseDigests parses texts, skipping invalid digests.

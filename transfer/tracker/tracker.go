@@ -83,20 +83,20 @@ type Parts struct {
 
 // A Tracker knows which node owns a name and which nodes have a blob.
 type Tracker struct {
-	cfg       Config
-	parts     Parts
-	log       *slog.Logger
-	holders   *holders
-	announcer *announcer
-	claims    *claims
-	liars     *recent.Set[liar]
-	absences  atomic.Pointer[absences]
-	searcher  *search.Searcher
-	swarms    Swarms // nil until Register is called
+	cfg              Config
+	parts            Parts
+	log              *slog.Logger
+	holders          *holders
+	announcer        *announcer
+	claims           *claims
+	distrusted       *recent.Set[distrustKey]
+	unavailableCache atomic.Pointer[unavailableNodes]
+	searcher         *search.Searcher
+	swarms           Swarms // nil until Register is called
 }
 
-// A liar is a node that has sent a manifest, a blob or a piece list that does not match its digest.
-type liar struct {
+// A distrustKey is a node that has sent a manifest, a blob or a piece list that does not match its digest.
+type distrustKey struct {
 	digest oci.Digest
 	node   string
 }
@@ -107,7 +107,8 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Tracker, error) {
 		return nil, err
 	}
 	t := &Tracker{
-		cfg: cfg, parts: parts, log: log, claims: newClaims(cfg.Self.ID), liars: recent.NewSet[liar](timing.Distrust),
+		cfg: cfg, parts: parts, log: log, claims: newClaims(cfg.Self.ID),
+		distrusted: recent.NewSet[distrustKey](timing.BanDuration),
 	}
 	t.holders = newHolders(cfg.Self, t.isGone)
 	t.announcer = newAnnouncer(t)
@@ -174,10 +175,10 @@ func (t *Tracker) Holders(d oci.Digest, without []string, limit int) []string {
 // AddHolder records that a node has the whole blob, as if the node had announced it.
 func (t *Tracker) AddHolder(d oci.Digest, id string) { t.holders.add(d, id) }
 
-// AddPart records that a member has part of a blob. It ignores non-members.
-func (t *Tracker) AddPart(d oci.Digest, id string) {
+// AddPartialHolder records that a member has part of a blob. It ignores non-members.
+func (t *Tracker) AddPartialHolder(d oci.Digest, id string) {
 	if _, ok := t.parts.Members.Lookup(id); ok {
-		t.holders.addPart(d, id)
+		t.holders.addPartial(d, id)
 	}
 }
 
@@ -185,13 +186,13 @@ func (t *Tracker) AddPart(d oci.Digest, id string) {
 func (t *Tracker) Forget(d oci.Digest, ids ...string) { t.holders.remove(d, ids...) }
 
 // Distrust records that a node sent corrupt data or a corrupt piece list for d. The node is excluded from the holders
-// of d for timing.Distrust.
-func (t *Tracker) Distrust(d oci.Digest, id string) { t.liars.Add(liar{d, id}) }
+// of d for timing.BanDuration.
+func (t *Tracker) Distrust(d oci.Digest, id string) { t.distrusted.Add(distrustKey{d, id}) }
 
 // Distrusted returns the nodes that Distrust has recently recorded for d.
 func (t *Tracker) Distrusted(d oci.Digest) []string {
 	var ids []string
-	for _, l := range t.liars.Keys() {
+	for _, l := range t.distrusted.Keys() {
 		if l.digest == d {
 			ids = append(ids, l.node)
 		}
@@ -203,8 +204,8 @@ func (t *Tracker) Distrusted(d oci.Digest) []string {
 // authorization.
 func (t *Tracker) IsServer(id string) bool { return t.parts.IsServer == nil || t.parts.IsServer(id) }
 
-// Heard marks a peer as reachable and records its ring hash. Call it on receiving a message from the peer.
-func (t *Tracker) Heard(id string, ringHash uint64) {
+// RecordContact marks a peer as reachable and records its ring hash. Call it on receiving a message from the peer.
+func (t *Tracker) RecordContact(id string, ringHash uint64) {
 	t.parts.Peers.MarkAlive(id)
 	t.parts.Rings.ObserveRingHash(id, ringHash)
 }

@@ -13,9 +13,9 @@ import (
 )
 
 const (
-	maxOrigins     = 1024        // maximum number of blobs tracked
-	maxOriginPeers = 32          // maximum number of senders tracked per blob
-	originPause    = time.Minute // idle time after which further data counts as a new fetch
+	maxOrigins        = 1024        // maximum number of blobs tracked
+	maxOriginPeers    = 32          // maximum number of senders tracked per blob
+	originIdleTimeout = time.Minute // idle time after which further data counts as a new fetch
 )
 
 // Origins remembers where recent blobs came from. It outlives the swarms, because engines may request a prefetched
@@ -35,7 +35,7 @@ func (o *Origins) Add(d oci.Digest, peer string, n int64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	b, ok := o.blobs.Get(d)
-	if !ok || time.Since(b.Last) > originPause {
+	if !ok || time.Since(b.Last) > originIdleTimeout {
 		b = &blobOrigin{byPeer: map[string]int64{}}
 		o.blobs.Set(d, b)
 	}

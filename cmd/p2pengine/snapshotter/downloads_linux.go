@@ -24,15 +24,15 @@ const (
 	responseTimeout = 5 * time.Second
 	// stallTimeout aborts a download that receives no bytes.
 	stallTimeout = 30 * time.Second
-	// abandonAfter is how long prefetched layers are kept after the last step of their pull, because containerd does
+	// prefetchTTL is how long prefetched layers are kept after the last step of their pull, because containerd does
 	// not report the end of a pull.
-	abandonAfter = 2 * time.Minute
+	prefetchTTL = 2 * time.Minute
 )
 
 var (
-	errNodeHangs = errors.New("the node is not responding")
-	errNoFile    = errors.New("the node has not stored the layer")
-	errStopping  = errors.New("p2pengine is shutting down")
+	errNodeUnresponsive = errors.New("the node is not responding")
+	errNoFile           = errors.New("the node has not stored the layer")
+	errStopping         = errors.New("p2pengine is shutting down")
 )
 
 // downloads fetches unpacked layers from the node. An image's layers are fetched concurrently.
@@ -40,10 +40,10 @@ type downloads struct {
 	dir     string
 	nodeDir string // see Config
 	node    Node
-	// alongside, if not nil, runs concurrently with each download once the node confirms that the unpacked layer
+	// onOpen, if not nil, runs concurrently with each download once the node confirms that the unpacked layer
 	// exists.
-	alongside func(context.Context, p2pengineapi.LayerQuery, p2pengineapi.Layer)
-	tasks     sync.WaitGroup
+	onOpen func(context.Context, p2pengineapi.LayerQuery, p2pengineapi.Layer)
+	tasks  sync.WaitGroup
 
 	mu  sync.Mutex
 	all map[*download]bool
@@ -54,28 +54,28 @@ type downloads struct {
 
 // A download fetches one unpacked layer. It is owned by downloads.waiting until a caller claims it with take.
 type download struct {
-	of      *downloads
+	manager *downloads
 	image   string
 	cancel  context.CancelCauseFunc
-	abandon *time.Timer // nil once claimed; guarded by downloads.mu
+	expiry  *time.Timer // nil once claimed; guarded by downloads.mu
 	done    chan struct{}
 
-	alongside sync.WaitGroup
-	described sync.Once
+	onOpenTasks sync.WaitGroup
+	onOpenOnce  sync.Once
 
 	// These are set before done is closed.
-	layer     p2pengineapi.Layer
-	path      string // the verified and synced file
-	err       error
-	whyCopied error // nil for a hard link
+	layer   p2pengineapi.Layer
+	path    string // the verified and synced file
+	err     error
+	linkErr error // nil for a hard link
 }
 
 func newDownloads(dir string, node Node) *downloads {
 	return &downloads{dir: dir, node: node, all: map[*download]bool{}, waiting: map[p2pengineapi.LayerQuery]*download{}}
 }
 
-// take claims a layer's download, starting it if it was not prefetched. The caller must call discard.
-func (ds *downloads) take(ctx context.Context, q p2pengineapi.LayerQuery) *download {
+// claim claims a layer's download, starting it if it was not prefetched. The caller must call discard.
+func (ds *downloads) claim(ctx context.Context, q p2pengineapi.LayerQuery) *download {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
 	d := ds.waiting[q]
@@ -83,23 +83,23 @@ func (ds *downloads) take(ctx context.Context, q p2pengineapi.LayerQuery) *downl
 		return ds.start(ctx, q)
 	}
 	delete(ds.waiting, q)
-	d.abandon.Stop()
-	d.abandon = nil
+	d.expiry.Stop()
+	d.expiry = nil
 	return d
 }
 
 // prefetch starts downloading the unpacked layer for q in the background, so that it is ready when the pull reaches
-// that layer. The download is discarded if no pull claims it within abandonAfter. Another call for the same q only
+// that layer. The download is discarded if no pull claims it within prefetchTTL. Another call for the same q only
 // restarts that timer.
 func (ds *downloads) prefetch(ctx context.Context, q p2pengineapi.LayerQuery) {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
 	if d := ds.waiting[q]; d != nil {
-		d.abandon.Reset(abandonAfter)
+		d.expiry.Reset(prefetchTTL)
 		return
 	}
 	d := ds.start(ctx, q)
-	d.abandon = time.AfterFunc(abandonAfter, func() {
+	d.expiry = time.AfterFunc(prefetchTTL, func() {
 		if ds.release(q, d) {
 			d.discard()
 		}
@@ -116,9 +116,9 @@ func (ds *downloads) release(q p2pengineapi.LayerQuery, d *download) bool {
 		return false
 	}
 	for other := range ds.all {
-		isTaken := other.abandon == nil
-		if isTaken && other.image == q.Image {
-			d.abandon.Reset(abandonAfter)
+		isClaimed := other.expiry == nil
+		if isClaimed && other.image == q.Image {
+			d.expiry.Reset(prefetchTTL)
 			return false
 		}
 	}
@@ -129,7 +129,7 @@ func (ds *downloads) release(q p2pengineapi.LayerQuery, d *download) bool {
 // start begins a background download that continues even if ctx is cancelled. The caller must hold ds.mu.
 func (ds *downloads) start(ctx context.Context, q p2pengineapi.LayerQuery) *download {
 	ctx, cancel := context.WithCancelCause(context.WithoutCancel(ctx))
-	d := &download{of: ds, image: q.Image, cancel: cancel, done: make(chan struct{})}
+	d := &download{manager: ds, image: q.Image, cancel: cancel, done: make(chan struct{})}
 	if ds.stopped {
 		d.err = errStopping
 		close(d.done)
@@ -141,7 +141,7 @@ func (ds *downloads) start(ctx context.Context, q p2pengineapi.LayerQuery) *down
 		if d.err = d.run(ctx, q); d.err != nil {
 			cancel(d.err)
 		}
-		d.alongside.Wait()
+		d.onOpenTasks.Wait()
 	})
 	return d
 }
@@ -159,9 +159,9 @@ func (ds *downloads) stop() {
 
 // run hard-links the node's layer file, falling back to a copy.
 func (d *download) run(ctx context.Context, q p2pengineapi.LayerQuery) error {
-	source, err := openNodeDir(d.of.nodeDir, d.of.dir)
+	source, err := openNodeDir(d.manager.nodeDir, d.manager.dir)
 	if err != nil {
-		d.whyCopied = err
+		d.linkErr = err
 		return d.copy(ctx, q)
 	}
 	defer source.close()
@@ -169,24 +169,24 @@ func (d *download) run(ctx context.Context, q p2pengineapi.LayerQuery) error {
 	if err != nil && !errors.Is(err, errNoFile) {
 		return err // a copy would fail too, after the same wait
 	}
-	path := filepath.Join(d.of.dir, "layer-"+rand.Text())
+	path := filepath.Join(d.manager.dir, "layer-"+rand.Text())
 	if err == nil {
 		err = source.hardLink(layer, path)
 	}
 	if err != nil {
-		d.whyCopied = err
+		d.linkErr = err
 		return d.copy(ctx, q)
 	}
 	d.layer, d.path = layer, path
 	return nil
 }
 
-// open requests the layer, and starts downloads.alongside after the first response.
+// open requests the layer, and starts downloads.onOpen after the first response.
 func (d *download) open(ctx context.Context, q p2pengineapi.LayerQuery) (p2pengineapi.Layer, io.ReadCloser, error) {
-	layer, body, err := openLayer(ctx, d.of.node, q)
-	if err == nil && d.of.alongside != nil {
+	layer, body, err := openLayer(ctx, d.manager.node, q)
+	if err == nil && d.manager.onOpen != nil {
 		q.HardLink = false
-		d.described.Do(func() { d.alongside.Go(func() { d.of.alongside(ctx, q, layer) }) })
+		d.onOpenOnce.Do(func() { d.onOpenTasks.Go(func() { d.manager.onOpen(ctx, q, layer) }) })
 	}
 	return layer, body, err
 }
@@ -213,7 +213,7 @@ func (d *download) copy(ctx context.Context, q p2pengineapi.LayerQuery) error {
 		return err
 	}
 	defer func() { _ = body.Close() }()
-	f, err := os.CreateTemp(d.of.dir, "layer-")
+	f, err := os.CreateTemp(d.manager.dir, "layer-")
 	if err != nil {
 		return err
 	}
@@ -227,10 +227,10 @@ func (d *download) copy(ctx context.Context, q p2pengineapi.LayerQuery) error {
 
 // copyVerified writes a layer to f, checks its digest, and syncs f.
 func copyVerified(f *os.File, r io.Reader, layer p2pengineapi.Layer) error {
-	const writeBackEvery = 8 << 20
+	const writeBackBytes = 8 << 20
 	hash, buf := layer.Digest.New(), make([]byte, 256<<10)
-	for offset := int64(0); offset < layer.Size; offset += writeBackEvery {
-		n := min(writeBackEvery, layer.Size-offset)
+	for offset := int64(0); offset < layer.Size; offset += writeBackBytes {
+		n := min(writeBackBytes, layer.Size-offset)
 		if _, err := io.CopyBuffer(io.MultiWriter(f, hash), io.LimitReader(r, n), buf); err != nil {
 			return err
 		}
@@ -259,17 +259,17 @@ func (d *download) discard() {
 	if d.path != "" {
 		_ = os.Remove(d.path)
 	}
-	d.of.mu.Lock()
-	defer d.of.mu.Unlock()
-	delete(d.of.all, d)
+	d.manager.mu.Lock()
+	defer d.manager.mu.Unlock()
+	delete(d.manager.all, d)
 }
 
 // openLayer requests a layer from the node, and returns its description and its body. It fails if the node does not
 // respond within responseTimeout, and a read of the body fails if it stalls for stallTimeout.
 func openLayer(ctx context.Context, node Node, q p2pengineapi.LayerQuery) (p2pengineapi.Layer, io.ReadCloser, error) {
 	var meter progress.Meter
-	meter.Note()
-	ctx, watchdog := meter.Watch(ctx, responseTimeout, errNodeHangs)
+	meter.Record()
+	ctx, watchdog := meter.Watch(ctx, responseTimeout, errNodeUnresponsive)
 	layer, body, err := node.OpenLayer(ctx, q)
 	if err != nil {
 		defer watchdog.Stop()

@@ -32,7 +32,7 @@ func (n silentNode) OpenLayer(
 func TestAPullGivesUpANodeThatHangs(t *testing.T) {
 	for describes, want := range map[bool]time.Duration{false: responseTimeout, true: stallTimeout} {
 		synctest.Test(t, func(t *testing.T) {
-			d, start := newDownloads(t.TempDir(), silentNode{describes: describes}).take(t.Context(),
+			d, start := newDownloads(t.TempDir(), silentNode{describes: describes}).claim(t.Context(),
 				p2pengineapi.LayerQuery{}), time.Now()
 			defer d.discard()
 			if _, err := d.wait(t.Context()); err == nil || time.Since(start) != want {
@@ -45,7 +45,7 @@ func TestAPullGivesUpANodeThatHangs(t *testing.T) {
 func TestPrefetchedLayersAreDroppedOnlyAfterTheirPull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ds := newDownloads(t.TempDir(), silentNode{})
-		lower := ds.take(t.Context(), p2pengineapi.LayerQuery{Image: "a"})
+		lower := ds.claim(t.Context(), p2pengineapi.LayerQuery{Image: "a"})
 		ds.prefetch(t.Context(), p2pengineapi.LayerQuery{Image: "a", Digest: oci.FromBytes(oci.SHA256, nil)})
 		countAfter := func(d time.Duration) int {
 			time.Sleep(d)
@@ -57,7 +57,7 @@ func TestPrefetchedLayersAreDroppedOnlyAfterTheirPull(t *testing.T) {
 			t.Errorf("%d downloads while the pull is at the lower layer; want 2", n)
 		}
 		lower.discard()
-		if n := countAfter(2 * abandonAfter); n != 0 {
+		if n := countAfter(2 * prefetchTTL); n != 0 {
 			t.Errorf("%d downloads after the pull; want none", n)
 		}
 	})

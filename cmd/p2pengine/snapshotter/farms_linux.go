@@ -18,13 +18,14 @@ import (
 const (
 	// farmTimeout is how long a new container waits for a hung node.
 	farmTimeout = 2 * time.Second
-	// A new farm needs time to unpack a layer before confirming it, so poll every confirmPoll for up to confirmTimeout.
-	confirmTimeout, confirmPoll = time.Minute, 500 * time.Millisecond
+	// A new farm needs time to unpack a layer before confirming it, so poll every confirmPollInterval for up to
+	// confirmTimeout.
+	confirmTimeout, confirmPollInterval = time.Minute, 500 * time.Millisecond
 )
 
 const removeAdvice = "remove all containers and images that use the layer"
 
-var errDiffers = errors.New("the layer differs from this farm's copy and may be forged: " + removeAdvice)
+var errLayerMismatch = errors.New("the layer differs from this farm's copy and may be forged: " + removeAdvice)
 
 // A record holds a server's description of a mounted layer, including its farm. It is the content of farm.json.
 type record struct {
@@ -115,18 +116,18 @@ func (f *farmCheck) confirmAll(ctx context.Context, records map[string]record) e
 			last = fmt.Errorf(
 				"layer %s of %s was unpacked by another farm, or before this farm's tokens were replaced: %w",
 				r.Query.Digest, r.Query.Image, err)
-			if errors.Is(err, errDiffers) {
+			if errors.Is(err, errLayerMismatch) {
 				return last
 			}
 		}
-		if last == nil || sleep.For(ctx, confirmPoll) != nil {
+		if last == nil || sleep.For(ctx, confirmPollInterval) != nil {
 			return last
 		}
 	}
 }
 
 // confirm requests a layer from the node again, and records the new farm if its servers produced the same result.
-// Otherwise it returns errDiffers.
+// Otherwise it returns errLayerMismatch.
 func (f *farmCheck) confirm(ctx context.Context, dir string, r record) error {
 	layer, body, err := openLayer(ctx, f.node, r.Query)
 	if err != nil {
@@ -134,7 +135,7 @@ func (f *farmCheck) confirm(ctx context.Context, dir string, r record) error {
 	}
 	_ = body.Close()
 	if layer.Digest != r.Layer.Digest || layer.DiffID != r.Layer.DiffID {
-		return errDiffers
+		return errLayerMismatch
 	}
 	return writeRecord(dir, record{Query: r.Query, Layer: layer})
 }

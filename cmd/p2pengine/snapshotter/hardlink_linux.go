@@ -17,7 +17,7 @@ const takenOverXattr = "trusted.pullonce.taken-over"
 
 // Acquiring a lease needs retries, because the kernel counts the node as a writer until its last read of the partial
 // blob returns.
-const leaseTries, leasePause = 10, 20 * time.Millisecond
+const maxLeaseAttempts, leaseRetryDelay = 10, 20 * time.Millisecond
 
 // A nodeDir is the node's data directory. The node is less trusted than root, and can change everything in it at any
 // time, so each file is opened only once, and all checks and changes use that descriptor.
@@ -131,12 +131,12 @@ var errWritable = errors.New("a process may still have the file open for writing
 
 // takeReadLease succeeds only if no process has the file open for writing or has a writable shared mapping of it.
 func takeReadLease(fd int) error {
-	for range leaseTries {
+	for range maxLeaseAttempts {
 		_, err := unix.FcntlInt(uintptr(fd), unix.F_SETLEASE, unix.F_RDLCK)
 		if !errors.Is(err, unix.EAGAIN) {
 			return os.NewSyscallError("lease", err)
 		}
-		time.Sleep(leasePause)
+		time.Sleep(leaseRetryDelay)
 	}
 	return errWritable
 }

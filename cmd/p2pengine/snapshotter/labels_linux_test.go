@@ -70,7 +70,7 @@ func FuzzLabels(f *testing.F) {
 		s.downloads = newDownloads(s.dir, s.node)
 		defer func() {
 			for q := range s.downloads.waiting {
-				s.downloads.take(ctx, q).discard()
+				s.downloads.claim(ctx, q).discard()
 			}
 		}()
 		labels := snapshots.WithLabels(map[string]string{

@@ -67,7 +67,7 @@ func tryMount(dir string) error {
 	image, target := filepath.Join(dir, imageName), filepath.Join(dir, mountPointName)
 	defer func() { _, _, _ = unmount(target), os.Remove(target), os.Remove(image) }()
 	content := bytes.Repeat([]byte("pullonce"), 8<<10)
-	if err := errors.Join(writeTrialImage(image, content), os.Mkdir(target, 0o700)); err != nil {
+	if err := errors.Join(writeProbeImage(image, content), os.Mkdir(target, 0o700)); err != nil {
 		return err
 	}
 	if err := ensureMounted(dir); err != nil {
@@ -84,8 +84,8 @@ func tryMount(dir string) error {
 	return nil
 }
 
-// writeTrialImage writes an EROFS image to path that contains a single file, named "file", with the given content.
-func writeTrialImage(path string, content []byte) error {
+// writeProbeImage writes an EROFS image to path that contains a single file, named "file", with the given content.
+func writeProbeImage(path string, content []byte) error {
 	f, err := os.Create(path)
 	if err != nil {
 		return err

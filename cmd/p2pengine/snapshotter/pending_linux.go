@@ -20,12 +20,12 @@ import (
 	"github.com/pullonce/pullonce/internal/support/atomicfile"
 )
 
-// prepareLimit is how long Prepare waits for a layer. containerd holds a read lock during Prepare, which blocks garbage
-// collection, which in turn blocks all new containers.
+// maxPrepareWait is how long Prepare waits for a layer. containerd holds a read lock during Prepare, which blocks
+// garbage collection, which in turn blocks all new containers.
 //
 // A layer that takes longer is committed as pending. The pull then waits in Stat, which containerd calls next without
 // holding the lock.
-const prepareLimit = time.Second
+const maxPrepareWait = time.Second
 
 // An installation is a background task that installs an unpacked layer in a snapshot directory.
 type installation struct {
@@ -59,13 +59,13 @@ func (s *Snapshotter) commitUnpacked(ctx context.Context, key, parent string, q 
 	go func() {
 		defer close(i.done)
 		defer cancel()
-		i.err = s.install(installCtx, newLayer{k.namespace, parent, dir, lower}, q, labels)
+		i.err = s.install(installCtx, layerTarget{k.namespace, parent, dir, lower}, q, labels)
 	}()
 
 	select {
 	case <-i.done:
 		err = i.err
-	case <-time.After(prepareLimit):
+	case <-time.After(maxPrepareWait):
 		s.pending.Store(name, i)
 		err = markPending(dir)
 	}

@@ -70,7 +70,7 @@ func (s *Snapshotter) open(ctx context.Context, cfg Config) (err error) {
 			slog.Any("error", s.mountErr))
 	}
 	s.downloads = newDownloads(incoming, s.node)
-	s.downloads.nodeDir, s.downloads.alongside = cfg.NodeDir, s.prefetchOriginal
+	s.downloads.nodeDir, s.downloads.onOpen = cfg.NodeDir, s.prefetchOriginal
 	s.farms = &farmCheck{file: filepath.Join(s.dir, "farm"), node: s.node}
 	s.listener, err = listen(ctx, cfg.Socket)
 	return err

@@ -90,7 +90,7 @@ func (s *Snapshotter) Prepare(ctx context.Context, key, parent string, opts ...s
 	if _, err := s.Snapshotter.Prepare(ctx, key, parent, opts...); err != nil {
 		return nil, err
 	}
-	mounts, err := s.mountsOfNew(ctx, key)
+	mounts, err := s.verifiedMounts(ctx, key)
 	if err != nil {
 		return nil, err // containerd's garbage collection removes the snapshot
 	}
@@ -110,8 +110,8 @@ func (s *Snapshotter) Prepare(ctx context.Context, key, parent string, opts ...s
 	return nil, errdefs.ErrAlreadyExists
 }
 
-// A newLayer is the empty snapshot that a pull has prepared for a layer.
-type newLayer struct {
+// A layerTarget is the empty snapshot that a pull has prepared for a layer.
+type layerTarget struct {
 	namespace string
 	parent    string
 	dir       string
@@ -119,11 +119,11 @@ type newLayer struct {
 }
 
 // install downloads and verifies an unpacked layer, and mounts it in target. On error, target is left empty.
-func (s *Snapshotter) install(ctx context.Context, target newLayer, q p2pengineapi.LayerQuery,
+func (s *Snapshotter) install(ctx context.Context, target layerTarget, q p2pengineapi.LayerQuery,
 	labels map[string]string,
 ) error {
 	ctx = namespaces.WithNamespace(ctx, target.namespace) // for prefetchOriginal
-	download := s.downloads.take(ctx, q)
+	download := s.downloads.claim(ctx, q)
 	defer download.discard()
 	for text := range strings.SplitSeq(labels[layersLabel], ",") { // containerd prepares one layer at a time
 		if d, err := oci.ParseDigest(text); err == nil && d != q.Digest {
@@ -134,9 +134,9 @@ func (s *Snapshotter) install(ctx context.Context, target newLayer, q p2penginea
 	if err != nil {
 		return err
 	}
-	if download.whyCopied != nil {
+	if download.linkErr != nil {
 		s.log.Info("layer copied instead of hard-linked",
-			slog.String("layer", q.Digest.String()), slog.Any("reason", download.whyCopied))
+			slog.String("layer", q.Digest.String()), slog.Any("reason", download.linkErr))
 	}
 
 	// Snapshots are shared by chain ID, so a forged ID in one image's config could replace another image's files.
@@ -233,12 +233,12 @@ func (s *Snapshotter) View(ctx context.Context, key, parent string, opts ...snap
 	if _, err := s.Snapshotter.View(ctx, key, parent, opts...); err != nil {
 		return nil, err
 	}
-	return s.mountsOfNew(ctx, key)
+	return s.verifiedMounts(ctx, key)
 }
 
-// mountsOfNew is like Mounts but first checks that the node's farm trusts the lower layers. Only new snapshots are
+// verifiedMounts is like Mounts but first checks that the node's farm trusts the lower layers. Only new snapshots are
 // checked, so existing containers are unaffected.
-func (s *Snapshotter) mountsOfNew(ctx context.Context, key string) ([]mount.Mount, error) {
+func (s *Snapshotter) verifiedMounts(ctx context.Context, key string) ([]mount.Mount, error) {
 	_, lower, err := s.directories(ctx, key)
 	if err != nil {
 		return nil, err

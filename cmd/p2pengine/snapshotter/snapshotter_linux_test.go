@@ -126,7 +126,7 @@ func TestSystemAThiefsLayerDoesNotOutliveNewTokens(t *testing.T) {
 	for _, h.farm = range []string{"second", ""} {
 		_, prepareErr := h.Prepare(t.Context(), h.key("container"), forged)
 		_, viewErr := h.View(t.Context(), h.key("view"), forged)
-		if !errors.Is(prepareErr, errDiffers) || !errors.Is(viewErr, errDiffers) {
+		if !errors.Is(prepareErr, errLayerMismatch) || !errors.Is(viewErr, errLayerMismatch) {
 			t.Errorf("farm %q: Prepare, View on the forged layer = %v, %v; want refusals", h.farm, prepareErr, viewErr)
 		}
 		if _, err := h.Mounts(t.Context(), running); err != nil {
@@ -211,7 +211,7 @@ func TestSystemOldKernelsMountByALoopDevice(t *testing.T) {
 	h := newHost(t)
 	image, target := filepath.Join(h.dir, "image"), t.TempDir()
 	want := bytes.Repeat([]byte("loop"), 50_000)
-	h.must(writeTrialImage(image, want))
+	h.must(writeProbeImage(image, want))
 	h.must(mountByLoopDevice(image, target))
 	defer func() { h.must(unmount(target)) }()
 	if got, err := os.ReadFile(filepath.Join(target, "file")); err != nil || !bytes.Equal(got, want) {
@@ -339,7 +339,7 @@ func TestSystemNoContainerStartsOnALayerWhoseFileIsLost(t *testing.T) {
 func TestSystemOriginalsAreRequestedWhileTheUnpackedLayerArrives(t *testing.T) {
 	h := newHost(t)
 	started := make(chan struct{})
-	h.downloads.alongside = func(context.Context, p2pengineapi.LayerQuery, p2pengineapi.Layer) { close(started) }
+	h.downloads.onOpen = func(context.Context, p2pengineapi.LayerQuery, p2pengineapi.Layer) { close(started) }
 	h.serve = func(_ context.Context, _ p2pengineapi.LayerQuery, image []byte) (io.Reader, error) {
 		return gate{bytes.NewReader(image), started}, nil
 	}

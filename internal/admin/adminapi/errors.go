@@ -37,8 +37,8 @@ var (
 	ErrNotServer = imageapi.ErrNotServer
 	// ErrInvalid means that the request is invalid. The message gives the reason.
 	ErrInvalid = imageapi.ErrInvalid
-	// ErrNoAnswer means that a host that may have the image is unreachable.
-	ErrNoAnswer = imageapi.ErrNoAnswer
+	// ErrNoResponse means that a host that may have the image is unreachable.
+	ErrNoResponse = imageapi.ErrNoResponse
 	// ErrUnknownID means that no token, node or user has the given id.
 	ErrUnknownID = errors.New("unknown")
 )

@@ -36,8 +36,8 @@ type FarmStatus struct {
 	SentAway []string `json:"sent_away,omitempty"`
 }
 
-// BriefMembers is the largest number of members in a brief status.
-const BriefMembers = 50
+// MaxBriefMembers is the largest number of members in a brief status.
+const MaxBriefMembers = 50
 
 // Worst returns up to n members: first those with a warning, the most urgent first, and then the servers.
 func (s *FarmStatus) Worst(n int) []MemberStatus {

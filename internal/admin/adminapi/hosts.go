@@ -11,8 +11,8 @@ type MissingHosts struct {
 	Hosts []member.Member
 	// Err is the error from reading the host list, if any.
 	Err error
-	// Expected reports whether host churn is normal in this farm, in which case missing hosts cause no warning.
-	Expected bool
+	// ChurnExpected reports whether host churn is normal in this farm, in which case missing hosts cause no warning.
+	ChurnExpected bool
 }
 
 // HostList lists the hosts of the farm, including missing ones.

@@ -19,8 +19,8 @@ func (c *Client) Status(ctx context.Context, timeout time.Duration) (adminapi.Fa
 	return c.status(ctx, url.Values{}, timeout)
 }
 
-// BriefStatus is like Status, but lists at most adminapi.BriefMembers members, chosen by FarmStatus.Worst. The totals
-// and warnings still cover all members.
+// BriefStatus is like Status, but lists at most adminapi.MaxBriefMembers members, chosen by FarmStatus.Worst. The
+// totals and warnings still cover all members.
 func (c *Client) BriefStatus(ctx context.Context, timeout time.Duration) (adminapi.FarmStatus, error) {
 	return c.status(ctx, url.Values{"brief": {"true"}}, timeout)
 }
@@ -54,18 +54,18 @@ func (c *Client) CatalogStatus(ctx context.Context, timeout time.Duration) (admi
 }
 
 // RestoreCatalog replaces the farm's catalog with one from the source that how selects.
-func (c *Client) RestoreCatalog(ctx context.Context, how adminapi.Restore) (adminapi.RestoreReport, error) {
+func (c *Client) RestoreCatalog(ctx context.Context, opts adminapi.Restore) (adminapi.RestoreReport, error) {
 	source, size := adminapi.RestoreNewest, int64(0)
 	switch {
-	case how.Backup != nil:
+	case opts.Backup != nil:
 		source, size = adminapi.RestoreBackup, -1
-	case how.SetAside:
+	case opts.SetAside:
 		source = adminapi.RestoreSetAside
-	case how.Empty:
+	case opts.Empty:
 		source = adminapi.RestoreEmpty
 	}
-	query := url.Values{"source": {source}, "force": {strconv.FormatBool(how.Force)}}
-	return post[adminapi.RestoreReport](ctx, c, "/v1/catalog/restore?"+query.Encode(), how.Backup, size)
+	query := url.Values{"source": {source}, "force": {strconv.FormatBool(opts.Force)}}
+	return post[adminapi.RestoreReport](ctx, c, "/v1/catalog/restore?"+query.Encode(), opts.Backup, size)
 }
 
 // CollectGarbage removes hosted blobs that no manifest needs. With dryRun it only reports them.
@@ -148,15 +148,15 @@ func (c *Client) RemoveNode(ctx context.Context, id string) (adminapi.HostList, 
 }
 
 // DrainNode starts draining the given node, or returns it to service if cancel is set. An empty id selects the node
-// that c is connected to. DrainNode does not wait for completion; poll Drained before shutting down the host.
+// that c is connected to. DrainNode does not wait for completion; poll DrainProgress before shutting down the host.
 func (c *Client) DrainNode(ctx context.Context, id string, cancel bool) (adminapi.NodeDrain, error) {
 	query := drainQuery(id)
 	query.Set("cancel", strconv.FormatBool(cancel))
 	return post[adminapi.NodeDrain](ctx, c, "/v1/nodes/drain?"+query.Encode(), nil, 0)
 }
 
-// Drained returns the progress of a node's drain.
-func (c *Client) Drained(ctx context.Context, id string, timeout time.Duration) (adminapi.NodeDrain, error) {
+// DrainProgress returns the progress of a node's drain.
+func (c *Client) DrainProgress(ctx context.Context, id string, timeout time.Duration) (adminapi.NodeDrain, error) {
 	return get[adminapi.NodeDrain](ctx, c, "/v1/nodes/drain?"+drainQuery(id).Encode(), timeout)
 }
 

@@ -52,7 +52,7 @@ type Client struct {
 	address string // as passed to the constructor
 	base    string // prefix of all URLs
 	http    *http.Client
-	login   *Login // nil unless the connection uses TLS
+	creds   *Credentials // nil unless the connection uses TLS
 }
 
 // UnreachableError means that no node responds at an address.
@@ -138,7 +138,7 @@ var ErrNeedsSocket = errors.New(
 
 // RequireSocket returns ErrNeedsSocket if c uses plain HTTP. Call it before writing a response to a file.
 func (c *Client) RequireSocket() error {
-	if strings.HasPrefix(c.address, "unix:") || c.login != nil {
+	if strings.HasPrefix(c.address, "unix:") || c.creds != nil {
 		return nil
 	}
 	return ErrNeedsSocket
@@ -201,11 +201,11 @@ func post[T any, P documentPointer[T]](
 	if ctx.Err() != nil {
 		return response, ctx.Err()
 	}
-	gone := c.unreachable(err, 0)
+	unreachable := c.unreachable(err, 0)
 	if op, ok := errors.AsType[*net.OpError](err); !ok || op.Op != "dial" {
-		gone.Err = fmt.Errorf("%w; the change may already have been applied", gone.Err)
+		unreachable.Err = fmt.Errorf("%w; the change may already have been applied", unreachable.Err)
 	}
-	return response, gone
+	return response, unreachable
 }
 
 // postJSON is like post, with the JSON encoding of request as the body.
@@ -255,8 +255,8 @@ func (c *Client) send(ctx context.Context, method, path string, data io.Reader, 
 		return nil, err
 	}
 	req.Header.Set("User-Agent", c.UserAgent)
-	if c.login != nil {
-		req.SetBasicAuth(c.login.User, c.login.Password)
+	if c.creds != nil {
+		req.SetBasicAuth(c.creds.User, c.creds.Password)
 	}
 	if data != nil {
 		req.Body, req.ContentLength = io.NopCloser(data), size

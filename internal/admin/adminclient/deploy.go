@@ -16,12 +16,12 @@ import (
 // connectTimeout limits the time to dial one server and complete the TLS handshake before trying the next.
 const connectTimeout = 10 * time.Second
 
-// A Login holds a farm user's credentials.
-type Login struct{ User, Password string }
+// A Credentials holds a farm user's credentials.
+type Credentials struct{ User, Password string }
 
 // NewForDeployer returns a client for a user with deploy permission. addresses is a comma-separated list of server
 // registry addresses, each as https://host:port. The client trusts only the CAs in caPEM. It does not connect yet.
-func NewForDeployer(addresses string, caPEM []byte, login Login) (*Client, error) {
+func NewForDeployer(addresses string, caPEM []byte, creds Credentials) (*Client, error) {
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(caPEM) {
 		return nil, errors.New("the CA file contains no certificate; run p2pctl ca on a farm host to get it")
@@ -35,7 +35,7 @@ func NewForDeployer(addresses string, caPEM []byte, login Login) (*Client, error
 		}
 		servers.hosts = append(servers.hosts, u.Host)
 	}
-	c.base, c.login = "https://"+servers.hosts[0], &login
+	c.base, c.creds = "https://"+servers.hosts[0], &creds
 	transport.DialTLSContext = servers.dial
 	return c, nil
 }

@@ -19,8 +19,8 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// backupStall is how long a client waits for the next byte of a backup.
-const backupStall = time.Minute
+// backupIdleTimeout is how long a client waits for the next byte of a backup.
+const backupIdleTimeout = time.Minute
 
 // open sends a request and returns the response if its status is 200. The caller closes the response body.
 func (c *Client) open(ctx context.Context, method, path string, data io.Reader, size int64) (*http.Response, error) {
@@ -83,7 +83,7 @@ func (c *Client) BackUpCatalog(ctx context.Context, w io.Writer) (int64, error) 
 	}
 	limited, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stall := time.AfterFunc(backupStall, cancel)
+	stall := time.AfterFunc(backupIdleTimeout, cancel)
 	defer stall.Stop()
 	res, err := c.open(limited, http.MethodGet, "/v1/catalog/backup", nil, 0)
 	if err != nil {
@@ -97,7 +97,7 @@ func (c *Client) BackUpCatalog(ctx context.Context, w io.Writer) (int64, error) 
 		return n, ctx.Err()
 	case limited.Err() != nil:
 		return n, fmt.Errorf("the backup from %s stalled for %v after %d bytes had been received",
-			c.address, backupStall, n)
+			c.address, backupIdleTimeout, n)
 	case err != nil:
 		return n, fmt.Errorf("the backup from %s was interrupted after %d bytes: %w", c.address, n, err)
 	case res.Trailer.Get(adminapi.DigestTrailer) != adminapi.FormatDigest(sum):
@@ -116,7 +116,7 @@ type stallReader struct {
 
 func (r stallReader) Read(p []byte) (int, error) {
 	n, err := r.Reader.Read(p)
-	r.timer.Reset(backupStall)
+	r.timer.Reset(backupIdleTimeout)
 	return n, err
 }
 

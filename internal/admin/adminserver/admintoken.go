@@ -13,9 +13,9 @@ import (
 const (
 	// minTokenBytes is the shortest admin token that Config.Validate accepts.
 	minTokenBytes = 16
-	// freeFailures is the number of consecutive invalid tokens after which each check is delayed by checkDelay.
-	freeFailures = 3
-	checkDelay   = time.Second
+	// throttleThreshold is the number of consecutive invalid tokens after which each check is delayed by checkDelay.
+	throttleThreshold = 3
+	checkDelay        = time.Second
 	// failureExpiry is how long checks continue to be delayed after the most recent invalid token.
 	failureExpiry = time.Minute
 	// maxWaiting limits the queue of token checks. Additional requests are rejected immediately.
@@ -25,9 +25,9 @@ const (
 // tokenCheck verifies the admin token of requests. It checks one request at a time and slows down after wrong tokens,
 // to prevent brute-force guessing.
 type tokenCheck struct {
-	want    [sha256.Size]byte
-	waiting chan struct{}
-	onWrong func(r *http.Request, inARow int) // called for each invalid token
+	want      [sha256.Size]byte
+	waiting   chan struct{}
+	onInvalid func(r *http.Request, failures int) // called for each invalid token
 
 	lock        chan struct{} // guards the fields below; a channel, so that a waiting request can give up
 	failures    int           // consecutive invalid tokens
@@ -35,9 +35,9 @@ type tokenCheck struct {
 }
 
 // newTokenCheck returns a tokenCheck that stores only a hash of token.
-func newTokenCheck(token string, onWrong func(r *http.Request, inARow int)) *tokenCheck {
+func newTokenCheck(token string, onInvalid func(r *http.Request, failures int)) *tokenCheck {
 	return &tokenCheck{
-		want: sha256.Sum256([]byte(token)), onWrong: onWrong,
+		want: sha256.Sum256([]byte(token)), onInvalid: onInvalid,
 		waiting: make(chan struct{}, maxWaiting), lock: make(chan struct{}, 1),
 	}
 }
@@ -65,21 +65,21 @@ func (t *tokenCheck) check(w http.ResponseWriter, r *http.Request) error {
 	case <-r.Context().Done():
 		return r.Context().Err()
 	}
-	right, err := t.compare(r.Context(), token)
-	if err == nil && !right {
-		t.onWrong(r, t.failures)
+	valid, err := t.compare(r.Context(), token)
+	if err == nil && !valid {
+		t.onInvalid(r, t.failures)
 		err = unauthorized(w, "wrong admin token")
 	}
 	return err
 }
 
-// compare reports whether token is the admin token. After freeFailures consecutive failures, it first waits for
+// compare reports whether token is the admin token. After throttleThreshold consecutive failures, it first waits for
 // checkDelay. The count resets on success, or failureExpiry after the last failure. The caller must hold t.lock.
 func (t *tokenCheck) compare(ctx context.Context, token string) (bool, error) {
 	if time.Since(t.lastFailure) >= failureExpiry {
 		t.failures = 0
 	}
-	if t.failures >= freeFailures {
+	if t.failures >= throttleThreshold {
 		select {
 		case <-time.After(checkDelay):
 		case <-ctx.Done():

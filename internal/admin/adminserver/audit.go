@@ -88,11 +88,13 @@ func (h *Handler) audit(r *http.Request, response adminapi.Response, failure err
 	h.writeAudit(r, record)
 }
 
-// auditWrongToken records an invalid token only if inARow, the number of consecutive failures, is a power of two. It
+// auditInvalidToken records an invalid token only if inARow, the number of consecutive failures, is a power of two. It
 // omits client-supplied text. Otherwise any user could flood the log until older records are rotated out.
-func (h *Handler) auditWrongToken(r *http.Request, inARow int) {
-	if bits.OnesCount(uint(inARow)) == 1 {
-		h.writeAudit(r, auditRecord{Error: fmt.Sprintf("wrong admin token (consecutive failed attempts: %d)", inARow)})
+func (h *Handler) auditInvalidToken(r *http.Request, failures int) {
+	if bits.OnesCount(uint(failures)) == 1 {
+		h.writeAudit(r, auditRecord{
+			Error: fmt.Sprintf("wrong admin token (consecutive failed attempts: %d)", failures),
+		})
 	}
 }
 

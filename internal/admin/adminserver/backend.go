@@ -59,7 +59,7 @@ type Catalog interface {
 	BackUpCatalog(ctx context.Context, w io.Writer) error
 	// RestoreCatalog replaces the farm's catalog with a new one, with this server as its first voter. It may return
 	// ErrHasQuorum or ErrBadBackup. The Handler fills in RestoreReport.Catalog.
-	RestoreCatalog(ctx context.Context, how adminapi.Restore) (adminapi.RestoreReport, error)
+	RestoreCatalog(ctx context.Context, opts adminapi.Restore) (adminapi.RestoreReport, error)
 	// CollectGarbage removes hosted blobs that no manifest refers to, on all members. With dryRun it only reports them.
 	// It may return ErrNoQuorum.
 	CollectGarbage(ctx context.Context, dryRun bool) (adminapi.GarbageReport, error)

@@ -17,8 +17,8 @@ import (
 const (
 	// maxBackupBytes is the size of the largest backup that a client may send. The node reads it into memory.
 	maxBackupBytes = 1 << 30
-	// uploadStall is how long a client may pause while it sends a backup.
-	uploadStall = 30 * time.Second
+	// uploadIdleTimeout is how long a client may pause while it sends a backup.
+	uploadIdleTimeout = 30 * time.Second
 	// maxRepoLinks limits the repository links that a GarbageReport lists.
 	maxRepoLinks = 1000
 )
@@ -36,23 +36,23 @@ func (h *Handler) restoreCatalog(ctx context.Context, r *http.Request) (adminapi
 	if err != nil {
 		return nil, err
 	}
-	how := adminapi.Restore{Force: force}
+	opts := adminapi.Restore{Force: force}
 	switch source := r.URL.Query().Get("source"); {
 	case source == adminapi.RestoreBackup:
-		how.Backup = r.Body
+		opts.Backup = r.Body
 	case r.ContentLength != 0:
 		return nil, fmt.Errorf("%w: a request that includes a backup must specify source=%s",
 			adminapi.ErrInvalid, adminapi.RestoreBackup)
 	case source == adminapi.RestoreSetAside:
-		how.SetAside = true
+		opts.SetAside = true
 	case source == adminapi.RestoreEmpty:
-		how.Empty = true
+		opts.Empty = true
 	case source != adminapi.RestoreNewest && source != "":
 		return nil, fmt.Errorf("%w: source must be %s, %s, %s or %s",
 			adminapi.ErrInvalid, adminapi.RestoreNewest, adminapi.RestoreBackup, adminapi.RestoreSetAside,
 			adminapi.RestoreEmpty)
 	}
-	report, err := h.node.RestoreCatalog(ctx, how)
+	report, err := h.node.RestoreCatalog(ctx, opts)
 	if err != nil {
 		// Drain the body, or a client that is still sending would get a broken pipe instead of the response.
 		_, _ = io.Copy(io.Discard, r.Body)
@@ -131,7 +131,8 @@ func (b *backupWriter) Write(p []byte) (int, error) {
 	return n, err
 }
 
-// uploadReader reads a request's body of at most maxBackupBytes. A read fails when the client pauses for uploadStall.
+// uploadReader reads a request's body of at most maxBackupBytes. A read fails when the client pauses for
+// uploadIdleTimeout.
 type uploadReader struct {
 	io.ReadCloser
 	conn *http.ResponseController
@@ -140,7 +141,7 @@ type uploadReader struct {
 // Read reads the next bytes of the body. It returns an *http.MaxBytesError beyond maxBackupBytes,
 // and os.ErrDeadlineExceeded when the client pauses for too long.
 func (u *uploadReader) Read(p []byte) (int, error) {
-	_ = u.conn.SetReadDeadline(time.Now().Add(uploadStall))
+	_ = u.conn.SetReadDeadline(time.Now().Add(uploadIdleTimeout))
 	n, err := u.ReadCloser.Read(p)
 	_ = u.conn.SetReadDeadline(time.Time{}) // after the body, the server keeps reading to detect a disconnect
 	return n, err

@@ -89,7 +89,7 @@ func TestABriefStatusHasTheWorstMembersAndTheTotalsOfAll(t *testing.T) {
 	}
 	members[199].node.Alarms = []string{"broken"}
 	s, err := socketClient(t, newFarm(members...)).BriefStatus(t.Context(), 25*time.Second)
-	if err != nil || len(s.Members) != adminapi.BriefMembers || s.Totals.Answered != 200 {
+	if err != nil || len(s.Members) != adminapi.MaxBriefMembers || s.Totals.Answered != 200 {
 		t.Fatalf("BriefStatus() has %d members and %d answers, %v; want 50 and 200",
 			len(s.Members), s.Totals.Answered, err)
 	}

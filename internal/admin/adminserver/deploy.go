@@ -26,8 +26,8 @@ type Deployers interface {
 // maxDeployBytes limits the size of a deployer's request, because it is stored in the audit log.
 const maxDeployBytes = 64 << 10
 
-// errNoRight means that a deployer lacks permission for a requested repository.
-var errNoRight = errors.New("no permission to deploy")
+// errNoPermission means that a deployer lacks permission for a requested repository.
+var errNoPermission = errors.New("no permission to deploy")
 
 // deployerKey is the context key for the access.Deployer of a request.
 type deployerKey struct{}
@@ -66,7 +66,7 @@ func (h *Handler) forDeployers(e endpoint, confirm bool) endpoint {
 		}
 		deployer, err := h.cfg.Deployers.Deployer(r.Context(), caller, confirm)
 		if err != nil {
-			return loginError(w, err)
+			return authError(w, err)
 		}
 		r = r.WithContext(context.WithValue(r.Context(), deployerKey{}, deployer))
 		r.Body = http.MaxBytesReader(w, r.Body, maxDeployBytes)
@@ -74,15 +74,15 @@ func (h *Handler) forDeployers(e endpoint, confirm bool) endpoint {
 	}}
 }
 
-// loginError converts an error from Deployers.Deployer into an API error. For status 401 it also sets the
+// authError converts an error from Deployers.Deployer into an API error. For status 401 it also sets the
 // WWW-Authenticate header.
-func loginError(w http.ResponseWriter, err error) error {
-	if refusal, ok := errors.AsType[*auth.UnauthorizedError](err); ok {
+func authError(w http.ResponseWriter, err error) error {
+	if denial, ok := errors.AsType[*auth.UnauthorizedError](err); ok {
 		w.Header().Set("WWW-Authenticate", `Basic realm="deploy"`)
-		return newError(http.StatusUnauthorized, codeUnauthorized, refusal.Message)
+		return newError(http.StatusUnauthorized, codeUnauthorized, denial.Message)
 	}
-	if refusal, ok := errors.AsType[*auth.DeniedError](err); ok {
-		return forbidden(refusal.Message)
+	if denial, ok := errors.AsType[*auth.DeniedError](err); ok {
+		return forbidden(denial.Message)
 	}
 	if _, ok := errors.AsType[*auth.TooManyLoginsError](err); ok {
 		return newError(http.StatusTooManyRequests, codeBusy, err.Error())
@@ -102,7 +102,7 @@ func (h *Handler) checkDeployer(ctx context.Context, q imageapi.Request) error {
 	deployer := deployerOf(ctx)
 	for _, repo := range repos {
 		if !deployer.May(repo) {
-			return fmt.Errorf("user %s has %w %s", deployer.User, errNoRight, repo)
+			return fmt.Errorf("user %s has %w %s", deployer.User, errNoPermission, repo)
 		}
 	}
 	return nil

@@ -57,15 +57,16 @@ var backendErrors = []struct {
 	{adminapi.ErrNoFarm, http.StatusNotFound, codeNoFarm},
 	{adminapi.ErrUnknownID, http.StatusNotFound, codeUnknown},
 	{adminapi.ErrNotServer, http.StatusForbidden, codeNotServer},
-	{errNoRight, http.StatusForbidden, codeForbidden},
+	{errNoPermission, http.StatusForbidden, codeForbidden},
 	{adminapi.ErrRefused, http.StatusConflict, codeRefused},
 	{adminapi.ErrInvalid, http.StatusBadRequest, codeBadRequest},
-	{adminapi.ErrNoAnswer, http.StatusGatewayTimeout, codeTimeout}, // must precede ErrNotFound, which also matches
+	{adminapi.ErrNoResponse, http.StatusGatewayTimeout, codeTimeout}, // must precede ErrNotFound, which also matches
 	{oci.ErrNotFound, http.StatusNotFound, codeUnknown},
 }
 
-// withoutKind matches message prefixes that only repeat the error code.
-var withoutKind = regexp.MustCompile("^(" + adminapi.ErrRefused.Error() + "|" + adminapi.ErrUnknownID.Error() + "): ")
+// redundantPrefix matches message prefixes that only repeat the error code.
+var redundantPrefix = regexp.MustCompile(
+	"^(" + adminapi.ErrRefused.Error() + "|" + adminapi.ErrUnknownID.Error() + "): ")
 
 // toError converts err into the API error that the client receives. An unknown error becomes status 500, and its
 // message is not sent.
@@ -75,7 +76,7 @@ func toError(err error) *adminapi.Error {
 	}
 	for _, known := range backendErrors {
 		if errors.Is(err, known.err) {
-			message := withoutKind.ReplaceAllString(err.Error(), "")
+			message := redundantPrefix.ReplaceAllString(err.Error(), "")
 			return newError(known.status, known.code, adminapi.Truncate(message))
 		}
 	}

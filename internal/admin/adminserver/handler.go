@@ -64,7 +64,7 @@ func New(cfg Config, node Backend, metrics http.Handler, log *slog.Logger) *Hand
 		changes: limit(maxChanges, changeRunning),
 	}
 	if cfg.Token != "" {
-		h.token = newTokenCheck(cfg.Token, h.auditWrongToken)
+		h.token = newTokenCheck(cfg.Token, h.auditInvalidToken)
 	}
 	if cfg.Profiles && cfg.UnixSocket {
 		h.profiles = profiles()
@@ -133,7 +133,7 @@ func (h *Handler) serve(w http.ResponseWriter, r *http.Request) error {
 	if r.ContentLength != 0 && !e.hasBody {
 		return badRequest("this request must not have a body")
 	}
-	if e.hasBody && !e.anySize {
+	if e.hasBody && !e.unlimitedBody {
 		r.Body = &uploadReader{http.MaxBytesReader(w, r.Body, maxBackupBytes), http.NewResponseController(w)}
 	}
 	setWriteTimeout(w, writeTimeout)
@@ -183,10 +183,10 @@ func (h *Handler) authorize(e endpoint, w http.ResponseWriter, r *http.Request) 
 
 // An endpoint serves one method on one path.
 type endpoint struct {
-	operatorOnly bool // changes the farm or returns secrets
-	hasBody      bool
-	anySize      bool // the body has no size limit and no timeout
-	serve        serveFunc
+	operatorOnly  bool // changes the farm or returns secrets
+	hasBody       bool
+	unlimitedBody bool // the body has no size limit and no timeout
+	serve         serveFunc
 }
 
 func (e endpoint) withBody() endpoint {

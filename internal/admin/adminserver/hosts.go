@@ -83,8 +83,9 @@ func (h *Handler) drainNode(ctx context.Context, r *http.Request) (adminapi.Resp
 	return &adminapi.NodeDrain{Node: id, Drain: d}, err
 }
 
-// drained returns a node's drain progress, which is empty if it is in service. The id parameter defaults to this node.
-func (h *Handler) drained(ctx context.Context, r *http.Request) (adminapi.Response, error) {
+// drainProgress returns a node's drain progress, which is empty if it is in service. The id parameter defaults to this
+// node.
+func (h *Handler) drainProgress(ctx context.Context, r *http.Request) (adminapi.Response, error) {
 	id, err := h.nodeOrSelf(r)
 	if err != nil {
 		return nil, err

@@ -29,14 +29,14 @@ func boolParam(r *http.Request, name string) (bool, error) {
 
 // durationParam returns the value of the query parameter name, or preset if it is missing. A value outside [least,
 // most] is an error.
-func durationParam(r *http.Request, name string, preset, least, most time.Duration) (time.Duration, error) {
+func durationParam(r *http.Request, name string, fallback, minValue, maxValue time.Duration) (time.Duration, error) {
 	text := r.URL.Query().Get(name)
 	if text == "" {
-		return preset, nil
+		return fallback, nil
 	}
 	value, err := time.ParseDuration(text)
-	if err != nil || value < least || value > most {
-		return 0, badRequest("%s must be a duration from %v to %v", name, least, most)
+	if err != nil || value < minValue || value > maxValue {
+		return 0, badRequest("%s must be a duration from %v to %v", name, minValue, maxValue)
 	}
 	return value, nil
 }

@@ -190,7 +190,7 @@ func TestAHostThatGossipHasForgottenIsAnAlarmUnlessHostsComeAndGo(t *testing.T) 
 	for _, expected := range []bool{false, true} {
 		f := newFarm(testMember{id: "a"}, testMember{id: "c"})
 		f.missing = adminapi.MissingHosts{
-			Hosts: []member.Member{{ID: "b", Name: "web-7", State: member.Gone}}, Expected: expected,
+			Hosts: []member.Member{{ID: "b", Name: "web-7", State: member.Gone}}, ChurnExpected: expected,
 		}
 		s, _ := queryFarm(t, f)
 		if got := byID(t, s, "b"); got.State != member.Gone || s.Degraded == expected {

@@ -19,7 +19,7 @@ func (h *Handler) routes() map[string]endpoint {
 	// this host's registry credentials. The admin token is not sufficient for either.
 	socketOnly := func(serve serveFunc) endpoint { return endpoint{operatorOnly: true, serve: h.requireSocket(serve)} }
 	importImages := socketOnly(archives(h.importImages)).withBody()
-	importImages.anySize = true
+	importImages.unlimitedBody = true
 
 	routes := map[string]endpoint{
 		"GET /livez":  read(h.live),
@@ -43,7 +43,7 @@ func (h *Handler) routes() map[string]endpoint {
 		"POST /v1/trust/nodes/revoke":  h.change(h.changes, h.revokeNode),
 
 		"GET /v1/hosts":         read(h.listHosts),
-		"GET /v1/nodes/drain":   read(h.drained),
+		"GET /v1/nodes/drain":   read(h.drainProgress),
 		"POST /v1/nodes/drain":  h.change(h.changes, h.drainNode),
 		"POST /v1/nodes/remove": h.change(h.changes, h.removeNode),
 

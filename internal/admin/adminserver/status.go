@@ -40,7 +40,7 @@ func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	operator, err := h.mayKnowPrivateNames(w, r)
+	operator, err := h.isOperator(w, r)
 	if err != nil {
 		return err
 	}
@@ -61,7 +61,7 @@ func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	if brief {
-		s.Members = s.Worst(adminapi.BriefMembers)
+		s.Members = s.Worst(adminapi.MaxBriefMembers)
 		slices.SortFunc(s.Members, func(a, b adminapi.MemberStatus) int { return strings.Compare(a.ID, b.ID) })
 	}
 	if operator {
@@ -69,7 +69,7 @@ func (h *Handler) farmStatus(w http.ResponseWriter, r *http.Request) error {
 	} else if !fromLoopback(r) {
 		s.Pins, s.HiddenPins = nil, s.HiddenPins+len(s.Pins)
 	}
-	health.NamePins(s)
+	health.AddPinTags(s)
 	respond(w, s)
 	return nil
 }
@@ -118,7 +118,7 @@ type Pulls interface {
 // listPulls responds with the recent pulls of a member. Clients on other hosts get no image names. It waits while
 // maxFarmQueries such requests are running.
 func (h *Handler) listPulls(w http.ResponseWriter, r *http.Request) error {
-	operator, err := h.mayKnowPrivateNames(w, r)
+	operator, err := h.isOperator(w, r)
 	if err != nil {
 		return err
 	}
@@ -150,9 +150,9 @@ func (h *Handler) listPulls(w http.ResponseWriter, r *http.Request) error {
 	}).serve(w, r)
 }
 
-// mayKnowPrivateNames reports whether r arrived on the unix socket or carries the admin token. It returns an error if
+// isOperator reports whether r arrived on the unix socket or carries the admin token. It returns an error if
 // the token is invalid.
-func (h *Handler) mayKnowPrivateNames(w http.ResponseWriter, r *http.Request) (bool, error) {
+func (h *Handler) isOperator(w http.ResponseWriter, r *http.Request) (bool, error) {
 	if h.cfg.UnixSocket || h.token == nil || r.Header.Get("Authorization") == "" {
 		return h.cfg.UnixSocket, nil
 	}

@@ -69,7 +69,7 @@ func (d *Dashboard) farmStatus(ctx context.Context) (*adminapi.FarmStatus, time.
 
 // images returns the cached list of the images that a reader may see, and the time until it
 // expires. While the catalog is unavailable, the list lacks the hosted images.
-func (d *Dashboard) images(ctx context.Context, who reader) (imageapi.Listing, time.Duration, error) {
+func (d *Dashboard) images(ctx context.Context, who viewer) (imageapi.Listing, time.Duration, error) {
 	all, lifetime, err := d.all.get(func() (l imageapi.Listing, _ time.Duration, err error) {
 		if l.Result, err = d.parts.Images.List(ctx, imageapi.Request{}); err != nil {
 			l.WithoutHosted = true
@@ -78,9 +78,9 @@ func (d *Dashboard) images(ctx context.Context, who reader) (imageapi.Listing, t
 		return l, d.scaled(listLifetime), err
 	})
 	switch {
-	case err != nil || who == operatorReader:
+	case err != nil || who == operatorViewer:
 		return all, lifetime, err
-	case who == remoteReader:
+	case who == remoteViewer:
 		return imageapi.Listing{Hidden: len(all.Images)}, lifetime, nil
 	}
 	return d.public.get(func() (imageapi.Listing, time.Duration, error) {
@@ -115,7 +115,7 @@ func (d *Dashboard) onlyPublic(ctx context.Context, l imageapi.Listing) imageapi
 
 // swarm returns how much of an image each host has, and the time until that data expires. It returns errNoImage for an
 // image that the reader may not see.
-func (d *Dashboard) swarm(ctx context.Context, who reader, image oci.Image) (imageapi.Swarm, time.Duration, error) {
+func (d *Dashboard) swarm(ctx context.Context, who viewer, image oci.Image) (imageapi.Swarm, time.Duration, error) {
 	l, _, _ := d.images(ctx, who)
 	if !slices.ContainsFunc(l.Images, func(i imageapi.Image) bool { return i.Name == image }) {
 		return imageapi.Swarm{}, statusLifetime, errNoImage

@@ -16,13 +16,13 @@ import (
 // writeTimeout is how long a client may take to receive an event.
 const writeTimeout = 30 * time.Second
 
-// A reader classifies a client by the image names that it may see.
-type reader int
+// A viewer classifies a client by the image names that it may see.
+type viewer int
 
 const (
-	remoteReader   reader = iota // no images
-	localReader                  // public images
-	operatorReader               // all images
+	remoteViewer   viewer = iota // no images
+	localViewer                  // public images
+	operatorViewer               // all images
 )
 
 // A topic returns the data of an event, and the time until the next one.
@@ -31,11 +31,11 @@ type topic func(context.Context) (data any, next time.Duration, err error)
 // topics returns the topics that r subscribes to, keyed by event name: always "status", plus "images" and "swarm" if
 // the query selects them. An operator sees all image names. An invalid image name results in status 400.
 func (d *Dashboard) topics(r *http.Request, operator bool) (map[string]topic, error) {
-	who := remoteReader
+	who := remoteViewer
 	if operator {
-		who = operatorReader
+		who = operatorViewer
 	} else if from, err := netip.ParseAddrPort(r.RemoteAddr); err == nil && from.Addr().IsLoopback() {
-		who = localReader
+		who = localViewer
 	}
 	topics := map[string]topic{"status": func(ctx context.Context) (any, time.Duration, error) {
 		return d.farmStatus(ctx)

@@ -22,9 +22,9 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 	}
 	anyUsesMirror := false
 	for _, e := range engines {
-		unreached, err := e.CheckUpstreams(ctx, all, false)
-		m := all.Without(unreached)
-		for _, x := range e.ExistingMirrors(ctx, all, unreached, false) {
+		unreachable, err := e.CheckUpstreams(ctx, all, false)
+		m := all.Without(unreachable)
+		for _, x := range e.ExistingMirrors(ctx, all, unreachable, false) {
 			results = append(results, existingMirrorWarning(e.Name, x))
 			if x.BlocksSetup && !slices.Contains(all.Upstreams, x.Registry) {
 				m = m.Skip(x.Registry) // setup skips it too, so its settings are not out of date
@@ -58,7 +58,7 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 			})
 		}
 		results = append(results, checkRegistries(e.Name, all, routes, inUse)...)
-		results = append(results, checkUnreached(e.Name, all, unreached)...)
+		results = append(results, checkUnreachable(e.Name, all, unreachable)...)
 	}
 	for i, r := range results {
 		if anyUsesMirror && r.Level == Failed && r.Check != proxyCheck && r.Check != farmCheck {
@@ -70,10 +70,12 @@ func checkEngines(ctx context.Context, engines []engineconfig.Engine, all engine
 
 const proxyCheck, farmCheck = "proxy", "farm"
 
-// checkUnreached returns a result for each upstream that the farm cannot reach. A built-in upstream causes only a
+// checkUnreachable returns a result for each upstream that the farm cannot reach. A built-in upstream causes only a
 // notice, unless the engine uses the node as its mirror or has outdated settings for it.
-func checkUnreached(engine string, m engineconfig.Mirror, unreached []engineconfig.Unreached) (results []Result) {
-	for _, u := range unreached {
+func checkUnreachable(
+	engine string, m engineconfig.Mirror, unreachable []engineconfig.UnreachableUpstream,
+) (results []Result) {
+	for _, u := range unreachable {
 		r := Result{farmCheck, Warning, u.Cause, "see p2pctl status, and run p2pctl doctor on a server"}
 		if u.Fix != "" {
 			r.Level, r.Text = Failed, engine+" can reach "+u.Registry+", but the farm cannot"
@@ -140,7 +142,7 @@ func checkRegistries(
 	var notices []engineconfig.Route
 	for _, r := range routes {
 		isListed := slices.Contains(m.Upstreams, r.Registry) && r.Registry != oci.DockerHub
-		isBypassed := r.Reach == engineconfig.NotAtAll && slices.Contains(inUse, r.Registry)
+		isBypassed := r.Reach == engineconfig.BypassesFarm && slices.Contains(inUse, r.Registry)
 		needsNoRoute := m.Aliases[r.Registry] != "" && !slices.Contains(inUse, r.Registry)
 		switch {
 		case r.Reach == engineconfig.ThroughFarm:

@@ -8,10 +8,10 @@ import (
 )
 
 func TestOutdatedSettingsOfAnUnreachedRegistryNeedSetupFirst(t *testing.T) {
-	unreached := []engineconfig.Unreached{{Registry: "quay.io", Fix: "add ca_file", NeedsSetup: true}}
-	got := checkUnreached("docker", engineconfig.Mirror{Builtin: []string{"quay.io"}}, unreached)[0]
+	unreached := []engineconfig.UnreachableUpstream{{Registry: "quay.io", Fix: "add ca_file", NeedsSetup: true}}
+	got := checkUnreachable("docker", engineconfig.Mirror{Builtin: []string{"quay.io"}}, unreached)[0]
 	if got.Level != Failed || !strings.HasPrefix(got.Hint, "run sudo p2pctl setup docker") {
-		t.Errorf("checkUnreached = %+v; want a failure that advises setup first", got)
+		t.Errorf("checkUnreachable = %+v; want a failure that advises setup first", got)
 	}
 }
 
@@ -20,7 +20,7 @@ func TestAnAliasIsAWarningOnlyIfTheEnginePullsByThatName(t *testing.T) {
 		Address: "127.0.0.1:5000", Upstreams: []string{"own.example"},
 		Aliases: map[string]string{"own.example": "10.0.0.5:5000"},
 	}
-	for _, reach := range []engineconfig.Reach{engineconfig.NotAtAll, engineconfig.PublicOnly} {
+	for _, reach := range []engineconfig.Reach{engineconfig.BypassesFarm, engineconfig.PublicOnly} {
 		routes := []engineconfig.Route{{Registry: "own.example", Reach: reach}}
 		for _, got := range checkRegistries("docker", m, routes, []string{"10.0.0.5:5000"}) {
 			if got.Level != Notice || !strings.Contains(got.Hint, "as 127.0.0.1:5000/own.example/") {

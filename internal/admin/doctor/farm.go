@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	maxSkew  = 5 * time.Second // synchronised clocks differ by much less
-	maxNamed = 10              // members listed per result
+	maxSkew   = 5 * time.Second // synchronised clocks differ by much less
+	maxListed = 10              // members listed per result
 )
 
 // Farm evaluates the status and probes of node n. It checks members, clocks, quorum, disk space, upstreams, the
@@ -61,7 +61,7 @@ func checkMembers(n adminapi.NodeStatus, members []adminapi.MemberProbe) (result
 	// add reports one kind of probe. good and bad complete the sentence "N of M ...".
 	add := func(check string, level Level, failed []string, probed int, good, bad, hint string) {
 		if len(failed) > 0 {
-			names := strings.Join(failed[:min(len(failed), maxNamed)], ", ")
+			names := strings.Join(failed[:min(len(failed), maxListed)], ", ")
 			text := fmt.Sprintf("%d of %d %s: %s", len(failed), probed, bad, names)
 			results = append(results, Result{check, level, text, hint})
 		} else if probed > 0 {

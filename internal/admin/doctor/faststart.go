@@ -28,10 +28,10 @@ func checkFastStart(
 			hint := "run sudo systemctl restart p2pengine; see journalctl -u p2pengine -u " + f.Engine.Name
 			return []Result{{fastStart, Failed, err.Error(), hint}}
 		}
-		return append([]Result{judgeSnapshotter(status)}, checkIDMaps("/", status)...)
+		return append([]Result{checkSnapshotter(status)}, checkIDMaps("/", status)...)
 	}
 	if status.FastStart || status.NoSnapshotter { // in a pod, or set up manually
-		return append([]Result{judgeSnapshotter(status)}, checkIDMaps("/", status)...)
+		return append([]Result{checkSnapshotter(status)}, checkIDMaps("/", status)...)
 	}
 	for _, f := range capable {
 		text := "off; this kernel and " + f.Engine.Name + " support it"
@@ -43,8 +43,8 @@ func checkFastStart(
 	return results
 }
 
-// judgeSnapshotter evaluates the status from a p2pengine that is expected to run its snapshotter.
-func judgeSnapshotter(status imageapi.EngineStatus) Result {
+// checkSnapshotter evaluates the status from a p2pengine that is expected to run its snapshotter.
+func checkSnapshotter(status imageapi.EngineStatus) Result {
 	switch {
 	case status.NoSnapshotter:
 		return Result{

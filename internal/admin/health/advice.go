@@ -109,9 +109,9 @@ func (s *assessment) dropConsequences() {
 	})
 }
 
-// NamePins adds the tags of s.Pins to the warnings, which otherwise contain only short digests because any client can
+// AddPinTags adds the tags of s.Pins to the warnings, which otherwise contain only short digests because any client can
 // read them.
-func NamePins(s *adminapi.FarmStatus) {
+func AddPinTags(s *adminapi.FarmStatus) {
 	var pairs []string
 	for _, pin := range s.Pins {
 		short := imageapi.ShortDigest(pin.Name)
@@ -149,7 +149,7 @@ func (s *assessment) startOf(w adminapi.Warning) (first time.Time) {
 			since = m.GoneSince
 		case m.Node == nil:
 		case w.Kind == adminapi.WarnEngine && !m.Node.Engine.NoMirror && m.Node.Engine.Name == "":
-			since = silentSince(m.Node)
+			since = engineIdleSince(m.Node)
 		default:
 			since = m.Node.WarningsSince[w.Kind]
 		}

@@ -73,12 +73,12 @@ func (s *assessment) assess() {
 	s.checkCatalog()
 	s.checkHosted()
 	s.checkUpstreams()
-	s.checkCutOffHosts()
+	s.checkHostsWithoutEgress()
 	s.checkUpstreamNames()
 	s.checkEgress()
-	s.checkBypass()
+	s.checkUnmirrored()
 	s.checkSentAway()
-	s.checkPinEnds()
+	s.checkPinExpiry()
 	s.checkBlocked()
 	s.checkOutdated()
 	s.checkTrust()
@@ -138,7 +138,7 @@ func (s *assessment) checkMember(m adminapi.MemberStatus) {
 }
 
 func (s *assessment) isExpectedLoss(m adminapi.MemberStatus) bool {
-	return m.State == member.Gone && s.missing.Expected
+	return m.State == member.Gone && s.missing.ChurnExpected
 }
 
 func fullDiskText(d adminapi.Store) string {

@@ -10,8 +10,8 @@ import (
 	"github.com/pullonce/pullonce/internal/admin/adminapi"
 )
 
-// startDelay is the grace period after startup during which waiting for the catalog causes no warning.
-const startDelay = time.Minute
+// startupGrace is the grace period after startup during which waiting for the catalog causes no warning.
+const startupGrace = time.Minute
 
 // manyServers is the number of servers above which a notice recommends agent tokens, because the leader sends each
 // write to every server, and every server has full control of the farm.
@@ -134,7 +134,7 @@ func (s *assessment) checkQuorum() bool {
 	if stuck == 0 || len(missing) == 0 {
 		return false
 	}
-	s.warn(adminapi.WarnQuorum, "", "no quorum without "+firstOf(missing)+
+	s.warn(adminapi.WarnQuorum, "", "no quorum without "+summarizeList(missing)+
 		", so you cannot push images or change pins; "+
 		"pulling a hosted image by tag may fail or return an outdated image (see hosted.stale_tags)")
 	for i, w := range s.Warnings {
@@ -153,7 +153,7 @@ func catalogProblem(n *adminapi.NodeStatus) string {
 		return ""
 	case n.Catalog.Usable(), strings.HasPrefix(n.Catalog.Trouble, n.Catalog.State):
 		return n.Catalog.Trouble
-	case n.Catalog.State == adminapi.CatalogWaiting && time.Duration(n.UptimeSeconds)*time.Second < startDelay:
+	case n.Catalog.State == adminapi.CatalogWaiting && time.Duration(n.UptimeSeconds)*time.Second < startupGrace:
 		return ""
 	case n.Catalog.State == adminapi.CatalogWaiting && n.Catalog.Trouble != "":
 		return n.Catalog.State + ": " + n.Catalog.Trouble
@@ -163,16 +163,16 @@ func catalogProblem(n *adminapi.NodeStatus) string {
 
 // AssessCatalog fills in s.Degraded and s.Advice, worded for the operator of the node self.
 func AssessCatalog(s *adminapi.CatalogStatus, self adminapi.NodeStatus) {
-	var silent, failing []string
+	var unreachable, failing []string
 	for _, v := range s.Voters {
 		if !v.Alive {
-			silent = append(silent, v.Label())
+			unreachable = append(unreachable, v.Label())
 		} else if v.Problem != "" {
 			failing = append(failing, v.Label())
 		}
 	}
-	s.Degraded = !s.Usable() || s.Trouble != "" || len(silent)+len(failing) > 0
-	s.Trouble, s.Advice = Advise(self, s.Trouble), Advise(self, catalogAdvice(s, silent, failing))
+	s.Degraded = !s.Usable() || s.Trouble != "" || len(unreachable)+len(failing) > 0
+	s.Trouble, s.Advice = Advise(self, s.Trouble), Advise(self, catalogAdvice(s, unreachable, failing))
 }
 
 const (
@@ -184,7 +184,7 @@ const (
 
 // catalogAdvice tells the operator how to fix the catalog, or returns "" if there is nothing to fix. silent lists the
 // unreachable voters, and failing lists the voters that cannot write to their disks.
-func catalogAdvice(s *adminapi.CatalogStatus, silent, failing []string) string {
+func catalogAdvice(s *adminapi.CatalogStatus, unreachable, failing []string) string {
 	spare := "it cannot tolerate another voter failure"
 	if s.Tolerance > 0 {
 		spare = fmt.Sprintf("it can tolerate the loss of only %d more of its voters", s.Tolerance)
@@ -203,18 +203,19 @@ func catalogAdvice(s *adminapi.CatalogStatus, silent, failing []string) string {
 			"If you have replaced the farm's tokens, run p2pctl catalog restore on a server. " +
 			"Otherwise run p2pctl catalog restore FILE with a backup, " +
 			"or start empty with p2pctl catalog restore --empty. " + withoutCatalog
-	case s.State == adminapi.CatalogNoQuorum && len(silent) == 0:
+	case s.State == adminapi.CatalogNoQuorum && len(unreachable) == 0:
 		return "The voters are electing a leader, or this node cannot reach them. " +
 			"If this persists, run p2pctl node ls to see which members are reachable. " + withoutQuorum
 	case s.State == adminapi.CatalogNoQuorum:
 		return fmt.Sprintf("The catalog needs %d of its %d voters, but only %d can be reached. Start p2pd on %s. "+
 			"If they are permanently lost, run p2pctl catalog restore on a server "+
 			"(add --empty to start with an empty catalog). %s",
-			len(s.Voters)/2+1, len(s.Voters), len(s.Voters)-len(silent), strings.Join(silent, ", "), withoutQuorum)
-	case len(silent) > 0:
+			len(s.Voters)/2+1, len(s.Voters), len(s.Voters)-len(unreachable), strings.Join(unreachable, ", "),
+			withoutQuorum)
+	case len(unreachable) > 0:
 		return fmt.Sprintf("%s cannot be reached. The catalog still works, but %s. "+
 			"If a spare server is available, it takes over as a voter within seconds; "+
-			"otherwise start p2pd on that host.", strings.Join(silent, ", "), spare)
+			"otherwise start p2pd on that host.", strings.Join(unreachable, ", "), spare)
 	case len(failing) > 0:
 		return fmt.Sprintf("The replica on %s is not writable. The catalog still works, but %s. "+
 			"Fix the cause, or stop p2pd on that host "+

@@ -12,15 +12,15 @@ import (
 	"github.com/pullonce/pullonce/internal/imageapi"
 )
 
-// pinEndNotice is how far in advance a pin's expiry is announced.
-const pinEndNotice = 24 * time.Hour
+// pinExpiryNotice is how far in advance a pin's expiry is announced.
+const pinExpiryNotice = 24 * time.Hour
 
 // checkEngine adds at most one warning about the node's engine: that it bypasses the node, does not respond, cannot use
 // fast start, or does not follow a pin. The farm is degraded only if the proxy is broken, or if the engine bypasses the
 // node while a tag is pinned. A missed pin is normal until a deployment reaches the host.
 func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
-	e, since := n.Engine, silentSince(n)
-	isSilent := !since.IsZero() && s.AskedAt.Sub(since) > 24*time.Hour
+	e, since := n.Engine, engineIdleSince(n)
+	isIdle := !since.IsZero() && s.AskedAt.Sub(since) > 24*time.Hour
 	switch {
 	case n.ProxyProblem != "":
 		s.warn(adminapi.WarnEngine, n.ID, n.ProxyProblem)
@@ -38,15 +38,15 @@ func (s *assessment) checkEngine(n *adminapi.NodeStatus) {
 			"p2pengine cannot mount unpacked layers, so fast start has no effect: "+e.MountError)
 	case len(e.MissedPins) > 0:
 		s.notify(adminapi.WarnTag, n.ID,
-			"the engine's local tag has a different digest from the pinned image "+firstOf(e.MissedPins))
-	case isSilent && e.Name == "":
+			"the engine's local tag has a different digest from the pinned image "+summarizeList(e.MissedPins))
+	case isIdle && e.Name == "":
 		s.notify(adminapi.WarnEngine, n.ID,
 			"the engine has sent no requests for a day, so it is probably not configured to use the mirror")
 	}
 }
 
-// silentSince returns the time of the last engine request, or the node's first start if there was none.
-func silentSince(n *adminapi.NodeStatus) time.Time {
+// engineIdleSince returns the time of the last engine request, or the node's first start if there was none.
+func engineIdleSince(n *adminapi.NodeStatus) time.Time {
 	return cmp.Or(n.LastEngineRequest, n.Savings.Since)
 }
 
@@ -66,11 +66,11 @@ func (s *assessment) checkKept(n *adminapi.NodeStatus) {
 	}
 	add(adminapi.WarnKept, n.ID,
 		fmt.Sprintf("this server cannot keep a copy of the %s image %s: %s",
-			kind, firstOf(digests), n.Unkept[0].Reason))
+			kind, summarizeList(digests), n.Unkept[0].Reason))
 }
 
-// firstOf joins the first three texts with commas and appends a count of the rest.
-func firstOf(texts []string) string {
+// summarizeList joins the first three texts with commas and appends a count of the rest.
+func summarizeList(texts []string) string {
 	const most = 3
 	if len(texts) > most {
 		return fmt.Sprintf("%s and %d more", strings.Join(texts[:most], ", "), len(texts)-most)
@@ -78,15 +78,15 @@ func firstOf(texts []string) string {
 	return strings.Join(texts, ", ")
 }
 
-// checkPinEnds adds a notice if the next pin expires within pinEndNotice.
-func (s *assessment) checkPinEnds() {
+// checkPinExpiry adds a notice if the next pin expires within pinExpiryNotice.
+func (s *assessment) checkPinExpiry() {
 	var next imageapi.PinEnd
 	for n := range s.statuses() {
 		if n.ID == s.Self {
 			next = n.NextPinEnd
 		}
 	}
-	if !next.At.IsZero() && next.At.Sub(s.AskedAt) < pinEndNotice {
+	if !next.At.IsZero() && next.At.Sub(s.AskedAt) < pinExpiryNotice {
 		s.notify(adminapi.WarnPin, "", fmt.Sprintf(
 			"the pin to %s expires at %s, after which the tag may resolve to a different image",
 			next.Digest, formatTime(next.At)))
@@ -111,10 +111,10 @@ func (s *assessment) checkBlocked() {
 	for _, d := range slices.Compact(digests) {
 		var facts []string
 		if hosts := running[d]; len(hosts) > 0 {
-			facts = append(facts, "runs on "+someHosts(hosts))
+			facts = append(facts, "runs on "+summarizeHosts(hosts))
 		}
 		if hosts := tagged[d]; len(hosts) > 0 {
-			facts = append(facts, "is still tagged on "+someHosts(hosts))
+			facts = append(facts, "is still tagged on "+summarizeHosts(hosts))
 		}
 		s.warn(adminapi.WarnBlocked, "", "the blocked image "+d+" "+strings.Join(facts, ", and "))
 	}

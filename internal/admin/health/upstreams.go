@@ -31,7 +31,7 @@ func (r *upstreamReport) add(n *adminapi.NodeStatus, stats adminapi.UpstreamStat
 	r.loginProblem = cmp.Or(r.loginProblem, stats.LoginProblem)
 	switch {
 	case stats.Problem != "":
-		if r.worst.Problem == "" || (concernsOneHost(r.worst) && !concernsOneHost(stats)) {
+		if r.worst.Problem == "" || (isHostSpecific(r.worst) && !isHostSpecific(stats)) {
 			r.worst = stats
 		}
 		r.isRepeated = r.isRepeated || stats.Repeated || len(r.failed) > 0
@@ -43,7 +43,7 @@ func (r *upstreamReport) add(n *adminapi.NodeStatus, stats adminapi.UpstreamStat
 	}
 }
 
-func concernsOneHost(stats adminapi.UpstreamStats) bool {
+func isHostSpecific(stats adminapi.UpstreamStats) bool {
 	switch stats.Cause {
 	case adminapi.CauseConnection, adminapi.CauseCertificate, adminapi.CauseAddress:
 		return true
@@ -56,9 +56,9 @@ func concernsOneHost(stats adminapi.UpstreamStats) bool {
 // server can reach the upstream, because only servers resolve tags.
 func (r *upstreamReport) degrades() bool {
 	noServerConnected := r.serversFailed > 0 && r.serversConnected == 0
-	refusesMany := r.worst.Cause == adminapi.CauseAddress && len(r.failed) > 1
-	hasNoWayOut := !concernsOneHost(r.worst) || r.connected == 0 || noServerConnected || refusesMany
-	return hasNoWayOut && r.isRepeated
+	deniesMany := r.worst.Cause == adminapi.CauseAddress && len(r.failed) > 1
+	hasNoFallback := !isHostSpecific(r.worst) || r.connected == 0 || noServerConnected || deniesMany
+	return hasNoFallback && r.isRepeated
 }
 
 // upstreamAdvice overrides the default advice for causes other than connection failures.
@@ -93,8 +93,8 @@ func (s *assessment) checkUpstreams() {
 			continue
 		}
 		where := fmt.Sprintf("%d of %d members", len(r.failed), r.members)
-		if concernsOneHost(r.worst) && len(r.failed) < r.members {
-			where += " (" + someHosts(r.failed) + ")"
+		if isHostSpecific(r.worst) && len(r.failed) < r.members {
+			where += " (" + summarizeHosts(r.failed) + ")"
 		}
 		add := s.notify
 		if r.degrades() {
@@ -105,9 +105,9 @@ func (s *assessment) checkUpstreams() {
 	}
 }
 
-// checkCutOffHosts recommends "egress: no" for hosts that have never reached an upstream although other hosts can.
-// Pulls still work, but each waits a few seconds for such a host.
-func (s *assessment) checkCutOffHosts() {
+// checkHostsWithoutEgress recommends "egress: no" for hosts that have never reached an upstream although other hosts
+// can. Pulls still work, but each waits a few seconds for such a host.
+func (s *assessment) checkHostsWithoutEgress() {
 	reached := map[string]bool{}
 	for n := range s.statuses() {
 		for name, stats := range n.Upstream.Upstreams {
@@ -116,24 +116,24 @@ func (s *assessment) checkCutOffHosts() {
 	}
 	var hosts []string
 	for n := range s.statuses() {
-		reachesAny, othersDoBetter := false, false
+		reachesAny, othersConnect := false, false
 		for name, stats := range n.Upstream.Upstreams {
 			reachesAny = reachesAny || stats.Responses > 0
-			othersDoBetter = othersDoBetter || (stats.Cause == adminapi.CauseConnection && reached[name])
+			othersConnect = othersConnect || (stats.Cause == adminapi.CauseConnection && reached[name])
 		}
-		if othersDoBetter && !reachesAny && !n.Upstream.NoEgress {
+		if othersConnect && !reachesAny && !n.Upstream.NoEgress {
 			hosts = append(hosts, n.ID)
 		}
 	}
 	if len(hosts) > 0 {
 		s.notify(adminapi.WarnUpstream, "",
-			"no upstream can be reached from "+someHosts(hosts)+
+			"no upstream can be reached from "+summarizeHosts(hosts)+
 				": if that is intended, set `egress: no` on the affected hosts")
 	}
 }
 
-// someHosts formats hosts as a single name, or as a count with one example.
-func someHosts(hosts []string) string {
+// summarizeHosts formats hosts as a single name, or as a count with one example.
+func summarizeHosts(hosts []string) string {
 	if len(hosts) == 1 {
 		return hosts[0]
 	}
@@ -187,9 +187,9 @@ func missingUpstreams(names []string, mirrored map[string][]string) (texts []str
 	return texts
 }
 
-// checkBypass adds one notice listing the requested registries that are not mirrored. It deliberately suggests no
+// checkUnmirrored adds one notice listing the requested registries that are not mirrored. It deliberately suggests no
 // configuration snippet, because any container can add a name to the list and the farm trusts its upstreams.
-func (s *assessment) checkBypass() {
+func (s *assessment) checkUnmirrored() {
 	var names []string
 	for n := range s.statuses() {
 		names = append(names, n.Upstream.Unmirrored...)
@@ -216,7 +216,7 @@ func (s *assessment) checkSentAway() {
 		return
 	}
 	text := fmt.Sprintf("private images bypass the farm: %s on %s had no valid credentials",
-		english.Plural(pulls, "pull", "pulls"), someHosts(hosts))
+		english.Plural(pulls, "pull", "pulls"), summarizeHosts(hosts))
 	if len(s.SentAway) > 0 {
 		text += " (" + strings.Join(s.SentAway, ", ") + ")"
 	}

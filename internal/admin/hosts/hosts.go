@@ -39,11 +39,12 @@ const (
 	checkInterval = 5 * time.Second
 	// checkIntervalPerHost scales the interval in large farms, so that CPU usage does not grow with the farm.
 	checkIntervalPerHost = 10 * time.Millisecond
-	// writesAtOnce is the write concurrency. It lets Raft batch many hosts into one fsync when a large farm starts.
-	writesAtOnce = 32
-	// verdictTimeout is how long Remove waits for gossip to declare an unresponsive host gone. That takes
+	// maxConcurrentWrites is the write concurrency. It lets Raft batch many hosts into one fsync when a large farm
+	// starts.
+	maxConcurrentWrites = 32
+	// failureDetectionTimeout is how long Remove waits for gossip to declare an unresponsive host gone. That takes
 	// longer in a larger farm, see gossip.LAN.
-	verdictTimeout = 3 * time.Minute
+	failureDetectionTimeout = 3 * time.Minute
 )
 
 // Config specifies how long hosts are remembered. Start from Default.
@@ -73,8 +74,8 @@ type Settings interface {
 	Read(prefix string) ([]catalog.Setting, error)
 	// Write stores a setting, or deletes it when value is empty.
 	Write(ctx context.Context, key string, value []byte) error
-	// Leads reports whether this node is the catalog leader.
-	Leads() bool
+	// IsLeader reports whether this node is the catalog leader.
+	IsLeader() bool
 }
 
 // Parts holds a Keeper's dependencies.
@@ -113,14 +114,14 @@ func (k *Keeper) Run(ctx context.Context) error {
 		return nil
 	}
 	for {
-		pause := max(checkInterval, checkIntervalPerHost*time.Duration(len(k.parts.Gossip.Members())))
+		interval := max(checkInterval, checkIntervalPerHost*time.Duration(len(k.parts.Gossip.Members())))
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(pause):
+		case <-time.After(interval):
 		case <-k.changed:
 		}
-		if !k.parts.Settings.Leads() {
+		if !k.parts.Settings.IsLeader() {
 			continue
 		}
 		if err := k.update(ctx); err != nil {
@@ -143,7 +144,7 @@ func (k *Keeper) update(ctx context.Context) error {
 		}
 	}
 	writes, ctx := errgroup.WithContext(ctx)
-	writes.SetLimit(writesAtOnce)
+	writes.SetLimit(maxConcurrentWrites)
 	for id, h := range hosts {
 		if !proto.Equal(h, stored[id]) && ctx.Err() == nil {
 			writes.Go(func() error { return k.store(ctx, h) })
@@ -224,7 +225,7 @@ func (k *Keeper) Remove(ctx context.Context, id string) error {
 // awaitGone returns ErrAlive for a running host. If the host has just failed, it waits for gossip to detect the
 // failure, because the leader would otherwise list the host again.
 func (k *Keeper) awaitGone(ctx context.Context, id string) error {
-	deadline := time.Now().Add(verdictTimeout)
+	deadline := time.Now().Add(failureDetectionTimeout)
 	for m := k.member(id); m.Alive(); m = k.member(id) {
 		if id == k.parts.Self.ID || k.parts.Reachable(ctx, m) || time.Now().After(deadline) {
 			return ErrAlive

@@ -108,7 +108,7 @@ func (f *farm) IsBlocked(m member.Member) (blocked bool) {
 	return blocked
 }
 
-func (f *farm) Leads() (leads bool) {
+func (f *farm) IsLeader() (leads bool) {
 	f.locked(func() { leads = !f.noQuorum })
 	return leads
 }
@@ -125,7 +125,7 @@ func (f *farm) Read(prefix string) (all []catalog.Setting, _ error) {
 }
 
 func (f *farm) Write(_ context.Context, key string, value []byte) error {
-	if !f.Leads() {
+	if !f.IsLeader() {
 		return catalog.ErrNoQuorum
 	}
 	f.locked(func() { f.settings[key] = value; f.writes++ })

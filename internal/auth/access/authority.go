@@ -32,8 +32,8 @@ const (
 )
 
 const (
-	// loginMemory is how long a successful login is cached, so that its password is not hashed again.
-	loginMemory = 5 * time.Minute
+	// loginTTL is how long a successful login is cached, so that its password is not hashed again.
+	loginTTL = 5 * time.Minute
 	// maxLogins is how many successful logins are cached.
 	maxLogins = 4096
 	// Per-member rate (per second) and burst of password checks. They slow down password guessing from a compromised
@@ -43,8 +43,8 @@ const (
 	maxMembers = 4096
 )
 
-// errWrongLogin reports a wrong user or password without revealing which.
-var errWrongLogin = errors.New("wrong user or password")
+// errInvalidCredentials reports a wrong user or password without revealing which.
+var errInvalidCredentials = errors.New("wrong user or password")
 
 // ErrUnconfirmed means that no reachable server has a setting, and that there is no leader to confirm its absence.
 var ErrUnconfirmed = errors.New("no reachable server has the requested catalog setting")
@@ -64,20 +64,20 @@ type Settings interface {
 // call, so changes take effect immediately. It runs only on the catalog's servers, because password hashes must not
 // reach other nodes.
 type Authority struct {
-	prefix               string
-	settings             Settings
-	takesAnonymousWrites func() bool
-	log                  *slog.Logger
-	limitLog             *rate.Limiter // for warnings about members that send too many logins
+	prefix                string
+	settings              Settings
+	allowsAnonymousWrites func() bool
+	log                   *slog.Logger
+	limitLog              *rate.Limiter // for warnings about members that send too many logins
 
-	isOpen  atomic.Bool            // the leader confirmed that there are no access rules; reset when any appear
-	rights  atomic.Pointer[rights] // most recently parsed document
-	secret  *auth.Secret
-	logins  *lru.Cache[auth.Key, successfulLogin]
-	shown   *lru.Cache[memberLogin, successfulLogin] // verified logins, exempt from the member's rate limit
-	members *lru.Cache[string, *memberLimit]         // by node ID
-	checks  chan struct{}                            // semaphore: one slot for each password being hashed
-	sample  atomic.Pointer[[]byte]                   // a user's hash, see hashFor
+	isOpen   atomic.Bool            // the leader confirmed that there are no access rules; reset when any appear
+	rights   atomic.Pointer[rights] // most recently parsed document
+	secret   *auth.Secret
+	logins   *lru.Cache[auth.Key, successfulLogin]
+	verified *lru.Cache[memberCredential, successfulLogin] // verified logins, exempt from the member's rate limit
+	members  *lru.Cache[string, *memberLimit]              // by node ID
+	checks   chan struct{}                                 // semaphore: one slot for each password being hashed
+	sample   atomic.Pointer[[]byte]                        // a user's hash, see hashFor
 
 	recorded *lru.Cache[string, struct{}] // record keys that need no write yet; see recordLogin
 
@@ -89,8 +89,8 @@ type Authority struct {
 // A successfulLogin is a cached valid credential. It stays valid as long as its user has this password hash.
 type successfulLogin struct{ hash []byte }
 
-// A memberLogin is a credential that a member has sent.
-type memberLogin struct {
+// A memberCredential is a credential that a member has sent.
+type memberCredential struct {
 	node       string
 	credential auth.Key
 }
@@ -101,18 +101,18 @@ type memberLimit struct {
 }
 
 // NewAuthority returns an Authority that reads users and access rules from settings. prefix is the first element of the
-// names of hosted repositories, such as "farm.internal". takesAnonymousWrites applies while the farm has no access
+// names of hosted repositories, such as "farm.internal". allowsAnonymousWrites applies while the farm has no access
 // rules.
-func NewAuthority(prefix string, settings Settings, takesAnonymousWrites func() bool, log *slog.Logger) *Authority {
+func NewAuthority(prefix string, settings Settings, allowsAnonymousWrites func() bool, log *slog.Logger) *Authority {
 	a := &Authority{
-		prefix: prefix, settings: settings, takesAnonymousWrites: takesAnonymousWrites,
+		prefix: prefix, settings: settings, allowsAnonymousWrites: allowsAnonymousWrites,
 		log: log, limitLog: rate.NewLimiter(rate.Every(time.Minute), 1),
-		secret: auth.NewSecret(), logins: lru.New[auth.Key, successfulLogin](maxLogins, loginMemory),
+		secret: auth.NewSecret(), logins: lru.New[auth.Key, successfulLogin](maxLogins, loginTTL),
 		members: lru.New[string, *memberLimit](maxMembers, time.Hour),
 		// Leave most of the CPU for pulls, however many clients try to log in.
 		checks:   make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/4)),
 		recorded: lru.New[string, struct{}](maxLogins, 0),
-		shown:    lru.New[memberLogin, successfulLogin](maxLogins, loginMemory),
+		verified: lru.New[memberCredential, successfulLogin](maxLogins, loginTTL),
 	}
 	a.sample.Store(&unknownUserHash)
 	return a
@@ -140,30 +140,30 @@ func (a *Authority) Run(ctx context.Context) error {
 // received the credentials; password checks are rate-limited per member. Invalid credentials and rate limiting are
 // reported in Grant.Wrong and Grant.RetryAfter rather than as errors. Grant may block while hashing a password, and
 // records successful password logins in the catalog.
-func (a *Authority) Grant(ctx context.Context, node string, login auth.Credential) (Grant, error) {
+func (a *Authority) Grant(ctx context.Context, node string, creds auth.Credential) (Grant, error) {
 	r, err := a.currentRights(ctx)
-	mayGoOn := errors.Is(err, ErrUnconfirmed) && mayBeStale(ctx) // pulls continue without a quorum
-	if err != nil && !mayGoOn {
+	mayContinue := errors.Is(err, ErrUnconfirmed) && mayBeStale(ctx) // pulls continue without a quorum
+	if err != nil && !mayContinue {
 		return Grant{}, err
 	}
 	if r == nil {
-		return Grant{Open: true, ReadOnly: !a.takesAnonymousWrites()}, nil
+		return Grant{Open: true, ReadOnly: !a.allowsAnonymousWrites()}, nil
 	}
 	g := Grant{}
 	if r.tokens != nil {
 		g.Realm, g.Service = r.tokens.service.Realm, r.tokens.service.Service
 	}
-	if _, isToken := login.Bearer(); isToken {
+	if _, isToken := creds.Bearer(); isToken {
 		at, _ := ctx.Value(confirmKey{}).(time.Time)
-		g.Token, err = r.tokens.check(login, a.prefix, cmp.Or(at, time.Now()))
-	} else if login != "" {
-		g.User, err = a.login(ctx, node, login)
+		g.Token, err = r.tokens.check(creds, a.prefix, cmp.Or(at, time.Now()))
+	} else if creds != "" {
+		g.User, err = a.login(ctx, node, creds)
 	}
 	if many, ok := errors.AsType[*auth.TooManyLoginsError](err); ok {
 		g.RetryAfter = many.RetryAfter
 		return g, nil
 	}
-	if errors.Is(err, errWrongLogin) || errors.Is(err, errWrongToken) {
+	if errors.Is(err, errInvalidCredentials) || errors.Is(err, errInvalidToken) {
 		g.Wrong = true
 		return g, nil
 	}
@@ -199,12 +199,12 @@ func (a *Authority) currentRights(ctx context.Context) (*rights, error) {
 }
 
 // login checks a Basic credential, records that the user has logged in through the member node, and returns the user's
-// name. A successful login is cached until the user's password changes, but at most for loginMemory. errWrongLogin and
-// a TooManyLoginsError are rejections; any other error means that the login could not be checked.
+// name. A successful login is cached until the user's password changes, but at most for loginTTL. errInvalidCredentials
+// and a TooManyLoginsError are rejections; any other error means that the login could not be checked.
 func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (user string, err error) {
 	user, password, ok := c.Basic()
 	if !ok || checkUserName(user) != nil {
-		return "", errWrongLogin
+		return "", errInvalidCredentials
 	}
 	hash, err := a.settings.Setting(ctx, UserKeys+user, mayBeStale(ctx))
 	if err != nil {
@@ -212,8 +212,8 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 	}
 	// Credentials cached for other members still count against this member's limit. Otherwise it could guess cached
 	// passwords at an unlimited rate.
-	own := memberLogin{node, a.secret.KeyOf(c)}
-	if known, ok := a.shown.Get(own); ok && bytes.Equal(known.hash, hash) {
+	own := memberCredential{node, a.secret.KeyOf(c)}
+	if known, ok := a.verified.Get(own); ok && bytes.Equal(known.hash, hash) {
 		a.recordLogin(ctx, node, user)
 		return user, nil
 	}
@@ -231,11 +231,11 @@ func (a *Authority) login(ctx context.Context, node string, c auth.Credential) (
 			return "", err
 		}
 		if !matches || len(hash) == 0 {
-			return "", errWrongLogin
+			return "", errInvalidCredentials
 		}
 		a.logins.Set(own.credential, successfulLogin{hash})
 	}
-	a.shown.Set(own, successfulLogin{hash})
+	a.verified.Set(own, successfulLogin{hash})
 	a.recordLogin(ctx, node, user)
 	return user, nil
 }

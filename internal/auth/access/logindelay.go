@@ -16,8 +16,8 @@ const (
 	maxLoginDelay   = 4 * time.Second
 	// maxLoginWait is how long a login may be delayed. It leaves the registry server time to respond.
 	maxLoginWait = 6 * time.Second
-	// failureMemory is how long a failed login delays later ones.
-	failureMemory = 15 * time.Minute
+	// failureTTL is how long a failed login delays later ones.
+	failureTTL = 15 * time.Minute
 )
 
 // loginDelays slows down password guessing by delaying logins after a failure. Delays apply per user and address, so an
@@ -37,7 +37,7 @@ type failedLogins struct {
 }
 
 func newLoginDelays(limit int) loginDelays {
-	return loginDelays{lru.New[loginSource, failedLogins](limit, failureMemory)}
+	return loginDelays{lru.New[loginSource, failedLogins](limit, failureTTL)}
 }
 
 // wait blocks until the next login from source may be checked. It reserves that slot, so later logins wait longer. It
@@ -66,7 +66,7 @@ func (l loginDelays) wait(ctx context.Context, source loginSource) error {
 	return sleep.For(ctx, wait)
 }
 
-// addFailure records a failed login from source, which increases its delay. The count expires after failureMemory
+// addFailure records a failed login from source, which increases its delay. The count expires after failureTTL
 // without a login attempt.
 func (l loginDelays) addFailure(source loginSource) {
 	now := time.Now()

@@ -14,8 +14,8 @@ const (
 	// loginKeys is the key prefix of the settings that record logins. It is followed by a node ID, a slash and the user
 	// name. The value is the day of the last login.
 	loginKeys = Keys + "login/"
-	// loginRecordTime is the retention period for login records.
-	loginRecordTime = 30 * 24 * time.Hour
+	// loginRetention is the retention period for login records.
+	loginRetention = 30 * 24 * time.Hour
 	// recordTimeout limits how long a login waits for its record to be written.
 	recordTimeout = time.Second
 	// recordRetry is the delay before a failed write of a login record is retried.
@@ -114,8 +114,8 @@ func (a *Authority) oldRecords(ctx context.Context, now time.Time) ([]string, er
 	return some, nil
 }
 
-// isOld reports whether the date in last is more than loginRecordTime ago.
-func isOld(last []byte, now time.Time) bool { return string(last) < day(now.Add(-loginRecordTime)) }
+// isOld reports whether the date in last is more than loginRetention ago.
+func isOld(last []byte, now time.Time) bool { return string(last) < day(now.Add(-loginRetention)) }
 
 // day returns the day of t in UTC, such as "2026-01-31". Such strings sort chronologically.
 func day(t time.Time) string { return t.UTC().Format(time.DateOnly) }

@@ -16,7 +16,7 @@ import (
 // access control, the client's Grant applies regardless of its address.
 type Policy struct {
 	prefix     string
-	logins     *logins
+	cache      *grantCache
 	log        *slog.Logger
 	failureLog *rate.Limiter
 }
@@ -26,7 +26,7 @@ type Policy struct {
 // second with a burst of ten.
 func NewPolicy(prefix string, fetch GrantFunc, log *slog.Logger) *Policy {
 	return &Policy{
-		prefix: prefix, logins: newLogins(fetch), log: log, failureLog: rate.NewLimiter(rate.Every(time.Second), 10),
+		prefix: prefix, cache: newGrantCache(fetch), log: log, failureLog: rate.NewLimiter(rate.Every(time.Second), 10),
 	}
 }
 
@@ -55,7 +55,7 @@ func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 	c, path, action := r.Caller, r.Repository.Path, r.Action
 	// Once a mirror has challenged it, Docker sends the upstream's token with every request, so try anonymous access
 	// first.
-	if _, hasToken := c.Authorization.Bearer(); hasToken && !c.OwnName && action == auth.Read {
+	if _, hasToken := c.Authorization.Bearer(); hasToken && !c.UsesFarmName && action == auth.Read {
 		anonymous := r
 		anonymous.Caller.Authorization = ""
 		if p.Allow(ctx, anonymous) == nil {
@@ -67,7 +67,7 @@ func (p *Policy) Allow(ctx context.Context, r auth.Request) error {
 	case err != nil:
 		return err
 	case g.Open:
-		return allowWithoutLogins(c, g, action)
+		return allowWithoutAuth(c, g, action)
 	case g.allowed(path)&action == action:
 		return nil
 	case g.User != "":
@@ -87,7 +87,7 @@ func (p *Policy) Everywhere(ctx context.Context, c auth.Caller, action auth.Acti
 		return false
 	}
 	if g.Open {
-		return allowWithoutLogins(c, g, action) == nil
+		return allowWithoutAuth(c, g, action) == nil
 	}
 	return g.allowedEverywhere()&action == action
 }
@@ -101,7 +101,7 @@ func (p *Policy) grantFor(ctx context.Context, r auth.Request) (*Grant, error) {
 	if r.ConfirmAt.IsZero() {
 		return p.grantOf(ctx, r.Caller, r.Action)
 	}
-	g, _, err := p.logins.fetch(context.WithValue(ctx, confirmKey{}, r.ConfirmAt), r.Caller.Authorization)
+	g, _, err := p.cache.fetch(context.WithValue(ctx, confirmKey{}, r.ConfirmAt), r.Caller.Authorization)
 	if err == nil && g.RetryAfter > 0 {
 		err = &auth.TooManyLoginsError{RetryAfter: g.RetryAfter}
 	}
@@ -114,7 +114,7 @@ func mayBeStale(ctx context.Context) bool { return ctx.Value(confirmKey{}) == ni
 // grantOf returns what the caller's credential allows. It logs a wrong credential without the user's name, because some
 // people type their password there.
 func (p *Policy) grantOf(ctx context.Context, c auth.Caller, action auth.Action) (*Grant, error) {
-	g, err := p.logins.grantOf(ctx, c, action)
+	g, err := p.cache.grantOf(ctx, c, action)
 	if err == nil && !g.isUsableFor(action) { // the credentials are not checked again later
 		return nil, g.unconfirmed
 	}
@@ -124,8 +124,8 @@ func (p *Policy) grantOf(ctx context.Context, c auth.Caller, action auth.Action)
 	return g, err
 }
 
-// allowWithoutLogins returns nil when the action is allowed in a farm without access control, else a DeniedError.
-func allowWithoutLogins(c auth.Caller, g *Grant, action auth.Action) error {
+// allowWithoutAuth returns nil when the action is allowed in a farm without access control, else a DeniedError.
+func allowWithoutAuth(c auth.Caller, g *Grant, action auth.Action) error {
 	switch {
 	case action&^(auth.Read|auth.List) == 0:
 		return nil
@@ -159,7 +159,7 @@ func (p *Policy) unauthorized(c auth.Caller, g *Grant, path string, action auth.
 		} else if hasToken {
 			e.Challenge += `,error="insufficient_scope"`
 		}
-	case c.OwnName:
+	case c.UsesFarmName:
 		e.Challenge = `Basic realm="` + p.prefix + `"`
 	default:
 		e.Message = "log in with the host name " +

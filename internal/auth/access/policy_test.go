@@ -211,7 +211,7 @@ func TestWrongCredentialsAreRefusedWhereNoneAreNeeded(t *testing.T) {
 		p := newFarm(t, access.DefaultRights, line(t, "alice", "a")).voter()
 		for _, authorization := range []auth.Credential{basic("alice", "b"), "Bearer x"} {
 			// Under other names, a token may be an upstream's.
-			c := auth.Caller{Authorization: authorization, OwnName: authorization == "Bearer x"}
+			c := auth.Caller{Authorization: authorization, UsesFarmName: authorization == "Bearer x"}
 			if err := p.Allow(t.Context(), request(c, "team/app", auth.Read)); !errors.Is(err, oci.ErrUnauthorized) {
 				t.Errorf("Allow by wrong credentials: %v; want unauthorized", err)
 			}
@@ -230,7 +230,7 @@ func TestAPasswordIsAskedForByTheFarmsOwnNameAlone(t *testing.T) {
 		p := newFarm(t, access.DefaultRights, line(t, "alice", "a")).voter()
 		for _, authorization := range []auth.Credential{"", basic("alice", "b"), "Bearer x"} {
 			for own, want := range map[bool]string{true: `Basic realm="farm.internal"`, false: ""} {
-				c := auth.Caller{Authorization: authorization, OwnName: own}
+				c := auth.Caller{Authorization: authorization, UsesFarmName: own}
 				for what, err := range map[string]error{
 					"Allow": p.Allow(t.Context(), request(c, "team/app", auth.Write)),
 					"Login": p.Login(t.Context(), c),
@@ -357,7 +357,7 @@ func TestUsersAndTokensHoldBesideEachOther(t *testing.T) {
 			t.Errorf("Allow = %v; want it allowed by a password as by a token", err)
 		}
 	}
-	err := p.Allow(t.Context(), request(auth.Caller{OwnName: true}, "team/app", auth.Write))
+	err := p.Allow(t.Context(), request(auth.Caller{UsesFarmName: true}, "team/app", auth.Write))
 	wantChallenge(t, err, "Bearer ")
 	if err == nil {
 		t.Error("nobody may write")

@@ -34,18 +34,18 @@ type rightsDocument struct {
 // A ruleDocument is the YAML form of a Rule. All keys are required: a forgotten key must not mean "nobody" or
 // "nothing".
 type ruleDocument struct {
-	Match *string `yaml:"match"`
-	Who   *words  `yaml:"who"`
-	Allow *words  `yaml:"allow"`
+	Match *string     `yaml:"match"`
+	Who   *stringList `yaml:"who"`
+	Allow *stringList `yaml:"allow"`
 }
 
-// words is a list of strings. In YAML a single string stands for a list of one.
-type words []string
+// stringList is a list of strings. In YAML a single string stands for a list of one.
+type stringList []string
 
 // UnmarshalYAML decodes a string or a list of strings.
-func (w *words) UnmarshalYAML(n *yaml.Node) error {
+func (w *stringList) UnmarshalYAML(n *yaml.Node) error {
 	if n.Kind == yaml.ScalarNode {
-		*w = words{n.Value}
+		*w = stringList{n.Value}
 		return nil
 	}
 	list := []string{}

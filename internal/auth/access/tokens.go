@@ -18,8 +18,8 @@ import (
 const (
 	// leeway is the tolerated clock skew between the token service and this node.
 	leeway = time.Minute
-	// tokenMemory is how long a verified token is cached.
-	tokenMemory = time.Minute
+	// tokenTTL is how long a verified token is cached.
+	tokenTTL = time.Minute
 	// maxTokens bounds how many valid tokens are cached.
 	maxTokens = 4096
 )
@@ -30,8 +30,8 @@ var algorithms = []jose.SignatureAlgorithm{
 	jose.EdDSA,
 }
 
-// errWrongToken reports an invalid token without revealing why.
-var errWrongToken = errors.New("invalid token")
+// errInvalidToken reports an invalid token without revealing why.
+var errInvalidToken = errors.New("invalid token")
 
 // A TokenService is an external service that issues tokens for registries, as in the token authentication specification
 // of the distribution project. All fields are required.
@@ -81,17 +81,17 @@ func newTokens(service TokenService) (*tokens, error) {
 	}
 	return &tokens{
 		service: service, secret: auth.NewSecret(), keys: keys,
-		valid: lru.New[auth.Key, *token](maxTokens, tokenMemory),
+		valid: lru.New[auth.Key, *token](maxTokens, tokenTTL),
 	}, nil
 }
 
 // check verifies the Bearer token in c and returns what it allows. It caches valid tokens for a short time. Every error
-// is errWrongToken; a nil t accepts no token. prefix is the farm's own name, which may precede repository names in a
+// is errInvalidToken; a nil t accepts no token. prefix is the farm's own name, which may precede repository names in a
 // token.
 func (t *tokens) check(c auth.Credential, prefix string, now time.Time) (*token, error) {
 	text, ok := c.Bearer()
 	if !ok || t == nil {
-		return nil, errWrongToken
+		return nil, errInvalidToken
 	}
 	k := t.secret.KeyOf(c)
 	if valid, ok := t.valid.Get(k); ok && now.Before(valid.Until) {
@@ -99,7 +99,7 @@ func (t *tokens) check(c auth.Credential, prefix string, now time.Time) (*token,
 	}
 	valid, err := t.verify(text, prefix, now)
 	if err != nil {
-		return nil, errWrongToken
+		return nil, errInvalidToken
 	}
 	t.valid.Set(k, valid)
 	return valid, nil
@@ -122,15 +122,15 @@ func (t *tokens) verify(text, prefix string, now time.Time) (*token, error) {
 		return nil, err
 	}
 	if len(parsed.Headers) != 1 {
-		return nil, errWrongToken
+		return nil, errInvalidToken
 	}
 	var claims jwt.Claims
 	var more accessClaims
 	if !t.isSigned(parsed, &claims, &more) {
-		return nil, errWrongToken
+		return nil, errInvalidToken
 	}
 	if claims.Expiry == nil {
-		return nil, errWrongToken
+		return nil, errInvalidToken
 	}
 	err = claims.ValidateWithLeeway(jwt.Expected{
 		Issuer: t.service.Issuer, AnyAudience: jwt.Audience{t.service.Service}, Time: now,

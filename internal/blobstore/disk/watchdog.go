@@ -8,8 +8,8 @@ import (
 	"github.com/pullonce/pullonce/internal/support/chans"
 )
 
-// ErrHangs reports that the disk is not responding.
-var ErrHangs = errors.New("the disk is unresponsive")
+// ErrHung reports that the disk is not responding.
+var ErrHung = errors.New("the disk is unresponsive")
 
 // A Watchdog distinguishes a hung disk from a busy one. When an operation is slow, it probes the disk by rewriting and
 // syncing one block, which a busy disk completes quickly. The disk counts as hung from the timeout until the probe
@@ -20,11 +20,11 @@ type Watchdog struct {
 
 	mu     sync.Mutex
 	probed time.Time     // start time of the probe in flight, or zero
-	hangs  chan struct{} // closed while the disk is hung
+	hung   chan struct{} // closed while the disk is hung
 }
 
 func newWatchdog(timeout time.Duration, probe func()) *Watchdog {
-	return &Watchdog{timeout: timeout, probe: probe, hangs: make(chan struct{})}
+	return &Watchdog{timeout: timeout, probe: probe, hung: make(chan struct{})}
 }
 
 // Watch starts monitoring one disk operation. The caller must call done when the operation ends.
@@ -55,29 +55,29 @@ func (w *Watchdog) runProbe() {
 		return
 	}
 	w.probed = time.Now()
-	hangs := w.hangs
+	hung := w.hung
 	w.mu.Unlock()
 
-	late := time.AfterFunc(w.timeout*2/3, func() { close(hangs) })
+	late := time.AfterFunc(w.timeout*2/3, func() { close(hung) })
 	w.probe()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.probed = time.Time{}
 	if !late.Stop() {
-		w.hangs = make(chan struct{})
+		w.hung = make(chan struct{})
 	}
 }
 
-// untilHang returns a channel that is closed when the disk hangs.
-func (w *Watchdog) untilHang() <-chan struct{} {
+// hungChan returns a channel that is closed when the disk hangs.
+func (w *Watchdog) hungChan() <-chan struct{} {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.hangs
+	return w.hung
 }
 
-// Hangs reports whether the disk is currently hung. It never blocks.
-func (w *Watchdog) Hangs() bool {
-	return chans.IsClosed(w.untilHang())
+// IsHung reports whether the disk is currently hung. It never blocks.
+func (w *Watchdog) IsHung() bool {
+	return chans.IsClosed(w.hungChan())
 }
 
 // HasHungFor reports whether the disk has been unresponsive for at least d, which must exceed the timeout.
@@ -87,11 +87,12 @@ func (w *Watchdog) HasHungFor(d time.Duration) bool {
 	return !w.probed.IsZero() && time.Since(w.probed)+w.timeout/3 >= d
 }
 
-// Unless returns the result of work, or ErrHangs as soon as the disk hangs. Because system calls cannot be cancelled,
-// work may then continue in the background. If it succeeds later, Unless calls undo, which may be nil.
-func (w *Watchdog) Unless(work func() error, undo func()) error {
-	if w.Hangs() {
-		return ErrHangs
+// RunUnlessHung returns the result of work, or ErrHung as soon as the disk hangs. Because system calls cannot be
+// cancelled, work may then continue in the background. If it succeeds later, RunUnlessHung calls undo, which may be
+// nil.
+func (w *Watchdog) RunUnlessHung(work func() error, undo func()) error {
+	if w.IsHung() {
+		return ErrHung
 	}
 	result, abandoned := make(chan error), make(chan struct{})
 	go func() {
@@ -107,8 +108,8 @@ func (w *Watchdog) Unless(work func() error, undo func()) error {
 	select {
 	case err := <-result:
 		return err
-	case <-w.untilHang():
+	case <-w.hungChan():
 		close(abandoned)
-		return ErrHangs
+		return ErrHung
 	}
 }

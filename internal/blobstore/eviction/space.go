@@ -28,8 +28,8 @@ import (
 )
 
 const (
-	maxBatch    = 64       // maximum number of blobs per MayEvict call
-	reliefBytes = 64 << 20 // bytes to free when the disk fills up unexpectedly
+	maxBatch     = 64       // maximum number of blobs per MayEvict call
+	reclaimBytes = 64 << 20 // bytes to free when the disk fills up unexpectedly
 
 	// recentUse is how long after its last use a blob is likely to be needed by other hosts in a rollout.
 	recentUse = 10 * time.Minute
@@ -47,17 +47,17 @@ type Config struct {
 	Free     func() (int64, error)                            // returns the free disk space in bytes
 	MayEvict func(context.Context, []oci.Digest) []oci.Digest // approves blobs for eviction; nil approves all
 	OnEvict  func(oci.Digest)                                 // called after a whole blob was deleted; may be nil
-	// OnSpare is called when a blob is kept although MayEvict approved it; may be nil.
-	OnSpare func(oci.Digest)
-	Wake    func() // called when Evict should run soon; must not block
+	// OnRetain is called when a blob is kept although MayEvict approved it; may be nil.
+	OnRetain func(oci.Digest)
+	Wake     func() // called when Evict should run soon; must not block
 }
 
 // A Usage is the disk space of one Pool in bytes.
 type Usage struct {
-	Cached   int64 // cached blobs, including the full size of active downloads
-	Oversize int64 // portion of Cached used by blobs larger than the cache
-	Hosted   int64 // hosted blobs and uploads, including reserved space
-	Promised int64 // portion of Cached and Hosted not yet written
+	Cached    int64 // cached blobs, including the full size of active downloads
+	Oversize  int64 // portion of Cached used by blobs larger than the cache
+	Hosted    int64 // hosted blobs and uploads, including reserved space
+	Unwritten int64 // portion of Cached and Hosted not yet written
 }
 
 // A Pool is a collection of blobs on disk. Its methods are called with no locks held.
@@ -106,7 +106,7 @@ func (s *Space) usage() (sum Usage) {
 		sum.Cached += u.Cached
 		sum.Oversize += u.Oversize
 		sum.Hosted += u.Hosted
-		sum.Promised += u.Promised
+		sum.Unwritten += u.Unwritten
 	}
 	return sum
 }
@@ -164,7 +164,7 @@ func (s *Space) shortage(u Usage, minFree int64) int64 {
 	if err != nil {
 		return 0
 	}
-	return max(0, minFree+u.Promised+s.cached.Load()+s.oversize.Load()+s.hosted.Load()-free)
+	return max(0, minFree+u.Unwritten+s.cached.Load()+s.oversize.Load()+s.hosted.Load()-free)
 }
 
 // Keep replaces the set of blobs that are protected from eviction. Only the map's keys are used. The caller must not
@@ -184,7 +184,7 @@ func (s *Space) Capacity() int64 {
 	capacity := int64(math.MaxInt64)
 	if free, err := s.cfg.Free(); err == nil {
 		u := s.usage()
-		all := u.Cached + free - u.Promised
+		all := u.Cached + free - u.Unwritten
 		capacity = all - s.cfg.MinFreeCached
 		if s.cfg.Floor > 0 {
 			capacity = min(max(capacity, s.cfg.Floor), all-s.cfg.MinFreeFloor)
@@ -289,10 +289,10 @@ func (s *Space) free(all []Candidate, bytes int64) (freed int64) {
 	return freed
 }
 
-// Relieve evicts some blobs other than keep if the write error cause means that the disk is full. It reports whether
-// the caller should retry the write.
-func (s *Space) Relieve(cause error, keep oci.Digest) (retry bool) {
-	return disk.Full(cause) && s.free(s.candidates(keep), reliefBytes) > 0
+// ReclaimIfFull evicts some blobs other than keep if the write error cause means that the disk is full. It reports
+// whether the caller should retry the write.
+func (s *Space) ReclaimIfFull(cause error, keep oci.Digest) (retry bool) {
+	return disk.Full(cause) && s.free(s.candidates(keep), reclaimBytes) > 0
 }
 
 // Evict shrinks the cache to the low mark if it exceeds the high mark or free disk space is low. It first evicts blobs
@@ -344,8 +344,8 @@ func (s *Space) freeRedundant(ctx context.Context, all []Candidate, bytes int64)
 			case !c.Partial && !allowed[c.Digest]:
 			case s.evict(c):
 				freed += c.Size
-			case !c.Partial && s.cfg.OnSpare != nil:
-				s.cfg.OnSpare(c.Digest)
+			case !c.Partial && s.cfg.OnRetain != nil:
+				s.cfg.OnRetain(c.Digest)
 			}
 		}
 	}

@@ -177,7 +177,7 @@ func TestABlobThatIsPinnedAfterTheQuestionIsReportedAsSpared(t *testing.T) {
 	var s *eviction.Space
 	var spared []oci.Digest
 	s = newSpace(b, func(c *eviction.Config) {
-		c.OnSpare = func(d oci.Digest) { spared = append(spared, d) }
+		c.OnRetain = func(d oci.Digest) { spared = append(spared, d) }
 		c.MayEvict = func(_ context.Context, all []oci.Digest) []oci.Digest {
 			s.Keep(map[oci.Digest]int64{digest("a"): 50})
 			return all
@@ -192,14 +192,14 @@ func TestABlobThatIsPinnedAfterTheQuestionIsReportedAsSpared(t *testing.T) {
 func TestRelieveFreesSpaceOnlyForAFullDisk(t *testing.T) {
 	b := blobs{"a": {Size: 30}}
 	s := newSpace(b, nil)
-	if s.Relieve(syscall.EIO, oci.Digest{}) || len(b) != 1 {
-		t.Error("Relieve after an I/O error evicted a blob")
+	if s.ReclaimIfFull(syscall.EIO, oci.Digest{}) || len(b) != 1 {
+		t.Error("ReclaimIfFull after an I/O error evicted a blob")
 	}
-	if s.Relieve(syscall.ENOSPC, digest("a")) {
-		t.Error("Relieve evicted the blob that it was to keep")
+	if s.ReclaimIfFull(syscall.ENOSPC, digest("a")) {
+		t.Error("ReclaimIfFull evicted the blob that it was to keep")
 	}
-	if !s.Relieve(syscall.ENOSPC, oci.Digest{}) || len(b) != 0 {
-		t.Error("Relieve on a full disk evicted nothing")
+	if !s.ReclaimIfFull(syscall.ENOSPC, oci.Digest{}) || len(b) != 0 {
+		t.Error("ReclaimIfFull on a full disk evicted nothing")
 	}
 }
 

@@ -36,7 +36,7 @@ type Index struct {
 	full func() // called when Flush should run early; must not block
 
 	db      atomic.Pointer[bolt.DB] // nil while the file cannot be used
-	damaged atomic.Bool             // corruption was detected; cleared by Recreate
+	corrupt atomic.Bool             // corruption was detected; cleared by Recreate
 
 	flushing sync.Mutex // held while writing or replacing the file
 
@@ -168,9 +168,9 @@ func (x *Index) withDB(f func(*bolt.DB) error) error {
 		return ErrUnavailable
 	}
 	err := boltcheck.Guard(func() error { return f(db) })
-	if errors.Is(err, boltcheck.ErrDamaged) && x.db.CompareAndSwap(db, nil) {
+	if errors.Is(err, boltcheck.ErrCorrupt) && x.db.CompareAndSwap(db, nil) {
 		x.log.Warn("blob index is corrupt and will be rebuilt", slog.Any("error", err))
-		x.damaged.Store(true)
+		x.corrupt.Store(true)
 	}
 	return err
 }
@@ -239,17 +239,17 @@ func write(tx *bolt.Tx, batch map[entryKey][]byte) error {
 	return nil
 }
 
-// Damaged reports whether corruption has been detected. If so, the caller should call Recreate.
-func (x *Index) Damaged() bool { return x.damaged.Load() }
+// IsCorrupt reports whether corruption has been detected. If so, the caller should call Recreate.
+func (x *Index) IsCorrupt() bool { return x.corrupt.Load() }
 
-// Recreate replaces a damaged file with an empty one, which the caller must refill. If it fails, Damaged stays true.
+// Recreate replaces a damaged file with an empty one, which the caller must refill. If it fails, IsCorrupt stays true.
 func (x *Index) Recreate() error {
 	x.flushing.Lock()
 	defer x.flushing.Unlock()
 	if err := x.replace(); err != nil {
 		return err
 	}
-	x.damaged.Store(false)
+	x.corrupt.Store(false)
 	return nil
 }
 
@@ -257,7 +257,7 @@ func (x *Index) Recreate() error {
 func (x *Index) Reopen() bool {
 	x.flushing.Lock()
 	defer x.flushing.Unlock()
-	if x.db.Load() == nil && !x.damaged.Load() {
+	if x.db.Load() == nil && !x.corrupt.Load() {
 		_ = x.open()
 	}
 	return x.db.Load() != nil

@@ -7,6 +7,6 @@
 // is verified without a second pass. Until then the midstates cannot be trusted, because forged midstates can pass all
 // checks but one.
 //
-// Start with List, which holds the midstates and is safe for concurrent use. Hasher and Tally compute lists, and Bitmap
-// tracks sets of pieces; these types are not safe for concurrent use.
+// Start with List, which holds the midstates and is safe for concurrent use. Hasher and ListBuilder compute lists, and
+// Bitmap tracks sets of pieces; these types are not safe for concurrent use.
 package piece

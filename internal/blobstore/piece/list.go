@@ -229,7 +229,7 @@ func (l *List) Check(i int, parts ...[]byte) error {
 	if n != 0 {
 		return &oci.MismatchError{Digest: l.header.Digest, Piece: i}
 	}
-	start, end := l.ends(i)
+	start, end := l.boundaryStates(i)
 	h := l.alg.resume(start, off)
 	for _, part := range parts {
 		_, _ = h.Write(part)
@@ -243,9 +243,9 @@ func (l *List) Check(i int, parts ...[]byte) error {
 	return &oci.MismatchError{Digest: l.header.Digest, Piece: i}
 }
 
-// ends returns the midstates before and after piece i. start is nil for the first piece, and end is nil for the last
-// one. It panics when the midstate after piece i is not known yet.
-func (l *List) ends(i int) (start, end []byte) {
+// boundaryStates returns the midstates before and after piece i. start is nil for the first piece, and end is nil for
+// the last one. It panics when the midstate after piece i is not known yet.
+func (l *List) boundaryStates(i int) (start, end []byte) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	if i >= l.known() {

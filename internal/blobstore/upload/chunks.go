@@ -40,7 +40,7 @@ func (u *Upload) AppendChunks(ctx context.Context, next func(context.Context) (C
 		defer close(done)
 		for c := range unhashed {
 			for _, part := range c.Parts {
-				_, _ = u.tally.Write(part)
+				_, _ = u.builder.Write(part)
 			}
 			c.free()
 		}

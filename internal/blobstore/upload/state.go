@@ -20,7 +20,7 @@ const magic = "pullonce upload 1\n"
 type state struct {
 	repo             oci.Repository
 	created, lastUse time.Time
-	tally            *piece.Tally
+	builder          *piece.ListBuilder
 }
 
 type header struct {
@@ -30,15 +30,15 @@ type header struct {
 }
 
 func (st state) marshal() []byte {
-	facts, err := json.Marshal(header{st.repo, st.created, st.lastUse})
+	rawHeader, err := json.Marshal(header{st.repo, st.created, st.lastUse})
 	if err != nil {
 		panic(fmt.Sprintf("blobstore: cannot encode upload state: %v", err)) // unreachable for strings and times
 	}
-	tally, err := st.tally.MarshalBinary()
+	builder, err := st.builder.MarshalBinary()
 	if err != nil {
 		panic(fmt.Sprintf("blobstore: cannot encode upload state: %v", err)) // unreachable: encoding does no I/O
 	}
-	return append([]byte(magic), disk.AddChecksum(append(disk.AppendPart(nil, facts), tally...))...)
+	return append([]byte(magic), disk.AddChecksum(append(disk.AppendPart(nil, rawHeader), builder...))...)
 }
 
 // parseState decodes a state file, which may be arbitrarily corrupted by a crash or disk fault.
@@ -50,7 +50,7 @@ func parseState(raw []byte) (state, error) {
 	if raw, ok = disk.VerifyChecksum(raw); !ok {
 		return state{}, fmt.Errorf("upload state has an invalid checksum")
 	}
-	rawHeader, rawTally, ok := disk.CutPart(raw)
+	rawHeader, rawBuilder, ok := disk.CutPart(raw)
 	if !ok {
 		return state{}, fmt.Errorf("upload state is truncated")
 	}
@@ -58,11 +58,11 @@ func parseState(raw []byte) (state, error) {
 	if err := json.Unmarshal(rawHeader, &h); err != nil {
 		return state{}, fmt.Errorf("decode upload state: %w", err)
 	}
-	tally, err := piece.UnmarshalTally(rawTally)
+	builder, err := piece.UnmarshalListBuilder(rawBuilder)
 	if err != nil {
 		return state{}, fmt.Errorf("decode upload state: %w", err)
 	}
-	return state{repo: h.Repository, created: h.Created, lastUse: h.LastUse, tally: tally}, nil
+	return state{repo: h.Repository, created: h.Created, lastUse: h.LastUse, builder: builder}, nil
 }
 
 // create creates the data and state files without syncing them, so a power failure may lose an empty upload. Peer
@@ -81,7 +81,7 @@ func (u *Upload) create() (err error) {
 
 // writeState atomically replaces the state file with the current hash state, and syncs it if sync is true.
 func (u *Upload) writeState(sync bool) error {
-	st := state{repo: u.repo, created: u.created, lastUse: time.Now(), tally: u.tally}
+	st := state{repo: u.repo, created: u.created, lastUse: time.Now(), builder: u.builder}
 	return u.store.dir.Replace(statePath(u.ID()), st.marshal(), sync)
 }
 
@@ -100,7 +100,7 @@ func (u *Upload) save() error {
 	if err == nil && !u.session.fromPeer {
 		err = u.writeState(true)
 		if err == nil && !u.durable {
-			err = us.dir.SyncDir(folder)
+			err = us.dir.SyncDir(uploadsDir)
 		}
 	}
 	if err == nil {
@@ -123,11 +123,11 @@ func (u *Upload) restore() error {
 	if err != nil {
 		return err
 	}
-	if err := u.store.dir.Truncate(u.file, st.tally.Size()); err != nil {
+	if err := u.store.dir.Truncate(u.file, st.builder.Size()); err != nil {
 		return err
 	}
-	u.repo, u.created, u.tally = st.repo, st.created, st.tally
-	u.saved = st.tally.Size()
+	u.repo, u.created, u.builder = st.repo, st.created, st.builder
+	u.saved = st.builder.Size()
 	u.offset.Store(u.saved)
 	u.store.setSize(u.session, u.saved, u.saved)
 	return nil

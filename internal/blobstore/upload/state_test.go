@@ -12,11 +12,11 @@ import (
 
 // FuzzState fails when the decoder accepts a state file, but not what it encodes again.
 func FuzzState(f *testing.F) {
-	tally := piece.NewTally(oci.SHA256)
+	tally := piece.NewListBuilder(oci.SHA256)
 	_, _ = tally.Write(make([]byte, 1<<20+100))
 	st := state{
 		repo: oci.Repository{Upstream: "farm.internal", Path: "team/app"}, created: time.Unix(1, 0),
-		lastUse: time.Unix(2, 0), tally: tally,
+		lastUse: time.Unix(2, 0), builder: tally,
 	}
 	f.Add(st.marshal()[len(magic)+4:])
 	f.Fuzz(func(t *testing.T, body []byte) {

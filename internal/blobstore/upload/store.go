@@ -26,7 +26,7 @@ const (
 
 // File names within the store's directory. An upload has a data file and a state file that records how much is valid.
 const (
-	folder      = "uploads"
+	uploadsDir  = "uploads"
 	dataSuffix  = ".data"
 	stateSuffix = ".state"
 )
@@ -34,8 +34,8 @@ const (
 // maxStateBytes limits the size of a state file. It allows for the midstates of the largest blob.
 const maxStateBytes = 64 << 20
 
-func dataPath(id string) string  { return path.Join(folder, id+dataSuffix) }
-func statePath(id string) string { return path.Join(folder, id+stateSuffix) }
+func dataPath(id string) string  { return path.Join(uploadsDir, id+dataSuffix) }
+func statePath(id string) string { return path.Join(uploadsDir, id+stateSuffix) }
 
 // A Config holds the limits of a Store.
 type Config struct {
@@ -49,7 +49,7 @@ type Config struct {
 // A reserver provides disk space, as eviction.Space does.
 type reserver interface {
 	ReserveHosted(need int64) (release func(), err error)
-	Relieve(cause error, keep oci.Digest) (retry bool)
+	ReclaimIfFull(cause error, keep oci.Digest) (retry bool)
 }
 
 // A Store manages the client and peer uploads in a directory. Only client uploads survive a restart.
@@ -118,7 +118,7 @@ func (us *Store) begin(se *session, repo oci.Repository, size int64) (*Upload, e
 	if err := us.add(se); err != nil {
 		return nil, fmt.Errorf("start upload: %w", err)
 	}
-	u := &Upload{store: us, session: se, tally: piece.NewTally(se.algorithm), repo: repo, created: time.Now()}
+	u := &Upload{store: us, session: se, builder: piece.NewListBuilder(se.algorithm), repo: repo, created: time.Now()}
 	err := u.reserve(size)
 	if err == nil {
 		err = u.create()
@@ -289,12 +289,12 @@ func (us *Store) Expire() {
 // Load recovers existing uploads so that they can be resumed, and deletes any with corrupt or incomplete files. A full
 // or read-only disk only raises an alarm.
 func (us *Store) Load() error {
-	if err := us.dir.MakeDirs(folder); disk.Failed(err) {
+	if err := us.dir.MakeDirs(uploadsDir); disk.Failed(err) {
 		us.alarm("cannot create a directory", err)
 	} else if err != nil {
 		return err
 	}
-	files, err := us.dir.List(folder)
+	files, err := us.dir.List(uploadsDir)
 	if err != nil {
 		return err
 	}
@@ -305,17 +305,17 @@ func (us *Store) Load() error {
 		}
 		st, err := us.readState(id)
 		info, statErr := us.dir.Stat(dataPath(id))
-		if err != nil || statErr != nil || info.Size() < st.tally.Size() {
+		if err != nil || statErr != nil || info.Size() < st.builder.Size() {
 			continue
 		}
-		se := &session{id: id, lastUse: st.lastUse, algorithm: st.tally.Algorithm()}
+		se := &session{id: id, lastUse: st.lastUse, algorithm: st.builder.Algorithm()}
 		us.sessions[id] = se
-		us.setSize(se, st.tally.Size(), info.Size())
+		us.setSize(se, st.builder.Size(), info.Size())
 	}
 	for _, f := range files {
 		id, _, _ := strings.Cut(f.Name(), ".")
 		if us.sessions[id] == nil || strings.HasSuffix(f.Name(), disk.TempSuffix) {
-			us.dir.RemoveLeftover(path.Join(folder, f.Name()), us.log)
+			us.dir.RemoveLeftover(path.Join(uploadsDir, f.Name()), us.log)
 		}
 	}
 	return nil
@@ -340,7 +340,7 @@ func newID() string {
 // DiskUsage implements eviction.Pool.
 func (us *Store) DiskUsage() eviction.Usage {
 	_, written, reserved := us.Total()
-	return eviction.Usage{Hosted: reserved, Promised: reserved - written}
+	return eviction.Usage{Hosted: reserved, Unwritten: reserved - written}
 }
 
 // Candidates implements eviction.Pool. Uploads are never evicted.

@@ -32,14 +32,14 @@ type Upload struct {
 	repo    oci.Repository
 	created time.Time
 
-	tally    *piece.Tally // hash of the data before offset
+	builder  *piece.ListBuilder // hash of the data before offset
 	offset   atomic.Int64
 	saved    int64     // the offset in the state file
 	savedAt  time.Time // time of the last save attempt
 	flushed  int64     // writeback was started for all bytes before this offset
 	uncached int64     // all bytes before this offset were dropped from the page cache
 	durable  bool      // save can skip syncing the directory
-	ended    bool      // committed, cancelled or closed
+	closed   bool      // committed, cancelled or closed
 	broken   error     // the error that left the offset on disk unknown; the upload cannot continue
 }
 
@@ -53,11 +53,11 @@ func (u *Upload) Repository() oci.Repository { return u.repo }
 func (u *Upload) Offset() int64 { return u.offset.Load() }
 
 // Digest returns the digest of the data received so far, using the upload's algorithm.
-func (u *Upload) Digest() oci.Digest { return u.tally.Digest() }
+func (u *Upload) Digest() oci.Digest { return u.builder.Digest() }
 
 // usable returns an error if the upload is closed or has failed permanently.
 func (u *Upload) usable() error {
-	if u.ended {
+	if u.closed {
 		return ErrClosed
 	}
 	return u.broken
@@ -150,7 +150,7 @@ func (u *Upload) write(parts ...[]byte) error {
 	err := u.reserve(off + n)
 	if err == nil {
 		err = us.dir.WriteAt(u.file, off, parts...)
-		if err != nil && us.space.Relieve(err, oci.Digest{}) {
+		if err != nil && us.space.ReclaimIfFull(err, oci.Digest{}) {
 			err = us.dir.WriteAt(u.file, off, parts...)
 		}
 	}
@@ -212,7 +212,7 @@ func (u *Upload) startHashing() *hasher {
 	go func() {
 		defer close(h.done)
 		for data := range h.work {
-			_, _ = u.tally.Write(data)
+			_, _ = u.builder.Write(data)
 			h.free <- data[:cap(data)]
 		}
 		for range len(h.free) {
@@ -238,10 +238,10 @@ func (h *hasher) stop() {
 
 // Cancel deletes the upload, even after an error. After Commit or Close it does nothing.
 func (u *Upload) Cancel() error {
-	if u.ended {
+	if u.closed {
 		return nil
 	}
-	u.ended = true
+	u.closed = true
 	err := u.file.Close()
 	u.store.remove(u.session)
 	return u.wrap("cancel", err)
@@ -250,13 +250,13 @@ func (u *Upload) Cancel() error {
 // Close releases the upload so that it can be resumed. A peer upload is deleted instead. Close has no effect after
 // Commit, Cancel or an earlier Close.
 func (u *Upload) Close() error {
-	if u.ended {
+	if u.closed {
 		return nil
 	}
 	if u.session.fromPeer {
 		return u.Cancel()
 	}
-	u.ended = true
+	u.closed = true
 	err := u.file.Close()
 	u.store.release(u.session)
 	return u.wrap("close", err)
@@ -284,7 +284,7 @@ func (u *Upload) Commit(ctx context.Context, d oci.Digest, move func(l *piece.Li
 		u.store.alarm("cannot commit an upload", err)
 		return u.wrap("commit", fmt.Errorf("%w: %w", disk.ErrNotStored, err))
 	}
-	u.ended = true
+	u.closed = true
 	_ = u.file.Close() // the data is already synced
 	u.store.remove(u.session)
 	return nil
@@ -293,36 +293,36 @@ func (u *Upload) Commit(ctx context.Context, d oci.Digest, move func(l *piece.Li
 // verify checks that the upload has digest d, and returns its complete piece list. If d uses a different hash algorithm
 // than the upload, it rereads all bytes from disk.
 func (u *Upload) verify(ctx context.Context, d oci.Digest) (*piece.List, error) {
-	tally := u.tally
-	if d.Algorithm() != tally.Algorithm() {
+	builder := u.builder
+	if d.Algorithm() != builder.Algorithm() {
 		var err error
-		if tally, err = u.hashAgain(ctx, d.Algorithm()); err != nil {
+		if builder, err = u.rehash(ctx, d.Algorithm()); err != nil {
 			return nil, err
 		}
 	}
-	if tally.Digest() != d {
+	if builder.Digest() != d {
 		return nil, &oci.MismatchError{Digest: d, Piece: -1}
 	}
-	l, err := tally.List(u.store.cfg.Issuer)
+	l, err := builder.List(u.store.cfg.Issuer)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", oci.ErrTooLarge, err)
 	}
 	return l, nil
 }
 
-// hashAgain reads the whole upload from disk and hashes it with another algorithm.
-func (u *Upload) hashAgain(ctx context.Context, algorithm string) (*piece.Tally, error) {
-	tally := piece.NewTally(algorithm)
+// rehash reads the whole upload from disk and hashes it with another algorithm.
+func (u *Upload) rehash(ctx context.Context, algorithm string) (*piece.ListBuilder, error) {
+	builder := piece.NewListBuilder(algorithm)
 	buf := make([]byte, bufferSize)
-	for tally.Size() < u.Offset() {
+	for builder.Size() < u.Offset() {
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
-		part := buf[:min(int64(len(buf)), u.Offset()-tally.Size())]
-		if err := u.store.dir.ReadAt(u.file, part, tally.Size()); err != nil && !errors.Is(err, io.EOF) {
+		part := buf[:min(int64(len(buf)), u.Offset()-builder.Size())]
+		if err := u.store.dir.ReadAt(u.file, part, builder.Size()); err != nil && !errors.Is(err, io.EOF) {
 			return nil, fmt.Errorf("reread the uploaded data: %w", err)
 		}
-		_, _ = tally.Write(part)
+		_, _ = builder.Write(part)
 	}
-	return tally, nil
+	return builder, nil
 }

@@ -72,7 +72,7 @@ func (s *state) putManifest(m *Manifest) {
 	if had {
 		s.removeReferences(old.Manifest)
 	} else {
-		s.hold(m.Descriptor.Digest, 1)
+		s.addRef(m.Descriptor.Digest, 1)
 	}
 	m = s.interned(m)
 	s.manifests.put(manifestItem{m, old.tagged})
@@ -91,7 +91,7 @@ func (s *state) interned(m *Manifest) *Manifest {
 	own.Repository = s.repository(m.Repository)
 	own.Descriptor.Digest = s.digest(m.Descriptor.Digest)
 	own.Descriptor.URLs = nil
-	own.Descriptor.MediaType = commonType(m.Descriptor.MediaType)
+	own.Descriptor.MediaType = internMediaType(m.Descriptor.MediaType)
 	own.Annotations = nil
 	if !m.Subject.IsZero() {
 		own.Annotations = maps.Clone(m.Annotations)
@@ -106,8 +106,8 @@ func (s *state) interned(m *Manifest) *Manifest {
 	return &own
 }
 
-// commonType interns text if it is a known manifest media type.
-func commonType(text string) string {
+// internMediaType interns text if it is a known manifest media type.
+func internMediaType(text string) string {
 	if i := slices.Index(oci.ManifestTypes(), text); i >= 0 {
 		return oci.ManifestTypes()[i]
 	}
@@ -126,7 +126,7 @@ func (s *state) removeManifest(repository string, d oci.Digest) bool {
 	}
 	s.removeReferences(m.Manifest)
 	s.manifests.remove(m)
-	s.hold(d, -1)
+	s.addRef(d, -1)
 	return true
 }
 
@@ -219,7 +219,7 @@ func (u RemoveRepoLink) apply(s *state) error {
 	}
 	l.index, l.size, l.time = 0, 0, 0
 	s.setRepoLink(l)
-	s.hold(u.Digest, -1)
+	s.addRef(u.Digest, -1)
 	return nil
 }
 
@@ -230,7 +230,7 @@ func (s *state) addRepoLink(l repoLinkItem) {
 		old.repository = s.repository(l.repository)
 	}
 	if old.index == 0 {
-		old.digest = s.hold(l.digest, 1)
+		old.digest = s.addRef(l.digest, 1)
 	}
 	l.repository, l.digest, l.uses = old.repository, old.digest, old.uses
 	s.setRepoLink(l)

@@ -44,4 +44,4 @@ func (v View) Links() iter.Seq2[string, RepoBlob] {
 }
 
 // Empty reports whether no repository has any content.
-func (v View) Empty() bool { return v.s.holds.len() == 0 }
+func (v View) Empty() bool { return v.s.refCounts.len() == 0 }

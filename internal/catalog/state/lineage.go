@@ -69,9 +69,9 @@ func (v View) replacing(catalogs []string) *state {
 	return &next
 }
 
-// Covers reports whether the current catalog has replaced the catalog with ID old, and therefore controls garbage
+// Replaces reports whether the current catalog has replaced the catalog with ID old, and therefore controls garbage
 // collection of its hosted blobs. It returns catalog.ErrNoQuorum if no leader responds.
-func (query Reader) Covers(ctx context.Context, old string) (bool, error) {
+func (query Reader) Replaces(ctx context.Context, old string) (bool, error) {
 	res, err := query(ctx, &catalogpb.Query{Kind: catalogpb.Query_KIND_REPLACED, Name: old}, false)
 	return res.GetFound(), err
 }

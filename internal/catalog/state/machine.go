@@ -45,7 +45,7 @@ func (m *Machine) Fork() *Machine {
 	next := *m.current.Load()
 	next.tags, next.manifests, next.repoLinks = copyTree(next.tags), copyTree(next.manifests), copyTree(next.repoLinks)
 	next.pins, next.expiries, next.settings = copyTree(next.pins), copyTree(next.expiries), copyTree(next.settings)
-	next.holds, next.referrers = copyTree(next.holds), copyTree(next.referrers)
+	next.refCounts, next.referrers = copyTree(next.refCounts), copyTree(next.referrers)
 	fork := &Machine{}
 	fork.publish(&next)
 	return fork

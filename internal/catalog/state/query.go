@@ -83,7 +83,7 @@ func queryUnused(v View, q *catalogpb.Query, d oci.Digest, res *catalogpb.QueryR
 		if l.index > 0 && l.uses == 0 && l.time < q.GetBefore() {
 			res.RepoLinks = append(res.RepoLinks, &catalogpb.RepoLink{
 				Repository: l.repository, Digest: l.digest.String(), Size: l.size, Index: l.index, Time: l.time,
-				Names: uint32(v.names(l.digest)),
+				Names: uint32(v.refCount(l.digest)),
 			})
 		}
 		if scanned++; len(res.RepoLinks) >= n || scanned >= maxScan {

@@ -82,8 +82,8 @@ func failureOf(err error) catalogpb.Failure {
 	if _, ok := errors.AsType[*MissingError](err); ok {
 		return catalogpb.Failure_FAILURE_MISSING_BLOBS
 	}
-	for f, condition := range failures() {
-		if errors.Is(err, condition) {
+	for f, sentinel := range failures() {
+		if errors.Is(err, sentinel) {
 			return f
 		}
 	}
@@ -92,7 +92,7 @@ func failureOf(err error) catalogpb.Failure {
 
 // errorOf decodes the error with which the command was rejected, which is nil if it was applied. err is set if p has an
 // invalid digest.
-func errorOf(p *catalogpb.Result) (refused, err error) {
+func errorOf(p *catalogpb.Result) (rejection, err error) {
 	switch p.GetFailure() {
 	case catalogpb.Failure_FAILURE_UNSPECIFIED:
 		return nil, nil
@@ -105,14 +105,14 @@ func errorOf(p *catalogpb.Result) (refused, err error) {
 			return &MissingError{p.GetRepository(), blobs}, nil
 		}
 	}
-	return &refusedError{failures()[p.GetFailure()], p.GetText()}, nil
+	return &rejectedError{failures()[p.GetFailure()], p.GetText()}, nil
 }
 
-// A refusedError is a Result.Err received from another node. It preserves the original message and sentinel error.
-type refusedError struct {
-	condition error // sentinel error, or nil if callers do not test for it
-	text      string
+// A rejectedError is a Result.Err received from another node. It preserves the original message and sentinel error.
+type rejectedError struct {
+	sentinel error // sentinel error, or nil if callers do not test for it
+	text     string
 }
 
-func (e *refusedError) Error() string { return e.text }
-func (e *refusedError) Unwrap() error { return e.condition }
+func (e *rejectedError) Error() string { return e.text }
+func (e *rejectedError) Unwrap() error { return e.sentinel }

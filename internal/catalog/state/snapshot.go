@@ -223,7 +223,7 @@ func (in *recordReader) state() (*state, error) {
 func (in *recordReader) record() (*catalogpb.Record, error) {
 	size, err := binary.ReadUvarint(in)
 	if err != nil {
-		return nil, short(err)
+		return nil, wrapReadError(err)
 	}
 	if size == 0 {
 		return nil, nil
@@ -267,7 +267,7 @@ func (in *recordReader) end() error {
 // read fills p and adds it to the checksum. It returns ErrSnapshotInvalid if the snapshot is truncated.
 func (in *recordReader) read(p []byte) error {
 	if _, err := io.ReadFull(in.r, p); err != nil {
-		return short(err)
+		return wrapReadError(err)
 	}
 	_, _ = in.sum.Write(p)
 	return nil
@@ -282,8 +282,8 @@ func (in *recordReader) ReadByte() (byte, error) {
 	return b, err
 }
 
-// short converts EOF errors to ErrSnapshotInvalid and wraps other errors.
-func short(err error) error {
+// wrapReadError converts EOF errors to ErrSnapshotInvalid and wraps other errors.
+func wrapReadError(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return fmt.Errorf("%w: unexpected end of file", ErrSnapshotInvalid)
 	}
@@ -293,24 +293,24 @@ func short(err error) error {
 var errDuplicate = errors.New("duplicate record")
 
 // beginLoad prepares a new state for calls to load.
-func (s *state) beginLoad() { s.loading = make(map[oci.Digest]*holdItem) }
+func (s *state) beginLoad() { s.loading = make(map[oci.Digest]*refCountItem) }
 
 // endLoad builds the indexes that load left out. Call it once, after the last record of a snapshot.
 func (s *state) endLoad() {
 	held := slices.Collect(maps.Values(s.loading))
-	slices.SortFunc(held, func(a, b *holdItem) int { return compare(a.digest, b.digest) })
+	slices.SortFunc(held, func(a, b *refCountItem) int { return compare(a.digest, b.digest) })
 	s.loading = nil
 	for _, h := range held {
-		s.holds.put(*h)
+		s.refCounts.put(*h)
 	}
 }
 
-// holdLoaded takes the place of the hold method between beginLoad and endLoad. It adjusts the reference count of d and
-// returns the state's own copy of d.
-func (s *state) holdLoaded(d oci.Digest, by int) oci.Digest {
+// addLoadedRef takes the place of the hold method between beginLoad and endLoad. It adjusts the reference count of d
+// and returns the state's own copy of d.
+func (s *state) addLoadedRef(d oci.Digest, by int) oci.Digest {
 	h := s.loading[d]
 	if h == nil {
-		h = &holdItem{digest: d}
+		h = &refCountItem{digest: d}
 		s.loading[d] = h
 	}
 	h.count += by

@@ -37,12 +37,12 @@ type state struct {
 	settings  tree[settingItem]
 
 	// The following trees are derived from the ones above, and are not stored in snapshots.
-	holds     tree[holdItem]
+	refCounts tree[refCountItem]
 	referrers tree[referrerItem]
 	expiries  tree[expiryItem]
 
 	// loading replaces holds while a snapshot is read, because a map is three times as fast; otherwise nil.
-	loading map[oci.Digest]*holdItem
+	loading map[oci.Digest]*refCountItem
 }
 
 // newState returns an empty state that is not sealed.
@@ -53,7 +53,7 @@ func newState() *state {
 		repoLinks: newTree(repoLinkItem.less),
 		pins:      newTree(pinItem.less),
 		settings:  newTree(settingItem.less),
-		holds:     newTree(holdItem.less),
+		refCounts: newTree(refCountItem.less),
 		referrers: newTree(referrerItem.less),
 		expiries:  newTree(expiryItem.less),
 	}
@@ -67,7 +67,7 @@ func (s *state) seal() {
 	s.repoLinks.seal()
 	s.pins.seal()
 	s.settings.seal()
-	s.holds.seal()
+	s.refCounts.seal()
 	s.referrers.seal()
 	s.expiries.seal()
 }
@@ -119,27 +119,27 @@ func (s *state) digest(d oci.Digest) oci.Digest {
 		}
 		return d
 	}
-	if h, ok := s.holds.get(holdItem{digest: d}); ok {
+	if h, ok := s.refCounts.get(refCountItem{digest: d}); ok {
 		return h.digest
 	}
 	return d
 }
 
-// hold adds by to the reference count of d, which counts the repositories that have d as a blob or as a manifest, and
+// addRef adds by to the reference count of d, which counts the repositories that have d as a blob or as a manifest, and
 // forgets d at zero. It returns the interned copy of d.
-func (s *state) hold(d oci.Digest, by int) oci.Digest {
+func (s *state) addRef(d oci.Digest, by int) oci.Digest {
 	if s.loading != nil {
-		return s.holdLoaded(d, by)
+		return s.addLoadedRef(d, by)
 	}
-	h, ok := s.holds.get(holdItem{digest: d})
+	h, ok := s.refCounts.get(refCountItem{digest: d})
 	if !ok {
 		h.digest = d
 	}
 	h.count += by
 	if h.count > 0 {
-		s.holds.put(h)
+		s.refCounts.put(h)
 	} else {
-		s.holds.remove(h)
+		s.refCounts.remove(h)
 	}
 	return h.digest
 }
@@ -173,8 +173,8 @@ type (
 		time       int64
 		uses       int // number of manifests in the repository that reference the blob
 	}
-	// A holdItem counts the repositories that have a digest as a blob, and those that have it as a manifest.
-	holdItem struct {
+	// A refCountItem counts the repositories that have a digest as a blob, and those that have it as a manifest.
+	refCountItem struct {
 		digest oci.Digest
 		count  int
 	}
@@ -239,7 +239,7 @@ func (a repoLinkItem) less(b repoLinkItem) bool {
 	return before(a.digest, b.digest)
 }
 
-func (a holdItem) less(b holdItem) bool { return before(a.digest, b.digest) }
+func (a refCountItem) less(b refCountItem) bool { return before(a.digest, b.digest) }
 
 func (a referrerItem) less(b referrerItem) bool {
 	return cmp.Or(

@@ -151,7 +151,7 @@ func (v View) Referrers(repository string, subject oci.Digest, artifactType stri
 // Digests yields every digest that any repository has, as a blob or as a manifest, in order.
 func (v View) Digests() iter.Seq[oci.Digest] {
 	return func(yield func(oci.Digest) bool) {
-		for h := range v.s.holds.all() {
+		for h := range v.s.refCounts.all() {
 			if !yield(h.digest) {
 				return
 			}
@@ -161,13 +161,13 @@ func (v View) Digests() iter.Seq[oci.Digest] {
 
 // Holds reports whether any repository has d, as a blob or as a manifest.
 func (v View) Holds(d oci.Digest) bool {
-	_, ok := v.s.holds.get(holdItem{digest: d})
+	_, ok := v.s.refCounts.get(refCountItem{digest: d})
 	return ok
 }
 
 // Counts returns the number of tags, of manifests (counted once per repository), and of distinct digests.
 func (v View) Counts() (tags, manifests, digests int) {
-	return v.s.tags.len(), v.s.manifests.len(), v.s.holds.len()
+	return v.s.tags.len(), v.s.manifests.len(), v.s.refCounts.len()
 }
 
 // Pin returns the pin of a name. An expired pin stays until the next command, so that all nodes agree on it.
@@ -213,9 +213,10 @@ func (v View) Settings(prefix, after string) iter.Seq[Setting] {
 
 func (s settingItem) setting() Setting { return Setting{s.key, s.value, s.index} }
 
-// names returns the number of repositories that link d as a blob, plus the number of those that have it as a manifest.
-func (v View) names(d oci.Digest) int {
-	h, _ := v.s.holds.get(holdItem{digest: d})
+// refCount returns the number of repositories that link d as a blob, plus the number of those that have it as a
+// manifest.
+func (v View) refCount(d oci.Digest) int {
+	h, _ := v.s.refCounts.get(refCountItem{digest: d})
 	return h.count
 }
 

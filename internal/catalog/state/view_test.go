@@ -47,7 +47,7 @@ func dump(s *state) string {
 	for x := range s.settings.all() {
 		line("setting", x)
 	}
-	for x := range s.holds.all() {
+	for x := range s.refCounts.all() {
 		line("hold", x)
 	}
 	for x := range s.referrers.all() {

@@ -18,10 +18,10 @@ import (
 // any user could access the corporate proxy with dockerd's credentials.
 type userListener struct {
 	*net.TCPListener
-	user       uint32
-	log        *slog.Logger
-	logRefusal rate.Sometimes
-	open       atomic.Int64
+	user      uint32
+	log       *slog.Logger
+	logDenial rate.Sometimes
+	open      atomic.Int64
 }
 
 // Accept returns the next connection from the allowed user. It rejects connections whose owner cannot be determined.
@@ -37,11 +37,11 @@ func (l *userListener) Accept() (net.Conn, error) {
 			l.open.Add(1)
 			return &countedConn{conn, sync.OnceFunc(func() { l.open.Add(-1) })}, nil
 		}
-		l.logRefusal.Do(func() {
+		l.logDenial.Do(func() {
 			l.log.Warn("rejected a connection: only root can use the registry proxy",
 				slog.Any("user", user), slog.Any("error", err))
 		})
-		refuse(conn, http.StatusForbidden, "only root can use the registry proxy")
+		rejectConnect(conn, http.StatusForbidden, "only root can use the registry proxy")
 		_ = conn.Close()
 	}
 }

@@ -12,24 +12,24 @@ import (
 )
 
 const (
-	// suspectAfter is how long a request waits for the node before the proxy checks whether the node is frozen.
-	suspectAfter = time.Second
-	// frozenAfter is the timeout for the node's /v2/ endpoint, which does not depend on the disk, peers or upstreams.
-	frozenAfter = 5 * time.Second
+	// healthCheckDelay is how long a request waits for the node before the proxy checks whether the node is frozen.
+	healthCheckDelay = time.Second
+	// pingTimeout is the timeout for the node's /v2/ endpoint, which does not depend on the disk, peers or upstreams.
+	pingTimeout = 5 * time.Second
 )
 
 // A nodeWatch distinguishes a frozen node from a slow request. Only an unresponsive node is bypassed, because pins,
 // blocks and pulls during upstream outages depend on the node.
 type nodeWatch struct {
-	address   string
-	log       *slog.Logger
-	suspected chan struct{}
-	isFrozen  atomic.Bool
+	address        string
+	log            *slog.Logger
+	checkRequested chan struct{}
+	isUnresponsive atomic.Bool
 }
 
-// expect schedules a health check, which runs unless done is called within suspectAfter.
-func (w *nodeWatch) expect() (done func() bool) {
-	return time.AfterFunc(suspectAfter, func() { chans.Notify(w.suspected) }).Stop
+// scheduleCheck schedules a health check, which runs unless done is called within healthCheckDelay.
+func (w *nodeWatch) scheduleCheck() (done func() bool) {
+	return time.AfterFunc(healthCheckDelay, func() { chans.Notify(w.checkRequested) }).Stop
 }
 
 // run performs requested health checks until ctx is done. While the node is frozen, a check is always in flight, so
@@ -39,28 +39,29 @@ func (w *nodeWatch) run(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-w.suspected:
+		case <-w.checkRequested:
 		}
-		for w.isSilent(ctx) {
-			if !w.isFrozen.Swap(true) {
+		for w.pingTimesOut(ctx) {
+			if !w.isUnresponsive.Swap(true) {
 				w.log.Warn("pulls are bypassing the node because it is not responding")
 			}
 		}
-		if w.isFrozen.Swap(false) {
+		if w.isUnresponsive.Swap(false) {
 			w.log.Info("resumed sending pulls to the node")
 		}
 	}
 }
 
-// isSilent reports whether GET /v2/ times out. A refused connection does not count, because it does not delay pulls.
-func (w *nodeWatch) isSilent(ctx context.Context) bool {
+// pingTimesOut reports whether GET /v2/ times out. A refused connection does not count, because it does not delay
+// pulls.
+func (w *nodeWatch) pingTimesOut(ctx context.Context) bool {
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+w.address+"/v2/", http.NoBody)
 	if err != nil {
 		return false
 	}
 	transport := newTransport()
 	transport.DisableKeepAlives = true
-	response, err := (&http.Client{Transport: transport, Timeout: frozenAfter}).Do(request)
+	response, err := (&http.Client{Transport: transport, Timeout: pingTimeout}).Do(request)
 	if err == nil {
 		_ = response.Body.Close()
 	}

@@ -46,7 +46,7 @@ func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 	p := &Proxy{
 		MaxReloadWait: 50 * time.Minute, hostedPrefix: cfg.HostedPrefix, dialer: dialer{parent.ProxyFunc()}, log: log,
 	}
-	p.node = &nodeWatch{address: cfg.Node, log: log, suspected: make(chan struct{}, 1)}
+	p.node = &nodeWatch{address: cfg.Node, log: log, checkRequested: make(chan struct{}, 1)}
 	plain := newTransport()
 	plain.Proxy = func(r *http.Request) (*url.URL, error) { return p.dialer.parentFor(r.URL) }
 	p.plain = p.forward("http", "", plain)
@@ -71,7 +71,7 @@ func New(dir string, parent httpproxy.Config, log *slog.Logger) *Proxy {
 // can restart the process without interrupting a transfer. Connections that are still open after Proxy.MaxReloadWait
 // are closed.
 func (p *Proxy) Serve(ctx context.Context, l *net.TCPListener, user uint32, reload <-chan os.Signal) error {
-	listener := &userListener{TCPListener: l, user: user, log: p.log, logRefusal: rate.Sometimes{Interval: time.Minute}}
+	listener := &userListener{TCPListener: l, user: user, log: p.log, logDenial: rate.Sometimes{Interval: time.Minute}}
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
 	ctx, cancel := context.WithCancel(ctx)
@@ -129,8 +129,9 @@ func (p *Proxy) serveProxyRequest(w http.ResponseWriter, r *http.Request) {
 	isGit := strings.HasPrefix(r.UserAgent(), "git/")
 	switch {
 	case isHosted && p.hosted == nil:
-		refuse(client, http.StatusBadGateway, "the registry proxy cannot load its configuration or certificate: "+
-			"run p2pctl setup docker --proxy")
+		rejectConnect(client, http.StatusBadGateway,
+			"the registry proxy cannot load its configuration or certificate: "+
+				"run p2pctl setup docker --proxy")
 	case isHosted:
 		p.intercept(r.Context(), client, p.hosted)
 	case p.routers[target] != nil && !isGit && !p.routers[target].mustTunnel(r.Context()):
@@ -142,8 +143,9 @@ func (p *Proxy) serveProxyRequest(w http.ResponseWriter, r *http.Request) {
 
 const established = "HTTP/1.1 200 OK\r\n\r\n"
 
-// refuse responds to a CONNECT with an error. It sends reason as the status text, the only part that dockerd displays.
-func refuse(client net.Conn, status int, reason string) {
+// rejectConnect responds to a CONNECT with an error. It sends reason as the status text, the only part that dockerd
+// displays.
+func rejectConnect(client net.Conn, status int, reason string) {
 	reason = strings.Join(strings.Fields(reason), " ")
 	_, _ = fmt.Fprintf(client, "HTTP/1.1 %d %s\r\nConnection: close\r\nContent-Length: 0\r\n\r\n", status, reason)
 }
@@ -153,7 +155,7 @@ func (p *Proxy) intercept(ctx context.Context, client net.Conn, handler http.Han
 	if _, err := client.Write([]byte(established)); err != nil {
 		return
 	}
-	listener := oneConnection{conns: make(chan net.Conn, 1), addr: client.LocalAddr()}
+	listener := singleConnListener{conns: make(chan net.Conn, 1), addr: client.LocalAddr()}
 	listener.conns <- tls.Server(client, p.tls)
 	server := p.newServer(ctx, handler)
 	server.ConnState = func(_ net.Conn, state http.ConnState) {
@@ -164,18 +166,18 @@ func (p *Proxy) intercept(ctx context.Context, client net.Conn, handler http.Han
 	_ = server.Serve(listener)
 }
 
-// oneConnection is a listener that returns the connection in its channel, and fails when the channel is closed.
-type oneConnection struct {
+// singleConnListener is a listener that returns the connection in its channel, and fails when the channel is closed.
+type singleConnListener struct {
 	conns chan net.Conn
 	addr  net.Addr
 }
 
-func (l oneConnection) Accept() (net.Conn, error) {
+func (l singleConnListener) Accept() (net.Conn, error) {
 	if conn, ok := <-l.conns; ok {
 		return conn, nil
 	}
 	return nil, net.ErrClosed
 }
 
-func (l oneConnection) Addr() net.Addr { return l.addr }
-func (l oneConnection) Close() error   { return nil }
+func (l singleConnListener) Addr() net.Addr { return l.addr }
+func (l singleConnListener) Close() error   { return nil }

@@ -31,9 +31,9 @@ type router struct {
 	toRegistry http.RoundTripper
 	log        *slog.Logger
 
-	lackedCA    atomic.Bool // the registry's last certificate had an unknown CA
-	fallbacks   atomic.Int64
-	logFallback rate.Sometimes
+	sawUnknownCA atomic.Bool // the registry's last certificate had an unknown CA
+	fallbacks    atomic.Int64
+	logFallback  rate.Sometimes
 }
 
 func (p *Proxy) newRouter(cfg Config, name string) *router {
@@ -61,44 +61,44 @@ func (t *router) RoundTrip(r *http.Request) (*http.Response, error) {
 		return t.toNode.RoundTrip(t.forNode(r))
 	}
 	if !isPull(r) {
-		return t.askRegistry(r)
+		return t.sendToRegistry(r)
 	}
-	if t.node.isFrozen.Load() {
-		t.noteFallback("the node is not responding")
-		return t.askRegistry(r)
+	if t.node.isUnresponsive.Load() {
+		t.recordFallback("the node is not responding")
+		return t.sendToRegistry(r)
 	}
 
-	done := t.node.expect()
+	done := t.node.scheduleCheck()
 	response, err := t.toNode.RoundTrip(t.forNode(r))
 	done()
 	switch {
 	case r.Context().Err() != nil && err != nil:
 		return nil, err
 	case err != nil:
-		t.noteFallback(err.Error())
+		t.recordFallback(err.Error())
 	case response.StatusCode < http.StatusMultipleChoices, response.Header.Get(oci.BlockedHeader) != "":
 		return response, nil
 	default:
 		_ = response.Body.Close()
 		if response.StatusCode >= http.StatusInternalServerError { // a 401 or 404 is part of a normal pull
-			t.noteFallback(response.Status)
+			t.recordFallback(response.Status)
 		}
 	}
-	return t.askRegistry(r)
+	return t.sendToRegistry(r)
 }
 
-// noteFallback counts a request or connection that bypasses the farm because of a fault.
-func (t *router) noteFallback(reason string) {
+// recordFallback counts a request or connection that bypasses the farm because of a fault.
+func (t *router) recordFallback(reason string) {
 	total := t.fallbacks.Add(1)
 	t.logFallback.Do(func() {
 		t.log.Warn("falling back to the registry", slog.String("reason", reason), slog.Int64("total", total))
 	})
 }
 
-func (t *router) askRegistry(r *http.Request) (*http.Response, error) {
+func (t *router) sendToRegistry(r *http.Request) (*http.Response, error) {
 	response, err := t.toRegistry.RoundTrip(r)
 	if _, isUnknownCA := errors.AsType[x509.UnknownAuthorityError](err); isUnknownCA || err == nil {
-		t.lackedCA.Store(isUnknownCA)
+		t.sawUnknownCA.Store(isUnknownCA)
 	}
 	return response, err
 }
@@ -106,25 +106,25 @@ func (t *router) askRegistry(r *http.Request) (*http.Response, error) {
 // mustTunnel reports whether dockerd has to verify the registry itself, because the operator may have given it a new CA
 // since the setup. The proxy cannot read these files, as they may be readable only by root.
 func (t *router) mustTunnel(ctx context.Context) bool {
-	if !t.lackedCA.Load() {
+	if !t.sawUnknownCA.Load() {
 		return false
 	}
 	if _, err := os.Stat(t.certsDir); errors.Is(err, fs.ErrNotExist) {
 		return false // dockerd would fail too, and the node may have the image
 	}
-	ctx, cancel := context.WithTimeout(ctx, frozenAfter)
+	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 	defer cancel()
 	ping, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+Address(t.name)+"/v2/", http.NoBody)
 	if err != nil {
 		return false
 	}
-	response, err := t.askRegistry(ping)
+	response, err := t.sendToRegistry(ping)
 	if err == nil {
 		_ = response.Body.Close()
 	}
 	_, isUnknownCA := errors.AsType[x509.UnknownAuthorityError](err)
 	if isUnknownCA {
-		t.noteFallback("the proxy does not trust the registry's CA: run p2pctl setup docker --proxy")
+		t.recordFallback("the proxy does not trust the registry's CA: run p2pctl setup docker --proxy")
 	}
 	return isUnknownCA
 }

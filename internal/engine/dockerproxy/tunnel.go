@@ -33,7 +33,7 @@ func (p *Proxy) tunnel(ctx context.Context, client net.Conn, target string) {
 		err = fmt.Errorf("TLS handshake timeout or refusal: %w", err)
 	}
 	if err != nil {
-		refuse(client, http.StatusBadGateway, err.Error())
+		rejectConnect(client, http.StatusBadGateway, err.Error())
 		return
 	}
 	_, _ = client.Write([]byte(established)) // after an error, the copies fail too
@@ -104,8 +104,8 @@ func connect(conn net.Conn, user *url.Userinfo, address string) error {
 	}
 	if user != nil {
 		password, _ := user.Password()
-		login := base64.StdEncoding.EncodeToString([]byte(user.Username() + ":" + password))
-		request.Header.Set("Proxy-Authorization", "Basic "+login)
+		creds := base64.StdEncoding.EncodeToString([]byte(user.Username() + ":" + password))
+		request.Header.Set("Proxy-Authorization", "Basic "+creds)
 	}
 	if err := request.Write(conn); err != nil {
 		return err

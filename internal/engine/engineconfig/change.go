@@ -35,21 +35,21 @@ type Change struct {
 }
 
 var (
-	proxyLogin    = regexp.MustCompile(`(?i)(proxy"? *[=:] *"(?:\w+:\\?/\\?/)?)[^"\n]*@`)
-	authorization = regexp.MustCompile(`(?i)(authorization"? *= *).*`)
-	pemBody       = regexp.MustCompile(`(?m)^[A-Za-z0-9+/]+=*\n`)
+	proxyCredentials = regexp.MustCompile(`(?i)(proxy"? *[=:] *"(?:\w+:\\?/\\?/)?)[^"\n]*@`)
+	authorization    = regexp.MustCompile(`(?i)(authorization"? *= *).*`)
+	pemBody          = regexp.MustCompile(`(?m)^[A-Za-z0-9+/]+=*\n`)
 )
 
 // Diff returns the change as a unified diff, with credentials and PEM data redacted.
 func (c Change) Diff() string {
-	hide := func(text string) []byte {
+	redact := func(text string) []byte {
 		if strings.HasPrefix(text, "-----BEGIN ") {
 			text = pemBody.ReplaceAllString(text, "")
 		}
-		text = proxyLogin.ReplaceAllString(text, "${1}xxxxx@")
+		text = proxyCredentials.ReplaceAllString(text, "${1}xxxxx@")
 		return []byte(authorization.ReplaceAllString(text, "${1}xxxxx"))
 	}
-	return string(diff.Diff(c.Path, hide(c.Before.Text), c.Path, hide(c.After.Text)))
+	return string(diff.Diff(c.Path, redact(c.Before.Text), c.Path, redact(c.After.Text)))
 }
 
 // read returns the content of a file. A missing file is not an error.

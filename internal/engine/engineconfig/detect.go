@@ -28,7 +28,7 @@ func LacksMirror(host fs.FS, port string) bool {
 	if !HasEngineSocket(host) || !daemonFilesLackMirror(host, port) {
 		return false
 	}
-	return !slices.ContainsFunc(Engines(), func(e Engine) bool { return mayName(host, e.Dir[1:], ":"+port) })
+	return !slices.ContainsFunc(Engines(), func(e Engine) bool { return mayContain(host, e.Dir[1:], ":"+port) })
 }
 
 // ProxyProblem explains why Docker's pulls do not go through the registry proxy that setup enabled. It returns "" if it
@@ -98,9 +98,10 @@ func anyHostsFileLacks(files fs.FS, dir, port string, registries []string) bool 
 	})
 }
 
-// mayName reports whether a configuration file below dir contains text, or cannot be read. It skips daemon.json, which
-// lacksDockerMirror parses, and two files that are not configuration: the undo record and Docker 20.10's private key.
-func mayName(host fs.FS, dir, text string) (found bool) {
+// mayContain reports whether a configuration file below dir contains text, or cannot be read. It skips daemon.json,
+// which lacksDockerMirror parses, and two files that are not configuration: the undo record and Docker 20.10's private
+// key.
+func mayContain(host fs.FS, dir, text string) (found bool) {
 	skipped := []string{daemonFile, recordFile, "key.json"}
 	err := fs.WalkDir(host, dir, func(path string, entry fs.DirEntry, err error) error {
 		isConfig := err == nil &&

@@ -82,13 +82,13 @@ func (i dockerInfo) hosts(e Engine) hostsTree {
 // withHostsFile returns the upstreams that get a hosts.toml.
 func (i dockerInfo) withHostsFile(e Engine, m Mirror, upstreams []string) []string {
 	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool {
-		return i.whyNoHostsFile(e, m, name) != ""
+		return i.noHostsFileReason(e, m, name) != ""
 	})
 }
 
-// whyNoHostsFile returns the reason why a registry gets no hosts.toml, or "". With a mirror in that file, Docker
+// noHostsFileReason returns the reason why a registry gets no hosts.toml, or "". With a mirror in that file, Docker
 // ignores registry-mirrors and insecure-registries.
-func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
+func (i dockerInfo) noHostsFileReason(e Engine, m Mirror, registry string) string {
 	var config struct {
 		Insecure []string `json:"insecure-registries"`
 	}
@@ -115,20 +115,21 @@ func (i dockerInfo) whyNoHostsFile(e Engine, m Mirror, registry string) string {
 	return ""
 }
 
-// dockerRoute returns dockerd's expected route to a registry. Routes other than NotAtAll are later verified by a probe.
+// dockerRoute returns dockerd's expected route to a registry. Routes other than BypassesFarm are later verified by a
+// probe.
 func dockerRoute(e Engine, info dockerInfo, m Mirror, registry string) Route {
 	public := Route{Registry: registry, Reach: PublicOnly, Reason: "Docker does not send credentials to mirrors"}
 	if !info.isSnap() {
 		public.Reason += "; " + proxyAdvice
 	}
-	reason := info.whyNoHostsFile(e, m, registry)
+	reason := info.noHostsFileReason(e, m, registry)
 	switch {
 	case reason == "":
 		return info.hosts(e).route(public, m)
 	case registry == oci.DockerHub:
 		return public
 	}
-	return Route{Registry: registry, Reach: NotAtAll, Reason: reason}
+	return Route{Registry: registry, Reach: BypassesFarm, Reason: reason}
 }
 
 func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
@@ -138,7 +139,7 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 	}
 	expect := func(registry string) Route {
 		route := dockerRoute(e, info, m, registry)
-		if route.Reach == NotAtAll && !route.NeedsSetup && info.isInsecure(ctx, m, registry) {
+		if route.Reach == BypassesFarm && !route.NeedsSetup && info.isInsecure(ctx, m, registry) {
 			route.Reason = "registries listed in insecure-registries cannot use a mirror or the proxy; " +
 				`see "An insecure registry" in engines.md`
 		}
@@ -147,7 +148,7 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 	if info.HTTPSProxy == proxyURL {
 		expect = e.proxyRoutes(ctx, info, m)
 	}
-	proxy := e.companyProxy(ctx, info)
+	proxy := e.corporateProxy(ctx, info)
 	settings := func(registry string) registrySettings {
 		s := info.hosts(e).settings(m, registry, proxy)
 		if registry == oci.DockerHub {
@@ -163,8 +164,8 @@ func inspectDocker(ctx context.Context, e Engine, m Mirror) (prober, error) {
 	return p, nil
 }
 
-// companyProxy returns the proxy that the operator configured for dockerd.
-func (e Engine) companyProxy(ctx context.Context, info dockerInfo) httpproxy.Config {
+// corporateProxy returns the proxy that the operator configured for dockerd.
+func (e Engine) corporateProxy(ctx context.Context, info dockerInfo) httpproxy.Config {
 	if info.HTTPSProxy == "" {
 		return httpproxy.Config{}
 	}
@@ -182,10 +183,10 @@ func probeDocker(ctx context.Context, m Mirror, registry string) error {
 		server = "https://index.docker.io/v1/"
 	}
 	// Supply a dummy token. Otherwise the classic image store gives up if the token service rejects the name.
-	logins := fmt.Sprintf(`{"auths": {%q: {"registrytoken": "pullonce-probe"}}, "HttpHeaders": {%q: "1"}}`,
+	authConfig := fmt.Sprintf(`{"auths": {%q: {"registrytoken": "pullonce-probe"}}, "HttpHeaders": {%q: "1"}}`,
 		server, dockerproxy.ProbeHeader)
 	return probe(ctx, m, registry, func(ctx context.Context, image string, begin func()) error {
-		return pullByClient(ctx, logins, begin, func(file string) []string {
+		return pullWithCLI(ctx, authConfig, begin, func(file string) []string {
 			return []string{"docker", "--config", filepath.Dir(file), "pull", image}
 		})
 	})

@@ -41,7 +41,9 @@ func (x ExistingMirror) BypassSetting() string {
 
 // ExistingMirrors returns the responding mirrors that the engine bypasses when it uses m, at most one per registry.
 // It omits registries for which unreached already has a fix. withProxy is the same as for CheckUpstreams.
-func (e Engine) ExistingMirrors(ctx context.Context, m Mirror, unreached []Unreached, withProxy bool) []ExistingMirror {
+func (e Engine) ExistingMirrors(
+	ctx context.Context, m Mirror, unreachable []UnreachableUpstream, withProxy bool,
+) []ExistingMirror {
 	p, err := e.inspect(ctx, e, m)
 	if err != nil {
 		return nil // a dry run needs no engine, and Routes reports an engine that does not respond
@@ -49,19 +51,19 @@ func (e Engine) ExistingMirrors(ctx context.Context, m Mirror, unreached []Unrea
 	found := make([]ExistingMirror, len(m.all()))
 	var checks sync.WaitGroup
 	for i, registry := range m.all() {
-		hasFix := slices.ContainsFunc(unreached, func(u Unreached) bool {
+		hasFix := slices.ContainsFunc(unreachable, func(u UnreachableUpstream) bool {
 			return u.Registry == registry && u.Fix != ""
 		})
 		if hasFix || slices.Contains(m.ExplicitURL, registry) {
 			continue
 		}
-		if route := p.expect(registry); route.Reach == NotAtAll && !route.NeedsSetup && !withProxy {
+		if route := p.expect(registry); route.Reach == BypassesFarm && !route.NeedsSetup && !withProxy {
 			continue // setup does not change how the engine pulls from this registry
 		}
 		checks.Go(func() {
 			x, works := p.settings(registry).existingMirror(ctx, registry)
 			if works && !m.NeedsPeers && !m.NotRunning {
-				usesNode := e.repeatProbe(func() error { return p.probe(ctx, m, registry) }) == nil
+				usesNode := e.retryProbe(func() error { return p.probe(ctx, m, registry) }) == nil
 				x.BlocksSetup = !usesNode
 			}
 			found[i] = x

@@ -32,8 +32,8 @@ const (
 	dropInText = "# Written by p2pctl setup --fast-start.\n[Unit]\nWants=p2pengine.service\n"
 
 	containerdSocket = "/run/containerd/containerd.sock"
-	// ownContainerdSocket is the socket of the containerd that dockerd starts and configures if none is running.
-	ownContainerdSocket = "/run/docker/containerd/containerd.sock"
+	// managedContainerdSocket is the socket of the containerd that dockerd starts and configures if none is running.
+	managedContainerdSocket = "/run/docker/containerd/containerd.sock"
 )
 
 // unitText is a whole unit, because a drop-in cannot remove the ordering dependencies of the package's unit.
@@ -90,7 +90,7 @@ func (f FastStart) CheckSupport(ctx context.Context) error {
 	if info.isSnap() {
 		return errSnap
 	}
-	if ping(ctx, f.path(ownContainerdSocket)) == nil {
+	if ping(ctx, f.path(managedContainerdSocket)) == nil {
 		return errors.New("dockerd runs its own containerd, which cannot use the fast start snapshotter: " +
 			"start containerd.service, then restart Docker")
 	}
@@ -278,14 +278,14 @@ func (f FastStart) Undo(ctx context.Context, changes []Change) error {
 			return err
 		}
 	}
-	notPurged := f.purge(ctx)
+	purgeErr := f.purge(ctx)
 	if err := f.Engine.Undo(ctx, changes); err != nil {
-		return errors.Join(err, notPurged)
+		return errors.Join(err, purgeErr)
 	}
-	if notPurged != nil {
+	if purgeErr != nil {
 		return fmt.Errorf("fast start is off, but its layers could not be deleted from %s "+
 			"(to retry, turn fast start on and off again): %w",
-			SnapshotterDir, notPurged)
+			SnapshotterDir, purgeErr)
 	}
 	return f.removeEmptyStore()
 }

@@ -81,12 +81,12 @@ func (h hostsTree) planHost(registry string, m Mirror) (Change, error) {
 	path := h.path(registry)
 	c, err := edit(path, func(text string) (string, error) {
 		if isFromSetup(text, m) {
-			hidden, err := h.hiddenSettings(registry, text, m)
+			shadowed, err := h.shadowedSettings(registry, text, m)
 			if err != nil {
 				return "", err
 			}
-			if hidden != "" {
-				text = copyHeader + hidden
+			if shadowed != "" {
+				text = copyHeader + shadowed
 			} else if strings.HasPrefix(text, copyHeader) {
 				text = ""
 			}
@@ -104,9 +104,9 @@ func isFromSetup(text string, m Mirror) bool {
 	return isOnlyNode || strings.HasPrefix(text, copyHeader)
 }
 
-// hiddenSettings returns the registry settings that the generated hosts.toml shadows, in hosts.toml format. current is
-// the generated file's text.
-func (h hostsTree) hiddenSettings(registry, current string, m Mirror) (string, error) {
+// shadowedSettings returns the registry settings that the generated hosts.toml shadows, in hosts.toml format. current
+// is the generated file's text.
+func (h hostsTree) shadowedSettings(registry, current string, m Mirror) (string, error) {
 	own := filepath.Dir(h.path(registry))
 	isCopy := strings.HasPrefix(current, copyHeader)
 	if settings := certificateSettings(own); settings != "" {
@@ -212,7 +212,7 @@ func (h hostsTree) withReferrers(text, url string) (string, error) {
 func (h hostsTree) route(best Route, m Mirror) Route {
 	c, err := h.planHost(best.Registry, m)
 	if err != nil {
-		return Route{Registry: best.Registry, Reach: NotAtAll, Reason: err.Error(), NeedsSetup: true}
+		return Route{Registry: best.Registry, Reach: BypassesFarm, Reason: err.Error(), NeedsSetup: true}
 	}
 	best.NeedsSetup = c.Before.Exists && c.Before != c.After
 	return best
@@ -259,7 +259,7 @@ func withoutHosts(text string, drop func(url string) bool) (string, error) {
 		return len(s.header) > 1 && s.header[0] == "host" && drop(s.header[1])
 	})
 	if urls, _ := hosts(text); slices.ContainsFunc(urls, drop) {
-		return "", errByHand
+		return "", errManualEdit
 	}
 	return text, err
 }

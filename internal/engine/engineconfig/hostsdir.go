@@ -48,7 +48,7 @@ func (h hostsTree) fileProber(m Mirror) prober {
 	return prober{
 		expect: func(registry string) Route {
 			r := h.route(Route{Registry: registry, Reach: ThroughFarm, Reason: "according to its hosts.toml"}, m)
-			r.NeedsSetup = r.Reach == NotAtAll // a pod cannot see all the files that setup copied from
+			r.NeedsSetup = r.Reach == BypassesFarm // a pod cannot see all the files that setup copied from
 			return r
 		},
 		probe:    func(_ context.Context, m Mirror, registry string) error { return h.check(m, registry) },

@@ -24,9 +24,9 @@ type Reach string
 
 // The values of Reach.
 const (
-	ThroughFarm Reach = "through the farm"
-	PublicOnly  Reach = "public images only"
-	NotAtAll    Reach = "not at all"
+	ThroughFarm  Reach = "through the farm"
+	PublicOnly   Reach = "public images only"
+	BypassesFarm Reach = "not at all"
 )
 
 // description returns the text that users see. The values themselves appear in JSON and must not change.
@@ -36,7 +36,7 @@ func (r Reach) description() string {
 		return "all pulls use the farm"
 	case PublicOnly:
 		return "only public images use the farm"
-	case NotAtAll:
+	case BypassesFarm:
 		return "all pulls bypass the farm"
 	}
 	return string(r)
@@ -75,7 +75,7 @@ func GroupBypassed(routes []Route) (grouped []Route) {
 	}
 	for _, r := range routes {
 		same := count[r.Summary()]
-		if r.Reach == NotAtAll && same > 1 {
+		if r.Reach == BypassesFarm && same > 1 {
 			r.Registry += fmt.Sprintf(" and %d more", same-1)
 			count[r.Summary()] = 0
 		}
@@ -110,16 +110,17 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 	var probes errgroup.Group
 	for i, registry := range m.all() {
 		routes[i] = p.expect(registry)
-		if routes[i].Reach == NotAtAll || m.NotRunning {
+		if routes[i].Reach == BypassesFarm || m.NotRunning {
 			continue
 		}
 		probes.Go(func() error {
-			err := e.repeatProbe(func() error { return p.probe(ctx, m, registry) })
+			err := e.retryProbe(func() error { return p.probe(ctx, m, registry) })
 			if !errors.Is(err, ErrInactive) {
 				return err
 			}
 			routes[i] = Route{
-				Registry: registry, Reach: NotAtAll, Reason: "the engine's pulls are not reaching the node" + p.advice,
+				Registry: registry, Reach: BypassesFarm,
+				Reason:     "the engine's pulls are not reaching the node" + p.advice,
 				NeedsSetup: true,
 			}
 			return nil
@@ -128,8 +129,8 @@ func (e Engine) Routes(ctx context.Context, m Mirror) ([]Route, error) {
 	return routes, probes.Wait()
 }
 
-// repeatProbe calls probe, retrying after timeouts for up to e.Wait.
-func (e Engine) repeatProbe(probe func() error) error {
+// retryProbe calls probe, retrying after timeouts for up to e.Wait.
+func (e Engine) retryProbe(probe func() error) error {
 	for deadline := time.Now().Add(e.Wait); ; {
 		if err := probe(); !errors.Is(err, errProbeTimeout) || time.Now().After(deadline) {
 			return err
@@ -140,7 +141,7 @@ func (e Engine) repeatProbe(probe func() error) error {
 // Verify returns ErrInactive if the engine bypasses the node for one of m.Upstreams although it could use it.
 func (m Mirror) Verify(routes []Route) error {
 	for _, r := range routes {
-		if r.Reach == NotAtAll && r.NeedsSetup && m.requires(r.Registry) {
+		if r.Reach == BypassesFarm && r.NeedsSetup && m.requires(r.Registry) {
 			return fmt.Errorf("%w for %s: %s", ErrInactive, r.Registry, r.Reason)
 		}
 	}
@@ -149,8 +150,8 @@ func (m Mirror) Verify(routes []Route) error {
 
 const (
 	// probeTimeout starts when the engine begins to pull, because a busy host can take longer to start the client.
-	probeTimeout = 5 * time.Second
-	probePoll    = 50 * time.Millisecond
+	probeTimeout      = 5 * time.Second
+	probePollInterval = 50 * time.Millisecond
 )
 
 var errProbeTimeout = fmt.Errorf("the node received no request from the test pull within %s", probeTimeout)
@@ -166,27 +167,27 @@ func probe(ctx context.Context, m Mirror, registry string, pull pullFunc) error 
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer stop()
-	ended := make(chan error, 1)
+	done := make(chan error, 1)
 	running.Go(func() {
 		err := pull(pulling, registry+"/"+path, func() { time.AfterFunc(probeTimeout, stop) })
 		if pulling.Err() != nil {
 			err = errProbeTimeout
 		}
-		ended <- err
+		done <- err
 	})
 
 	for {
 		var pullErr error
-		hasEnded := false
+		isDone := false
 		select {
-		case pullErr = <-ended:
-			hasEnded = true
-		case <-time.After(probePoll):
+		case pullErr = <-done:
+			isDone = true
+		case <-time.After(probePollInterval):
 		}
 		if arrived, err := m.hasSeen(ctx, registry, path); arrived || err != nil {
 			return err
 		}
-		if hasEnded {
+		if isDone {
 			return errors.Join(fmt.Errorf("%w for %s", ErrInactive, registry), pullErr)
 		}
 	}
@@ -211,17 +212,17 @@ func (m Mirror) hasSeen(ctx context.Context, registry, path string) (bool, error
 	return response.StatusCode == http.StatusOK, nil
 }
 
-// pullByClient runs an engine's CLI with the credentials in logins instead of the operator's. command returns the
+// pullWithCLI runs an engine's CLI with the credentials in logins instead of the operator's. command returns the
 // command line, given the path of the credentials file. begin is called on the first output, because Docker and Podman
 // both print a line just before pulling an untagged image.
-func pullByClient(ctx context.Context, logins string, begin func(), command func(file string) []string) error {
+func pullWithCLI(ctx context.Context, authConfig string, begin func(), command func(file string) []string) error {
 	dir, err := os.MkdirTemp("", "pullonce-probe")
 	if err != nil {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
 	file := filepath.Join(dir, "config.json")
-	if err := os.WriteFile(file, []byte(logins), 0o600); err != nil {
+	if err := os.WriteFile(file, []byte(authConfig), 0o600); err != nil {
 		return err
 	}
 	args := command(file)

@@ -31,7 +31,7 @@ func (e Engine) probeProxy(ctx context.Context, m Mirror) error {
 	if !isActive(ctx, "p2pd-proxy.socket") { // another process could be listening on the proxy's port
 		return errors.New("p2pd-proxy.socket is not active")
 	}
-	if err := e.repeatProbe(func() error { return probeDocker(ctx, m, m.HostedPrefix) }); err != nil {
+	if err := e.retryProbe(func() error { return probeDocker(ctx, m, m.HostedPrefix) }); err != nil {
 		cause := strings.ReplaceAll(err.Error(), ErrInactive.Error()+" for "+m.HostedPrefix+"\n", "")
 		return fmt.Errorf("a test pull through the proxy failed (%s); see journalctl -u p2pd-proxy", cause)
 	}

@@ -19,8 +19,8 @@ const dropInHeader = `# Written by p2pctl setup. Each entry replaces the entry w
 # Run p2pctl setup again after you have changed such an entry.
 `
 
-// whyUnmirrored explains why Podman and CRI-O cannot use the node as a mirror for registry, or returns "".
-func whyUnmirrored(e Engine, registry string) string {
+// unmirroredReason explains why Podman and CRI-O cannot use the node as a mirror for registry, or returns "".
+func unmirroredReason(e Engine, registry string) string {
 	switch {
 	case strings.Contains(registry, ":"):
 		return "this engine cannot use the mirror for a registry whose name includes a port"
@@ -32,7 +32,7 @@ func whyUnmirrored(e Engine, registry string) string {
 
 // registryNames returns the upstreams that Podman and CRI-O can mirror.
 func registryNames(e Engine, upstreams []string) []string {
-	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool { return whyUnmirrored(e, name) != "" })
+	return slices.DeleteFunc(slices.Clone(upstreams), func(name string) bool { return unmirroredReason(e, name) != "" })
 }
 
 // dropInOf returns the path of the file that setup writes. Its name sorts last, because the last file wins.
@@ -136,7 +136,7 @@ func undoRegistries(e Engine, r record) ([]Change, error) {
 		var all table
 		_, _ = toml.Decode(text, &all) // withoutSections reports syntax errors
 		if slices.ContainsFunc(tables(all["registry"]), hasNode) {
-			return "", errByHand
+			return "", errManualEdit
 		}
 		return text, err
 	}, otherRegistriesFiles(e)...)
@@ -223,13 +223,13 @@ func inspectRegistries(ctx context.Context, e Engine, m Mirror) (prober, error) 
 	}
 	p.expect = func(registry string) Route {
 		own := entryFor(existing, registry)
-		reason := whyUnmirrored(e, registry)
+		reason := unmirroredReason(e, registry)
 		if _, err := withMirror(own, registry, m); err != nil {
 			reason = err.Error()
 		}
-		isByHand := slices.ContainsFunc(mirrorsOf(own), func(t table) bool { return m.serves(registry, locationOf(t)) })
-		if reason != "" && !isByHand {
-			return Route{Registry: registry, Reach: NotAtAll, Reason: reason}
+		isManual := slices.ContainsFunc(mirrorsOf(own), func(t table) bool { return m.serves(registry, locationOf(t)) })
+		if reason != "" && !isManual {
+			return Route{Registry: registry, Reach: BypassesFarm, Reason: reason}
 		}
 		return Route{Registry: registry, Reach: PublicOnly, Reason: e.Name + " does not send credentials to mirrors"}
 	}
@@ -255,7 +255,7 @@ func mirrorURLs(entry table, m Mirror) (urls []string) {
 
 func probePodman(ctx context.Context, m Mirror, registry string) error {
 	return probe(ctx, m, registry, func(ctx context.Context, image string, begin func()) error {
-		return pullByClient(ctx, "{}", begin, func(file string) []string {
+		return pullWithCLI(ctx, "{}", begin, func(file string) []string {
 			return []string{"podman", "pull", "--authfile", file, image}
 		})
 	})

@@ -46,8 +46,8 @@ type Mirror struct {
 	// NeedsPeers indicates that the node depends on hosts that may start later: it has no egress, or has not joined
 	// yet.
 	NeedsPeers bool
-	// OwnProblem returns the reason this node cannot reach an upstream directly, or "". It may be nil.
-	OwnProblem func(registry string) string
+	// LocalProblem returns the reason this node cannot reach an upstream directly, or "". It may be nil.
+	LocalProblem func(registry string) string
 
 	skipsDockerHub bool // see Skip
 }

@@ -13,8 +13,8 @@ import (
 
 const recordFile = "pullonce-undo.json"
 
-// errByHand is the error for an entry that is part of an inline table, which Undo cannot edit.
-var errByHand = errors.New("cannot edit this file automatically: remove the mirror manually")
+// errManualEdit is the error for an entry that is part of an inline table, which Undo cannot edit.
+var errManualEdit = errors.New("cannot edit this file automatically: remove the mirror manually")
 
 // A record holds what Undo cannot learn from the engine's files.
 type record struct {
@@ -119,10 +119,10 @@ func (e Engine) PlanUndo() ([]Change, error) {
 // Undo writes the changes from PlanUndo, deletes the record, and reloads the engine if necessary. If the reload fails,
 // Undo returns an error, but the files are still restored.
 func (e Engine) Undo(ctx context.Context, changes []Change) error {
-	var notReloaded error
+	var reloadErr error
 	for _, c := range changes {
 		if e.beforeUndo != nil && needReload([]Change{c}) {
-			notReloaded = e.beforeUndo(ctx, e, c)
+			reloadErr = e.beforeUndo(ctx, e, c)
 		}
 		if err := c.write(); err != nil {
 			return err
@@ -132,10 +132,10 @@ func (e Engine) Undo(ctx context.Context, changes []Change) error {
 		return err
 	}
 	if e.beforeUndo == nil && needReload(changes) {
-		notReloaded = e.reload(ctx)
+		reloadErr = e.reload(ctx)
 	}
-	if notReloaded != nil {
-		return fmt.Errorf("the original files were restored, but %s needs a restart: %w", e.Name, notReloaded)
+	if reloadErr != nil {
+		return fmt.Errorf("the original files were restored, but %s needs a restart: %w", e.Name, reloadErr)
 	}
 	return nil
 }

@@ -62,7 +62,7 @@ func TestUndoKeepsLaterEdits(t *testing.T) {
 		if got, _ := read(path); strings.TrimLeft(got.Text, "\n") != c.want || got.Exists != (c.want != "") {
 			t.Errorf("%s of %s with %q has %+v after Undo; want %q", c.file, c.engine, c.replacement, got, c.want)
 		}
-		if mayName(os.DirFS(e.Dir), ".", ":5000") {
+		if mayContain(os.DirFS(e.Dir), ".", ":5000") {
 			t.Errorf("after the edit %q, Undo leaves the node in a file of %s", c.replacement, c.engine)
 		}
 	}

@@ -22,8 +22,8 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// An Unreached describes an upstream that failed the farm's connectivity check.
-type Unreached struct {
+// An UnreachableUpstream describes an upstream that failed the farm's connectivity check.
+type UnreachableUpstream struct {
 	Registry string
 	Cause    string
 	// Fix describes the setting that the node needs, if the engine reaches the registry using custom settings.
@@ -39,7 +39,7 @@ type Unreached struct {
 // CheckUpstreams makes the farm send a request to each registry for which the engine would use m, and returns the
 // unreachable registries. It tests a built-in upstream only if the engine has its own settings for it. withProxy
 // indicates that Docker's registry proxy is about to be enabled.
-func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([]Unreached, error) {
+func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([]UnreachableUpstream, error) {
 	if m.NotRunning {
 		return nil, nil
 	}
@@ -47,38 +47,38 @@ func (e Engine) CheckUpstreams(ctx context.Context, m Mirror, withProxy bool) ([
 	if err != nil {
 		return nil, ctx.Err() // a dry run needs no engine, and Routes reports an unresponsive engine
 	}
-	found := make([]Unreached, len(m.all()))
+	found := make([]UnreachableUpstream, len(m.all()))
 	var checks sync.WaitGroup
 	for i, registry := range m.all() {
-		if withProxy || p.expect(registry).Reach != NotAtAll {
+		if withProxy || p.expect(registry).Reach != BypassesFarm {
 			checks.Go(func() { found[i] = p.checkUpstream(ctx, m, registry) })
 		}
 	}
 	checks.Wait()
-	return slices.DeleteFunc(found, func(u Unreached) bool { return u.Cause == "" }), ctx.Err()
+	return slices.DeleteFunc(found, func(u UnreachableUpstream) bool { return u.Cause == "" }), ctx.Err()
 }
 
 // checkUpstream returns the zero value if there is nothing to report.
-func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) Unreached {
+func (p prober) checkUpstream(ctx context.Context, m Mirror, registry string) UnreachableUpstream {
 	fix := ""
 	if !m.NeedsPeers {
 		fix = p.settings(registry).fix(ctx, registry)
 	}
 	if fix == "" && !m.requires(registry) {
-		return Unreached{}
+		return UnreachableUpstream{}
 	}
 	cause := ""
-	if fix != "" && m.OwnProblem != nil { // peers could fetch instead, but each pull would wait for this host
-		cause = m.OwnProblem(registry)
+	if fix != "" && m.LocalProblem != nil { // peers could fetch instead, but each pull would wait for this host
+		cause = m.LocalProblem(registry)
 	}
 	if cause == "" {
-		err := m.askFarm(ctx, registry)
+		err := m.checkReachable(ctx, registry)
 		if err == nil {
-			return Unreached{}
+			return UnreachableUpstream{}
 		}
 		cause = err.Error()
 	}
-	return Unreached{
+	return UnreachableUpstream{
 		Registry: registry, Cause: cause, Fix: fix,
 		IsMirrored: fix != "" && p.probe(ctx, m, registry) == nil,
 		NeedsSetup: fix != "" && p.expect(registry).NeedsSetup,
@@ -90,8 +90,8 @@ func checkPath() string {
 	return "/v2/" + oci.CheckPrefix + strings.ToLower(rand.Text()) + "/manifests/latest"
 }
 
-// askFarm returns nil if the farm can reach registry.
-func (m Mirror) askFarm(ctx context.Context, registry string) error {
+// checkReachable returns nil if the farm can reach registry.
+func (m Mirror) checkReachable(ctx context.Context, registry string) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, m.url()+checkPath()+"?ns="+registry, http.NoBody)
@@ -114,8 +114,8 @@ func (m Mirror) askFarm(ctx context.Context, registry string) error {
 }
 
 // Without returns m without the upstreams that setup must leave alone, because the node would make their pulls slower.
-func (m Mirror) Without(unreached []Unreached) Mirror {
-	for _, u := range unreached {
+func (m Mirror) Without(unreachable []UnreachableUpstream) Mirror {
+	for _, u := range unreachable {
 		if u.Fix != "" && !u.IsMirrored {
 			m = m.Skip(u.Registry)
 		}

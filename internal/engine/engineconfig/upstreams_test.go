@@ -48,7 +48,7 @@ func TestACAWithANewFileNameIsAdvisedAndNeedsSetup(t *testing.T) {
 	registry := server.Listener.Addr().String()
 	m := Mirror{
 		Address: mirror.Address, Upstreams: []string{registry},
-		OwnProblem: func(string) string { return "unknown authority" },
+		LocalProblem: func(string) string { return "unknown authority" },
 	}
 	for name, retire := range map[string]func(path string) error{
 		"is deleted": os.Remove,

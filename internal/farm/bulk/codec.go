@@ -27,8 +27,8 @@ const MaxMessage = 5 << 20
 
 // The typical size and default size limit of an encoded Message.Head, in bytes.
 const (
-	usualHead = 512
-	maxHead   = 4 << 10
+	typicalHeadSize = 512
+	maxHeadSize     = 4 << 10
 )
 
 // A Message is a message whose last field is bytes. The codec passes them by reference; on the wire it is the plain
@@ -105,17 +105,17 @@ func (c Codec) Unmarshal(data mem.BufferSlice, v any) error {
 	if data.Len()-skip != size {
 		return fmt.Errorf("message declares %d bytes of data, but contains %d bytes", size, data.Len()-skip)
 	}
-	b.Data = withoutFirst(data, skip)
+	b.Data = skipBytes(data, skip)
 	return nil
 }
 
 // cutHead splits an encoded Message, returning its header and the payload's size and offset. The header may be at most
-// limit bytes long, or maxHead if limit is 0.
+// limit bytes long, or maxHeadSize if limit is 0.
 func cutHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, err error) {
 	if limit == 0 {
-		limit = maxHead
+		limit = maxHeadSize
 	}
-	for n := min(usualHead, limit); ; n = limit {
+	for n := min(typicalHeadSize, limit); ; n = limit {
 		head, size, skip, err = parseHead(data, n)
 		if err == nil || n == limit || n >= data.Len() {
 			return head, size, skip, err
@@ -155,8 +155,8 @@ func parseHead(data mem.BufferSlice, limit int) (head []byte, size, skip int, er
 	return front, 0, data.Len(), nil
 }
 
-// withoutFirst returns data without its first skip bytes. The caller frees the result and data separately.
-func withoutFirst(data mem.BufferSlice, skip int) mem.BufferSlice {
+// skipBytes returns data without its first skip bytes. The caller frees the result and data separately.
+func skipBytes(data mem.BufferSlice, skip int) mem.BufferSlice {
 	var out mem.BufferSlice
 	for _, b := range data {
 		n := b.Len()

@@ -28,9 +28,9 @@ const (
 
 // Parts are the steps of a drain that other packages implement.
 type Parts struct {
-	// Leave announces that this node is draining, which takes it out of the ring. Return undoes that.
+	// Leave announces that this node is draining, which takes it out of the ring. Rejoin undoes that.
 	Leave  func(context.Context) error
-	Return func() error
+	Rejoin func() error
 	// CanLose returns nil when the other live voters are a quorum. It is nil on an agent.
 	CanLose func() error
 	// HandOver blocks until other servers have enough replicas of this node's blobs. It is nil on an agent.
@@ -56,8 +56,8 @@ type Drainer struct {
 	parts Parts
 	log   *slog.Logger
 
-	changing iolock.Mutex // held by Start, Cancel and Close
-	stop     func()       // cancels the running drain and waits for it
+	controlMu iolock.Mutex // held by Start, Cancel and Close
+	stop      func()       // cancels the running drain and waits for it
 
 	mu       sync.Mutex
 	progress Progress
@@ -84,8 +84,8 @@ func (d *Drainer) setProgress(p Progress) {
 // Start begins a drain in the background. Cancelling ctx does not stop it. If the node is already drained, Start
 // repeats the checks, because other hosts may have failed since.
 func (d *Drainer) Start(ctx context.Context) {
-	d.changing.Lock()
-	defer d.changing.Unlock()
+	d.controlMu.Lock()
+	defer d.controlMu.Unlock()
 	if d.Progress().Waiting != "" {
 		return
 	}
@@ -102,22 +102,22 @@ func (d *Drainer) Start(ctx context.Context) {
 
 // Cancel puts the node back into service.
 func (d *Drainer) Cancel() error {
-	d.changing.Lock()
-	defer d.changing.Unlock()
+	d.controlMu.Lock()
+	defer d.controlMu.Unlock()
 	d.stop()
-	wasOut := d.Progress().OutOfService()
+	wasOutOfService := d.Progress().OutOfService()
 	d.setProgress(Progress{})
-	if !wasOut {
+	if !wasOutOfService {
 		return nil
 	}
 	d.log.Info("node is back in service")
-	return d.parts.Return()
+	return d.parts.Rejoin()
 }
 
 // Close stops a running drain. The node stays out of service.
 func (d *Drainer) Close() {
-	d.changing.Lock()
-	defer d.changing.Unlock()
+	d.controlMu.Lock()
+	defer d.controlMu.Unlock()
 	d.stop()
 }
 
@@ -135,7 +135,7 @@ func (d *Drainer) run(ctx context.Context) {
 		return
 	}
 	d.log.Warn("drain failed", slog.Any("error", err))
-	if err := d.parts.Return(); err != nil {
+	if err := d.parts.Rejoin(); err != nil {
 		d.log.Error("cannot return the node to service after a failed drain", slog.Any("error", err))
 	}
 	d.setProgress(Progress{Failed: err.Error()})

@@ -24,7 +24,7 @@ func newServer(t *testing.T) *server {
 	s := &server{copied: make(chan error, 1)}
 	s.Drainer = drain.New(drain.Parts{
 		Leave:  func(context.Context) error { s.outOfRing.Store(true); return nil },
-		Return: func() error { s.outOfRing.Store(false); return nil },
+		Rejoin: func() error { s.outOfRing.Store(false); return nil },
 		CanLose: func() error {
 			if s.noQuorum.Load() {
 				return errors.New("web-2 is missing")

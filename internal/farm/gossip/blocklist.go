@@ -23,7 +23,7 @@ func (g *Gossip) removeIfBlocked(m member.Member) {
 	}
 	g.log.LogAttrs(context.Background(), slog.LevelWarn, "blocked member removed", memberAttrs(m)...)
 	g.ringHashes.forget(g.table.has)
-	g.noteChange()
+	g.recordChange()
 }
 
 // IsBlocked reports whether Config.Blocked excludes a member. This node itself is never blocked.

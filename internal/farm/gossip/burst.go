@@ -25,18 +25,18 @@ const (
 	membersPerInterval = 200
 )
 
-// news counts the members that have started or changed their state in the current round of catchUp.
-type news struct {
+// changeCounter counts the members that have started or changed their state in the current round of catchUp.
+type changeCounter struct {
 	count atomic.Int64
 }
 
 // add counts one change, and reports whether it is part of a burst.
-func (n *news) add() bool {
+func (n *changeCounter) add() bool {
 	n.count.Add(1)
 	return n.isBurst()
 }
 
-func (n *news) isBurst() bool { return n.count.Load() > burstSize }
+func (n *changeCounter) isBurst() bool { return n.count.Load() > burstSize }
 
 // catchUp exchanges full state with a random member once per round during bursts, until ctx is done.
 func (g *Gossip) catchUp(ctx context.Context, list *memberlist.Memberlist) {
@@ -46,7 +46,7 @@ func (g *Gossip) catchUp(ctx context.Context, list *memberlist.Memberlist) {
 		if sleep.For(ctx, jitter(round)) != nil {
 			return
 		}
-		changes := g.news.count.Swap(0)
+		changes := g.roundChanges.count.Swap(0)
 		inBurst := quiet < quietRounds
 		switch {
 		case changes > burstSize:

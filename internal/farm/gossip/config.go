@@ -82,12 +82,12 @@ type Timings struct {
 	RetryMin, RetryMax time.Duration
 	// RejoinInterval is the time between two attempts to reach absent seeds and members after the node has joined.
 	RejoinInterval time.Duration
-	// Settle is the debounce interval for Changed. SettleMax caps the total delay.
-	Settle, SettleMax time.Duration
+	// Debounce is the debounce interval for Changed. DebounceMax caps the total delay.
+	Debounce, DebounceMax time.Duration
 	// DisagreeAfter is how long a ring hash mismatch must persist to be reported. Duplicate IDs take longer.
 	DisagreeAfter time.Duration
-	// GoodbyeTimeout limits the time spent announcing this node's shutdown.
-	GoodbyeTimeout time.Duration
+	// LeaveTimeout limits the time spent announcing this node's shutdown.
+	LeaveTimeout time.Duration
 }
 
 // LAN returns the timings for a datacenter. They are conservative because CPU-starved hosts respond late and each false
@@ -104,10 +104,10 @@ func LAN() Timings {
 		RetryMin:         500 * time.Millisecond,
 		RetryMax:         30 * time.Second,
 		RejoinInterval:   30 * time.Second,
-		Settle:           200 * time.Millisecond,
-		SettleMax:        2 * time.Second,
+		Debounce:         200 * time.Millisecond,
+		DebounceMax:      2 * time.Second,
 		DisagreeAfter:    time.Minute,
-		GoodbyeTimeout:   3 * time.Second,
+		LeaveTimeout:     3 * time.Second,
 	}
 }
 
@@ -159,8 +159,8 @@ func (t Timings) validate() error {
 	for name, d := range map[string]time.Duration{
 		"probe interval": t.ProbeInterval, "probe timeout": t.ProbeTimeout, "gossip interval": t.GossipInterval,
 		"exchange interval": t.ExchangeInterval, "stream timeout": t.StreamTimeout, "shortest retry": t.RetryMin,
-		"longest retry": t.RetryMax, "rejoin interval": t.RejoinInterval, "settle time": t.Settle,
-		"longest settle time": t.SettleMax, "goodbye timeout": t.GoodbyeTimeout, "disagreement": t.DisagreeAfter,
+		"longest retry": t.RetryMax, "rejoin interval": t.RejoinInterval, "settle time": t.Debounce,
+		"longest settle time": t.DebounceMax, "goodbye timeout": t.LeaveTimeout, "disagreement": t.DisagreeAfter,
 	} {
 		if d <= 0 {
 			errs = append(errs, fmt.Errorf("%s must be positive, got %v", name, d))

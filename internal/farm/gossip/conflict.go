@@ -17,14 +17,14 @@ type conflict struct {
 
 // As multiples of Timings.DisagreeAfter: how long a conflict must last for an alarm, and how long it is remembered
 // after it was last seen.
-const conflictPatience, conflictMemory = 3, 3
+const conflictGraceMult, conflictTTLMult = 3, 3
 
 // observe records that the member id was seen at two addresses. after is Timings.DisagreeAfter.
 func (c *conflict) observe(id, name, address, otherAddress string, after time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now := time.Now()
-	if id != c.id || now.Sub(c.lastSeen) > conflictMemory*after {
+	if id != c.id || now.Sub(c.lastSeen) > conflictTTLMult*after {
 		c.id, c.firstSeen = id, now
 	}
 	c.lastSeen = now
@@ -39,7 +39,7 @@ func (g *Gossip) Conflict() string {
 	c, after := &g.conflict, g.cfg.Timings.DisagreeAfter
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.lastSeen.Sub(c.firstSeen) < conflictPatience*after || time.Since(c.lastSeen) > conflictMemory*after {
+	if c.lastSeen.Sub(c.firstSeen) < conflictGraceMult*after || time.Since(c.lastSeen) > conflictTTLMult*after {
 		return ""
 	}
 	return c.text

@@ -36,9 +36,9 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 		return fmt.Errorf("%s is blocked", m.Label())
 	}
 	// After a quick restart, this node is still in the other members' rings because they never noticed its absence.
-	isLastRun := m.ID == d.cfg.ID && m.BootID != d.cfg.BootID
-	if isLastRun && m.State == member.Active && d.table.mergeAbsent(absentMember{member: m}, time.Now()) {
-		d.noteChange()
+	isPreviousBoot := m.ID == d.cfg.ID && m.BootID != d.cfg.BootID
+	if isPreviousBoot && m.State == member.Active && d.table.mergeAbsent(absentMember{member: m}, time.Now()) {
+		d.recordChange()
 	}
 	return nil
 }
@@ -62,12 +62,12 @@ func (d delegate) NotifyUpdate(n *memberlist.Node) {
 	}
 	if before.State != m.State || before.BootID != m.BootID {
 		level := slog.LevelInfo
-		if d.news.add() {
+		if d.roundChanges.add() {
 			level = slog.LevelDebug // avoid logging every member when this node joins
 		}
 		d.log.LogAttrs(context.Background(), level, "member changed", memberAttrs(m)...)
 	}
-	d.noteChange()
+	d.recordChange()
 }
 
 // NotifyLeave marks a member that has stopped or is unresponsive as absent.
@@ -83,7 +83,7 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 	if m.State == member.Left {
 		d.announceDeparture(m.ID) // for members that have missed its drain
 	}
-	d.noteChange()
+	d.recordChange()
 }
 
 // NotifyConflict records that memberlist has heard of a live member at a second address.
@@ -94,7 +94,7 @@ func (d delegate) NotifyConflict(known, other *memberlist.Node) {
 	}
 	d.conflict.observe(m.ID, m.Label(), known.Address(), other.Address(), d.cfg.Timings.DisagreeAfter)
 	if m.ID == d.cfg.ID {
-		chans.Notify(d.shadowed)
+		chans.Notify(d.idConflict)
 	}
 }
 
@@ -122,7 +122,7 @@ func (d delegate) MergeRemoteState(raw []byte, _ bool) {
 		d.mergeAbsent(a)
 	}
 	d.ObserveRingHash(state.Id, state.RingHash)
-	if list := d.list.Load(); list != nil && d.news.isBurst() {
+	if list := d.list.Load(); list != nil && d.roundChanges.isBurst() {
 		dropBacklog(list)
 	}
 	if !d.isAlone() {
@@ -157,7 +157,7 @@ func (g *Gossip) mergeAbsent(a *gossippb.AbsentMember) {
 	if a.Left {
 		g.announceDeparture(m.ID)
 	}
-	g.noteChange()
+	g.recordChange()
 }
 
 func (g *Gossip) encodeAbsent(a absentMember) *gossippb.AbsentMember {

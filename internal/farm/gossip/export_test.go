@@ -18,10 +18,10 @@ func Local() Timings {
 		RetryMin:         50 * time.Millisecond,
 		RetryMax:         time.Second,
 		RejoinInterval:   time.Second,
-		Settle:           20 * time.Millisecond,
-		SettleMax:        200 * time.Millisecond,
+		Debounce:         20 * time.Millisecond,
+		DebounceMax:      200 * time.Millisecond,
 		DisagreeAfter:    5 * time.Second,
-		GoodbyeTimeout:   time.Second,
+		LeaveTimeout:     time.Second,
 	}
 }
 

@@ -25,18 +25,18 @@ import (
 
 // Gossip takes part in the farm's gossip for this node. Create it with New and start it with Run.
 type Gossip struct {
-	cfg         Config
-	log         *slog.Logger
-	padding     int
-	keyring     *memberlist.Keyring
-	placeholder []byte // random key used while the farm's key is missing
-	table       *table
-	known       *addressBook
-	departures  memberlist.TransmitLimitedQueue // broadcasts about members that have left
-	ringHashes  ringHashes
-	conflict    conflict
-	news        news
-	rejections  *rejections
+	cfg          Config
+	log          *slog.Logger
+	padding      int
+	keyring      *memberlist.Keyring
+	placeholder  []byte // random key used while the farm's key is missing
+	table        *table
+	known        *addressBook
+	departures   memberlist.TransmitLimitedQueue // broadcasts about members that have left
+	ringHashes   ringHashes
+	conflict     conflict
+	roundChanges changeCounter
+	rejections   *rejections
 
 	updateMu iolock.Mutex // held while this node's own entry or its key changes
 	meta     atomic.Pointer[[]byte]
@@ -55,7 +55,7 @@ type Gossip struct {
 	changed     chan struct{}
 	selfChanged chan struct{}
 	keyChanged  chan struct{}
-	shadowed    chan struct{} // signals that members know this node's ID at another address
+	idConflict  chan struct{} // signals that members know this node's ID at another address
 	discovered  chan string   // member addresses learned through Merge
 }
 
@@ -91,7 +91,7 @@ func New(cfg Config, log *slog.Logger) (*Gossip, error) {
 		changed:     make(chan struct{}, 1),
 		selfChanged: make(chan struct{}, 1),
 		keyChanged:  make(chan struct{}, 1),
-		shadowed:    make(chan struct{}, 1),
+		idConflict:  make(chan struct{}, 1),
 		discovered:  make(chan string, maxSeeds),
 	}
 	g.departures.NumNodes, g.departures.RetransmitMult = g.table.size, memberlist.DefaultLANConfig().RetransmitMult
@@ -127,7 +127,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 	<-ctx.Done()
 	work.Wait()
 	g.list.Store(nil)
-	if err := list.Leave(g.cfg.Timings.GoodbyeTimeout); err != nil {
+	if err := list.Leave(g.cfg.Timings.LeaveTimeout); err != nil {
 		g.log.LogAttrs(ctx, slog.LevelDebug, "cannot announce the shutdown to other members", slog.Any("error", err))
 	}
 	if err := list.Shutdown(); err != nil {
@@ -227,8 +227,8 @@ func (g *Gossip) Find(keep func(*member.Member) bool) []member.Member {
 // isOther reports whether m is a live member other than this node.
 func (g *Gossip) isOther(m *member.Member) bool { return m.Alive() && m.ID != g.cfg.ID }
 
-// rememberAddresses updates the address book, with the servers first.
-func (g *Gossip) rememberAddresses() error {
+// saveAddresses updates the address book, with the servers first.
+func (g *Gossip) saveAddresses() error {
 	servers := g.table.find(maxKnownAddresses, func(m *member.Member) bool { return m.Server && g.isOther(m) })
 	return g.known.update(append(servers, g.table.find(maxKnownAddresses, g.isOther)...))
 }
@@ -269,8 +269,8 @@ func (g *Gossip) UpdateSelf(change func(*member.Member)) error {
 	m := g.Self()
 	change(&m)
 	m.ID, m.BootID = g.cfg.ID, g.cfg.BootID
-	news, err := g.setSelf(m)
-	if err != nil || !news {
+	changed, err := g.setSelf(m)
+	if err != nil || !changed {
 		return err
 	}
 	if list := g.list.Load(); list != nil {
@@ -311,13 +311,13 @@ func (g *Gossip) Leave(ctx context.Context) error {
 func (g *Gossip) Remove(id string) {
 	if g.table.markLeft(id) {
 		g.announceDeparture(id)
-		g.noteChange()
+		g.recordChange()
 	}
 }
 
 const (
-	udpPings  = 5
-	pingPause = 500 * time.Millisecond // much shorter than the ping timeout
+	udpPings     = 5
+	pingInterval = 500 * time.Millisecond // much shorter than the ping timeout
 )
 
 // RespondsOverUDP reports whether any of the members responds to a UDP ping. It sends up to five pings, round-robin.
@@ -328,16 +328,16 @@ func (g *Gossip) RespondsOverUDP(ctx context.Context, members ...member.Member) 
 		return false
 	}
 	responded := make(chan struct{}, 1)
-	for try := 0; try < udpPings && ctx.Err() == nil; try++ {
+	for attempt := 0; attempt < udpPings && ctx.Err() == nil; attempt++ {
 		go func() { // exits within Timings.ProbeTimeout
-			if ping(list, members[try%len(members)]) == nil {
+			if ping(list, members[attempt%len(members)]) == nil {
 				chans.Notify(responded)
 			}
 		}()
 		select {
 		case <-responded:
 			return true
-		case <-time.After(pingPause):
+		case <-time.After(pingInterval):
 		}
 	}
 	return false
@@ -353,19 +353,19 @@ func ping(list *memberlist.Memberlist, m member.Member) error {
 }
 
 // setSelf stores this node's entry and reports whether its encoding changed.
-func (g *Gossip) setSelf(m member.Member) (news bool, err error) {
+func (g *Gossip) setSelf(m member.Member) (changed bool, err error) {
 	meta, err := encodeMeta(m, g.padding)
 	if err != nil {
 		return false, fmt.Errorf("encode this node's metadata: %w", err)
 	}
 	before := g.meta.Swap(&meta)
 	g.table.update(m, time.Now())
-	g.noteChange()
+	g.recordChange()
 	return before == nil || !bytes.Equal(*before, meta), nil
 }
 
-// noteChange schedules a notification on Changed. It does not block.
-func (g *Gossip) noteChange() {
+// recordChange schedules a notification on Changed. It does not block.
+func (g *Gossip) recordChange() {
 	g.version.Add(1)
 	chans.Notify(g.changes)
 }
@@ -373,17 +373,17 @@ func (g *Gossip) noteChange() {
 // memberlist v0.7.0 can lose a queued broadcast by replacing it with a later one of the same length. Each node
 // therefore pads its metadata to a different length, and repeats an announcement twice, when the queue is probably
 // empty. The constants are counts of gossip intervals.
-const firstRepeat, later = 5, 25
+const firstRepeat, secondRepeat = 5, 25
 
 // runTimers does the periodic work of Run until ctx ends. It debounces changes of members into signals on Changed,
 // removes members whose hold-down has expired from the ring, and repeats this node's announcement.
 func (g *Gossip) runTimers(ctx context.Context) {
 	t := g.cfg.Timings
-	settle, expiry, repeat := time.NewTimer(0), time.NewTimer(0), time.NewTimer(jitter(later*t.GossipInterval))
-	defer settle.Stop()
+	debounce, expiry, repeat := time.NewTimer(0), time.NewTimer(0), time.NewTimer(jitter(secondRepeat*t.GossipInterval))
+	defer debounce.Stop()
 	defer expiry.Stop()
 	defer repeat.Stop()
-	settle.Stop()
+	debounce.Stop()
 	repeatedOnce := true
 	var latest time.Time // deadline for notifying Changed; zero if nothing is pending
 	for {
@@ -392,14 +392,14 @@ func (g *Gossip) runTimers(ctx context.Context) {
 			return
 		case <-g.changes:
 			if latest.IsZero() {
-				latest = time.Now().Add(t.SettleMax)
+				latest = time.Now().Add(t.DebounceMax)
 			}
-			settle.Reset(min(t.Settle, time.Until(latest)))
+			debounce.Reset(min(t.Debounce, time.Until(latest)))
 			continue // skip expireMembers' full scan: a join causes thousands of changes
-		case <-settle.C:
+		case <-debounce.C:
 			latest = time.Time{}
 			chans.Notify(g.changed)
-			if err := g.rememberAddresses(); err != nil {
+			if err := g.saveAddresses(); err != nil {
 				g.log.LogAttrs(ctx, slog.LevelWarn, "cannot save member addresses", slog.Any("error", err))
 			}
 		case <-g.selfChanged:
@@ -409,7 +409,7 @@ func (g *Gossip) runTimers(ctx context.Context) {
 			g.broadcastSelf()
 			if !repeatedOnce {
 				repeatedOnce = true
-				repeat.Reset(jitter((later - firstRepeat) * t.GossipInterval))
+				repeat.Reset(jitter((secondRepeat - firstRepeat) * t.GossipInterval))
 			}
 		case <-expiry.C:
 		}
@@ -426,7 +426,7 @@ func (g *Gossip) expireMembers(timer *time.Timer) {
 	changed, next := g.table.expire(time.Now())
 	if changed {
 		g.ringHashes.forget(g.table.has)
-		g.noteChange()
+		g.recordChange()
 	}
 	if next.IsZero() {
 		timer.Stop()

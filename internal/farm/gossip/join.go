@@ -63,7 +63,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 	defer seek.Stop()
 	probe := time.NewTicker(t.ProbeInterval)
 	defer probe.Stop()
-	foundBy := time.Now().Add(2 * t.GossipInterval) // see isSeeker
+	searchEnd := time.Now().Add(2 * t.GossipInterval) // see isSeeker
 	var reintroduce <-chan time.Time
 	for {
 		select {
@@ -74,7 +74,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 		case <-g.keyChanged:
 			retry.Reset()
 			round.Reset(0)
-		case <-g.shadowed:
+		case <-g.idConflict:
 			// This node is back at a new address after a crash. Members accept it once they have declared the old one
 			// dead.
 			if reintroduce == nil {
@@ -98,7 +98,7 @@ func (g *Gossip) join(ctx context.Context, list *memberlist.Memberlist) {
 				continue // SetKey starts the next round
 			}
 			g.contact(ctx, list, g.joinTargets(seeds))
-			g.searchEnd.Store(&foundBy)
+			g.searchEnd.Store(&searchEnd)
 			if !g.isAlone() {
 				retry.Reset()
 				round.Reset(t.RejoinInterval)

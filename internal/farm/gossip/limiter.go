@@ -17,8 +17,8 @@ const (
 	// maxReceivedBytes limits the total across open connections, because memberlist buffers entire messages before
 	// decrypting them.
 	maxReceivedBytes = 32 << 20
-	// minConnTime is the grace period for a new connection to send data. Members send immediately.
-	minConnTime = 100 * time.Millisecond
+	// newConnGrace is the grace period for a new connection to send data. Members send immediately.
+	newConnGrace = 100 * time.Millisecond
 )
 
 // incomingConns bounds the number of incoming connections and their bytes. No connection is protected from eviction.
@@ -34,7 +34,7 @@ type incomingConns struct {
 
 func newIncomingConns(r *rejections) *incomingConns {
 	return &incomingConns{
-		rejections: r, limiter: connlimit.Limiter{Grace: minConnTime}, received: map[*limitedConn]int64{},
+		rejections: r, limiter: connlimit.Limiter{Grace: newConnGrace}, received: map[*limitedConn]int64{},
 	}
 }
 

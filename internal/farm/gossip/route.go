@@ -11,8 +11,8 @@ import (
 )
 
 const (
-	routeCheck    = 2 * time.Second // interval between route checks
-	lookupTimeout = time.Second     // total for all seeds; delays startup while DNS is down
+	routeCheckInterval = 2 * time.Second // interval between route checks
+	lookupTimeout      = time.Second     // total for all seeds; delays startup while DNS is down
 )
 
 // A Route identifies the local address from which this host reaches the farm, which is the address that the node
@@ -35,7 +35,7 @@ func FindRoute(ctx context.Context, cfg Config) Route {
 // AwaitChange blocks until the source address for reaching the farm differs from r.From, and returns the new address.
 // Losing all routes does not count as a change. It returns false if ctx is done first.
 func (r Route) AwaitChange(ctx context.Context, cfg Config) (netip.Addr, bool) {
-	for sleep.For(ctx, routeCheck) == nil {
+	for sleep.For(ctx, routeCheckInterval) == nil {
 		if from, ok := sourceAddress(cfg.Network, r.to); ok && from == r.From {
 			continue // so that an idle node sends no DNS queries
 		}

@@ -20,9 +20,9 @@ const (
 	maxPacketBytes = 64 << 10
 	// packetBufferBytes is the receive buffer of the UDP socket. It absorbs the bursts of a mass start.
 	packetBufferBytes = 2 << 20
-	// socketErrorPause is the wait after a failed accept or read, for example while the process is out of file
+	// socketErrorBackoff is the wait after a failed accept or read, for example while the process is out of file
 	// descriptors.
-	socketErrorPause = 100 * time.Millisecond
+	socketErrorBackoff = 100 * time.Millisecond
 )
 
 // netTransport is a memberlist.Transport over UDP and TCP. memberlist's own transport cannot use a hostnet.Network, and
@@ -89,7 +89,7 @@ func repeatUntilClosed(log *slog.Logger, read func() error) {
 		}
 		if err != nil {
 			log.Debug("cannot read from the gossip port", slog.Any("error", err))
-			time.Sleep(socketErrorPause)
+			time.Sleep(socketErrorBackoff)
 		}
 	}
 }

@@ -70,7 +70,7 @@ func (c *Client) Invoke(ctx context.Context, method string, request, reply any, 
 // call returns the status of the call, or an error if the lane has failed.
 func (c *Client) call(method string, request, reply any) (*status.Status, error) {
 	conn := c.conn
-	conn.call = stream{id: 2*c.calls + 1, room: conn.peerWindow}
+	conn.call = stream{id: 2*c.calls + 1, sendWindow: conn.peerWindow}
 	c.calls++
 	err := errors.Join(
 		conn.writeHeaders(false, ":method", "POST", ":scheme", "https", ":path", method, ":authority", "lane",

@@ -45,7 +45,7 @@ type conn struct {
 	encoder *hpack.Encoder // writes to fields
 
 	peerFrame, peerWindow int64 // from the peer's settings
-	room                  int64 // remaining connection send window, in bytes
+	sendWindow            int64 // remaining connection send window, in bytes
 	unacked               int64 // bytes of DATA since the last WINDOW_UPDATE
 
 	call stream
@@ -53,10 +53,10 @@ type conn struct {
 
 // A stream is the state of the current call.
 type stream struct {
-	id      uint32 // 0 while a server waits for a call
-	room    int64  // remaining stream send window, in bytes
-	unread  int    // bytes left in the current DATA frame
-	isEnded bool   // END_STREAM was received
+	id         uint32 // 0 while a server waits for a call
+	sendWindow int64  // remaining stream send window, in bytes
+	unread     int    // bytes left in the current DATA frame
+	isEnded    bool   // END_STREAM was received
 
 	path, code, message string // from the headers and trailers
 }
@@ -64,7 +64,7 @@ type stream struct {
 func newConn(socket net.Conn) *conn {
 	c := &conn{
 		socket: socket, in: bufio.NewReader(socket),
-		peerFrame: defaultFrame, peerWindow: defaultWindow, room: defaultWindow,
+		peerFrame: defaultFrame, peerWindow: defaultWindow, sendWindow: defaultWindow,
 	}
 	c.encoder = hpack.NewEncoder(&c.fields)
 	c.framer = http2.NewFramer(&c.out, c.in)
@@ -113,16 +113,16 @@ func (c *conn) Read(p []byte) (int, error) {
 			return 0, io.EOF
 		}
 		if err := c.readFrame(); err != nil {
-			return 0, unexpected(err)
+			return 0, noEOF(err)
 		}
 	}
 	n, err := c.in.Read(p[:min(len(p), c.call.unread)])
 	c.call.unread -= n
-	return n, unexpected(err)
+	return n, noEOF(err)
 }
 
-// unexpected converts io.EOF to io.ErrUnexpectedEOF, to distinguish a closed connection from the end of a stream.
-func unexpected(err error) error {
+// noEOF converts io.EOF to io.ErrUnexpectedEOF, to distinguish a closed connection from the end of a stream.
+func noEOF(err error) error {
 	if errors.Is(err, io.EOF) {
 		return io.ErrUnexpectedEOF
 	}
@@ -153,9 +153,9 @@ func (c *conn) readFrame() error {
 		return c.applySettings(f)
 	case *http2.WindowUpdateFrame:
 		if f.StreamID == 0 {
-			c.room += int64(f.Increment)
+			c.sendWindow += int64(f.Increment)
 		} else if f.StreamID == c.call.id {
-			c.call.room += int64(f.Increment)
+			c.call.sendWindow += int64(f.Increment)
 		}
 	case *http2.PingFrame:
 		if !f.IsAck() {
@@ -190,7 +190,7 @@ func (c *conn) beginData() error {
 
 func (c *conn) applyHeaders(f *http2.MetaHeadersFrame) error {
 	if c.call.id == 0 {
-		c.call = stream{id: f.StreamID, room: c.peerWindow}
+		c.call = stream{id: f.StreamID, sendWindow: c.peerWindow}
 	}
 	if f.StreamID != c.call.id || c.call.isEnded {
 		return fmt.Errorf("unexpected frame %v", f.FrameHeader)
@@ -218,7 +218,7 @@ func (c *conn) applySettings(f *http2.SettingsFrame) error {
 		case http2.SettingMaxFrameSize:
 			c.peerFrame = value
 		case http2.SettingInitialWindowSize:
-			c.call.room += value - c.peerWindow
+			c.call.sendWindow += value - c.peerWindow
 			c.peerWindow = value
 		case http2.SettingHeaderTableSize:
 			c.encoder.SetMaxDynamicTableSize(s.Val)
@@ -231,7 +231,7 @@ func (c *conn) applySettings(f *http2.SettingsFrame) error {
 // beginFrame queues the header of a DATA frame of up to left bytes and returns the frame's length. It blocks while the
 // send window is exhausted. If endsStream is set, the final frame carries END_STREAM.
 func (c *conn) beginFrame(left int64, endsStream bool) (int64, error) {
-	for min(c.room, c.call.room) <= 0 {
+	for min(c.sendWindow, c.call.sendWindow) <= 0 {
 		if err := c.readFrame(); err != nil {
 			return 0, err
 		}
@@ -239,9 +239,9 @@ func (c *conn) beginFrame(left int64, endsStream bool) (int64, error) {
 			return 0, errors.New("received a response before the request was fully sent")
 		}
 	}
-	n := min(left, c.room, c.call.room, c.peerFrame)
-	c.room -= n
-	c.call.room -= n
+	n := min(left, c.sendWindow, c.call.sendWindow, c.peerFrame)
+	c.sendWindow -= n
+	c.call.sendWindow -= n
 
 	var flags http2.Flags
 	if endsStream && n == left {

@@ -115,7 +115,7 @@ func (c *conn) readMessage(buffers *bulk.Pool) (mem.BufferSlice, error) {
 		message = append(message, mem.NewBuffer(buffers.Get(size), buffers))
 	}
 	_, err := io.ReadFull(c, message[0].ReadOnlyData())
-	if err = unexpected(err); err == nil {
+	if err = noEOF(err); err == nil {
 		err = c.expectEnd()
 	}
 	if err != nil {

@@ -17,8 +17,8 @@ const (
 	maxDelay = time.Second      // default cap, so that failures are still detected within seconds
 	margin   = 4                // multiple of the peak delay added to timeouts
 
-	step   = 50 * time.Millisecond // polling interval of CancelWhen
-	paused = 2 * step              // lateness beyond this counts as a process pause
+	pollInterval   = 50 * time.Millisecond // polling interval of CancelWhen
+	pauseThreshold = 2 * pollInterval      // lateness beyond this counts as a process pause
 )
 
 // A Meter tracks the longest recent delay. The zero value is ready to use.
@@ -72,15 +72,15 @@ func (m *Meter) CancelWhen(
 		if ctx.Err() != nil {
 			return
 		}
-		late := time.Since(last) - step
+		late := time.Since(last) - pollInterval
 		m.Observe(late)
-		last, ran = time.Now(), ran+step+min(late, paused)
+		last, ran = time.Now(), ran+pollInterval+min(late, pauseThreshold)
 		if expired(ran) {
 			end(context.DeadlineExceeded)
 			return
 		}
-		time.AfterFunc(step, check)
+		time.AfterFunc(pollInterval, check)
 	}
-	first := time.AfterFunc(step, check)
+	first := time.AfterFunc(pollInterval, check)
 	return ctx, func() { first.Stop(); end(nil) }
 }

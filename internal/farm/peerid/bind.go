@@ -13,7 +13,7 @@ import (
 // calls fail with code Unavailable before sending anything. Addresses alone cannot be trusted, because members can
 // forge them in gossip.
 func Bind(conn grpc.ClientConnInterface, id string) grpc.ClientConnInterface {
-	return boundConn{conn, grpc.PerRPCCredentials(expected(id))}
+	return boundConn{conn, grpc.PerRPCCredentials(expectedID(id))}
 }
 
 type boundConn struct {
@@ -33,14 +33,14 @@ func (c boundConn) NewStream(
 	return c.ClientConnInterface.NewStream(ctx, desc, method, append(opts, c.check)...)
 }
 
-// expected is the id of the node that a call is for. It implements credentials.PerRPCCredentials, which gRPC calls on
+// expectedID is the id of the node that a call is for. It implements credentials.PerRPCCredentials, which gRPC calls on
 // the chosen connection before it sends anything.
-type expected string
+type expectedID string
 
 // GetRequestMetadata rejects the call if the peer is not the expected node. It adds no metadata.
-func (e expected) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
+func (e expectedID) GetRequestMetadata(ctx context.Context, _ ...string) (map[string]string, error) {
 	info, _ := credentials.RequestInfoFromContext(ctx)
-	if h, ok := info.AuthInfo.(Holder); ok && h.PeerID() != string(e) {
+	if h, ok := info.AuthInfo.(Identifier); ok && h.PeerID() != string(e) {
 		return nil, status.Errorf(codes.Unavailable,
 			"connected to node %.64q, but the request is intended for node %.64q",
 			h.PeerID(), string(e))
@@ -49,4 +49,4 @@ func (e expected) GetRequestMetadata(ctx context.Context, _ ...string) (map[stri
 }
 
 // RequireTransportSecurity returns false, because the check sends no secret.
-func (expected) RequireTransportSecurity() bool { return false }
+func (expectedID) RequireTransportSecurity() bool { return false }

@@ -18,8 +18,8 @@ type Peer struct {
 	Server bool // false for an agent
 }
 
-// A Holder provides the node ID from a peer's certificate. Connections and their credentials.AuthInfo implement it.
-type Holder interface {
+// A Identifier provides the node ID from a peer's certificate. Connections and their credentials.AuthInfo implement it.
+type Identifier interface {
 	PeerID() string
 }
 
@@ -29,7 +29,7 @@ func From(ctx context.Context) (id string, ok bool) {
 	if !ok {
 		return "", false
 	}
-	h, ok := p.AuthInfo.(Holder)
+	h, ok := p.AuthInfo.(Identifier)
 	if !ok {
 		return "", false
 	}

@@ -31,15 +31,15 @@ func (s serverCredentials) Clone() credentials.TransportCredentials {
 // streams, it returns ErrConnDispatched. Other connections are rejected and, except for port checks, counted and
 // logged.
 func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	ctx, cancel := context.WithTimeout(noContext{}, timing.Silence)
+	ctx, cancel := context.WithTimeout(backgroundContext{}, timing.IdleTimeout)
 	defer cancel()
-	c, protocol, sentBytes, err := s.n.dialer.server(ctx, unwrap(raw), &arrivals{total: &s.n.received})
+	c, protocol, sentBytes, err := s.n.dialer.server(ctx, unwrap(raw), &readActivity{total: &s.n.received})
 	switch {
 	case err != nil && !sentBytes && errors.Is(err, io.EOF):
 		return nil, nil, io.EOF // do not log port checks
-	case err == nil && protocol == ProtocolCalls:
+	case err == nil && protocol == ProtocolGRPC:
 		return c, connInfo{AuthInfo: tlsInfo{}, open: c.open, peer: c.peer, use: s.n.idle.watch(c.open, raw)}, nil
-	case err == nil && (protocol == ProtocolLane || protocol == ProtocolClearLane):
+	case err == nil && (protocol == ProtocolLane || protocol == ProtocolUnencryptedLane):
 		if err = handOver(raw, c, func(net.Conn) { s.n.serveLane(c, protocol) }); err == nil {
 			return nil, nil, credentials.ErrConnDispatched
 		}
@@ -52,35 +52,36 @@ func (s serverCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.
 	case err == nil:
 		err = fmt.Errorf("protocol %.24q is not supported", protocol)
 	}
-	s.n.refuse(raw.RemoteAddr(), err)
+	s.n.recordRejection(raw.RemoteAddr(), err)
 	return nil, nil, err
 }
 
-// noContext is a context that is never cancelled, for use where none is available, as in gRPC server handshakes.
-type noContext struct{}
+// backgroundContext is a context that is never cancelled, for use where none is available, as in gRPC server
+// handshakes.
+type backgroundContext struct{}
 
 // Deadline implements context.Context.
-func (noContext) Deadline() (time.Time, bool) { return time.Time{}, false }
+func (backgroundContext) Deadline() (time.Time, bool) { return time.Time{}, false }
 
 // Done implements context.Context.
-func (noContext) Done() <-chan struct{} { return nil }
+func (backgroundContext) Done() <-chan struct{} { return nil }
 
 // Err implements context.Context.
-func (noContext) Err() error { return nil }
+func (backgroundContext) Err() error { return nil }
 
 // Value implements context.Context.
-func (noContext) Value(any) any { return nil }
+func (backgroundContext) Value(any) any { return nil }
 
 // connInfo describes a connection to the calls that use it. gRPC passes it to them as their AuthInfo.
 type connInfo struct {
 	credentials.AuthInfo
-	open    context.Context //nolint:containedctx // it lives as long as the connection
-	peer    peerid.Peer
-	use     *connUse // nil for outgoing connections
-	isClear bool     // a lane without TLS
+	open          context.Context //nolint:containedctx // it lives as long as the connection
+	peer          peerid.Peer
+	use           *connUse // nil for outgoing connections
+	isUnencrypted bool     // a lane without TLS
 }
 
-// PeerID implements peerid.Holder.
+// PeerID implements peerid.Identifier.
 func (i connInfo) PeerID() string { return i.peer.ID }
 
 // AfterDisconnect arranges to call f in its own goroutine when the connection that carries the incoming call in ctx

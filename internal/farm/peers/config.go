@@ -44,8 +44,8 @@ func (c Config) Validate() error {
 
 // Options are the optional parts of a Network.
 type Options struct {
-	// Streams takes ownership of incoming connections opened by DialStream, which implement peerid.Holder. It must not
-	// block. If nil, such connections are rejected.
+	// Streams takes ownership of incoming connections opened by DialStream, which implement peerid.Identifier. It must
+	// not block. If nil, such connections are rejected.
 	Streams func(net.Conn)
 	// Member looks up a member by ID for the PingBack and Forward handlers. If nil, all members are unknown.
 	Member func(id string) (member.Member, bool)

@@ -24,7 +24,7 @@ var errorCodes = []errorCode{
 	{oci.ErrTooLarge, peerspb.Error_CODE_TOO_LARGE},
 	{oci.ErrManifestInvalid, peerspb.Error_CODE_MANIFEST_INVALID},
 	{oci.ErrInternalAddress, peerspb.Error_CODE_INTERNAL_ADDRESS},
-	{oci.ErrPlainStorage, peerspb.Error_CODE_PLAIN_STORAGE},
+	{oci.ErrUnencryptedStorage, peerspb.Error_CODE_PLAIN_STORAGE},
 	{oci.ErrUntrustedStorage, peerspb.Error_CODE_UNTRUSTED_STORAGE},
 	{oci.ErrUnreachable, peerspb.Error_CODE_UNREACHABLE},
 	{oci.ErrServerStatus, peerspb.Error_CODE_SERVER_STATUS},
@@ -49,7 +49,7 @@ func EncodeError(err error) *peerspb.Error {
 		e.Code = peerspb.Error_CODE_MISMATCH
 		return e
 	}
-	if fault, ok := errors.AsType[oci.FarmError](err); ok && !oci.IsRefusedRedirect(err) {
+	if fault, ok := errors.AsType[oci.FarmError](err); ok && !oci.IsRejectedRedirect(err) {
 		e.InFarm, e.Text = true, fault.Error()
 		return e
 	}

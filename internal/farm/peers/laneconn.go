@@ -20,14 +20,14 @@ const maxIncomingLanes = 512
 // A laneConn is a lane's connection after the TLS handshake. Revoking the peer closes it, even if it has switched to
 // unencrypted mode.
 type laneConn struct {
-	net.Conn // secured, or its underlying socket if unencrypted
-	secured  *tlsConn
-	isClear  bool
+	net.Conn      // secured, or its underlying socket if unencrypted
+	secured       *tlsConn
+	isUnencrypted bool
 }
 
-// agreeOnClear switches to unencrypted mode if the server allows it. The server sends its decision as one final byte
-// over TLS. The client writes next, so neither end can have read past the switch.
-func (c *laneConn) agreeOnClear(transfer func([]byte) (int, error), allows bool) error {
+// negotiateUnencrypted switches to unencrypted mode if the server allows it. The server sends its decision as one final
+// byte over TLS. The client writes next, so neither end can have read past the switch.
+func (c *laneConn) negotiateUnencrypted(transfer func([]byte) (int, error), allows bool) error {
 	verdict := []byte{0}
 	if allows {
 		verdict[0] = 1
@@ -37,7 +37,7 @@ func (c *laneConn) agreeOnClear(transfer func([]byte) (int, error), allows bool)
 		return err
 	}
 	if verdict[0] == 1 {
-		c.Conn, c.isClear = c.secured.records.Conn, true
+		c.Conn, c.isUnencrypted = c.secured.records.Conn, true
 	}
 	return nil
 }
@@ -45,8 +45,8 @@ func (c *laneConn) agreeOnClear(transfer func([]byte) (int, error), allows bool)
 // Read implements net.Conn.
 func (c *laneConn) Read(b []byte) (int, error) {
 	n, err := c.Conn.Read(b)
-	if c.isClear {
-		c.secured.records.arrivals.note(n)
+	if c.isUnencrypted {
+		c.secured.records.activity.record(n)
 	}
 	return n, err
 }
@@ -60,12 +60,14 @@ func (c *laneConn) Close() error {
 	return c.secured.records.Close()
 }
 
-var errClearLane = errors.New("handshake failed while switching to an unencrypted data connection")
+var errUnencryptedLane = errors.New("handshake failed while switching to an unencrypted data connection")
 
-func (n *Network) dialLane(ctx context.Context, address string, inClear bool, a *arrivals) (*outgoingLane, error) {
+func (n *Network) dialLane(
+	ctx context.Context, address string, unencrypted bool, a *readActivity,
+) (*outgoingLane, error) {
 	protocol := ProtocolLane
-	if inClear {
-		protocol = ProtocolClearLane
+	if unencrypted {
+		protocol = ProtocolUnencryptedLane
 	}
 	raw, err := n.cfg.Dial(ctx, address)
 	if err != nil {
@@ -78,8 +80,8 @@ func (n *Network) dialLane(ctx context.Context, address string, inClear bool, a 
 	defer context.AfterFunc(ctx, func() { _ = raw.Close() })()
 
 	l := &outgoingLane{network: n, socket: &laneConn{Conn: secured, secured: secured}}
-	if inClear {
-		err = l.socket.agreeOnClear(secured.Read, false)
+	if unencrypted {
+		err = l.socket.negotiateUnencrypted(secured.Read, false)
 	}
 	if err == nil {
 		l.client, err = lane.NewClient(l.socket, n.lanes.Buffers)
@@ -88,8 +90,8 @@ func (n *Network) dialLane(ctx context.Context, address string, inClear bool, a 
 		return l, nil
 	}
 	_ = l.socket.Close()
-	if l.socket.isClear {
-		return nil, errClearLane
+	if l.socket.isUnencrypted {
+		return nil, errUnencryptedLane
 	}
 	return nil, err
 }
@@ -109,15 +111,15 @@ func (n *Network) HandleOnLanes(method string, handler grpc.MethodHandler) {
 	n.lanes.Methods[method] = handler
 }
 
-// OnClearLane reports whether the call in ctx arrived on an unencrypted lane. If so, the request may be forged, and the
-// reply may use bulk.Message.File.
-func OnClearLane(ctx context.Context) bool {
+// OnUnencryptedLane reports whether the call in ctx arrived on an unencrypted lane. If so, the request may be forged,
+// and the reply may use bulk.Message.File.
+func OnUnencryptedLane(ctx context.Context) bool {
 	p, ok := grpcpeer.FromContext(ctx)
 	if !ok {
 		return false
 	}
 	info, _ := p.AuthInfo.(connInfo)
-	return info.isClear
+	return info.isUnencrypted
 }
 
 // serveLane serves an incoming lane in the background.
@@ -132,10 +134,10 @@ func (n *Network) serveLane(secured *tlsConn, protocol string) {
 	s.open[c] = true
 	s.serving.Go(func() {
 		defer s.remove(c)
-		if protocol == ProtocolClearLane && c.agreeOnClear(secured.Write, !n.cfg.EncryptLayers) != nil {
+		if protocol == ProtocolUnencryptedLane && c.negotiateUnencrypted(secured.Write, !n.cfg.EncryptLayers) != nil {
 			return
 		}
-		info := connInfo{open: secured.open, peer: secured.peer, isClear: c.isClear}
+		info := connInfo{open: secured.open, peer: secured.peer, isUnencrypted: c.isUnencrypted}
 		_ = s.Serve(grpcpeer.NewContext(secured.open, &grpcpeer.Peer{AuthInfo: info}), c) // always returns an error
 	})
 }

@@ -18,9 +18,9 @@ const (
 	maxLanes = 8 // per peer
 	// laneIdleTimeout is how long an unused lane stays open.
 	laneIdleTimeout = 10 * time.Second
-	// lanePause is how long to wait before opening another lane to a peer after a failed dial. It is also how long new
-	// lanes to a peer stay encrypted after an unencrypted lane fails.
-	lanePause = time.Minute
+	// laneBackoff is how long to wait before opening another lane to a peer after a failed dial. It is also how long
+	// new lanes to a peer stay encrypted after an unencrypted lane fails.
+	laneBackoff = time.Minute
 )
 
 // An Invoker makes unary gRPC calls.
@@ -31,36 +31,39 @@ type Invoker interface {
 // ErrDeclined indicates that a peer responded normally but will not currently send or accept a piece.
 var ErrDeclined = errors.New("piece request declined")
 
-// MovePiece calls move to transfer a piece of size bytes to or from node id. move must make a single call and return
-// nil only if the piece arrived intact. If isClear is true, the call is unencrypted and may use bulk.Message.File.
+// TransferPiece calls move to transfer a piece of size bytes to or from node id. move must make a single call and
+// return nil only if the piece arrived intact. If isUnencrypted is true, the call is unencrypted and may use
+// bulk.Message.File.
 //
-// MovePiece uses a lane if one is free, and retries on the ordinary connection if the lane fails. It also retries after
-// any error on an unencrypted lane, so that an on-path attacker's interference is never attributed to the peer. It does
-// not retry once ctx is done.
-func (c *Conn) MovePiece(ctx context.Context, id string, size int64, move func(_ Invoker, isClear bool) error) error {
+// TransferPiece uses a lane if one is free, and retries on the ordinary connection if the lane fails. It also retries
+// after any error on an unencrypted lane, so that an on-path attacker's interference is never attributed to the peer.
+// It does not retry once ctx is done.
+func (c *Conn) TransferPiece(
+	ctx context.Context, id string, size int64, move func(_ Invoker, isUnencrypted bool) error,
+) error {
 	l := c.lanes.take(id)
 	if l != nil {
-		call, isClear := &laneCall{pool: &c.lanes, lane: l}, l.socket.isClear
-		err := move(call, isClear)
+		call, isUnencrypted := &laneCall{pool: &c.lanes, lane: l}, l.socket.isUnencrypted
+		err := move(call, isUnencrypted)
 		call.release()
 		isCancelled := ctx.Err() != nil
-		isSuspect := isClear && err != nil && !errors.Is(err, ErrDeclined)
+		isSuspect := isUnencrypted && err != nil && !errors.Is(err, ErrDeclined)
 		hasFailed := !isCancelled && (call.isBroken || isSuspect)
-		if isClear && call.isBroken {
+		if isUnencrypted && call.isBroken {
 			hasFailed = true // it may have stalled until another neighbour delivered the piece
 		}
 		if hasFailed {
-			c.lanes.noteFailure(isClear)
+			c.lanes.recordFailure(isUnencrypted)
 		}
-		isAuthentic := !hasFailed && !isClear
+		isAuthentic := !hasFailed && !isUnencrypted
 		if err == nil || isCancelled || isAuthentic {
 			return err
 		}
 	}
 	began := time.Now()
 	err := move(peerid.Bind(c, id), false)
-	if isFast := time.Since(began) < timing.MinPatience; l == nil && err == nil && isFast {
-		c.lanes.noteShortage(size)
+	if isFast := time.Since(began) < timing.MinHedgeDelay; l == nil && err == nil && isFast {
+		c.lanes.recordMiss(size)
 	}
 	return err
 }
@@ -82,9 +85,9 @@ type laneCall struct {
 // Invoke implements Invoker. Unencrypted lanes have a short timeout, so that a stall does not make the peer look slow.
 func (c *laneCall) Invoke(ctx context.Context, method string, request, reply any, _ ...grpc.CallOption) error {
 	defer c.release()
-	if n := c.lane.network; c.lane.socket.isClear {
+	if n := c.lane.network; c.lane.socket.isUnencrypted {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, n.Patience()+n.CPUDelay())
+		ctx, cancel = context.WithTimeout(ctx, n.HedgeDelay()+n.CPUDelay())
 		defer cancel()
 	}
 	return c.lane.client.Invoke(ctx, method, request, reply)
@@ -100,17 +103,17 @@ func (c *laneCall) release() {
 
 // A lanePool holds the lanes to one peer.
 type lanePool struct {
-	dial    func(ctx context.Context, inClear bool) (*outgoingLane, error)
+	dial    func(ctx context.Context, unencrypted bool) (*outgoingLane, error)
 	cost    int64 // Config.LaneCost
 	dialing sync.WaitGroup
 
 	mu           sync.Mutex
 	open, free   []*outgoingLane    // free is a stack, so that surplus lanes become idle
 	stopDialing  context.CancelFunc // nil unless a dial is in flight
-	shortage     int64              // bytes transferred without a free lane
-	lastShortage time.Time
-	noneUntil    time.Time // see lanePause
-	noClearUntil time.Time
+	missedBytes  int64              // bytes transferred without a free lane
+	lastMiss     time.Time
+	noDialUntil  time.Time // see laneBackoff
+	encryptUntil time.Time
 	isClosed     bool
 }
 
@@ -134,7 +137,7 @@ func (p *lanePool) release(l *outgoingLane) {
 	defer p.mu.Unlock()
 	switch {
 	case !slices.Contains(p.open, l):
-	case l.client.Err() != nil, l.socket.isClear && time.Now().Before(p.noClearUntil):
+	case l.client.Err() != nil, l.socket.isUnencrypted && time.Now().Before(p.encryptUntil):
 		p.remove(l)
 	default:
 		p.free = append(p.free, l)
@@ -142,38 +145,38 @@ func (p *lanePool) release(l *outgoingLane) {
 	}
 }
 
-// noteFailure closes the free lanes, because the failure would probably repeat on each. Calls in flight continue.
-func (p *lanePool) noteFailure(isClear bool) {
+// recordFailure closes the free lanes, because the failure would probably repeat on each. Calls in flight continue.
+func (p *lanePool) recordFailure(isUnencrypted bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if isClear {
-		p.noClearUntil = time.Now().Add(lanePause)
+	if isUnencrypted {
+		p.encryptUntil = time.Now().Add(laneBackoff)
 	}
 	for len(p.free) > 0 {
 		p.remove(p.free[0])
 	}
 }
 
-// noteShortage records a piece transferred without a lane, and dials a lane in the background once the total reaches
+// recordMiss records a piece transferred without a lane, and dials a lane in the background once the total reaches
 // p.cost.
-func (p *lanePool) noteShortage(size int64) {
+func (p *lanePool) recordMiss(size int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now := time.Now()
-	if now.Sub(p.lastShortage) > laneIdleTimeout {
-		p.shortage = 0
+	if now.Sub(p.lastMiss) > laneIdleTimeout {
+		p.missedBytes = 0
 	}
-	p.shortage, p.lastShortage = p.shortage+size, now
-	mayDial := p.stopDialing == nil && !p.isClosed && len(p.open) < maxLanes && now.After(p.noneUntil)
-	if !mayDial || p.shortage < p.cost {
+	p.missedBytes, p.lastMiss = p.missedBytes+size, now
+	mayDial := p.stopDialing == nil && !p.isClosed && len(p.open) < maxLanes && now.After(p.noDialUntil)
+	if !mayDial || p.missedBytes < p.cost {
 		return
 	}
-	ctx, cancel := context.WithTimeout(noContext{}, timing.Silence)
-	p.stopDialing, p.shortage = cancel, 0
-	inClear := now.After(p.noClearUntil)
+	ctx, cancel := context.WithTimeout(backgroundContext{}, timing.IdleTimeout)
+	p.stopDialing, p.missedBytes = cancel, 0
+	unencrypted := now.After(p.encryptUntil)
 	p.dialing.Go(func() {
 		defer cancel()
-		p.add(p.dial(ctx, inClear))
+		p.add(p.dial(ctx, unencrypted))
 	})
 }
 
@@ -183,11 +186,11 @@ func (p *lanePool) add(l *outgoingLane, err error) {
 	defer p.mu.Unlock()
 	p.stopDialing = nil
 	switch {
-	case errors.Is(err, errClearLane):
-		p.noClearUntil = time.Now().Add(lanePause)
+	case errors.Is(err, errUnencryptedLane):
+		p.encryptUntil = time.Now().Add(laneBackoff)
 	case err != nil:
-		p.noneUntil = time.Now().Add(lanePause)
-	case p.isClosed, l.socket.isClear && time.Now().Before(p.noClearUntil):
+		p.noDialUntil = time.Now().Add(laneBackoff)
+	case p.isClosed, l.socket.isUnencrypted && time.Now().Before(p.encryptUntil):
 		_ = l.socket.Close()
 	default:
 		l.idle = time.AfterFunc(laneIdleTimeout, func() { p.expire(l) })

@@ -16,7 +16,7 @@ import (
 func TestAPieceGoesOnlyToTheNodeThatItIsMeantFor(t *testing.T) {
 	const call = "/pullonce.peers.Peers/Ping"
 	a, l := authority(t), listenTCP(t)
-	identity, err := a.Identity("server", ProtocolCalls, ProtocolLane)
+	identity, err := a.Identity("server", ProtocolGRPC, ProtocolLane)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -29,20 +29,20 @@ func TestAPieceGoesOnlyToTheNodeThatItIsMeantFor(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	conn.lanes.noteShortage(Default().LaneCost)
+	conn.lanes.recordMiss(Default().LaneCost)
 	conn.lanes.dialing.Wait()
 
 	move := func(id string) (usedLane bool, err error) {
-		err = conn.MovePiece(t.Context(), id, 1, func(to Invoker, _ bool) error {
+		err = conn.TransferPiece(t.Context(), id, 1, func(to Invoker, _ bool) error {
 			_, usedLane = to.(*laneCall)
 			return to.Invoke(t.Context(), call, &emptypb.Empty{}, &emptypb.Empty{})
 		})
 		return usedLane, err
 	}
 	if usedLane, err := move("server"); err != nil || !usedLane {
-		t.Fatalf("MovePiece to the node at the address = %v, on a lane: %t; want nil, on a lane", err, usedLane)
+		t.Fatalf("TransferPiece to the node at the address = %v, on a lane: %t; want nil, on a lane", err, usedLane)
 	}
 	if usedLane, err := move("other"); status.Code(err) != codes.Unavailable {
-		t.Errorf("MovePiece to another node = %v, on a lane: %t; want Unavailable", err, usedLane)
+		t.Errorf("TransferPiece to another node = %v, on a lane: %t; want Unavailable", err, usedLane)
 	}
 }

@@ -46,14 +46,14 @@ type Network struct {
 
 	forwarderSeed maphash.Seed // see branches
 
-	records     *lru.Cache[string, Status] // by node ID; omits responsive peers
+	statuses    *lru.Cache[string, Status] // by node ID; omits responsive peers
 	responses   latency.Meter              // ping round-trip times
 	pauses      latency.Meter              // local scheduling delays
 	idle        idleConns
 	lostCount   atomic.Int64
 	received    atomic.Int64 // bytes
-	refusals    refusalLog   // rejected incoming connections
-	tlsFailures refusalLog   // outgoing connections whose handshake failed
+	rejections  rejectionLog // rejected incoming connections
+	tlsFailures rejectionLog // outgoing connections whose handshake failed
 
 	mu     sync.Mutex
 	conns  map[string]*Conn  // by address
@@ -73,14 +73,14 @@ func New(cfg Config, secure Secure, opts Options, log *slog.Logger) (*Network, e
 		idle: idleConns{limit: maxIdleConns},
 		cfg:  cfg, opts: opts, log: log, Upload: NewLimiter(cfg.Upload), Download: NewLimiter(cfg.Download),
 		forwarderSeed: maphash.MakeSeed(), conns: make(map[string]*Conn), probes: make(map[string]*probe),
-		records:   lru.New[string, Status](maxRecords, timing.Remember),
-		responses: latency.Meter{Max: timing.MaxPatience / 4}, pauses: latency.Meter{Max: timing.MaxPatience / 4},
+		statuses:  lru.New[string, Status](maxStatuses, timing.HintTTL),
+		responses: latency.Meter{Max: timing.MaxHedgeDelay / 4}, pauses: latency.Meter{Max: timing.MaxHedgeDelay / 4},
 	}
 	n.lanes.open = map[*laneConn]bool{}
 	n.lanes.Server = lane.Server{
 		Methods: map[string]grpc.MethodHandler{}, Buffers: new(bulk.Pool), IdleTimeout: 3 * laneIdleTimeout,
 	}
-	n.dialer = &tlsDialer{secure: secure, buffers: newIOBuffers(), onRefused: n.logHandshakeFailure}
+	n.dialer = &tlsDialer{secure: secure, buffers: newIOBuffers(), onRejected: n.logHandshakeFailure}
 	return n, nil
 }
 
@@ -96,7 +96,7 @@ func Dialer(host hostnet.Network) func(ctx context.Context, address string) (net
 // A Conn is the gRPC connection to one peer. The first call dials it, and the Network closes it.
 type Conn struct {
 	lanes        lanePool
-	arrivals     arrivals
+	activity     readActivity
 	swarmStreams chan struct{} // semaphore for bidirectional streams
 	open         func() (*grpc.ClientConn, error)
 
@@ -158,24 +158,24 @@ func (c *Conn) NewStream(
 	return stream, err
 }
 
-// Silent returns the time since data was last received, or a very large duration if none has been.
-func (c *Conn) Silent() time.Duration { return time.Since(time.Unix(0, c.arrivals.lastByte.Load())) }
+// IdleTime returns the time since data was last received, or a very large duration if none has been.
+func (c *Conn) IdleTime() time.Duration { return time.Since(time.Unix(0, c.activity.lastByte.Load())) }
 
 // LastData returns when the connection last received bulk data, as opposed to small messages such as heartbeats. It
 // reveals progress before gRPC has received a complete piece.
-func (c *Conn) LastData() time.Time { return time.Unix(0, c.arrivals.lastData.Load()) }
+func (c *Conn) LastData() time.Time { return time.Unix(0, c.activity.lastData.Load()) }
 
 // minData is the smallest read that updates Conn.LastData. It is less than a full TCP segment.
 const minData = 1 << 10
 
-// arrivals records when a connection last received data, in Unix nanoseconds. A nil *arrivals records nothing.
-type arrivals struct {
+// readActivity records when a connection last received data, in Unix nanoseconds. A nil *arrivals records nothing.
+type readActivity struct {
 	lastByte, lastData atomic.Int64
 	total              *atomic.Int64 // bytes received across all connections
 }
 
-// note records a read of n bytes.
-func (a *arrivals) note(n int) {
+// record records a read of n bytes.
+func (a *readActivity) record(n int) {
 	if a == nil || n <= 0 {
 		return
 	}
@@ -198,15 +198,15 @@ func (n *Network) Conn(address string) (*Conn, error) {
 	if n.closed {
 		return nil, ErrClosed
 	}
-	c := &Conn{arrivals: arrivals{total: &n.received}, swarmStreams: make(chan struct{}, maxSwarmStreams)}
+	c := &Conn{activity: readActivity{total: &n.received}, swarmStreams: make(chan struct{}, maxSwarmStreams)}
 	c.open = func() (*grpc.ClientConn, error) { return n.newClient(address, c) }
 	var err error
 	if c.main, err = c.open(); err != nil {
 		return nil, err
 	}
 	c.lanes.cost = n.cfg.LaneCost
-	c.lanes.dial = func(ctx context.Context, inClear bool) (*outgoingLane, error) {
-		return n.dialLane(ctx, address, inClear && !n.cfg.EncryptLayers, &c.arrivals)
+	c.lanes.dial = func(ctx context.Context, unencrypted bool) (*outgoingLane, error) {
+		return n.dialLane(ctx, address, unencrypted && !n.cfg.EncryptLayers, &c.activity)
 	}
 	n.conns[address] = c
 	return c, nil
@@ -214,7 +214,7 @@ func (n *Network) Conn(address string) (*Conn, error) {
 
 func (n *Network) newClient(address string, c *Conn) (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///"+address,
-		grpc.WithTransportCredentials(clientCredentials{n.dialer, address, &c.arrivals}),
+		grpc.WithTransportCredentials(clientCredentials{n.dialer, address, &c.activity}),
 		grpc.WithPerRPCCredentials(checkCallee{}),
 		grpc.WithContextDialer(n.cfg.Dial),
 		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(bulk.NewCodec()), grpc.MaxCallRecvMsgSize(MaxMessage)),
@@ -222,8 +222,11 @@ func (n *Network) newClient(address string, c *Conn) (*grpc.ClientConn, error) {
 		grpc.WithReadBufferSize(readBuffer), grpc.WithWriteBufferSize(writeBuffer),
 		experimental.WithBufferPool(&n.frames),
 		grpc.WithIdleTimeout(idleTimeout),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: timing.Silence}),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: timing.Silence - pingAfter}),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: timing.IdleTimeout}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{
+			Time:    keepaliveTime,
+			Timeout: timing.IdleTimeout - keepaliveTime,
+		}),
 		grpc.WithDisableServiceConfig(),
 	)
 }
@@ -269,11 +272,11 @@ func (n *Network) Received() int64 { return n.received.Load() }
 
 // Stats holds counters accumulated since the node started.
 type Stats struct {
-	Lost    int64 // times that a node was found unreachable
-	Refused int64 // rejected incoming connections
+	Lost     int64 // times that a node was found unreachable
+	Rejected int64 // rejected incoming connections
 }
 
 // Stats returns the current counters.
 func (n *Network) Stats() Stats {
-	return Stats{Lost: n.lostCount.Load(), Refused: n.refusals.count.Load()}
+	return Stats{Lost: n.lostCount.Load(), Rejected: n.rejections.count.Load()}
 }

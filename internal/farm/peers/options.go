@@ -36,32 +36,35 @@ const (
 	maxHeader = 16 << 10
 	// serverIdleTimeout is longer than idleTimeout, so that the side that opened a connection closes it.
 	serverIdleTimeout = idleTimeout + time.Minute
-	// pingAfter is how long a connection with open calls may receive nothing before gRPC sends a keepalive. It is the
-	// minimum that gRPC allows.
-	pingAfter = 10 * time.Second
+	// keepaliveTime is how long a connection with open calls may receive nothing before gRPC sends a keepalive. It is
+	// the minimum that gRPC allows.
+	keepaliveTime = 10 * time.Second
 	// maxUnsent is how many bytes may wait in the kernel unsent, so that a small message does not queue behind
 	// megabytes of pieces on a slow network link.
 	maxUnsent = 256 << 10
 )
 
 // reconnect is the redial backoff for failed connections with no new calls.
-var reconnect = backoff.Config{BaseDelay: timing.Tick, Multiplier: 2, Jitter: 0.2, MaxDelay: timing.Silence}
+var reconnect = backoff.Config{BaseDelay: timing.Tick, Multiplier: 2, Jitter: 0.2, MaxDelay: timing.IdleTimeout}
 
 // ServerOptions returns the options for the gRPC server on the peer listener: the handshake, the check of roles, the
 // codec, and limits for messages, streams and idle connections. The server must serve Listener(l).
 func (n *Network) ServerOptions() []grpc.ServerOption {
 	return append(n.checkCallers(),
 		grpc.Creds(serverCredentials{insecure.NewCredentials(), n}),
-		grpc.ConnectionTimeout(timing.Silence),
+		grpc.ConnectionTimeout(timing.IdleTimeout),
 		grpc.ForceServerCodecV2(bulk.NewCodec()),
 		experimental.BufferPool(&n.frames),
 		grpc.MaxRecvMsgSize(MaxMessage), grpc.MaxHeaderListSize(maxHeader), grpc.MaxConcurrentStreams(maxStreams),
 		grpc.InitialWindowSize(window), grpc.InitialConnWindowSize(window),
 		grpc.ReadBufferSize(readBuffer), grpc.WriteBufferSize(writeBuffer),
 		grpc.KeepaliveParams(keepalive.ServerParameters{
-			MaxConnectionIdle: serverIdleTimeout, Time: 2 * timing.Silence, Timeout: timing.Silence,
+			MaxConnectionIdle: serverIdleTimeout, Time: 2 * timing.IdleTimeout, Timeout: timing.IdleTimeout,
 		}),
-		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: pingAfter / 2, PermitWithoutStream: true}),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{
+			MinTime:             keepaliveTime / 2,
+			PermitWithoutStream: true,
+		}),
 	)
 }
 

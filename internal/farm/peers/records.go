@@ -14,12 +14,12 @@ import (
 const (
 	// recordHeader is the length of a TLS record header in bytes. Its last two bytes are the length of the rest.
 	recordHeader = 5
-	// recordText is the maximum plaintext size of a record. recordOverhead covers the TLS 1.3 content type and tag.
-	recordText, recordOverhead = 16 << 10, 17
+	// maxPlaintext is the maximum plaintext size of a record. recordOverhead covers the TLS 1.3 content type and tag.
+	maxPlaintext, recordOverhead = 16 << 10, 17
 	// readBytes is the maximum size of a socket read.
 	readBytes = 256 << 10
 	// batchBytes is the maximum size of a socket write: 16 full records.
-	batchBytes = 16 * (recordHeader + recordText + recordOverhead)
+	batchBytes = 16 * (recordHeader + maxPlaintext + recordOverhead)
 )
 
 // ioBuffers are the read and write buffers that TLS connections share. A connection has one only while it is in use.
@@ -52,8 +52,8 @@ type recordConn struct {
 	net.Conn
 	raw      syscall.RawConn // nil when the connection is not a socket
 	buffers  *ioBuffers
-	arrivals *arrivals // may be nil
-	gotBytes bool      // the peer has sent something
+	activity *readActivity // may be nil
+	gotBytes bool          // the peer has sent something
 
 	read      *[]byte // unread data is (*read)[r:w]; nil if empty
 	r, w      int
@@ -69,8 +69,8 @@ type recordConn struct {
 }
 
 // newRecordConn wraps c. a may be nil.
-func newRecordConn(c net.Conn, buffers *ioBuffers, a *arrivals) *recordConn {
-	return &recordConn{Conn: c, raw: rawConnOf(c), buffers: buffers, arrivals: a}
+func newRecordConn(c net.Conn, buffers *ioBuffers, a *readActivity) *recordConn {
+	return &recordConn{Conn: c, raw: rawConnOf(c), buffers: buffers, activity: a}
 }
 
 // Read reads from at most one TLS record, blocking until data is available.
@@ -130,7 +130,7 @@ func (c *recordConn) fill() error {
 		return cmp.Or(err, io.ErrNoProgress)
 	}
 	c.read, c.r, c.w, c.gotBytes = buf, 0, n, true
-	c.arrivals.note(n)
+	c.activity.record(n)
 	return nil
 }
 

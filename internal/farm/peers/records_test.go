@@ -93,7 +93,7 @@ func FuzzRecords(f *testing.F) {
 }
 
 func TestTheRecordsOfAWriteGoOutTogether(t *testing.T) {
-	full := record(recordText+recordOverhead, 1)
+	full := record(maxPlaintext+recordOverhead, 1)
 	last := record(100+recordOverhead, 2)
 	s := &script{}
 	c := newRecordConn(s, newIOBuffers(), nil)
@@ -107,7 +107,7 @@ func TestTheRecordsOfAWriteGoOutTogether(t *testing.T) {
 	if len(s.wrote) != 1 {
 		t.Fatalf("%d writes to the socket; want 1", len(s.wrote))
 	}
-	c.expect(3*recordText + 100)
+	c.expect(3*maxPlaintext + 100)
 	for range 3 {
 		write(full)
 	}
@@ -118,7 +118,7 @@ func TestTheRecordsOfAWriteGoOutTogether(t *testing.T) {
 	if want := append(bytes.Repeat(full, 3), last...); len(s.wrote) != 2 || !bytes.Equal(s.wrote[1], want) {
 		t.Fatalf("%d writes to the socket; want the four records in one", len(s.wrote)-1)
 	}
-	c.expect(40 * recordText)
+	c.expect(40 * maxPlaintext)
 	for range 40 {
 		write(full)
 	}
@@ -133,8 +133,8 @@ func TestTheRecordsOfAWriteGoOutTogether(t *testing.T) {
 func TestAnAlertWithinAWriteKeepsItsPlace(t *testing.T) {
 	s := &script{}
 	c := newRecordConn(s, newIOBuffers(), nil)
-	full, alert := record(recordText+recordOverhead, 1), record(2+recordOverhead, 3)
-	c.expect(2 * recordText)
+	full, alert := record(maxPlaintext+recordOverhead, 1), record(2+recordOverhead, 3)
+	c.expect(2 * maxPlaintext)
 	var want []byte
 	for _, r := range [][]byte{full, alert, full} {
 		want = append(want, r...)
@@ -150,8 +150,8 @@ func TestAnAlertWithinAWriteKeepsItsPlace(t *testing.T) {
 func TestNothingIsSentAfterAFailedRecord(t *testing.T) {
 	s := &script{failAt: 1}
 	c := newRecordConn(s, newIOBuffers(), nil)
-	c.expect(2 * recordText)
-	full := record(recordText+recordOverhead, 1)
+	c.expect(2 * maxPlaintext)
+	full := record(maxPlaintext+recordOverhead, 1)
 	if _, err := c.Write(full); err != nil {
 		t.Fatal(err)
 	}

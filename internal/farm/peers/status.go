@@ -17,20 +17,21 @@ import (
 )
 
 // A Status is this node's view of a peer's health. It comes from the last probe of the peer, and expires after
-// timing.Remember.
+// timing.HintTTL.
 type Status int
 
 const (
 	// Responsive means that the peer has no recent failed probe.
 	Responsive Status = iota
-	// Silent means that a probe has had no response for longer than Network.Patience. The peer may only be busy.
-	Silent
+	// Unresponsive means that a probe has had no response for longer than Network.HedgeDelay. The peer may only be
+	// busy.
+	Unresponsive
 	// Down means that the peer refuses connections, or that another node responds at its address.
 	Down
 )
 
-// maxRecords limits the number of peers tracked as Silent or Down.
-const maxRecords = 8192
+// maxStatuses limits the number of peers tracked as Unresponsive or Down.
+const maxStatuses = 8192
 
 // MaxParallel limits concurrency when querying all members.
 const MaxParallel = 64
@@ -44,71 +45,72 @@ type probe struct {
 
 // StatusOf returns the current Status of a peer.
 func (n *Network) StatusOf(id string) Status {
-	status, _ := n.records.Get(id)
+	status, _ := n.statuses.Get(id)
 	return status
 }
 
-// Lost returns the IDs of peers that are Silent or Down.
-func (n *Network) Lost() []string { return n.records.Keys() }
+// Lost returns the IDs of peers that are Unresponsive or Down.
+func (n *Network) Lost() []string { return n.statuses.Keys() }
 
 // MarkAlive marks a peer as Responsive after a message is received from it.
-func (n *Network) MarkAlive(id string) { n.records.Remove(id) }
+func (n *Network) MarkAlive(id string) { n.statuses.Remove(id) }
 
 func (n *Network) markLost(id string, status Status) {
 	if n.StatusOf(id) == Responsive {
 		n.lostCount.Add(1)
 		n.log.Info("node lost", slog.String("peer", id), slog.Bool("refuses", status == Down))
 	}
-	n.records.Set(id, status)
+	n.statuses.Set(id, status)
 }
 
-// Patience returns how long to wait for an unresponsive peer before adding another source. It grows with peer response
-// times and local scheduling delays, because load slows down all operations.
-func (n *Network) Patience() time.Duration {
-	return min(max(n.responses.Extend(timing.MinPatience), n.pauses.Extend(timing.MinPatience)), timing.MaxPatience)
+// HedgeDelay returns how long to wait for an unresponsive peer before adding another source. It grows with peer
+// response times and local scheduling delays, because load slows down all operations.
+func (n *Network) HedgeDelay() time.Duration {
+	return min(max(n.responses.Extend(timing.MinHedgeDelay), n.pauses.Extend(timing.MinHedgeDelay)),
+		timing.MaxHedgeDelay)
 }
 
-// NotePause records how late a timer of this process has fired.
-func (n *Network) NotePause(late time.Duration) { n.pauses.Observe(late) }
+// RecordPause records how late a timer of this process has fired.
+func (n *Network) RecordPause(late time.Duration) { n.pauses.Observe(late) }
 
 // pausesPerTransfer estimates how many times a piece transfer waits for a CPU, counting both ends.
 const pausesPerTransfer = 100
 
 // CPUDelay returns the extra time to allow a transfer for local CPU contention. It is near zero on an idle host.
 func (n *Network) CPUDelay() time.Duration {
-	return min(pausesPerTransfer*n.pauses.Recent(), timing.MaxPatience-timing.MinPatience)
+	return min(pausesPerTransfer*n.pauses.Recent(), timing.MaxHedgeDelay-timing.MinHedgeDelay)
 }
 
-// busyPause is the timer delay that indicates CPU starvation. Timers normally fire about 1 ms late. On a saturated host
-// most still do, but one in ten exceeds this threshold.
-const busyPause = 15 * time.Millisecond
+// starvationThreshold is the timer delay that indicates CPU starvation. Timers normally fire about 1 ms late. On a
+// saturated host most still do, but one in ten exceeds this threshold.
+const starvationThreshold = 15 * time.Millisecond
 
-// IsShortOfCPU reports whether this process was recently starved of CPU, which makes its measurements of peers
+// IsCPUStarved reports whether this process was recently starved of CPU, which makes its measurements of peers
 // unreliable.
-func (n *Network) IsShortOfCPU() bool { return n.pauses.Recent() >= busyPause }
+func (n *Network) IsCPUStarved() bool { return n.pauses.Recent() >= starvationThreshold }
 
 // Reachable reports whether a peer responds to a ping, and updates its Status. It gives up once the connection has been
-// idle for Patience, or immediately if the connection is refused.
+// idle for HedgeDelay, or immediately if the connection is refused.
 func (n *Network) Reachable(ctx context.Context, m member.Member) bool {
 	conn, err := n.Conn(m.PeerAddr)
 	if err != nil {
 		return false
 	}
 	p := n.startProbe(m)
-	if n.awaitQuiet(ctx, conn, p.started, 1, p.done) {
-		n.markLost(m.ID, Silent)
+	if n.awaitIdle(ctx, conn, p.started, 1, p.done) {
+		n.markLost(m.ID, Unresponsive)
 		return false
 	}
 	return chans.IsClosed(p.done) && p.responded
 }
 
-// awaitQuiet blocks until conn has been idle for Patience/share, ignoring idle time before since. It returns false if
+// awaitIdle blocks until conn has been idle for HedgeDelay/share, ignoring idle time before since. It returns false if
 // done is closed or ctx is cancelled first.
-func (n *Network) awaitQuiet(
+func (n *Network) awaitIdle(
 	ctx context.Context, conn *Conn, since time.Time, share time.Duration, done <-chan struct{},
 ) bool {
 	for {
-		left := n.Patience()/share - min(time.Since(since), conn.Silent())
+		left := n.HedgeDelay()/share - min(time.Since(since), conn.IdleTime())
 		if left <= 0 {
 			return true
 		}
@@ -121,7 +123,7 @@ func (n *Network) awaitQuiet(
 		case <-time.After(left):
 		}
 		late := time.Since(due)
-		n.NotePause(late)
+		n.RecordPause(late)
 		since = since.Add(late) // the response may have arrived while this process was paused
 	}
 }
@@ -147,25 +149,25 @@ func (n *Network) startProbe(m member.Member) *probe {
 
 // runProbe pings a peer, records the result, and reports whether the peer has responded.
 func (n *Network) runProbe(m member.Member) bool {
-	ctx, cancel := context.WithTimeout(noContext{}, timing.Silence)
+	ctx, cancel := context.WithTimeout(backgroundContext{}, timing.IdleTimeout)
 	defer cancel()
-	start, patience := time.Now(), n.Patience()
+	start, hedgeDelay := time.Now(), n.HedgeDelay()
 	id, _, err := n.ping(ctx, m.PeerAddr)
-	if err != nil && time.Since(start) < patience { // the connection may predate a peer restart
+	if err != nil && time.Since(start) < hedgeDelay { // the connection may predate a peer restart
 		id, _, err = n.ping(ctx, m.PeerAddr)
 	}
 	took := time.Since(start)
 	switch {
 	case err == nil && id == m.ID:
-		// Cap the sample so that one stalled peer cannot push Patience to its maximum.
-		n.responses.Observe(min(took, patience))
+		// Cap the sample so that one stalled peer cannot push HedgeDelay to its maximum.
+		n.responses.Observe(min(took, hedgeDelay))
 		n.MarkAlive(m.ID)
 		return true
 	case errors.Is(err, ErrClosed):
-	case took < patience:
+	case took < hedgeDelay:
 		n.markLost(m.ID, Down)
 	default:
-		n.markLost(m.ID, Silent)
+		n.markLost(m.ID, Unresponsive)
 	}
 	return false
 }
@@ -187,7 +189,7 @@ func (n *Network) ping(ctx context.Context, address string) (id string, reply *p
 // ClockOffset returns how far a node's clock is ahead of the local clock, or a negative value if it is behind. The
 // result is accurate to half the round-trip time.
 func (n *Network) ClockOffset(ctx context.Context, m member.Member) (time.Duration, error) {
-	ctx, cancel := context.WithTimeout(ctx, n.Patience())
+	ctx, cancel := context.WithTimeout(ctx, n.HedgeDelay())
 	defer cancel()
 	sent := time.Now()
 	_, reply, err := n.ping(ctx, m.PeerAddr)
@@ -197,15 +199,15 @@ func (n *Network) ClockOffset(ctx context.Context, m member.Member) (time.Durati
 	return time.Unix(0, reply.GetTimeNs()).Sub(sent.Add(time.Since(sent) / 2)), nil
 }
 
-// AwaitSilence blocks until a peer is Silent or Down. It returns false if ctx is done first. It pings the peer only
-// while no other data is arriving from it.
-func (n *Network) AwaitSilence(ctx context.Context, m member.Member) bool {
+// AwaitUnresponsive blocks until a peer is Unresponsive or Down. It returns false if ctx is done first. It pings the
+// peer only while no other data is arriving from it.
+func (n *Network) AwaitUnresponsive(ctx context.Context, m member.Member) bool {
 	conn, err := n.Conn(m.PeerAddr)
 	if err != nil {
 		return true
 	}
 	for ctx.Err() == nil {
-		if n.StatusOf(m.ID) == Responsive && !n.awaitQuiet(ctx, conn, time.Now(), 2, nil) {
+		if n.StatusOf(m.ID) == Responsive && !n.awaitIdle(ctx, conn, time.Now(), 2, nil) {
 			return false
 		}
 		if !n.Reachable(ctx, m) {
@@ -215,24 +217,24 @@ func (n *Network) AwaitSilence(ctx context.Context, m member.Member) bool {
 	return false
 }
 
-// ErrSilent is returned by Watch when the peer stops responding to pings.
-var ErrSilent = errors.New("node stopped responding")
+// ErrUnresponsive is returned by Watch when the peer stops responding to pings.
+var ErrUnresponsive = errors.New("node stopped responding")
 
 // Watch runs call and returns its error. If the peer becomes unresponsive, Watch cancels the call and returns an error
-// wrapping ErrSilent. Use it for calls that are cheap to retry or skip; content searches add a source instead.
+// wrapping ErrUnresponsive. Use it for calls that are cheap to retry or skip; content searches add a source instead.
 func (n *Network) Watch(ctx context.Context, m member.Member, call func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	var watcher sync.WaitGroup
 	watcher.Go(func() {
-		if n.AwaitSilence(ctx, m) {
-			cancel(ErrSilent)
+		if n.AwaitUnresponsive(ctx, m) {
+			cancel(ErrUnresponsive)
 		}
 	})
 	err := call(ctx)
 	cancel(nil)
 	watcher.Wait()
-	if err != nil && errors.Is(context.Cause(ctx), ErrSilent) {
-		return errors.Join(ErrSilent, err)
+	if err != nil && errors.Is(context.Cause(ctx), ErrUnresponsive) {
+		return errors.Join(ErrUnresponsive, err)
 	}
 	return err
 }

@@ -47,7 +47,7 @@ func TestAProbeSetsAPeersStatusForAWhile(t *testing.T) {
 		took    time.Duration
 	}{
 		"answers":      {"server", after(0), Responsive, 0},
-		"frozen":       {"server", after(time.Hour), Silent, timing.MinPatience},
+		"frozen":       {"server", after(time.Hour), Unresponsive, timing.MinHedgeDelay},
 		"refuses":      {"server", func(context.Context) error { return syscall.ECONNREFUSED }, Down, 0},
 		"was replaced": {"predecessor", after(0), Down, 0},
 	} {
@@ -63,7 +63,7 @@ func TestAProbeSetsAPeersStatusForAWhile(t *testing.T) {
 					t.Errorf("Reachable = %v, Lost = %v; want %v, and the peer lost otherwise",
 						reachable, n.Lost(), want)
 				}
-				time.Sleep(timing.Silence + timing.Remember)
+				time.Sleep(timing.IdleTimeout + timing.HintTTL)
 				if lost := n.Lost(); len(lost) > 0 {
 					t.Errorf("Lost long after the probe = %v; want none", lost)
 				}
@@ -74,7 +74,7 @@ func TestAProbeSetsAPeersStatusForAWhile(t *testing.T) {
 
 func TestTheProbeOfASlowPeerIsSharedAndOutlivesItsCallers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := prober(t, after(5*timing.MinPatience))
+		n := prober(t, after(5*timing.MinHedgeDelay))
 		first := n.startProbe(probed)
 		if n.Reachable(t.Context(), probed) || n.startProbe(probed) != first {
 			t.Fatal("want the peer unreachable, and its first probe still in flight")
@@ -83,16 +83,16 @@ func TestTheProbeOfASlowPeerIsSharedAndOutlivesItsCallers(t *testing.T) {
 		if got := n.StatusOf(probed.ID); got != Responsive {
 			t.Errorf("StatusOf after the late answer = %v; want Responsive", got)
 		}
-		if got := n.Patience(); got <= timing.MinPatience {
-			t.Errorf("Patience after the late answer = %v; want more than %v", got, timing.MinPatience)
+		if got := n.HedgeDelay(); got <= timing.MinHedgeDelay {
+			t.Errorf("HedgeDelay after the late answer = %v; want more than %v", got, timing.MinHedgeDelay)
 		}
 	})
 }
 
 func TestACallerThatGivesUpLosesNoPeer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := prober(t, after(timing.MinPatience/2))
-		ctx, cancel := context.WithTimeout(t.Context(), timing.MinPatience/4)
+		n := prober(t, after(timing.MinHedgeDelay/2))
+		ctx, cancel := context.WithTimeout(t.Context(), timing.MinHedgeDelay/4)
 		defer cancel()
 		n.Reachable(ctx, probed)
 		synctest.Wait()
@@ -121,24 +121,25 @@ func TestARestartedPeerIsReachableAtOnce(t *testing.T) {
 
 func TestPatienceGrowsWithThePausesOfThisProcess(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := prober(t, after(3*timing.MinPatience))
-		n.NotePause(time.Hour)
-		if got := n.Patience(); got != timing.MaxPatience || n.CPUDelay() == 0 {
-			t.Errorf("after a long pause: Patience = %v, CPUDelay = %v; want %v and a delay",
-				got, n.CPUDelay(), timing.MaxPatience)
+		n := prober(t, after(3*timing.MinHedgeDelay))
+		n.RecordPause(time.Hour)
+		if got := n.HedgeDelay(); got != timing.MaxHedgeDelay || n.CPUDelay() == 0 {
+			t.Errorf("after a long pause: HedgeDelay = %v, CPUDelay = %v; want %v and a delay",
+				got, n.CPUDelay(), timing.MaxHedgeDelay)
 		}
 		if !n.Reachable(t.Context(), probed) {
 			t.Error("Reachable of a slow peer after a pause = false; want true")
 		}
 		time.Sleep(time.Hour)
-		if got := n.Patience(); got != timing.MinPatience || n.CPUDelay() != 0 {
-			t.Errorf("an hour later: Patience = %v, CPUDelay = %v; want %v, 0", got, n.CPUDelay(), timing.MinPatience)
+		if got := n.HedgeDelay(); got != timing.MinHedgeDelay || n.CPUDelay() != 0 {
+			t.Errorf("an hour later: HedgeDelay = %v, CPUDelay = %v; want %v, 0", got, n.CPUDelay(),
+				timing.MinHedgeDelay)
 		}
 	})
 }
 
 func TestWatchCancelsACallOnlyWhenThePeerIsSilent(t *testing.T) {
-	for delay, want := range map[time.Duration]error{0: nil, time.Hour: ErrSilent} {
+	for delay, want := range map[time.Duration]error{0: nil, time.Hour: ErrUnresponsive} {
 		synctest.Test(t, func(t *testing.T) {
 			if err := prober(t, after(delay)).Watch(t.Context(), probed, after(time.Minute)); !errors.Is(err, want) {
 				t.Errorf("Watch of a long call to a peer that connects after %v = %v; want %v", delay, err, want)

@@ -39,7 +39,7 @@ func checkStream(t *testing.T, here, there net.Conn) {
 		t.Fatal(err)
 	}
 	began := time.Now()
-	if _, err := there.Read(back); !errors.Is(err, os.ErrDeadlineExceeded) || time.Since(began) > timing.Silence {
+	if _, err := there.Read(back); !errors.Is(err, os.ErrDeadlineExceeded) || time.Since(began) > timing.IdleTimeout {
 		t.Errorf("Read past its deadline = %v after %v; want it exceeded in time", err, time.Since(began))
 	}
 	if err := there.SetDeadline(time.Time{}); err != nil {

@@ -16,11 +16,11 @@ import (
 
 // The ALPN protocols of connections between members.
 const (
-	ProtocolCalls  = "h2"              // gRPC
+	ProtocolGRPC   = "h2"              // gRPC
 	ProtocolStream = "pullonce-raft/1" // for Options.Streams
 	ProtocolLane   = "pullonce-lane/1" // gRPC with only the calls that move a piece
-	// ProtocolClearLane requests a lane that switches to unencrypted mode. See agreeOnClear.
-	ProtocolClearLane = "pullonce-clear-lane/1"
+	// ProtocolUnencryptedLane requests a lane that switches to unencrypted mode. See negotiateUnencrypted.
+	ProtocolUnencryptedLane = "pullonce-clear-lane/1"
 )
 
 // Secure performs TLS handshakes between members. Both methods must be safe for concurrent use, and block until the
@@ -37,29 +37,31 @@ type Secure interface {
 type tlsDialer struct {
 	secure  Secure
 	buffers *ioBuffers
-	// onRefused is called when a handshake fails although the network works, for example because of a certificate.
-	onRefused func(address string, why error)
+	// onRejected is called when a handshake fails although the network works, for example because of a certificate.
+	onRejected func(address string, cause error)
 }
 
 // client performs the TLS handshake for an outgoing connection. If a is non-nil, it records when data arrives. On
-// failure, client closes raw and calls reportRefusal.
-func (d *tlsDialer) client(ctx context.Context, raw net.Conn, address, protocol string, a *arrivals) (*tlsConn, error) {
+// failure, client closes raw and calls reportRejection.
+func (d *tlsDialer) client(
+	ctx context.Context, raw net.Conn, address, protocol string, a *readActivity,
+) (*tlsConn, error) {
 	records := newRecordConn(raw, d.buffers, a)
 	c, peer, err := d.secure.Client(ctx, records, address, protocol)
 	if err != nil {
 		_ = raw.Close()
-		d.reportRefusal(ctx, address, err)
+		d.reportRejection(ctx, address, err)
 		return nil, fmt.Errorf("TLS handshake with %s: %w", address, err)
 	}
 	secured := newTLSConn(c, records, peer)
 	// In TLS 1.3, a client learns that its certificate was rejected only after its handshake completes.
-	secured.firstReadFailed = func(err error) { d.reportRefusal(ctx, address, err) }
+	secured.firstReadFailed = func(err error) { d.reportRejection(ctx, address, err) }
 	return secured, nil
 }
 
 // server performs the handshake for an incoming connection. sentBytes reports whether the peer sent any data.
 func (d *tlsDialer) server(
-	ctx context.Context, raw net.Conn, a *arrivals,
+	ctx context.Context, raw net.Conn, a *readActivity,
 ) (c *tlsConn, protocol string, sentBytes bool, err error) {
 	records := newRecordConn(raw, d.buffers, a)
 	secured, peer, protocol, err := d.secure.Server(ctx, records)
@@ -69,8 +71,8 @@ func (d *tlsDialer) server(
 	return newTLSConn(secured, records, peer), protocol, true, nil
 }
 
-// reportRefusal passes a handshake error to onRefused, unless the connection was merely lost or ctx is done.
-func (d *tlsDialer) reportRefusal(ctx context.Context, address string, err error) {
+// reportRejection passes a handshake error to onRejected, unless the connection was merely lost or ctx is done.
+func (d *tlsDialer) reportRejection(ctx context.Context, address string, err error) {
 	for _, lost := range []error{
 		io.EOF, io.ErrUnexpectedEOF, net.ErrClosed, os.ErrDeadlineExceeded, context.Canceled, context.DeadlineExceeded,
 		syscall.ECONNRESET, syscall.EPIPE, io.ErrClosedPipe,
@@ -80,7 +82,7 @@ func (d *tlsDialer) reportRefusal(ctx context.Context, address string, err error
 		}
 	}
 	if ctx.Err() == nil {
-		d.onRefused(address, err)
+		d.onRejected(address, err)
 	}
 }
 
@@ -88,14 +90,14 @@ func (d *tlsDialer) reportRefusal(ctx context.Context, address string, err error
 type clientCredentials struct {
 	*tlsDialer
 	address  string
-	arrivals *arrivals
+	activity *readActivity
 }
 
 // ClientHandshake implements credentials.TransportCredentials.
 func (c clientCredentials) ClientHandshake(
 	ctx context.Context, _ string, raw net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
-	conn, err := c.client(ctx, raw, c.address, ProtocolCalls, c.arrivals)
+	conn, err := c.client(ctx, raw, c.address, ProtocolGRPC, c.activity)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -36,7 +36,7 @@ func authority(t testing.TB) *certs.Authority {
 
 func memberOf(t testing.TB, a *certs.Authority, id string) *certs.Identity {
 	t.Helper()
-	m, err := a.Identity(id, ProtocolCalls, ProtocolStream)
+	m, err := a.Identity(id, ProtocolGRPC, ProtocolStream)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -70,13 +70,13 @@ func TestAStreamIsRecognizedByItsProtocol(t *testing.T) {
 	dial := func() (net.Conn, error) { return client.DialStream(t.Context(), l.Addr().String()) }
 	here, there := echoed(t, dial, taken)
 	for want, c := range map[string]net.Conn{"server": here, "client": there} {
-		if h, ok := c.(peerid.Holder); !ok || h.PeerID() != want {
+		if h, ok := c.(peerid.Identifier); !ok || h.PeerID() != want {
 			t.Errorf("the stream to %s does not say so", want)
 		}
 	}
 	checkStream(t, here, there)
 	ping(t, client, l.Addr().String())
-	if n := e.refusals.count.Load(); n != 0 {
+	if n := e.rejections.count.Load(); n != 0 {
 		t.Errorf("%d refused connections counted; want none", n)
 	}
 }
@@ -92,7 +92,7 @@ func TestATLSStreamOutlivesTheHandshakeDeadline(t *testing.T) {
 			return client.DialStream(t.Context(), "server")
 		}, taken)
 		go func() {
-			time.Sleep(10 * timing.Silence)
+			time.Sleep(10 * timing.IdleTimeout)
 			_, _ = io.WriteString(here, "late")
 		}()
 		late := make([]byte, 4)
@@ -157,7 +157,7 @@ func TestRefusedTLSConnectionsAreCountedAndLoggedOnceAMinute(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			protocol := ProtocolCalls
+			protocol := ProtocolGRPC
 			if name == "without a protocol" {
 				protocol = ProtocolStream // that nobody takes here
 			}
@@ -171,14 +171,14 @@ func TestRefusedTLSConnectionsAreCountedAndLoggedOnceAMinute(t *testing.T) {
 			n++
 		}
 		synctest.Wait()
-		if got := e.refusals.count.Load(); got != n {
+		if got := e.rejections.count.Load(); got != n {
 			t.Errorf("%d refused connections counted; want %d", got, n)
 		}
 		if got := strings.Count(log.String(), "\n"); got != 1 {
 			t.Errorf("%d lines logged within a minute; want 1:\n%s", got, &log)
 		}
 		for _, sent := range []string{"", "\x16\x03\x01\x01\x00half"} {
-			checkRefused(t, l, sent, timing.Silence)
+			checkRefused(t, l, sent, timing.IdleTimeout)
 			n++
 		}
 		c, err := l.Dial() // a port check
@@ -188,7 +188,7 @@ func TestRefusedTLSConnectionsAreCountedAndLoggedOnceAMinute(t *testing.T) {
 		_ = c.Close()
 		p := tlsNetwork(t, a, "client", l)
 		ping(t, p, "server")
-		if got := e.refusals.count.Load(); got != n {
+		if got := e.rejections.count.Load(); got != n {
 			t.Errorf("%d refused connections counted after a member came; want %d", got, n)
 		}
 		p.Close()
@@ -227,7 +227,7 @@ func TestAThousandHalfOpenConnectionsDoNotKeepAMemberOut(t *testing.T) {
 		}
 		began := time.Now()
 		ping(t, tlsNetwork(t, a, "client", l), "server")
-		if took := time.Since(began); took >= timing.Silence {
+		if took := time.Since(began); took >= timing.IdleTimeout {
 			t.Errorf("a member was accepted after %v beside half-open connections; want it at once", took)
 		}
 	})
@@ -282,7 +282,7 @@ func TestALiveMemberIsReachable(t *testing.T) {
 		if !e.Reachable(t.Context(), member.Member{ID: "server", PeerAddr: "server"}) {
 			t.Error("a member is not reachable")
 		}
-		if c := e.conns["server"]; c.arrivals.lastByte.Load() == 0 {
+		if c := e.conns["server"]; c.activity.lastByte.Load() == 0 {
 			t.Error("the connection does not know when it brought a byte")
 		}
 		e.Close()
@@ -313,7 +313,7 @@ func TestOversizedMessagesAndFramesOfAMemberAreRefused(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			secured, _, err := memberOf(t, a, "client").Client(t.Context(), raw, "", ProtocolCalls)
+			secured, _, err := memberOf(t, a, "client").Client(t.Context(), raw, "", ProtocolGRPC)
 			if err != nil {
 				t.Fatal(err)
 			}

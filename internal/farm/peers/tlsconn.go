@@ -27,11 +27,11 @@ type tlsConn struct {
 
 func newTLSConn(c net.Conn, records *recordConn, peer peerid.Peer) *tlsConn {
 	t := &tlsConn{Conn: c, records: records, peer: peer}
-	t.open, t.closed = context.WithCancel(noContext{})
+	t.open, t.closed = context.WithCancel(backgroundContext{})
 	return t
 }
 
-// PeerID implements peerid.Holder.
+// PeerID implements peerid.Identifier.
 func (c *tlsConn) PeerID() string { return c.peer.ID }
 
 // Close implements net.Conn. It also triggers AfterDisconnect callbacks.
@@ -66,7 +66,7 @@ func (c *tlsConn) Write(b []byte) (int, error) {
 }
 
 func (c *tlsConn) write(b []byte) (int, error) {
-	if len(b) <= recordText {
+	if len(b) <= maxPlaintext {
 		return c.Conn.Write(b)
 	}
 	c.records.expect(len(b))

@@ -32,8 +32,9 @@ const (
 	// StaleWait is how long to wait for the upstream before serving a stale response. If none is cached, the wait
 	// continues.
 	StaleWait = 2*nameLookup + 2*time.Second
-	// OwnRequestWait is how long a node waits for a direct upstream request before serving a tag's last known digest.
-	OwnRequestWait = 3 * time.Second
+	// DirectRequestWait is how long a node waits for a direct upstream request before serving a tag's last known
+	// digest.
+	DirectRequestWait = 3 * time.Second
 	// ReferrersWait is how long a client waits for a referrers list. It exceeds StaleWait, so that a cached list takes
 	// precedence over an empty one.
 	ReferrersWait = StaleWait + 2*time.Second
@@ -55,31 +56,31 @@ const (
 
 // How long to wait for a peer.
 const (
-	// MinPatience is how long a peer may take to respond to a ping before another source is added. It is far above a
+	// MinHedgeDelay is how long a peer may take to respond to a ping before another source is added. It is far above a
 	// round trip in a datacenter, and short enough that a frozen owner costs a pull only seconds.
-	MinPatience = time.Second
-	// MaxPatience caps the ping wait, which grows from MinPatience on busy hosts.
-	MaxPatience = engineHeaders / 2
+	MinHedgeDelay = time.Second
+	// MaxHedgeDelay caps the ping wait, which grows from MinHedgeDelay on busy hosts.
+	MaxHedgeDelay = engineHeaders / 2
 	// Connect bounds a TCP connect. The peer's kernel completes it, so it need not grow with the peer's load.
 	Connect = 5 * time.Second
-	// Silence is the timeout for handshakes and connections that receive no data, including keepalives. It also limits
-	// the wait for a peer that responds but reports no progress. No functioning host pauses this long.
-	Silence = 30 * time.Second
-	// Unproven is how long pieces from an interrupted download are withheld from clients, pending verification by the
-	// digest or another node. Corrupt pieces would fail each client's response, but engines time out if no data
+	// IdleTimeout is the timeout for handshakes and connections that receive no data, including keepalives. It also
+	// limits the wait for a peer that responds but reports no progress. No functioning host pauses this long.
+	IdleTimeout = 30 * time.Second
+	// VerificationWait is how long pieces from an interrupted download are withheld from clients, pending verification
+	// by the digest or another node. Corrupt pieces would fail each client's response, but engines time out if no data
 	// arrives.
-	Unproven = 15 * time.Second
-	// GiveUp is how long a client's request may go without progress before the node fails it, because engines do not
-	// fail over from a hung mirror. It is a safety net: a search normally exhausts its sources sooner.
-	GiveUp = 2 * time.Minute
+	VerificationWait = 15 * time.Second
+	// StallTimeout is how long a client's request may go without progress before the node fails it, because engines do
+	// not fail over from a hung mirror. It is a safety net: a search normally exhausts its sources sooner.
+	StallTimeout = 2 * time.Minute
 )
 
 // Intervals for periodic work.
 const (
 	// Tick is the period of the one timer that supervises all swarms of a node. It gives four samples within
-	// MinPatience.
+	// MinHedgeDelay.
 	Tick = 250 * time.Millisecond
-	// Heartbeat is how often a node reports progress to waiting peers. It allows several reports within Silence.
+	// Heartbeat is how often a node reports progress to waiting peers. It allows several reports within IdleTimeout.
 	Heartbeat = 5 * time.Second
 )
 
@@ -87,21 +88,21 @@ const (
 const (
 	// Linger is how long a fetch continues after its last client disconnects, to give the engine time to retry.
 	Linger = 20 * time.Second
-	// ServeFor is how long a finished swarm stays open for nodes that start a moment later. Afterwards they reopen it.
-	ServeFor = 2 * time.Second
+	// SeedTime is how long a finished swarm stays open for nodes that start a moment later. Afterwards they reopen it.
+	SeedTime = 2 * time.Second
 )
 
 // Lifetimes of cached state.
 const (
-	// Remember is how long to cache volatile facts, such as an unreachable peer, a claimed blob or a lack of space. It
+	// HintTTL is how long to cache volatile facts, such as an unreachable peer, a claimed blob or a lack of space. It
 	// roughly matches gossip's propagation time.
-	Remember = 10 * time.Second
+	HintTTL = 10 * time.Second
 	// Settle is how long an owner expects announcements after the ring has changed. It is one full exchange of gossip.
 	Settle = 30 * time.Second
-	// TrialPause is the backoff after a trial (a speculative upstream download) that was not faster. It limits the cost
-	// of trials on a slow LAN.
-	TrialPause = 5 * time.Minute
-	// Distrust is how long a node that sent a corrupt blob or manifest is excluded as a source for it. It exceeds every
-	// engine's retry period.
-	Distrust = 10 * time.Minute
+	// TrialBackoff is the backoff after a trial (a speculative upstream download) that was not faster. It limits the
+	// cost of trials on a slow LAN.
+	TrialBackoff = 5 * time.Minute
+	// BanDuration is how long a node that sent a corrupt blob or manifest is excluded as a source for it. It exceeds
+	// every engine's retry period.
+	BanDuration = 10 * time.Minute
 )

@@ -118,7 +118,7 @@ func (t *Trust) isAlone() bool {
 }
 
 // The first check for another farm waits until gossip has had time to join.
-const firstFarmCheck, farmCheckEvery = 2 * time.Second, 30 * time.Second
+const firstFarmCheck, farmCheckInterval = 2 * time.Second, 30 * time.Second
 
 // watchForOtherFarm raises an alarm while this node is alone because a host in join belongs to another farm. Nothing
 // else would tell the operator, because two farms cannot decrypt each other's gossip. It also notices a revocation, and
@@ -127,13 +127,13 @@ func (t *Trust) watchForOtherFarm(ctx context.Context) {
 	if !t.cfg.HasJoin {
 		return
 	}
-	for pause := firstFarmCheck; sleep.For(ctx, pause) == nil; pause = farmCheckEvery {
+	for delay := firstFarmCheck; sleep.For(ctx, delay) == nil; delay = farmCheckInterval {
 		var problem error
 		if t.Joined() == nil && t.isAlone() {
 			problem = t.findOtherFarm(ctx)
 		}
 		t.report(foreignSeedAlarm, problem)
-		if pause == farmCheckEvery { // skip at startup, when the request would delay pulls
+		if delay == farmCheckInterval { // skip at startup, when the request would delay pulls
 			t.report(revokedAlarm, t.findRevocation(ctx))
 		}
 	}
@@ -143,8 +143,8 @@ func (t *Trust) watchForOtherFarm(ctx context.Context) {
 // revocations, so it checks by requesting a certificate, but only if no live server has the same revocations hash.
 func (t *Trust) findRevocation(ctx context.Context) error {
 	own := t.RevocationsHash()
-	isInStep := len(t.parts.Others(func(m *member.Member) bool { return m.Server && m.Revocations == own })) > 0
-	if isInStep || t.token.ID() == "" || t.needsCertificate() {
+	isInSync := len(t.parts.Others(func(m *member.Member) bool { return m.Server && m.Revocations == own })) > 0
+	if isInSync || t.token.ID() == "" || t.needsCertificate() {
 		return nil
 	}
 	if _, err := t.requestFromAny(ctx); errors.Is(err, errRevoked) {

@@ -27,15 +27,15 @@ const (
 
 const gossipKeyBytes = 32
 
-// A holder is the node that a verified certificate belongs to.
-type holder struct {
+// A principal is the node that a verified certificate belongs to.
+type principal struct {
 	peerid.Peer
 	token string // id of the agent token; "" for a server
 }
 
 // credentials are what a member needs to talk to others. They are immutable, and are replaced as a whole.
 type credentials struct {
-	own       tls.Certificate
+	cert      tls.Certificate
 	token     string // ID of the agent token used to obtain own
 	gossipKey []byte
 	caPEM     []byte
@@ -60,7 +60,7 @@ func newCredentials(farm string, key *ecdsa.PrivateKey, caDER, certificate, goss
 		return nil, fmt.Errorf("the gossip key has an invalid length of %d bytes", len(gossipKey))
 	}
 	return &credentials{
-		own:       tls.Certificate{Certificate: [][]byte{certificate}, PrivateKey: key, Leaf: chain[0]},
+		cert:      tls.Certificate{Certificate: [][]byte{certificate}, PrivateKey: key, Leaf: chain[0]},
 		token:     own.token,
 		gossipKey: gossipKey,
 		caPEM:     pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: caDER}),
@@ -70,33 +70,33 @@ func newCredentials(farm string, key *ecdsa.PrivateKey, caDER, certificate, goss
 
 // verifyByFingerprint is verifyNode for a node that knows only the CA's fingerprint. The chain must be the node's
 // certificate followed by the CA's.
-func verifyByFingerprint(farm string, chain []*x509.Certificate) (holder, error) {
+func verifyByFingerprint(farm string, chain []*x509.Certificate) (principal, error) {
 	if len(chain) != 2 || token.Fingerprint(chain[1].PublicKey) != farm {
-		return holder{}, handshake.Refuse(handshake.WrongCA, errOtherFarm)
+		return principal{}, handshake.Reject(handshake.WrongCA, errOtherFarm)
 	}
 	return verifyNode(chain[1], chain)
 }
 
 var (
 	errOtherFarm     = errors.New("belongs to another farm")
-	errNoCertificate = handshake.Refuse(handshake.NoCertificate, errors.New("peer presented no certificate"))
+	errNoCertificate = handshake.Reject(handshake.NoCertificate, errors.New("peer presented no certificate"))
 )
 
 // verifyNode checks that the first certificate is a node's, signed directly by the CA, and returns its holder. It
 // ignores validity dates.
-func verifyNode(ca *x509.Certificate, chain []*x509.Certificate) (holder, error) {
+func verifyNode(ca *x509.Certificate, chain []*x509.Certificate) (principal, error) {
 	if len(chain) == 0 {
-		return holder{}, errNoCertificate
+		return principal{}, errNoCertificate
 	}
 	leaf := chain[0]
 	if err := leaf.CheckSignatureFrom(ca); err != nil {
-		return holder{}, handshake.Refuse(handshake.WrongCA, errOtherFarm)
+		return principal{}, handshake.Reject(handshake.WrongCA, errOtherFarm)
 	}
 	id, roles := token.NodeID(leaf.PublicKey), leaf.Subject.OrganizationalUnit
 	if len(roles) != 1 || id != leaf.Subject.CommonName { // the CA's own certificate, or a registry's
-		return holder{}, handshake.Refuse(handshake.BadCertificate, errors.New("peer has no node certificate"))
+		return principal{}, handshake.Reject(handshake.BadCertificate, errors.New("peer has no node certificate"))
 	}
-	return holder{Peer: peerid.Peer{ID: id, Server: roles[0] == roleServer}, token: leaf.Subject.SerialNumber}, nil
+	return principal{Peer: peerid.Peer{ID: id, Server: roles[0] == roleServer}, token: leaf.Subject.SerialNumber}, nil
 }
 
 // An issuer is the farm's CA, with its private key. Every server has one.
@@ -109,7 +109,7 @@ type issuer struct {
 // newIssuer derives the CA from the secret. All servers get the same certificate, byte for byte.
 func newIssuer(secret token.Secret) (*issuer, error) {
 	key := secret.CAKey()
-	template := timeless(pkix.Name{CommonName: "Pullonce farm " + token.Fingerprint(&key.PublicKey)})
+	template := nonExpiringTemplate(pkix.Name{CommonName: "Pullonce farm " + token.Fingerprint(&key.PublicKey)})
 	template.SerialNumber = big.NewInt(1)
 	template.IsCA, template.MaxPathLenZero, template.KeyUsage = true, true, x509.KeyUsageCertSign
 	// A nil random source makes the signature deterministic (RFC 6979).
@@ -121,8 +121,8 @@ func newIssuer(secret token.Secret) (*issuer, error) {
 	return &issuer{secret: secret, key: key, ca: ca}, err
 }
 
-// timeless returns the template of a certificate that does not expire (RFC 5280, 4.1.2.5).
-func timeless(subject pkix.Name) *x509.Certificate {
+// nonExpiringTemplate returns the template of a certificate that does not expire (RFC 5280, 4.1.2.5).
+func nonExpiringTemplate(subject pkix.Name) *x509.Certificate {
 	return &x509.Certificate{
 		Subject:               subject,
 		NotBefore:             time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC),
@@ -134,7 +134,7 @@ func timeless(subject pkix.Name) *x509.Certificate {
 
 // issueNode signs a node's certificate for a public key, and returns it as DER. The node chooses only the key.
 func (i *issuer) issueNode(key any, role, tokenID string) ([]byte, error) {
-	template := timeless(pkix.Name{
+	template := nonExpiringTemplate(pkix.Name{
 		CommonName: token.NodeID(key), OrganizationalUnit: []string{role}, SerialNumber: tokenID,
 	})
 	// Nodes ignore the usage. It stops clients that trust the farm's CA from accepting a node's certificate as a

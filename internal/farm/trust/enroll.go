@@ -37,15 +37,15 @@ const (
 	connectTimeout = 5 * time.Second
 	// maxReferrals is how many servers an agent refers a newcomer to.
 	maxReferrals = 8
-	// The backoff between two attempts grows from firstJoinPause to lastJoinPause.
-	firstJoinPause, lastJoinPause = 200 * time.Millisecond, 5 * time.Second
+	// The backoff between two attempts grows from minJoinBackoff to maxJoinBackoff.
+	minJoinBackoff, maxJoinBackoff = 200 * time.Millisecond, 5 * time.Second
 )
 
 var (
-	// errRefused marks a rejection by a server, which tells an operator more than any network error.
-	errRefused = errors.New("the server rejected this node")
-	// errRevoked wraps errRefused, with the same message, when the node or its token is revoked.
-	errRevoked  = fmt.Errorf("%w", errRefused)
+	// errRejected marks a rejection by a server, which tells an operator more than any network error.
+	errRejected = errors.New("the server rejected this node")
+	// errRevoked wraps errRejected, with the same message, when the node or its token is revoked.
+	errRevoked  = fmt.Errorf("%w", errRejected)
 	errNoServer = errors.New("the host is an agent and does not know of any running server")
 )
 
@@ -70,7 +70,7 @@ func (t *Trust) IsEnrolling() bool { return t.enrolling.Load() > 0 }
 
 func (t *Trust) enrollUntilDone(ctx context.Context) {
 	retry := backoff.NewExponentialBackOff()
-	retry.InitialInterval, retry.MaxInterval = firstJoinPause, lastJoinPause
+	retry.InitialInterval, retry.MaxInterval = minJoinBackoff, maxJoinBackoff
 	for {
 		t.Enroll(ctx)
 		if !t.needsCertificate() || sleep.For(ctx, retry.NextBackOff()) != nil {
@@ -133,7 +133,7 @@ func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) 
 			if r.err == nil && slices.Contains(hosts, r.address) { // nested referrals could go on forever
 				queue = slices.Concat(r.reply.Servers[:min(len(r.reply.Servers), maxReferrals)], queue)
 			}
-			if err := cmp.Or(r.err, errNoServer); weight(err) > weight(failure) {
+			if err := cmp.Or(r.err, errNoServer); errorRank(err) > errorRank(failure) {
 				failure = fmt.Errorf("%s: %w", r.address, err)
 			}
 			addNext.Reset(0)
@@ -143,12 +143,12 @@ func (t *Trust) requestFromAny(ctx context.Context) (*trustpb.JoinReply, error) 
 	return nil, fmt.Errorf("cannot obtain a certificate from any host in the join list: %w", failure)
 }
 
-// weight ranks an error by how much it tells an operator; higher is more informative.
-func weight(err error) int {
+// errorRank ranks an error by how much it tells an operator; higher is more informative.
+func errorRank(err error) int {
 	switch {
 	case err == nil:
 		return 0
-	case errors.Is(err, errRefused):
+	case errors.Is(err, errRejected):
 		return 3
 	case errors.Is(err, errOtherFarm):
 		return 2
@@ -217,7 +217,7 @@ func (t *Trust) requestFrom(
 		return nil, true, fmt.Errorf("%w: %s", errRevoked, reply.Refusal)
 	}
 	if other.Server && reply.Refusal != "" {
-		return nil, true, fmt.Errorf("%w: %s", errRefused, reply.Refusal)
+		return nil, true, fmt.Errorf("%w: %s", errRejected, reply.Refusal)
 	}
 	return reply, other.Server, nil
 }
@@ -230,8 +230,8 @@ func (t *Trust) dial(ctx context.Context, address string) (net.Conn, error) {
 
 // secureJoin performs the TLS handshake on a connection to a gossip port, and verifies that the other side is a member
 // of this node's farm.
-func (t *Trust) secureJoin(ctx context.Context, raw net.Conn) (*tls.Conn, holder, error) {
-	var other holder
+func (t *Trust) secureJoin(ctx context.Context, raw net.Conn) (*tls.Conn, principal, error) {
+	var other principal
 	verify := func(s tls.ConnectionState) (err error) {
 		other, err = verifyByFingerprint(t.identity.Farm, s.PeerCertificates)
 		return err
@@ -259,7 +259,7 @@ func (t *Trust) accept(reply *trustpb.JoinReply) error {
 	stored := t.identity
 	stored.CA, stored.Certificate, stored.GossipKey = reply.Ca, reply.Certificate, reply.GossipKey
 	t.report(diskAlarm, errors.Join(t.revocations.write(t.cfg), stored.write(t.cfg)))
-	t.closeRefused()
+	t.closeRevoked()
 	t.parts.Changed()
 	t.log.Info("node received its certificate", slog.String("token", t.token.String()))
 	return nil

@@ -90,7 +90,7 @@ func stolenChain(t *testing.T, agent *host) tls.Certificate {
 func TestOnlyAServerSeesTheToken(t *testing.T) {
 	_, address, secret := newFarm(t)
 	asAgent := stolenChain(t, newHost(t, endless(secret), address))
-	posing, err := attacker.New(asAgent).PoseAsServer()
+	posing, err := attacker.New(asAgent).ImpersonateServer()
 	must(t, err)
 	asServer := posing.TLS(trust.ProtocolJoin).Certificates[0]
 	asServer.Certificate = [][]byte{asServer.Certificate[0], asAgent.Certificate[1]}
@@ -143,7 +143,7 @@ func TestCertificatesOfRegistriesAndOfNodesDoNotMix(t *testing.T) {
 		_ = raw.Close()
 		refusal <- err
 	})
-	if conn, err := attacker.New(*registry).DialTLS(t.Context(), port, peers.ProtocolCalls); err == nil {
+	if conn, err := attacker.New(*registry).DialTLS(t.Context(), port, peers.ProtocolGRPC); err == nil {
 		defer func() { _ = conn.Close() }()
 	}
 	if err := <-refusal; !strings.Contains(fmt.Sprint(err), "no node certificate") {

@@ -118,7 +118,7 @@ func connect(t *testing.T, caller, called *host) link {
 			_ = other.Close()
 		}
 	})
-	if l.client, l.seenHost, err = caller.Client(t.Context(), raw, peerAddress, peers.ProtocolCalls); err != nil {
+	if l.client, l.seenHost, err = caller.Client(t.Context(), raw, peerAddress, peers.ProtocolGRPC); err != nil {
 		_ = raw.Close()
 	}
 	serving.Wait()

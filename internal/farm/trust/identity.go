@@ -59,10 +59,10 @@ func readIdentity(dataDir string) (identity, error) {
 	}
 	var stored storedIdentity
 	if err := json.Unmarshal(raw, &stored); err != nil {
-		return identity{}, damaged(dataDir, identityFile, err)
+		return identity{}, corruptFileError(dataDir, identityFile, err)
 	}
 	if stored.GossipKeyCRC != 0 && stored.GossipKeyCRC != crc32.ChecksumIEEE(stored.GossipKey) {
-		return identity{}, damaged(dataDir, identityFile, errors.New("gossip key checksum mismatch"))
+		return identity{}, corruptFileError(dataDir, identityFile, errors.New("gossip key checksum mismatch"))
 	}
 	return stored.identity, nil
 }
@@ -123,7 +123,7 @@ func writeState(cfg Config, name string, content []byte) error {
 	return atomicfile.WriteDurable(filepath.Join(dir, name), content, 0o600)
 }
 
-func damaged(dataDir, name string, err error) error {
+func corruptFileError(dataDir, name string, err error) error {
 	return fmt.Errorf("%w: %s is damaged; delete it so that the node can rejoin with its token: %w",
 		ErrSetup, filepath.Join(dataDir, directory, name), err)
 }

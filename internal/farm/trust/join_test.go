@@ -87,7 +87,7 @@ func FuzzJoinMessages(f *testing.F) {
 			}
 			return
 		}
-		own, err := x509.ParseCertificate(agent.credentials.Load().own.Certificate[0])
+		own, err := x509.ParseCertificate(agent.credentials.Load().cert.Certificate[0])
 		if err != nil || own.CheckSignatureFrom(server.issuer.ca) != nil || !agent.key.PublicKey.Equal(own.PublicKey) {
 			t.Errorf("the node uses a certificate that its farm has not issued for its key: %v", err)
 		}

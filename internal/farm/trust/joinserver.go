@@ -31,39 +31,39 @@ func (t *Trust) ServeJoin(raw net.Conn) {
 		return
 	}
 	select {
-	case t.newcomers <- raw:
+	case t.joinConns <- raw:
 	default:
 		_ = raw.Close()
 	}
 }
 
-// serveNewcomers serves each connection from ServeJoin in its own goroutine, within the limits of joinSlots, until ctx
+// serveJoinConns serves each connection from ServeJoin in its own goroutine, within the limits of joinSlots, until ctx
 // ends.
-func (t *Trust) serveNewcomers(ctx context.Context) {
+func (t *Trust) serveJoinConns(ctx context.Context) {
 	var handlers sync.WaitGroup
 	defer handlers.Wait()
 	for {
 		select {
 		case <-ctx.Done():
-			for len(t.newcomers) > 0 {
-				_ = (<-t.newcomers).Close()
+			for len(t.joinConns) > 0 {
+				_ = (<-t.joinConns).Close()
 			}
 			return
-		case raw := <-t.newcomers:
+		case raw := <-t.joinConns:
 			ctx, slot, err := t.joinSlots.Acquire(ctx, raw)
 			if err != nil {
-				t.handshaker.Refusals.Add(raw.RemoteAddr(), err)
+				t.handshaker.Rejections.Add(raw.RemoteAddr(), err)
 				_ = raw.Close()
 				continue
 			}
-			handlers.Go(func() { t.serveNewcomer(ctx, raw, slot) })
+			handlers.Go(func() { t.serveJoinConn(ctx, raw, slot) })
 		}
 	}
 }
 
-// serveNewcomer replies to a join request with a certificate if this node is a server, and otherwise with the addresses
+// serveJoinConn replies to a join request with a certificate if this node is a server, and otherwise with the addresses
 // of servers. It ignores connection errors, because the newcomer retries.
-func (t *Trust) serveNewcomer(ctx context.Context, raw net.Conn, slot *handshake.Slot) {
+func (t *Trust) serveJoinConn(ctx context.Context, raw net.Conn, slot *handshake.Slot) {
 	defer slot.Release()
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
@@ -71,11 +71,11 @@ func (t *Trust) serveNewcomer(ctx context.Context, raw net.Conn, slot *handshake
 	defer context.AfterFunc(ctx, func() { _ = raw.Close() })()
 
 	own := t.credentials.Load()
-	withCA := own.own
-	withCA.Certificate = [][]byte{own.own.Leaf.Raw, own.ca.Raw}
-	anybody := func(tls.ConnectionState) error { return nil }
+	withCA := own.cert
+	withCA.Certificate = [][]byte{own.cert.Leaf.Raw, own.ca.Raw}
+	acceptAll := func(tls.ConnectionState) error { return nil }
 	conn, err := t.handshaker.Server(ctx, raw, slot,
-		handshake.Side{Certificate: &withCA, Protocols: []string{ProtocolJoin}, Verify: anybody})
+		handshake.Side{Certificate: &withCA, Protocols: []string{ProtocolJoin}, Verify: acceptAll})
 	if err != nil {
 		return
 	}
@@ -91,10 +91,10 @@ func (t *Trust) serveNewcomer(ctx context.Context, raw net.Conn, slot *handshake
 	}
 	reply, err := t.certify(&request)
 	if err != nil {
-		t.handshaker.Refusals.Add(raw.RemoteAddr(), err)
+		t.handshaker.Rejections.Add(raw.RemoteAddr(), err)
 		reply = &trustpb.JoinReply{Refusal: err.Error()}
-		refused, ok := errors.AsType[*handshake.RefusedError](err)
-		reply.Revoked = ok && refused.Reason == handshake.Revoked
+		rejected, ok := errors.AsType[*handshake.RejectedError](err)
+		reply.Revoked = ok && rejected.Reason == handshake.Revoked
 	}
 	reply.PeerAddress = t.parts.PeerAddress()
 	_, _ = protodelim.MarshalTo(conn, reply)
@@ -104,25 +104,25 @@ func (t *Trust) serveNewcomer(ctx context.Context, raw net.Conn, slot *handshake
 func (t *Trust) certify(request *trustpb.JoinRequest) (*trustpb.JoinReply, error) {
 	tokenID := request.TokenId
 	if !t.issuer.secret.Accepts(tokenID, request.Proof) {
-		return nil, handshake.Refuse(handshake.BadToken, errors.New("the token does not belong to this farm"))
+		return nil, handshake.Reject(handshake.BadToken, errors.New("the token does not belong to this farm"))
 	}
 	const advice = "create a new token with p2pctl token create"
 	if token.Expired(tokenID) {
 		expiry := token.Expiry(tokenID).Format(time.RFC3339)
-		return nil, handshake.Refuse(handshake.BadToken,
+		return nil, handshake.Reject(handshake.BadToken,
 			fmt.Errorf("token %s expired at %s: %s", tokenID, expiry, advice))
 	}
 	if t.revocations.has(entry{token: tokenID}) {
-		return nil, handshake.Refuse(handshake.Revoked, fmt.Errorf("token %s was removed: %s", tokenID, advice))
+		return nil, handshake.Reject(handshake.Revoked, fmt.Errorf("token %s was removed: %s", tokenID, advice))
 	}
 	key, err := x509.ParsePKIXPublicKey(request.PublicKey)
 	id := token.NodeID(key)
 	if err != nil || id == "" {
-		return nil, handshake.Refuse(handshake.BadRequest, errors.New("the public key is not a P-256 key"))
+		return nil, handshake.Reject(handshake.BadRequest, errors.New("the public key is not a P-256 key"))
 	}
 	if t.revocations.has(entry{node: id}) {
 		file := filepath.Join("data_dir", directory, identityFile)
-		return nil, handshake.Refuse(handshake.Revoked,
+		return nil, handshake.Reject(handshake.Revoked,
 			fmt.Errorf("node %s is revoked: to get a new node ID, delete %s and restart p2pd", id, file))
 	}
 	certificate, err := t.issuer.issueNode(key, roleAgent, tokenID)

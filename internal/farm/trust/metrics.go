@@ -42,7 +42,7 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(value), label)
 	}
 	for _, reason := range handshake.Reasons() {
-		counter(c.refused, t.handshaker.Refusals.Count(reason), string(reason))
+		counter(c.refused, t.handshaker.Rejections.Count(reason), string(reason))
 	}
 	counter(c.started, t.handshaker.Incoming.Load(), "in")
 	counter(c.started, t.handshaker.Outgoing.Load(), "out")

@@ -84,7 +84,7 @@ func (r *revocations) has(e entry) bool {
 
 // excludes reports whether a node or its token is revoked. A server never is, because it could sign itself another
 // certificate.
-func (r *revocations) excludes(h holder) bool {
+func (r *revocations) excludes(h principal) bool {
 	if h.Server {
 		return false
 	}

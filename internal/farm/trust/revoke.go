@@ -24,8 +24,8 @@ import (
 )
 
 const (
-	syncTimeout = 5 * time.Second // per revocation exchange
-	syncPause   = time.Second     // delay between exchanges while hashes differ
+	syncTimeout  = 5 * time.Second // per revocation exchange
+	syncInterval = time.Second     // delay between exchanges while hashes differ
 	// parallelSyncs is how many members a server notifies concurrently of a new revocation.
 	parallelSyncs = 32
 )
@@ -59,7 +59,7 @@ func (t *Trust) revoke(ctx context.Context, e entry) (int, error) {
 	var missed atomic.Int64
 	var syncs errgroup.Group
 	syncs.SetLimit(parallelSyncs)
-	for _, m := range t.membersThatDiffer() {
+	for _, m := range t.outOfSyncMembers() {
 		syncs.Go(func() error {
 			if t.syncWith(ctx, m) != nil {
 				missed.Add(1)
@@ -86,7 +86,7 @@ func (t *Trust) Revoked() (nodes, tokens []string) {
 // Blocks reports whether gossip must drop a member because it is revoked. An attacker can lie about its role and token
 // in gossip, but not at the peer port.
 func (t *Trust) Blocks(m member.Member) bool {
-	return t.revocations.excludes(holder{Peer: peerid.Peer{ID: m.ID, Server: m.Server}, token: m.Token})
+	return t.revocations.excludes(principal{Peer: peerid.Peer{ID: m.ID, Server: m.Server}, token: m.Token})
 }
 
 // RevocationsHash identifies the set of revocations. Nodes announce it in gossip.
@@ -122,7 +122,7 @@ func (t *Trust) merge(list *trustpb.Revocations) error {
 	if err != nil || !grown {
 		return err
 	}
-	t.closeRefused()
+	t.closeRevoked()
 	t.report(diskAlarm, t.revocations.write(t.cfg))
 	t.parts.Changed()
 	t.MembersChanged()
@@ -140,7 +140,7 @@ func (t *Trust) loadRevocations() error {
 	}
 	var list trustpb.Revocations
 	if err := proto.Unmarshal(raw, &list); err != nil {
-		return damaged(t.cfg.Dir, revocationsFile, err)
+		return corruptFileError(t.cfg.Dir, revocationsFile, err)
 	}
 	// The list may belong to another farm if the operator deleted the identity and changed the token.
 	if _, err := t.revocations.add(ca, &list); !errors.Is(err, errForeignRevocations) {
@@ -163,7 +163,7 @@ func (t *Trust) syncRevocations(ctx context.Context) {
 			return
 		case <-t.membersChanged:
 		}
-		others := t.membersThatDiffer()
+		others := t.outOfSyncMembers()
 		if len(others) == 0 {
 			continue
 		}
@@ -172,12 +172,12 @@ func (t *Trust) syncRevocations(ctx context.Context) {
 			t.log.LogAttrs(ctx, slog.LevelDebug, "cannot exchange revocations", slog.String("member", m.ID),
 				slog.Any("error", err))
 		}
-		_ = sleep.For(ctx, syncPause)
+		_ = sleep.For(ctx, syncInterval)
 		t.MembersChanged()
 	}
 }
 
-func (t *Trust) membersThatDiffer() []member.Member {
+func (t *Trust) outOfSyncMembers() []member.Member {
 	own := t.revocations.sum()
 	return slices.DeleteFunc(t.parts.Others(func(m *member.Member) bool { return m.Revocations != own }), t.Blocks)
 }

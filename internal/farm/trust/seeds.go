@@ -20,11 +20,11 @@ import (
 
 // A SeedCheck is the result of CheckSeeds.
 type SeedCheck struct {
-	Accepted bool   // a seed belongs to the token's farm, and no server rejected the token
-	HasSelf  bool   // a seed is this host
-	Other    string // a seed that is not this host, or ""
-	Refusal  error  // set if a seed rejects the token or is not a gossip port
-	Closed   error  // set if a seed accepts the token but its peer port is unreachable
+	Accepted    bool   // a seed belongs to the token's farm, and no server rejected the token
+	HasSelf     bool   // a seed is this host
+	Other       string // a seed that is not this host, or ""
+	Rejection   error  // set if a seed rejects the token or is not a gossip port
+	PeerPortErr error  // set if a seed accepts the token but its peer port is unreachable
 }
 
 // CheckSeeds tests a token against the gossip addresses in seeds before a node uses it. It skips local addresses,
@@ -44,11 +44,11 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 	t := &Trust{
 		parts: Parts{Network: network}, token: tok, key: key, identity: identity{Farm: tok.Farm()},
 		handshaker: &handshake.Handshaker{
-			Timeout: handshakeTimeout, Refusals: handshake.NewRefusals(slog.New(slog.DiscardHandler)),
+			Timeout: handshakeTimeout, Rejections: handshake.NewRejections(slog.New(slog.DiscardHandler)),
 		},
 	}
 	var check SeedCheck
-	var closedAtAgent error // agents are untrusted, so report this only if no peer port is reachable
+	var agentPortErr error // agents are untrusted, so report this only if no peer port is reachable
 	isAnyOpen := false
 	var mu sync.Mutex
 	var probes sync.WaitGroup
@@ -64,22 +64,22 @@ func CheckSeeds(ctx context.Context, network hostnet.Network, tok token.Token, s
 			mu.Lock()
 			defer mu.Unlock()
 			check.Accepted = check.Accepted || one.Accepted
-			isAnyOpen = isAnyOpen || (one.Accepted && one.Closed == nil)
+			isAnyOpen = isAnyOpen || (one.Accepted && one.PeerPortErr == nil)
 			if isServer {
-				check.Closed = cmp.Or(check.Closed, one.Closed)
+				check.PeerPortErr = cmp.Or(check.PeerPortErr, one.PeerPortErr)
 			} else {
-				closedAtAgent = cmp.Or(closedAtAgent, one.Closed)
+				agentPortErr = cmp.Or(agentPortErr, one.PeerPortErr)
 			}
-			if weight(one.Refusal) > weight(check.Refusal) {
-				check.Refusal = one.Refusal
+			if errorRank(one.Rejection) > errorRank(check.Rejection) {
+				check.Rejection = one.Rejection
 			}
 		})
 	}
 	probes.Wait()
 	if !isAnyOpen {
-		check.Closed = cmp.Or(check.Closed, closedAtAgent)
+		check.PeerPortErr = cmp.Or(check.PeerPortErr, agentPortErr)
 	}
-	if errors.Is(check.Refusal, errRefused) { // agents never see the token
+	if errors.Is(check.Rejection, errRejected) { // agents never see the token
 		check.Accepted = false
 	}
 	return check, ctx.Err()
@@ -90,10 +90,10 @@ func (t *Trust) checkSeed(ctx context.Context, address string) (_ SeedCheck, isS
 	defer cancel()
 	reply, isServer, err := t.requestFrom(ctx, address, func() {})
 	switch {
-	case errors.Is(err, errRefused), errors.Is(err, errOtherFarm):
-		return SeedCheck{Refusal: fmt.Errorf("%s: %w", address, err)}, isServer
+	case errors.Is(err, errRejected), errors.Is(err, errOtherFarm):
+		return SeedCheck{Rejection: fmt.Errorf("%s: %w", address, err)}, isServer
 	case speaksAnotherProtocol(err):
-		return SeedCheck{Refusal: fmt.Errorf("%s is not the gossip address of a Pullonce node: %w",
+		return SeedCheck{Rejection: fmt.Errorf("%s is not the gossip address of a Pullonce node: %w",
 			address, err)}, isServer
 	case err != nil:
 		return SeedCheck{}, isServer
@@ -101,7 +101,7 @@ func (t *Trust) checkSeed(ctx context.Context, address string) (_ SeedCheck, isS
 	conn, err := t.dial(ctx, reply.PeerAddress)
 	if err != nil {
 		closed := fmt.Errorf("cannot connect to the peer port of %s: %w", address, err)
-		return SeedCheck{Accepted: true, Closed: closed}, isServer
+		return SeedCheck{Accepted: true, PeerPortErr: closed}, isServer
 	}
 	_ = conn.Close()
 	return SeedCheck{Accepted: true}, isServer

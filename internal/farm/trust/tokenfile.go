@@ -14,7 +14,7 @@ import (
 	"github.com/pullonce/pullonce/internal/support/sleep"
 )
 
-const tokenPoll = time.Second
+const tokenPollInterval = time.Second
 
 // WatchToken blocks until the token file holds a valid token that differs from the one in use, and then returns true.
 // It returns false if ctx is done first.
@@ -23,9 +23,9 @@ func (t *Trust) WatchToken(ctx context.Context) bool {
 		<-ctx.Done()
 		return false
 	}
-	for sleep.For(ctx, tokenPoll) == nil {
+	for sleep.For(ctx, tokenPollInterval) == nil {
 		found := t.readTokenFile()
-		if !found.IsZero() && !t.runsWith(found) {
+		if !found.IsZero() && !t.usesToken(found) {
 			t.log.LogAttrs(ctx, slog.LevelInfo, "restarting with a new token",
 				slog.String("token", found.String()))
 			return true
@@ -34,9 +34,9 @@ func (t *Trust) WatchToken(ctx context.Context) bool {
 	return false
 }
 
-// runsWith reports whether found is the token in use. It also recognizes the token of an agent that started while its
+// usesToken reports whether found is the token in use. It also recognizes the token of an agent that started while its
 // token file was missing.
-func (t *Trust) runsWith(found token.Token) bool {
+func (t *Trust) usesToken(found token.Token) bool {
 	if !t.token.IsZero() {
 		return found == t.token
 	}

@@ -37,16 +37,16 @@ func (t *Trust) Server(ctx context.Context, raw net.Conn) (net.Conn, peerid.Peer
 	}
 	ctx, slot, err := t.memberSlots.Acquire(ctx, raw)
 	if err != nil {
-		t.handshaker.Refusals.Add(raw.RemoteAddr(), err)
+		t.handshaker.Rejections.Add(raw.RemoteAddr(), err)
 		return nil, peerid.Peer{}, "", err
 	}
 	defer slot.Release()
 
 	c := &connection{raw: raw, table: &t.connections}
 	c.Conn, err = t.handshaker.Server(ctx, raw, slot, handshake.Side{
-		Certificate: &own.own,
+		Certificate: &own.cert,
 		Protocols: []string{
-			peers.ProtocolCalls, peers.ProtocolStream, peers.ProtocolLane, peers.ProtocolClearLane,
+			peers.ProtocolGRPC, peers.ProtocolStream, peers.ProtocolLane, peers.ProtocolUnencryptedLane,
 		},
 		Verify: func(s tls.ConnectionState) error { return t.admit(c, s.PeerCertificates) },
 	})
@@ -72,7 +72,7 @@ func (t *Trust) Client(ctx context.Context, raw net.Conn, address, protocol stri
 	}
 	var err error
 	c.Conn, err = t.handshaker.Client(ctx, raw,
-		handshake.Side{Certificate: &own.own, Protocols: []string{protocol}, Verify: verify})
+		handshake.Side{Certificate: &own.cert, Protocols: []string{protocol}, Verify: verify})
 	if err != nil {
 		t.connections.remove(c)
 		return nil, peerid.Peer{}, err
@@ -91,13 +91,13 @@ func (t *Trust) admit(c *connection, chain []*x509.Certificate) error {
 }
 
 // verify returns the holder of a certificate chain, or an error if the chain is invalid or its holder is revoked.
-func (t *Trust) verify(chain []*x509.Certificate) (holder, error) {
+func (t *Trust) verify(chain []*x509.Certificate) (principal, error) {
 	other, err := verifyNode(t.credentials.Load().ca, chain)
 	if err != nil {
-		return holder{}, err
+		return principal{}, err
 	}
 	if t.revocations.excludes(other) {
-		return holder{}, handshake.Refuse(handshake.Revoked, fmt.Errorf("node %s or its token is revoked", other.ID))
+		return principal{}, handshake.Reject(handshake.Revoked, fmt.Errorf("node %s or its token is revoked", other.ID))
 	}
 	return other, nil
 }
@@ -112,12 +112,12 @@ func (t *Trust) checkExpected(address, id string) error {
 	if len(expected) == 0 || slices.Contains(expected, id) {
 		return nil
 	}
-	return handshake.Refuse(handshake.WrongNode,
+	return handshake.Reject(handshake.WrongNode,
 		fmt.Errorf("found node %s at %s, but expected %s", id, address, expected[0]))
 }
 
-// closeRefused closes the open connections whose certificates would no longer pass a handshake.
-func (t *Trust) closeRefused() {
+// closeRevoked closes the open connections whose certificates would no longer pass a handshake.
+func (t *Trust) closeRevoked() {
 	for _, c := range t.connections.all() {
 		if _, err := t.verify(c.chain); err != nil {
 			t.connections.remove(c)
@@ -143,7 +143,7 @@ func (c *connection) Close() error {
 	return c.Conn.Close()
 }
 
-// connections lists the open connections, for closeRefused.
+// connections lists the open connections, for closeRevoked.
 type connections struct {
 	mu   sync.Mutex
 	open map[*connection]bool

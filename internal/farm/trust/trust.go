@@ -49,7 +49,7 @@ type Trust struct {
 	handshaker *handshake.Handshaker
 	// Members and newcomers have separate slots, so that a flood at the gossip port cannot lock members out.
 	memberSlots, joinSlots *handshake.Limiter
-	newcomers              chan net.Conn // from ServeJoin to Run
+	joinConns              chan net.Conn // from ServeJoin to Run
 	membersChanged         chan struct{}
 }
 
@@ -63,10 +63,10 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
 	limits := handshake.Limits{Running: maxHandshakes, Waiting: maxWaiting, PerIP: maxHandshakesPerIP}
 	t := &Trust{
 		cfg: cfg, parts: parts, log: log,
-		handshaker:     &handshake.Handshaker{Timeout: handshakeTimeout, Refusals: handshake.NewRefusals(log)},
+		handshaker:     &handshake.Handshaker{Timeout: handshakeTimeout, Rejections: handshake.NewRejections(log)},
 		memberSlots:    handshake.NewLimiter(limits),
 		joinSlots:      handshake.NewLimiter(limits),
-		newcomers:      make(chan net.Conn, maxWaiting),
+		joinConns:      make(chan net.Conn, maxWaiting),
 		membersChanged: make(chan struct{}, 1),
 	}
 	var err error
@@ -80,7 +80,7 @@ func Open(cfg Config, parts Parts, log *slog.Logger) (*Trust, error) {
 		return nil, err
 	}
 	if t.key, err = ecdsa.ParseRawPrivateKey(elliptic.P256(), t.identity.Key); err != nil {
-		return nil, damaged(cfg.Dir, identityFile, err)
+		return nil, corruptFileError(cfg.Dir, identityFile, err)
 	}
 	if err := t.applyToken(); err != nil {
 		return nil, err
@@ -109,7 +109,7 @@ func (t *Trust) applyToken() (err error) {
 	t.identity.ID = token.NodeID(&t.key.PublicKey)
 
 	if err := t.loadCredentials(); err != nil {
-		return damaged(t.cfg.Dir, identityFile, err)
+		return corruptFileError(t.cfg.Dir, identityFile, err)
 	}
 	if t.ChangedFarm() {
 		return nil
@@ -201,7 +201,7 @@ func (t *Trust) Run(ctx context.Context) error {
 	}
 	var work sync.WaitGroup
 	work.Go(func() { t.enrollUntilDone(ctx) })
-	work.Go(func() { t.serveNewcomers(ctx) })
+	work.Go(func() { t.serveJoinConns(ctx) })
 	work.Go(func() { t.syncRevocations(ctx) })
 	work.Go(func() { t.watchForOtherFarm(ctx) })
 	work.Wait()

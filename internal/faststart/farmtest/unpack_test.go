@@ -32,7 +32,7 @@ func TestALayerIsUnpackedOnceForTheFarm(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 2, Agents: 2})
 		i, agents := testfarm.ImageAt(t, f, testfarm.Web, 2801, 3<<20, 5000, 6000, 7000, 8000, 9000), f.Agents()
-		if r := agents[0].Ask(t.Context(), http.MethodGet, testfarm.Web+"/manifests/1"); r.Status != http.StatusOK {
+		if r := agents[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/manifests/1"); r.Status != http.StatusOK {
 			t.Fatalf("manifest: %+v", r)
 		}
 		for _, layer := range i.Layers {
@@ -96,7 +96,7 @@ func TestAnEvictedUnpackedLayerIsMadeAgain(t *testing.T) {
 		n, i := f.Nodes[0], testfarm.ImageAt(t, f, testfarm.Web, 2802, 1<<20)
 		q := testfarm.LayerOf(testfarm.Web, i.Layers[0])
 		first := testfarm.AwaitUnpacked(t, f, n, q)
-		if r := n.Ask(t.Context(), http.MethodGet, testfarm.Web+"/manifests/1"); r.Status != http.StatusOK {
+		if r := n.Request(t.Context(), http.MethodGet, testfarm.Web+"/manifests/1"); r.Status != http.StatusOK {
 			t.Fatalf("manifest: %+v", r)
 		}
 		testfarm.AwaitUnpacked(t, f, n, q)
@@ -158,8 +158,8 @@ func TestPushAndWarmUnpackOnlyInAFarmWithFastStart(t *testing.T) {
 		if _, err := testfarm.OpenLayer(t, agent, hosted); err == nil {
 			t.Error("a host without a login gets the hosted layer (P6)")
 		}
-		if r := agent.Ask(t.Context(), http.MethodGet, "farm.internal/team/app/manifests/1", "Authorization",
-			testfarm.BasicLogin("alice:a")); r.Status != http.StatusOK {
+		if r := agent.Request(t.Context(), http.MethodGet, "farm.internal/team/app/manifests/1", "Authorization",
+			testfarm.BasicAuth("alice:a")); r.Status != http.StatusOK {
 			t.Fatalf("manifest with a login: %+v", r)
 		}
 		testfarm.AwaitUnpacked(t, f, agent, hosted)
@@ -197,13 +197,13 @@ func TestAPrivateLayerIsUnpackedOnlyForAHostThatMayReadIt(t *testing.T) {
 		request := &unpackpb.FindRequest{
 			Upstream: oci.DockerHub, Path: testfarm.SecretRepo, Digest: unread.Digest.String(), Size: unread.Size,
 		}
-		if err := server.Attacked(f.Attacker()).Send(t.Context(), unpackpb.Unpack_Find_FullMethodName,
+		if err := server.DialAs(f.Attacker()).Send(t.Context(), unpackpb.Unpack_Find_FullMethodName,
 			request); err != nil {
 			t.Fatal(err)
 		}
 
 		login := testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)
-		if r := allowed.Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/1",
+		if r := allowed.Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/1",
 			login...); r.Status != http.StatusOK {
 			t.Fatalf("manifest with a login: %+v", r)
 		}
@@ -211,7 +211,7 @@ func TestAPrivateLayerIsUnpackedOnlyForAHostThatMayReadIt(t *testing.T) {
 			t.Fatal("the first question has waited for the server")
 		}
 		// The engine then pulls the layer. Only this host's login may be able to bring it into the farm.
-		if r := allowed.Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+"/blobs/"+secret.Digest.String(),
+		if r := allowed.Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/blobs/"+secret.Digest.String(),
 			login...); r.Status != http.StatusOK {
 			t.Fatalf("layer with a login: %+v", r)
 		}
@@ -276,10 +276,11 @@ func TestARepositoryThatNoServerMayReadIsLoggedOnce(t *testing.T) {
 		}
 		f.Start(testfarm.Options{Servers: 1, Agents: 1})
 		layer := testfarm.ImageAt(t, f, testfarm.SecretRepo, 5900, 5000).Layers[0]
-		agent, login := f.Agents()[0], []string{"Authorization", testfarm.BasicLogin("alice:a-pass")}
+		agent, login := f.Agents()[0], []string{"Authorization", testfarm.BasicAuth("alice:a-pass")}
 		for range 3 {
 			for _, path := range []string{"/manifests/1", "/blobs/" + layer.Digest.String()} {
-				if r := agent.Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+path, login...); r.Status != 200 {
+				if r := agent.Request(t.Context(), http.MethodGet, testfarm.SecretRepo+path,
+					login...); r.Status != 200 {
 					t.Fatalf("GET %s = %+v", path, r)
 				}
 			}
@@ -293,7 +294,8 @@ func TestARepositoryThatNoServerMayReadIsLoggedOnce(t *testing.T) {
 		}
 
 		// One pull on the server is the cure.
-		f.Servers()[0].Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+"/blobs/"+layer.Digest.String(), login...)
+		f.Servers()[0].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/blobs/"+layer.Digest.String(),
+			login...)
 		testfarm.AwaitUnpacked(t, f, agent, testfarm.LayerOf(testfarm.SecretRepo, layer))
 	})
 }

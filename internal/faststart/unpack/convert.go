@@ -19,8 +19,8 @@ import (
 	"github.com/pullonce/pullonce/internal/rollout/p2pengineapi"
 )
 
-// ErrRefused reports that a layer cannot be unpacked because of its content, so retrying is pointless.
-var ErrRefused = errors.New("the layer cannot be unpacked for fast start")
+// ErrRejected reports that a layer cannot be unpacked because of its content, so retrying is pointless.
+var ErrRejected = errors.New("the layer cannot be unpacked for fast start")
 
 // A layer may expand to baseBytes plus maxRatio times its size, which keeps the time for a layer proportional to its
 // size.
@@ -32,13 +32,13 @@ const (
 )
 
 // Convert reads a layer of size bytes from r, and writes its files to w. The layer is a tar archive: plain, or
-// compressed with gzip or zstd. The result has no Digest. The error is ErrRefused when the layer is invalid, exceeds a
+// compressed with gzip or zstd. The result has no Digest. The error is ErrRejected when the layer is invalid, exceeds a
 // limit, or would produce different files than containerd does.
 func Convert(ctx context.Context, w *erofs.Writer, r io.Reader, size int64) (p2pengineapi.Layer, error) {
 	limit := baseBytes + maxRatio*size
 	stream, err := decompress(bufio.NewReaderSize(r, 256<<10))
 	if err != nil {
-		return p2pengineapi.Layer{}, fmt.Errorf("%w: %w", ErrRefused, err)
+		return p2pengineapi.Layer{}, fmt.Errorf("%w: %w", ErrRejected, err)
 	}
 	defer func() { _ = stream.Close() }()
 	diffID := sha256.New()
@@ -66,7 +66,7 @@ func Convert(ctx context.Context, w *erofs.Writer, r io.Reader, size int64) (p2p
 	case isDiskError(err):
 		return p2pengineapi.Layer{}, err
 	}
-	return p2pengineapi.Layer{}, fmt.Errorf("%w: %w", ErrRefused, err)
+	return p2pengineapi.Layer{}, fmt.Errorf("%w: %w", ErrRejected, err)
 }
 
 // decompress returns the archive in r. Like containerd, it detects the compression from the first bytes.

@@ -125,7 +125,7 @@ func TestHostileLayersAreRefusedAfterBoundedWork(t *testing.T) {
 		}},
 	} {
 		_, image, err := convert(t.Context(), endless(t, c.header), c.size)
-		if !errors.Is(err, unpack.ErrRefused) ||
+		if !errors.Is(err, unpack.ErrRejected) ||
 			!strings.Contains(err.Error(), c.reason) || len(image) > maxImageBytes {
 			t.Errorf("Convert = %v after %d bytes; want a refusal with %q", err, len(image), c.reason)
 		}
@@ -192,7 +192,7 @@ func TestAnInterruptionOrADiskErrorIsNoRefusal(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, _, err := convert(ctx, bytes.NewReader(archive), len(archive)); !errors.Is(err, context.Canceled) ||
-		errors.Is(err, unpack.ErrRefused) {
+		errors.Is(err, unpack.ErrRejected) {
 		t.Errorf("Convert after the end of its context = %v; want that cause alone", err)
 	}
 	readOnly, err := os.Open(os.DevNull)
@@ -202,7 +202,7 @@ func TestAnInterruptionOrADiskErrorIsNoRefusal(t *testing.T) {
 	defer func() { _ = readOnly.Close() }()
 	_, err = unpack.Convert(t.Context(), erofs.NewWriter(readOnly, readOnly, maxImageBytes), bytes.NewReader(archive),
 		int64(len(archive)))
-	if err == nil || errors.Is(err, unpack.ErrRefused) {
+	if err == nil || errors.Is(err, unpack.ErrRejected) {
 		t.Errorf("Convert into a file that takes no bytes = %v; want an error that is no refusal", err)
 	}
 }

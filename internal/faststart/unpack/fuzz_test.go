@@ -49,7 +49,7 @@ func FuzzConvert(f *testing.F) {
 		blob = withChecksums(blob)
 		layer, image, err := convert(t.Context(), bytes.NewReader(blob), len(blob))
 		if err != nil {
-			if !errors.Is(err, unpack.ErrRefused) {
+			if !errors.Is(err, unpack.ErrRejected) {
 				t.Errorf("Convert = %v; want a refusal", err)
 			}
 			return

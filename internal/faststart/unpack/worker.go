@@ -26,17 +26,17 @@ const (
 	// recordKind identifies the records that map a layer to a FindReply. Change it if a bug in Convert invalidates old
 	// results.
 	recordKind = "unpacked-1"
-	// refusalLifetime is how long a server remembers that it rejected a layer. Rejections expire because the size limit
+	// rejectionTTL is how long a server remembers that it rejected a layer. Rejections expire because the size limit
 	// depends on free space.
-	refusalLifetime = time.Hour
+	rejectionTTL = time.Hour
 
 	// maxFetches limits concurrent layer fetches. Layers are converted one at a time, so unpacking uses one core.
 	maxFetches = 4
 	// Fetches are retried because a server without credentials for a private layer can obtain the layer only after the
 	// requesting host starts its own download.
-	fetchTries, fetchPause = 4, 3 * time.Second
-	fetchTimeout           = time.Hour
-	convertTimeout         = 30 * time.Minute
+	maxFetchAttempts, fetchRetryDelay = 4, 3 * time.Second
+	fetchTimeout                      = time.Hour
+	convertTimeout                    = 30 * time.Minute
 	// An image may take at most 1/cacheShare of the cache.
 	cacheShare = 4
 )
@@ -50,11 +50,11 @@ const (
 
 // A worker unpacks the layers for which its server is responsible.
 type worker struct {
-	parts   Parts
-	log     *slog.Logger
-	results *prometheus.CounterVec
-	queue   chan source
-	core    chan struct{} // a semaphore for Convert
+	parts      Parts
+	log        *slog.Logger
+	results    *prometheus.CounterVec
+	queue      chan source
+	convertSem chan struct{} // a semaphore for Convert
 	// unreadable records the first layer in each repository to which access was denied. Later denials are not logged.
 	unreadable *lru.Cache[oci.Repository, *source]
 
@@ -64,7 +64,7 @@ type worker struct {
 
 func newWorker(parts Parts, log *slog.Logger) *worker {
 	w := &worker{
-		parts: parts, log: log, queue: make(chan source, maxQueued), core: make(chan struct{}, 1),
+		parts: parts, log: log, queue: make(chan source, maxQueued), convertSem: make(chan struct{}, 1),
 		queued: map[oci.Digest]bool{}, unreadable: lru.New[oci.Repository, *source](maxQueued, 0),
 	}
 	w.results = prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -162,8 +162,8 @@ func (w *worker) process(ctx context.Context, s source) {
 			slog.Int64("bytes", reply.GetSize()),
 			slog.Duration("took", time.Since(start)))
 	case ctx.Err() != nil:
-	case errors.Is(err, ErrRefused):
-		err = errors.Join(err, w.record(s.digest, &unpackpb.FindReply{}, time.Now().Add(refusalLifetime)))
+	case errors.Is(err, ErrRejected):
+		err = errors.Join(err, w.record(s.digest, &unpackpb.FindReply{}, time.Now().Add(rejectionTTL)))
 		w.results.WithLabelValues(resultRefused).Inc()
 		w.log.Info("layer not unpacked", name, slog.Any("error", err))
 	case oci.IsRejection(err): // not recorded, because the next host may supply a token
@@ -195,13 +195,13 @@ func (w *worker) unpack(ctx context.Context, s source) (*unpackpb.FindReply, err
 	defer func() { _ = original.Close() }()
 
 	select {
-	case w.core <- struct{}{}:
-		defer func() { <-w.core }()
+	case w.convertSem <- struct{}{}:
+		defer func() { <-w.convertSem }()
 	case <-ctx.Done():
 		return nil, context.Cause(ctx)
 	}
 	ctx, cancel := context.WithTimeoutCause(ctx, convertTimeout,
-		fmt.Errorf("%w: unpacking took longer than %v", ErrRefused, convertTimeout))
+		fmt.Errorf("%w: unpacking took longer than %v", ErrRejected, convertTimeout))
 	defer cancel()
 	image, err := w.newTempFile()
 	if err != nil {
@@ -244,7 +244,7 @@ func (w *worker) fetch(ctx context.Context, s source) (*blobstore.Blob, error) {
 			return nil, err
 		}
 		return w.parts.Store.Open(s.digest)
-	}, backoff.WithMaxTries(fetchTries), backoff.WithBackOff(backoff.NewConstantBackOff(fetchPause)))
+	}, backoff.WithMaxTries(maxFetchAttempts), backoff.WithBackOff(backoff.NewConstantBackOff(fetchRetryDelay)))
 }
 
 // A tempFile is an unlinked file, so that a crash leaves nothing behind. Writes respect the cache's free space limit.

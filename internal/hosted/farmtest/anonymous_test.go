@@ -30,12 +30,12 @@ func TestAFarmWithTokensTakesNoAnonymousWrites(t *testing.T) {
 		// The refusal's advice helps at once, also on an agent.
 		const uploads = "farm.internal/team/app/blobs/uploads/"
 		login := []string{"Authorization", "Basic " + base64.StdEncoding.EncodeToString([]byte("bob:secret"))}
-		f.Nodes[1].Ask(t.Context(), http.MethodPost, uploads, login...)
+		f.Nodes[1].Request(t.Context(), http.MethodPost, uploads, login...)
 		hash, err := bcrypt.GenerateFromPassword([]byte("secret"), bcrypt.MinCost)
 		testfarm.NoError(t, err)
 		_, err = f.Nodes[0].Admin().SetUsers(t.Context(), append([]byte("bob:"), hash...))
 		testfarm.NoError(t, err)
-		if r := f.Nodes[1].Ask(t.Context(), http.MethodPost, uploads, login...); r.Status != http.StatusAccepted {
+		if r := f.Nodes[1].Request(t.Context(), http.MethodPost, uploads, login...); r.Status != http.StatusAccepted {
 			t.Errorf("upload of the first user = %d %s; want 202", r.Status, r.Body)
 		}
 	})
@@ -58,7 +58,7 @@ func TestANodeTakesAnonymousWritesUntilItHasPrintedAToken(t *testing.T) {
 
 func wantNoAnonymousWrites(t *testing.T, n *testfarm.Node) {
 	t.Helper()
-	r := n.Ask(t.Context(), http.MethodPost, "farm.internal/team/app/blobs/uploads/")
+	r := n.Request(t.Context(), http.MethodPost, "farm.internal/team/app/blobs/uploads/")
 	hasAdvice := bytes.Contains(r.Body, []byte("user add")) && bytes.Contains(r.Body, []byte("anonymous_writes"))
 	if r.Status != http.StatusForbidden || !hasAdvice {
 		t.Errorf("upload at %s = %d %s; want 403, with the command and the setting", n.Name(), r.Status, r.Body)

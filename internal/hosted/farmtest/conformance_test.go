@@ -59,7 +59,7 @@ func TestHostedRepositoriesConformToTheSpecification(t *testing.T) {
 				part.do(conformance{testfarm.HostedAt(t, n, name), r})
 			}
 		}
-		if r := f.Nodes[1].Ask(t.Context(), http.MethodGet, ""); r.Status != http.StatusOK {
+		if r := f.Nodes[1].Request(t.Context(), http.MethodGet, ""); r.Status != http.StatusOK {
 			t.Errorf("GET /v2/ = %d; want 200", r.Status)
 		}
 	})

@@ -21,7 +21,7 @@ func loseCatalogs(t *testing.T, f *testfarm.Farm, nodes ...*testfarm.Node) {
 	for _, n := range nodes {
 		stops = append(stops, func() error { n.Stop(); return nil })
 	}
-	testfarm.AtOnce(t, stops...)
+	testfarm.Concurrently(t, stops...)
 	for _, n := range nodes {
 		if err := os.RemoveAll(filepath.Join(n.Config.DataDir, "catalog")); err != nil {
 			t.Fatal(err)

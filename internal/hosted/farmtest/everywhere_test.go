@@ -48,7 +48,7 @@ func pushesAreReadEverywhere(t *testing.T, f *testfarm.Farm) {
 				return nil
 			})
 		}
-		testfarm.AtOnce(t, pulls...)
+		testfarm.Concurrently(t, pulls...)
 	}
 }
 
@@ -68,7 +68,7 @@ func tagsMoveEverywhere(t *testing.T, f *testfarm.Farm) {
 				return nil
 			})
 		}
-		testfarm.AtOnce(t, asks...)
+		testfarm.Concurrently(t, asks...)
 	}
 }
 
@@ -184,7 +184,7 @@ func listsAgree(t *testing.T, f *testfarm.Farm) {
 		if want := `{"name":"farm.internal/lists/app","tags":["a","b","c"]}`; string(r.Body) != want {
 			t.Errorf("tags at %s: %s; want %s", n.ID(), r.Body, want)
 		}
-		r = n.Ask(t.Context(), http.MethodGet, "_catalog?n=1&last=farm.internal/lists/aaa")
+		r = n.Request(t.Context(), http.MethodGet, "_catalog?n=1&last=farm.internal/lists/aaa")
 		if want := `{"repositories":["farm.internal/lists/app"]}`; string(r.Body) != want {
 			t.Errorf("catalog at %s: %d %s; want %s", n.ID(), r.Status, r.Body, want)
 		}

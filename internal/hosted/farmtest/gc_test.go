@@ -147,7 +147,7 @@ func TestCollectionsDuringPushesLoseNothing(t *testing.T) {
 				return err
 			})
 		}
-		testfarm.AtOnce(t, pushes...)
+		testfarm.Concurrently(t, pushes...)
 		f.Eventually("a collection that removes links", func() bool { return removed.Load() > 0 })
 		stop()
 		collections.Wait()

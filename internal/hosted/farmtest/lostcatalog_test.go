@@ -38,7 +38,8 @@ func wantLost(t *testing.T, f *testfarm.Farm) {
 		if got := testfarm.PushAs(t, n, "", "", "team/app"); got != http.StatusServiceUnavailable {
 			t.Errorf("an anonymous push at %s = %d; want 503", n.Name(), got)
 		}
-		r := n.Ask(t.Context(), http.MethodGet, "/v2/farm.internal/team/app/manifests/latest", testfarm.AcceptAll...)
+		r := n.Request(t.Context(), http.MethodGet, "/v2/farm.internal/team/app/manifests/latest",
+			testfarm.AcceptAll...)
 		if r.Status != http.StatusServiceUnavailable || !bytes.Contains(r.Body, []byte("lost its catalog")) {
 			t.Errorf("a hosted tag at %s = %d %s; want 503 with the reason", n.Name(), r.Status, r.Body)
 		}
@@ -233,7 +234,7 @@ func TestANewServerThatIsCutOffCannotReplaceAHealthyCatalog(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		old, agent, host := f.Servers(), f.Agents()[0], f.AddHost()
 		for _, n := range old {
-			f.Network.Cut(host, n.Host)
+			f.Network.Partition(host, n.Host)
 		}
 		old[2].Stop()
 		fresh := f.Replace(old[2], host, func(c *node.Config) { c.Gossip.Seeds = []string{agent.GossipAddress()} })

@@ -35,7 +35,7 @@ func TestAnAgentCannotChangePinsUsersOrHostedContent(t *testing.T) {
 			[]byte("rules: [{match: farm.internal/team/*, who: alice, allow: [read, write]}]")); err != nil {
 			t.Fatal(err)
 		}
-		thief := server.Attacked(f.Attacker())
+		thief := server.DialAs(f.Attacker())
 
 		v2, layer := "/v2/"+app.Name, testfarm.Sum256(testfarm.RandomBytes(5600, 700)).String()
 		for _, change := range []struct {
@@ -83,7 +83,7 @@ func TestAnAgentCannotChangePinsUsersOrHostedContent(t *testing.T) {
 		attackTheCatalog(t, thief, seen.ID)
 		for tag, want := range map[string]testfarm.Document{"latest": latest, "stable": other} {
 			r := app.Want(http.StatusOK, http.MethodHead, "/manifests/"+tag, nil, "Authorization",
-				testfarm.BasicLogin("alice:a"))
+				testfarm.BasicAuth("alice:a"))
 			if got := r.Header.Get("Docker-Content-Digest"); got != want.Digest.String() {
 				t.Errorf("after the attack %s is %s; want %s", tag, got, want.Digest)
 			}
@@ -115,7 +115,7 @@ func attackTheCatalog(t *testing.T, thief *attacker.Target, catalogID string) {
 	} {
 		call = "/pullonce." + call
 		if err := thief.Send(t.Context(), call, &emptypb.Empty{}); grpcstatus.Code(err) != codes.PermissionDenied ||
-			!slices.Contains(attacker.Calls(), call) {
+			!slices.Contains(attacker.Methods(), call) {
 			t.Errorf("%s = %v; want a call that exists, and PermissionDenied", call, err)
 		}
 	}

@@ -21,7 +21,7 @@ func TestAnAgentCannotFinishAnUploadAfterTheFirstUser(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		server, evil := f.Nodes[0], []byte("evil")
 		testfarm.HostedAt(t, server, "app").Small(5603, "latest")
-		stream, err := server.Attacked(f.Attacker()).Relay.Pass(t.Context())
+		stream, err := server.DialAs(f.Attacker()).Relay.Pass(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -92,7 +92,7 @@ func TestAnAgentCannotUseAServerThatHasMissedTheFirstUser(t *testing.T) {
 		behind := f.Others(leader)[0]
 		app := testfarm.HostedAt(t, behind, "app")
 		d := app.Small(5604, "latest").Digest
-		thief, address := behind.Attacked(f.Attacker()), behind.MustStatus().Addresses.Peer
+		thief, address := behind.DialAs(f.Attacker()), behind.MustStatus().Addresses.Peer
 
 		var own *blockade
 		for i, n := range f.Nodes {

@@ -57,7 +57,7 @@ func TestHostedContentWithoutAQuorum(t *testing.T) {
 					stops = append(stops, func() error { v.Stop(); return nil })
 				}
 			}
-			testfarm.AtOnce(t, stops...)
+			testfarm.Concurrently(t, stops...)
 			for _, n := range []*testfarm.Node{stays, others[0]} {
 				withoutQuorum(h.At(n), m, big, up)
 				for _, path := range paths {

@@ -170,7 +170,7 @@ func byTheFarmsOwnName(t *testing.T, f *testfarm.Farm) {
 	if err := f.Nodes[1].Pull(t.Context(), "farm.internal/own/app", d); err != nil {
 		t.Error(err)
 	}
-	r = f.Nodes[1].Ask(t.Context(), http.MethodGet, "own/app/blobs/"+d.String()+"?ns=farm.internal")
+	r = f.Nodes[1].Request(t.Context(), http.MethodGet, "own/app/blobs/"+d.String()+"?ns=farm.internal")
 	if r.Status != http.StatusOK || "sha256:"+r.Sum != d.String() {
 		t.Errorf("GET with ns = %d, %d bytes; want the blob", r.Status, r.Size)
 	}

@@ -58,7 +58,7 @@ func startWithClocks(t *testing.T) (*testfarm.Farm, func(*testfarm.Node, time.Du
 	var offsets sync.Map // by the server's name
 	f := testfarm.Start(t, testfarm.Options{Servers: 3, Change: func(_ int, c *node.Config) {
 		c.Hosted.Retention = []hosted.Rule{{Match: all, Tags: "*", KeepPushed: 14 * day}}
-		c.Hosted.CollectEvery = 10 * time.Second
+		c.Hosted.CollectInterval = 10 * time.Second
 		c.Catalog.Clock = func() time.Time {
 			offset, _ := offsets.LoadOrStore(c.Name, time.Duration(0))
 			return time.Now().Add(offset.(time.Duration))

@@ -55,7 +55,7 @@ func TestAHostedPushThatWasRefusedIsAskedForAgain(t *testing.T) {
 					bytes.NewReader(one)).Header.Get("Location")
 				ready := testfarm.ManifestOf(t, oci.MediaTypeOCIManifest,
 					map[string]any{"config": config, "layers": []oci.Descriptor{}})
-				testfarm.AtOnce(t, func() error { f.Nodes[1].Stop(); return nil }, func() error {
+				testfarm.Concurrently(t, func() error { f.Nodes[1].Stop(); return nil }, func() error {
 					f.Nodes[2].Stop()
 					return nil
 				})

@@ -31,7 +31,7 @@ func TestAVoterThatHasMissedTheFirstUserOpensNoHostedContent(t *testing.T) {
 			return testfarm.PushAs(t, other, "alice", "a", "team/app") == http.StatusCreated
 		})
 		f.Eventually("a pull with a login", func() bool {
-			return other.Ask(t.Context(), http.MethodGet, path, "Authorization",
+			return other.Request(t.Context(), http.MethodGet, path, "Authorization",
 				"Basic YWxpY2U6YQ==").Status == http.StatusOK
 		})
 		voters = slices.DeleteFunc(voters, func(n *testfarm.Node) bool { return n == stale })
@@ -47,7 +47,7 @@ func TestAVoterThatHasMissedTheFirstUserOpensNoHostedContent(t *testing.T) {
 		})
 		for range 3 { // 401 if the other node has replaced the voter meanwhile
 			for _, n := range []*testfarm.Node{other, stale} {
-				if r := n.Ask(t.Context(), http.MethodGet, path); r.Status != http.StatusServiceUnavailable &&
+				if r := n.Request(t.Context(), http.MethodGet, path); r.Status != http.StatusServiceUnavailable &&
 					r.Status != http.StatusUnauthorized {
 					t.Errorf("GET without a login at %s (the voter: %v) = %d; want 503 or 401",
 						n.ID(), n == stale, r.Status)
@@ -62,7 +62,7 @@ func TestAVoterThatHasMissedTheFirstUserOpensNoHostedContent(t *testing.T) {
 		setRights("")
 		for _, n := range f.Nodes {
 			f.Eventually("a pull after the end of access control", func() bool {
-				return n.Ask(t.Context(), http.MethodGet, path).Status == http.StatusOK
+				return n.Request(t.Context(), http.MethodGet, path).Status == http.StatusOK
 			})
 		}
 	})

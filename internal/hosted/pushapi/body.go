@@ -18,8 +18,8 @@ const (
 	slowWindows = 3
 	// deadlineStep is the minimum interval between read deadline updates. It avoids an update for every small read.
 	deadlineStep = time.Second
-	// silentAfter is the idle time after which a client may have lost its connection.
-	silentAfter = 2 * time.Second
+	// idleThreshold is the idle time after which a client may have lost its connection.
+	idleThreshold = 2 * time.Second
 )
 
 // Errors that abort reading a request body.
@@ -38,7 +38,7 @@ type requestBody struct {
 	windowWait      time.Duration // time spent waiting for the client in this window
 	windowBytes     int64         // bytes received in this window
 	slowWindowCount int           // consecutive windows below minRate
-	ended           bool          // the whole body was read
+	done            bool          // the whole body was read
 
 	mu           sync.Mutex
 	deadlineSet  time.Time // when the deadline was last updated
@@ -50,14 +50,14 @@ type requestBody struct {
 func (h *Handler) body(w http.ResponseWriter, r *http.Request) *requestBody {
 	return &requestBody{
 		source: r.Body, control: http.NewResponseController(w), timeout: h.cfg.ClientTimeout,
-		ended: r.ContentLength == 0,
+		done: r.ContentLength == 0,
 	}
 }
 
 // Read implements io.Reader. It returns errTooSlow if the client is idle or too slow, and errUploadTaken after
 // interrupt is called.
 func (b *requestBody) Read(p []byte) (int, error) {
-	if b.ended {
+	if b.done {
 		return 0, io.EOF
 	}
 	begin := time.Now()
@@ -79,7 +79,7 @@ func (b *requestBody) Read(p []byte) (int, error) {
 }
 
 // extendDeadline gives the client another b.timeout, starting at now, to send a byte. It records the start of the wait
-// for isSilent. After interrupt it returns errUploadTaken.
+// for isIdle. After interrupt it returns errUploadTaken.
 func (b *requestBody) extendDeadline(now time.Time) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -100,11 +100,11 @@ func (b *requestBody) endWait() {
 	b.waitingSince = time.Time{}
 }
 
-// isSilent reports whether the client has sent nothing for silentAfter.
-func (b *requestBody) isSilent() bool {
+// isIdle reports whether the client has sent nothing for idleThreshold.
+func (b *requestBody) isIdle() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return !b.waitingSince.IsZero() && time.Since(b.waitingSince) >= silentAfter
+	return !b.waitingSince.IsZero() && time.Since(b.waitingSince) >= idleThreshold
 }
 
 // end marks the body as complete and clears the read deadline. It returns false if interrupt has been called. The
@@ -116,7 +116,7 @@ func (b *requestBody) end() bool {
 	if b.interrupted {
 		return false
 	}
-	b.ended = true
+	b.done = true
 	_ = b.control.SetReadDeadline(time.Time{})
 	return true
 }
@@ -126,7 +126,7 @@ func (b *requestBody) end() bool {
 func (b *requestBody) interrupt() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.ended {
+	if b.done {
 		return
 	}
 	b.interrupted = true

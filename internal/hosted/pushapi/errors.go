@@ -18,8 +18,8 @@ import (
 // retryBusy is the Retry-After for an upload that another request is using.
 const retryBusy = time.Second
 
-// errNoCommit is the cancellation cause when commitTimeout expires.
-var errNoCommit = fmt.Errorf("replication timed out: %w", oci.ErrUnavailable)
+// errCommitTimeout is the cancellation cause when commitTimeout expires.
+var errCommitTimeout = fmt.Errorf("replication timed out: %w", oci.ErrUnavailable)
 
 // pushFailures lists the errors that get a different response for a push than for a pull. The cause is the client or
 // this farm, never an upstream.
@@ -33,7 +33,7 @@ var pushFailures = []struct {
 	},
 	{errTooSlow, wire.NewError(http.StatusRequestTimeout, wire.CodeUploadInvalid, "the upload was too slow")},
 	{
-		blobstore.ErrHangs, &wire.Error{
+		blobstore.ErrHung, &wire.Error{
 			Status: http.StatusServiceUnavailable, Code: wire.CodeUnavailable,
 			Message:    "the server's disk is unresponsive",
 			RetryAfter: retryBusy,
@@ -51,7 +51,7 @@ var pushFailures = []struct {
 		relay.ErrNoServer, &wire.Error{
 			Status: http.StatusServiceUnavailable, Code: wire.CodeUnavailable,
 			Message:    "cannot accept the push because no server in the farm is responding",
-			RetryAfter: wire.RetryQuorum,
+			RetryAfter: wire.NoQuorumRetryAfter,
 		},
 	},
 	{
@@ -70,7 +70,7 @@ var (
 	tooFewReplicas = &wire.Error{
 		Status: http.StatusServiceUnavailable, Code: wire.CodeUnavailable,
 		Message:    "the farm cannot currently store enough replicas",
-		RetryAfter: wire.RetryQuorum,
+		RetryAfter: wire.NoQuorumRetryAfter,
 	}
 )
 

@@ -94,7 +94,7 @@ func TestAnUploadSurvivesARestartOfTheNode(t *testing.T) {
 	data := someBytes(3 << 20)
 	d := oci.FromBytes(oci.SHA256, data)
 	open := func() (*registrytest.Hosted, *httptest.Server) {
-		store, err := blobstore.Open(blobstore.Default(dir), registrytest.Quiet())
+		store, err := blobstore.Open(blobstore.Default(dir), registrytest.DiscardLogger())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -207,7 +207,7 @@ func TestABodyThatNobodyReadsIsNotWaitedFor(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			p := registrytest.NewPipes()
 			server := registryapi.NewServer(registrytest.HostedConfig().Config, registrytest.NewHostedHandler(t,
-				registrytest.HostedConfig(), registrytest.NewHosted(t, nil)), registrytest.Quiet())
+				registrytest.HostedConfig(), registrytest.NewHosted(t, nil)), registrytest.DiscardLogger())
 			done := make(chan error)
 			go func() { done <- server.Serve(p) }()
 			conn := p.Dial()
@@ -230,7 +230,7 @@ func farmInBubble(t *testing.T, test func(t *testing.T, c *bubbleClient, f *regi
 		f := registrytest.NewHosted(t, nil)
 		p := registrytest.NewPipes()
 		server := registryapi.NewServer(registrytest.HostedConfig().Config,
-			registrytest.NewHostedHandler(t, registrytest.HostedConfig(), f), registrytest.Quiet())
+			registrytest.NewHostedHandler(t, registrytest.HostedConfig(), f), registrytest.DiscardLogger())
 		done := make(chan error)
 		go func() { done <- server.Serve(p) }()
 		transport := &http.Transport{DialContext: func(context.Context, string, string) (net.Conn, error) {
@@ -357,7 +357,7 @@ func TestACommitMayTakeMinutesButNotForEver(t *testing.T) {
 				nil)
 			handler := registrytest.NewHandler(t, cfg.Config, f, nil)
 			p := registrytest.NewPipes()
-			server := registryapi.NewServer(registrytest.HostedConfig().Config, handler, registrytest.Quiet())
+			server := registryapi.NewServer(registrytest.HostedConfig().Config, handler, registrytest.DiscardLogger())
 			done := make(chan error)
 			go func() { done <- server.Serve(p) }()
 			conn := p.Dial()

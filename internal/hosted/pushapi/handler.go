@@ -73,7 +73,7 @@ func (h *Handler) Read(w http.ResponseWriter, r *http.Request, q wire.Request) (
 func (h *Handler) isHosted(q wire.Request) bool { return q.Repo.Upstream == h.registry.Prefix() }
 
 // usesFarmName reports whether r was sent to the farm's own host name.
-func usesFarmName(r *http.Request) bool { return auth.CallerOf(r.Context()).OwnName }
+func usesFarmName(r *http.Request) bool { return auth.CallerOf(r.Context()).UsesFarmName }
 
 // withFirstByteTimeout returns a context for calls that must complete before the response starts.
 func (h *Handler) withFirstByteTimeout(r *http.Request) (context.Context, context.CancelFunc) {

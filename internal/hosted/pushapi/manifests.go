@@ -36,7 +36,7 @@ func (h *Handler) putManifest(w http.ResponseWriter, r *http.Request, p push) er
 	if p.Ref.Tag != "" {
 		m.Tags = []string{p.Ref.Tag}
 	}
-	ctx, cancel := h.committing(r)
+	ctx, cancel := h.withCommitTimeout(r)
 	defer cancel()
 	// The client's credentials or permissions may have been revoked while it was sending the manifest.
 	if err := h.confirm(ctx, p.Repo.Path, auth.Write, time.Now()); err != nil {

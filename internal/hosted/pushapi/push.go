@@ -16,14 +16,14 @@ import (
 // Push implements registryapi.Hosting.
 func (h *Handler) Push(w http.ResponseWriter, r *http.Request, q wire.Push) error {
 	b := h.body(w, r)
-	if !b.ended { // in case the body is never read; Read sets its own deadline
+	if !b.done { // in case the body is never read; Read sets its own deadline
 		_ = b.control.SetReadDeadline(time.Now().Add(h.cfg.ReadHeaderTimeout))
 	}
 	err := h.dispatchPush(w, r, q, b)
 	if err == nil {
 		return nil
 	}
-	if !b.ended {
+	if !b.done {
 		wire.LimitBody(w, r, h.cfg.ReadHeaderTimeout)
 	}
 	h.extendWriteDeadline(w)
@@ -123,9 +123,9 @@ func (h *Handler) notHosted() error {
 	}
 }
 
-// committing returns a context for a replicated write. It expires after commitTimeout.
-func (h *Handler) committing(r *http.Request) (context.Context, context.CancelFunc) {
-	return context.WithTimeoutCause(r.Context(), commitTimeout, errNoCommit)
+// withCommitTimeout returns a context for a replicated write. It expires after commitTimeout.
+func (h *Handler) withCommitTimeout(r *http.Request) (context.Context, context.CancelFunc) {
+	return context.WithTimeoutCause(r.Context(), commitTimeout, errCommitTimeout)
 }
 
 // extendWriteDeadline gives the client its whole timeout to read the response, because the server's own deadline
@@ -150,7 +150,7 @@ func (h *Handler) respond(w http.ResponseWriter, status int, location string) er
 
 // deleteContent handles DELETE of a tag, a manifest or a blob in one repository. Deleting a tag keeps its manifest.
 func (h *Handler) deleteContent(w http.ResponseWriter, r *http.Request, p push) error {
-	ctx, cancel := h.committing(r)
+	ctx, cancel := h.withCommitTimeout(r)
 	defer cancel()
 	if err := h.confirm(ctx, p.Repo.Path, auth.Delete, time.Now()); err != nil {
 		return err

@@ -17,8 +17,8 @@ type Relay interface {
 	Pass(r *http.Request, server string) (*relay.Response, error)
 }
 
-// serverMark separates the server ID from the original upload ID in the upload IDs that agents return to clients.
-const serverMark = "_"
+// serverSeparator separates the server ID from the original upload ID in the upload IDs that agents return to clients.
+const serverSeparator = "_"
 
 // relayRead forwards a blob HEAD or upload status request to a server and relays the response. If a blob HEAD cannot be
 // forwarded, it is left for the mirror to handle.
@@ -39,7 +39,7 @@ func (h *Handler) relayRead(w http.ResponseWriter, r *http.Request, q wire.Reque
 
 // relay forwards a push request to a server and relays the response. All requests for an upload go to the same server.
 func (h *Handler) relay(w http.ResponseWriter, r *http.Request, p push) error {
-	server, upload, _ := strings.Cut(p.UploadID, serverMark)
+	server, upload, _ := strings.Cut(p.UploadID, serverSeparator)
 	if p.UploadID != "" && upload == "" {
 		return wire.NotFound(wire.KindUpload)
 	}
@@ -62,11 +62,11 @@ func (h *Handler) relay(w http.ResponseWriter, r *http.Request, p push) error {
 		header.Set("Location", p.Location(suffix))
 	}
 	if id := header.Get("Docker-Upload-UUID"); id != "" {
-		id = reply.Server + serverMark + id
+		id = reply.Server + serverSeparator + id
 		header.Set("Docker-Upload-UUID", id)
 		header.Set("Location", p.Location(wire.UploadsSuffix+"/"+id))
 	}
-	if !p.body.ended {
+	if !p.body.done {
 		wire.LimitBody(w, r, h.cfg.ReadHeaderTimeout)
 	}
 	h.extendWriteDeadline(w)

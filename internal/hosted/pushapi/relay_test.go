@@ -29,7 +29,7 @@ func (d directRelay) Pass(r *http.Request, server string) (*relay.Response, erro
 // agentOfOpenFarm returns the configuration of an agent whose server has no users.
 func agentOfOpenFarm(t *testing.T) registrytest.HostedSetup {
 	t.Helper()
-	cfg := registrytest.WithRights(t, "")
+	cfg := registrytest.WithPermissions(t, "")
 	cfg.Relay = directRelay{registrytest.NewHostedHandler(t, cfg, registrytest.NewHosted(t, nil))}
 	return cfg
 }

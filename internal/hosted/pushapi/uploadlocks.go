@@ -85,7 +85,7 @@ func (t *uploadLocks) offset(ctx context.Context, key uploadKey) (int64, bool) {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if held.upload != nil && !held.body.isSilent() {
+	if held.upload != nil && !held.body.isIdle() {
 		return held.upload.Offset(), true
 	}
 	return 0, false

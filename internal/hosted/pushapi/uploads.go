@@ -63,7 +63,7 @@ func (h *Handler) mount(r *http.Request, p push) (bool, error) {
 	if ok, err := h.mayMount(r, from); err != nil || !ok {
 		return false, err
 	}
-	ctx, cancel := h.committing(r)
+	ctx, cancel := h.withCommitTimeout(r)
 	defer cancel()
 	if err := h.confirm(ctx, p.Repo.Path, auth.Write, auth.CallerOf(ctx).Arrived); err != nil {
 		return false, err
@@ -100,7 +100,7 @@ func (h *Handler) mayMount(r *http.Request, from oci.Repository) (bool, error) {
 // commit turns an upload into the blob p.digest and replicates it, within commitTimeout. It returns an
 // *oci.MismatchError if the digest does not match.
 func (h *Handler) commit(r *http.Request, u hosted.Upload, p push) error {
-	ctx, cancel := h.committing(r)
+	ctx, cancel := h.withCommitTimeout(r)
 	defer cancel()
 	// Permissions may have changed during the upload. A token only needs to be valid at the start of the request;
 	// otherwise a large blob could never be pushed.
@@ -108,7 +108,7 @@ func (h *Handler) commit(r *http.Request, u hosted.Upload, p push) error {
 		return err
 	}
 	if err := u.Commit(ctx, p.digest); err != nil {
-		if _, wrong := errors.AsType[*oci.MismatchError](err); wrong {
+		if _, isMismatch := errors.AsType[*oci.MismatchError](err); isMismatch {
 			return err
 		}
 		return wire.ContextError(ctx, err)
@@ -160,7 +160,7 @@ func (h *Handler) finishUpload(w http.ResponseWriter, r *http.Request, p push) e
 			return err
 		}
 		if err := h.commit(r, u, p); err != nil {
-			if _, wrong := errors.AsType[*oci.MismatchError](err); wrong {
+			if _, isMismatch := errors.AsType[*oci.MismatchError](err); isMismatch {
 				return errors.Join(err, u.Cancel())
 			}
 			return err

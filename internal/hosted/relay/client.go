@@ -30,9 +30,9 @@ import (
 // partBytes is the maximum number of body bytes per message.
 const partBytes = 256 << 10
 
-// maxRepeatedBytes is the largest body that is buffered for a retry on another server. Nearly all manifests are
+// maxRetryBodyBytes is the largest body that is buffered for a retry on another server. Nearly all manifests are
 // smaller.
-const maxRepeatedBytes = 64 << 10
+const maxRetryBodyBytes = 64 << 10
 
 var (
 	// ErrNoServer means that no server responded. The request may still have taken effect.
@@ -89,8 +89,8 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 	if server != "" && len(servers) == 0 {
 		return nil, ErrServerGone
 	}
-	isHarmless := r.Method == http.MethodPost || r.Method == http.MethodHead
-	hasBodyCopy := server == "" && r.ContentLength >= 0 && r.ContentLength <= maxRepeatedBytes
+	isRetrySafe := r.Method == http.MethodPost || r.Method == http.MethodHead
+	hasBodyCopy := server == "" && r.ContentLength >= 0 && r.ContentLength <= maxRetryBodyBytes
 	var body []byte
 	if hasBodyCopy && r.ContentLength > 0 {
 		var err error
@@ -119,8 +119,8 @@ func (c *Client) Pass(r *http.Request, server string) (*Response, error) {
 		if isFull {
 			c.full.Store(m.ID)
 		}
-		mayRepeat := hasBodyCopy && (isHarmless || isFull)
-		if !mayRepeat {
+		mayRetry := hasBodyCopy && (isRetrySafe || isFull)
+		if !mayRetry {
 			break
 		}
 	}

@@ -9,7 +9,7 @@ import (
 )
 
 // rarelyChecking keeps tests fast in which hours pass.
-func rarelyChecking(c *Config) { c.CheckEvery = 5 * time.Minute }
+func rarelyChecking(c *Config) { c.CheckInterval = 5 * time.Minute }
 
 // collect runs a collection through s1 and returns the number of replicas that it has removed.
 func (f *farm) collect(dryRun bool, unlinked ...oci.Digest) (blobs int64, err error) {

@@ -15,8 +15,9 @@ type Config struct {
 	// MinCopies is the number of servers that must have a blob before a push or a drain succeeds. Default 2.
 	MinCopies int
 
-	// CheckEvery is the interval between replica checks. It is longer in farms with many servers or blobs. Default 2 s.
-	CheckEvery time.Duration
+	// CheckInterval is the interval between replica checks. It is longer in farms with many servers or blobs. Default 2
+	// s.
+	CheckInterval time.Duration
 	// RepairDelay is how long blobs remain assigned to an unavailable server, so that a restart does not cause
 	// rebalancing. Default 10 min.
 	RepairDelay time.Duration
@@ -32,7 +33,7 @@ type Config struct {
 func Default(node string) Config {
 	return Config{
 		Node: node, Copies: 3, MinCopies: 2,
-		CheckEvery: 2 * time.Second, RepairDelay: 10 * time.Minute, RepairRate: 64 << 20, Grace: time.Hour,
+		CheckInterval: 2 * time.Second, RepairDelay: 10 * time.Minute, RepairRate: 64 << 20, Grace: time.Hour,
 	}
 }
 
@@ -47,7 +48,7 @@ func (c Config) Validate() error {
 	check(c.Node != "", "the node ID is not set")
 	check(c.MinCopies >= 1 && c.MinCopies <= c.Copies, "the minimum number of copies must be between 1 and %d, got %d",
 		c.Copies, c.MinCopies)
-	check(c.CheckEvery > 0, "the check interval must be positive, got %v", c.CheckEvery)
+	check(c.CheckInterval > 0, "the check interval must be positive, got %v", c.CheckInterval)
 	check(c.RepairDelay >= 0, "the repair delay must not be negative, got %v", c.RepairDelay)
 	check(c.RepairRate >= 0, "the repair rate must not be negative, got %d", c.RepairRate)
 	check(c.Grace >= 0, "the grace period must not be negative, got %v", c.Grace)

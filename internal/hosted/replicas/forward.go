@@ -14,8 +14,8 @@ const (
 	// maxForwarded limits the number of uploads forwarded concurrently. Additional uploads are replicated once they are
 	// complete.
 	maxForwarded = 8
-	// maxClientPause is how long a forwarded upload waits for its client's next byte.
-	maxClientPause = time.Minute
+	// clientIdleTimeout is how long a forwarded upload waits for its client's next byte.
+	clientIdleTimeout = time.Minute
 )
 
 // Forward starts streaming an upload to the other servers while it is still being received, so that Replicate completes
@@ -51,7 +51,7 @@ type uploadSource struct{ *blobstore.Follower }
 
 // Read implements source.
 func (s uploadSource) Read(ctx context.Context, buf []byte) (int, error) {
-	ctx, cancel := context.WithTimeout(ctx, maxClientPause)
+	ctx, cancel := context.WithTimeout(ctx, clientIdleTimeout)
 	defer cancel()
 	return s.Follower.Read(ctx, buf)
 }
@@ -67,7 +67,7 @@ type forwardedUploads struct {
 
 type forwardedUpload struct {
 	cancel context.CancelFunc
-	ended  map[string]chan struct{} // by server ID; closed when the transfer succeeds or fails
+	done   map[string]chan struct{} // by server ID; closed when the transfer succeeds or fails
 }
 
 // start calls send for each server in the background, unless too many uploads are forwarded already.
@@ -80,14 +80,14 @@ func (u *forwardedUploads) start(
 		return
 	}
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	upload := &forwardedUpload{cancel: cancel, ended: make(map[string]chan struct{})}
+	upload := &forwardedUpload{cancel: cancel, done: make(map[string]chan struct{})}
 	u.byID[id] = upload
 	var transfers sync.WaitGroup
 	for _, s := range servers {
-		ended := make(chan struct{})
-		upload.ended[s.ID] = ended
+		done := make(chan struct{})
+		upload.done[s.ID] = done
 		transfers.Go(func() {
-			defer close(ended)
+			defer close(done)
 			send(ctx, s)
 		})
 	}
@@ -105,11 +105,11 @@ func (u *forwardedUploads) wait(ctx context.Context, id, server string) {
 	u.mu.Lock()
 	upload := u.byID[id]
 	u.mu.Unlock()
-	if upload == nil || upload.ended[server] == nil {
+	if upload == nil || upload.done[server] == nil {
 		return
 	}
 	select {
-	case <-upload.ended[server]:
+	case <-upload.done[server]:
 	case <-ctx.Done():
 	}
 }

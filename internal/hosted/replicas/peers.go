@@ -178,7 +178,7 @@ func (p *peers) store(ctx context.Context, to member.Member, head *replicaspb.Pa
 
 // fetch copies blob d from a server to local, no faster than pace, and returns its size in bytes.
 func (p *peers) fetch(
-	ctx context.Context, from member.Member, d oci.Digest, local *localBlobs, pace *rate.Limiter,
+	ctx context.Context, from member.Member, d oci.Digest, local *localBlobs, limiter *rate.Limiter,
 ) (int64, error) {
 	var size int64
 	err := p.do(ctx, from, func(ctx context.Context, c call) error {
@@ -197,7 +197,7 @@ func (p *peers) fetch(
 				return err
 			}
 			size += int64(part.Data.Len())
-			return pace.WaitN(ctx, part.Data.Len())
+			return limiter.WaitN(ctx, part.Data.Len())
 		})
 	})
 	if err != nil {

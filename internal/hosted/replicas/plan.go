@@ -14,22 +14,22 @@ import (
 )
 
 const (
-	// serversPerCheck is the server count above which the check interval grows beyond Config.CheckEvery.
+	// serversPerCheck is the server count above which the check interval grows beyond Config.CheckInterval.
 	serversPerCheck = 5
-	// restFactor is the ratio of the pause between plans to the time that planning took. It bounds CPU use with many
-	// blobs.
-	restFactor = 50
-	// maxRest caps the pause between plans, because a stalled host inflates the measured planning time.
-	maxRest = time.Minute
+	// planDelayFactor is the ratio of the pause between plans to the time that planning took. It bounds CPU use with
+	// many blobs.
+	planDelayFactor = 50
+	// maxPlanDelay caps the pause between plans, because a stalled host inflates the measured planning time.
+	maxPlanDelay = time.Minute
 	// lostAfter is how long a missing server can delay Ready, when no other server has one of the blobs.
 	lostAfter = 30 * time.Second
 )
 
 // A plan lists the work for this server and counts the farm's blobs that are at risk. It is immutable.
 type plan struct {
-	basis   string // fingerprint of all inputs of the plan
-	fetch   []task // blobs to fetch, ordered by fewest replicas first
-	release []task // demote to a cached blob once all of the task's servers have confirmed their replicas
+	fingerprint string // fingerprint of all inputs of the plan
+	fetch       []task // blobs to fetch, ordered by fewest replicas first
+	release     []task // demote to a cached blob once all of the task's servers have confirmed their replicas
 	// notReady, if not nil, is the reason this server will not be ready even after fetching all planned blobs.
 	notReady error
 
@@ -80,8 +80,8 @@ func newPlanner(cfg Config, servers, expected []*server, isReady bool) *planner 
 	return p
 }
 
-// basis returns a fingerprint of the planner's inputs at the given catalog index.
-func (p *planner) basis(index uint64) string {
+// fingerprint returns a fingerprint of the planner's inputs at the given catalog index.
+func (p *planner) fingerprint(index uint64) string {
 	text := fmt.Appendln(nil, index, p.isReady, len(p.placed), p.mayReturn())
 	for _, s := range p.all {
 		text = fmt.Appendln(text, s.ID, s.Zone, s.PeerAddr, s.State, s.inventory.version)
@@ -98,7 +98,7 @@ func (p *planner) mayReturn() bool {
 
 // plan returns the plan for the blobs of content.
 func (p *planner) plan(content Content) *plan {
-	out := &plan{basis: p.basis(content.Index()), lost: make(map[oci.Digest]bool)}
+	out := &plan{fingerprint: p.fingerprint(content.Index()), lost: make(map[oci.Digest]bool)}
 	if p.self == nil {
 		out.notReady = errors.New("the catalog does not list this server yet")
 		return out
@@ -133,10 +133,10 @@ func (p *planner) planBlob(out *plan, d oci.Digest) {
 		return
 	}
 
-	home := place(blob, p.placed, p.cfg.Copies)
-	belongsHere := slices.Contains(home, p.self)
+	assigned := place(blob, p.placed, p.cfg.Copies)
+	belongsHere := slices.Contains(assigned, p.self)
 	if !hasBlob(p.self) {
-		if belongsHere || p.mustStandIn(blob, replicas) {
+		if belongsHere || p.needsTemporaryReplica(blob, replicas) {
 			out.fetch = append(out.fetch, task{d, sources})
 		}
 		return
@@ -145,21 +145,22 @@ func (p *planner) planBlob(out *plan, d oci.Digest) {
 		return
 	}
 	out.misplaced++
-	if p.isReady && len(filter(home, hasBlob)) == p.cfg.Copies {
-		out.release = append(out.release, task{d, home})
+	if p.isReady && len(filter(assigned, hasBlob)) == p.cfg.Copies {
+		out.release = append(out.release, task{d, assigned})
 	}
 }
 
-// mustStandIn reports whether this server must fetch a blob assigned to other servers, given its live replica count.
-func (p *planner) mustStandIn(blob key, replicas int) bool {
+// needsTemporaryReplica reports whether this server must fetch a blob assigned to other servers, given its live replica
+// count.
+func (p *planner) needsTemporaryReplica(blob key, replicas int) bool {
 	if replicas >= p.cfg.Copies {
 		return false
 	}
 	if !p.isReady {
 		return true
 	}
-	isInDanger := replicas < max(2, p.cfg.MinCopies)
-	return isInDanger && slices.Contains(place(blob, p.usable, p.cfg.Copies), p.self)
+	isAtRisk := replicas < max(2, p.cfg.MinCopies)
+	return isAtRisk && slices.Contains(place(blob, p.usable, p.cfg.Copies), p.self)
 }
 
 // makePlans surveys the servers periodically until ctx is done, and makes a new plan when anything has changed.
@@ -176,12 +177,12 @@ func (r *Replicator) makePlans(ctx context.Context) error {
 		r.updatePlan(newPlanner(r.cfg, servers, r.roster.expectedBack(r.cfg.RepairDelay), r.ready.Load()), content,
 			isCurrent)
 
-		rest := r.cfg.CheckEvery * time.Duration(1+(len(servers)-1)/serversPerCheck)
+		delay := r.cfg.CheckInterval * time.Duration(1+(len(servers)-1)/serversPerCheck)
 		if !r.ready.Load() {
-			rest = r.cfg.CheckEvery / 4
+			delay = r.cfg.CheckInterval / 4
 		}
-		rest = max(rest, min(restFactor*time.Since(began), maxRest))
-		if err := sleep.For(ctx, rest); err != nil {
+		delay = max(delay, min(planDelayFactor*time.Since(began), maxPlanDelay))
+		if err := sleep.For(ctx, delay); err != nil {
 			return err
 		}
 	}
@@ -208,17 +209,17 @@ func (s *catalogStart) update(ctx context.Context, c Catalog) {
 // serversFor returns the servers with their inventories. While nothing is hosted, it makes no calls.
 func (r *Replicator) serversFor(ctx context.Context, content Content) []*server {
 	for range content.Digests() {
-		return r.roster.survey(ctx)
+		return r.roster.poll(ctx)
 	}
-	r.roster.remember(nil)
+	r.roster.record(nil)
 	return r.roster.servers()
 }
 
-// updatePlan recomputes the plan if its inputs have changed. It wakes followPlans whenever the plan has work, which
+// updatePlan recomputes the plan if its inputs have changed. It wakes executePlans whenever the plan has work, which
 // also retries failed tasks.
 func (r *Replicator) updatePlan(planner *planner, content Content, isCurrent bool) {
 	p := r.plan.Load()
-	if p.basis != planner.basis(content.Index()) || !r.ready.Load() {
+	if p.fingerprint != planner.fingerprint(content.Index()) || !r.ready.Load() {
 		p = planner.plan(content)
 		if !isCurrent {
 			p.notReady = errors.New("this server does not have the latest catalog yet")

@@ -18,12 +18,12 @@ import (
 )
 
 const (
-	// copiesAtOnce is the number of blobs copied concurrently during a repair or drain.
-	copiesAtOnce = 4
-	// planLife is how long a repair runs before switching to a newer plan, which may have more urgent work.
-	planLife = 5 * time.Second
-	// maxRepairPause is the maximum backoff after a failed repair, for example on a full disk.
-	maxRepairPause = time.Minute
+	// maxConcurrentCopies is the number of blobs copied concurrently during a repair or drain.
+	maxConcurrentCopies = 4
+	// planTTL is how long a repair runs before switching to a newer plan, which may have more urgent work.
+	planTTL = 5 * time.Second
+	// maxRepairBackoff is the maximum backoff after a failed repair, for example on a full disk.
+	maxRepairBackoff = time.Minute
 )
 
 // Ready returns nil once this server has every replica that it needs and that a live server can supply. The next server
@@ -51,11 +51,11 @@ func (r *Replicator) RepairError() error {
 	return nil
 }
 
-// followPlans executes the latest plan whenever makePlans signals it, until ctx is done. It backs off after failed
+// executePlans executes the latest plan whenever makePlans signals it, until ctx is done. It backs off after failed
 // repairs.
-func (r *Replicator) followPlans(ctx context.Context) {
-	pauses := backoff.ExponentialBackOff{
-		InitialInterval: min(r.cfg.CheckEvery, maxRepairPause), MaxInterval: maxRepairPause, Multiplier: 2,
+func (r *Replicator) executePlans(ctx context.Context) {
+	retryBackoff := backoff.ExponentialBackOff{
+		InitialInterval: min(r.cfg.CheckInterval, maxRepairBackoff), MaxInterval: maxRepairBackoff, Multiplier: 2,
 	}
 	for {
 		select {
@@ -78,10 +78,10 @@ func (r *Replicator) followPlans(ctx context.Context) {
 			r.log.Warn("cannot repair replicas", slog.Any("error", err))
 		}
 		if err == nil || fetched > 0 {
-			pauses.Reset()
+			retryBackoff.Reset()
 			continue
 		}
-		_ = sleep.For(ctx, pauses.NextBackOff())
+		_ = sleep.For(ctx, retryBackoff.NextBackOff())
 	}
 }
 
@@ -90,9 +90,9 @@ func (r *Replicator) fetchAll(ctx context.Context, p *plan) (int, error) {
 	began := time.Now()
 	var fetched atomic.Int64
 	var g errgroup.Group
-	g.SetLimit(copiesAtOnce)
+	g.SetLimit(maxConcurrentCopies)
 	for _, t := range p.fetch {
-		isOutdated := r.plan.Load() != p && time.Since(began) > planLife
+		isOutdated := r.plan.Load() != p && time.Since(began) > planTTL
 		if isOutdated || ctx.Err() != nil {
 			break
 		}
@@ -116,7 +116,7 @@ func (r *Replicator) fetch(ctx context.Context, t task) error {
 	}
 	for _, i := range rand.Perm(len(t.servers)) {
 		var size int64
-		size, err = r.peers.fetch(ctx, t.servers[i].Member, t.digest, r.local, r.pace)
+		size, err = r.peers.fetch(ctx, t.servers[i].Member, t.digest, r.local, r.limiter)
 		if err == nil {
 			r.repaired.Add(1)
 			r.repairedBytes.Add(size)
@@ -184,7 +184,7 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 	if len(needed) == 0 {
 		return nil
 	}
-	others := filter(r.roster.survey(ctx), func(s *server) bool { return s.isUsable() && !s.isSelf })
+	others := filter(r.roster.poll(ctx), func(s *server) bool { return s.isUsable() && !s.isSelf })
 	if len(others) < r.cfg.MinCopies {
 		return fmt.Errorf("%w: hosted.min_copies is %d, but only %d other servers can store the %d hosted blobs: "+
 			"start another server first",
@@ -192,7 +192,7 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 	}
 	var left atomic.Int64
 	var g errgroup.Group
-	g.SetLimit(copiesAtOnce)
+	g.SetLimit(maxConcurrentCopies)
 	for _, d := range needed {
 		blob := keyOf(d)
 		isMissing := slices.ContainsFunc(place(blob, others, r.cfg.Copies), func(s *server) bool {
@@ -202,7 +202,7 @@ func (r *Replicator) HandOver(ctx context.Context) error {
 			continue
 		}
 		g.Go(func() error {
-			err := r.spread(ctx, d, "", rank(blob, others), r.cfg.MinCopies)
+			err := r.replicateTo(ctx, d, "", rank(blob, others), r.cfg.MinCopies)
 			if err != nil {
 				left.Add(1)
 			}

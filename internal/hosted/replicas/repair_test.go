@@ -173,7 +173,7 @@ func TestACorruptReplicaIsRepaired(t *testing.T) {
 		to, _ := f.member("s3")
 		reader := f.start("reader", t.TempDir()) // the catalog must not list it, or the blob may no longer belong on s2
 		if _, err := reader.peers.fetch(t.Context(), member.Member{ID: "s2", PeerAddr: "s2"}, d, reader.local,
-			bad.pace); err == nil {
+			bad.limiter); err == nil {
 			t.Fatal("fetch of a corrupt replica = nil; want an error")
 		}
 		time.Sleep(settleTime)

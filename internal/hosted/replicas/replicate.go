@@ -17,8 +17,8 @@ const (
 	// checkFirstBytes is the minimum blob size for checking whether a server already has a blob before sending it. For
 	// smaller blobs, sending is cheaper than checking.
 	checkFirstBytes = 256 << 10
-	// minPatience is the minimum time that a push with enough replicas waits for the remaining ones.
-	minPatience = 3 * time.Second
+	// minStragglerGrace is the minimum time that a push with enough replicas waits for the remaining ones.
+	minStragglerGrace = 3 * time.Second
 )
 
 // ErrTooFew means that too few servers have confirmed a replica.
@@ -48,16 +48,16 @@ func (r *Replicator) Replicate(ctx context.Context, d oci.Digest, upload string)
 	// A server that appears unavailable may have recovered, so try it as a last resort.
 	spare := filter(servers, func(s *server) bool { return !s.takesPushes() })
 	candidates := append(rank(keyOf(d), filter(servers, (*server).takesPushes)), spare...)
-	if err := r.spread(ctx, d, upload, candidates, required); err != nil {
+	if err := r.replicateTo(ctx, d, upload, candidates, required); err != nil {
 		return fmt.Errorf("replicate %s: %w", d, err)
 	}
 	return nil
 }
 
-// spread delivers blob d to the first Config.Copies candidates that accept it, and returns ErrTooFew if fewer than
+// replicateTo delivers blob d to the first Config.Copies candidates that accept it, and returns ErrTooFew if fewer than
 // required store it. Once the required number have stored it, the remaining servers get as much extra time as has
-// already elapsed, but at least minPatience. Slower servers fetch the blob later.
-func (r *Replicator) spread(
+// already elapsed, but at least minStragglerGrace. Slower servers fetch the blob later.
+func (r *Replicator) replicateTo(
 	ctx context.Context, d oci.Digest, upload string, candidates []*server, required int,
 ) error {
 	var deliveries sync.WaitGroup
@@ -68,7 +68,7 @@ func (r *Replicator) spread(
 	began, results := time.Now(), make(chan error, len(candidates))
 	var stored, running int
 	var errs []error
-	var patience <-chan time.Time
+	var grace <-chan time.Time
 	for {
 		for len(candidates) > 0 && r.isNeeded(candidates[0], stored+running, required) {
 			to := candidates[0]
@@ -79,11 +79,11 @@ func (r *Replicator) spread(
 		if running == 0 {
 			break
 		}
-		if stored >= required && patience == nil {
-			patience = time.After(max(minPatience, time.Since(began)))
+		if stored >= required && grace == nil {
+			grace = time.After(max(minStragglerGrace, time.Since(began)))
 		}
 		select {
-		case <-patience:
+		case <-grace:
 			return nil
 		case <-ctx.Done():
 			return context.Cause(ctx)

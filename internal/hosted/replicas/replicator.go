@@ -65,12 +65,12 @@ type Replicator struct {
 	peers   *peers
 	roster  *roster
 	uploads *forwardedUploads
-	pace    *rate.Limiter // limits repair bandwidth
+	limiter *rate.Limiter // limits repair bandwidth
 	log     *slog.Logger
 
 	collecting chan struct{}        // holds a value while a collection runs
 	plan       atomic.Pointer[plan] // the latest plan
-	planned    chan struct{}        // signals followPlans
+	planned    chan struct{}        // signals executePlans
 	ready      atomic.Bool
 	repairErr  atomic.Pointer[error] // the result of the last repairs
 
@@ -87,7 +87,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 		local:      newLocalBlobs(parts.Store, cfg.Grace, parts.Changed),
 		peers:      &peers{conn: parts.Conn, reachable: parts.Reachable, sending: make(chan struct{}, maxSending)},
 		uploads:    &forwardedUploads{byID: make(map[string]*forwardedUpload)},
-		pace:       rate.NewLimiter(rate.Inf, 0),
+		limiter:    rate.NewLimiter(rate.Inf, 0),
 		collecting: make(chan struct{}, 1), planned: make(chan struct{}, 1),
 	}
 	r.roster = &roster{
@@ -98,7 +98,7 @@ func New(cfg Config, parts Parts, log *slog.Logger) (*Replicator, error) {
 		r.roster.lastJoin = time.Now()
 	}
 	if cfg.RepairRate > 0 {
-		r.pace = rate.NewLimiter(rate.Limit(cfg.RepairRate), partBytes)
+		r.limiter = rate.NewLimiter(rate.Limit(cfg.RepairRate), partBytes)
 	}
 	r.plan.Store(&plan{notReady: errors.New("the blob replicas have not been checked yet")})
 	return r, nil
@@ -115,7 +115,7 @@ func (r *Replicator) Run(ctx context.Context) error {
 	defer r.uploads.close()
 	var repairs sync.WaitGroup
 	defer repairs.Wait()
-	repairs.Go(func() { r.followPlans(ctx) })
+	repairs.Go(func() { r.executePlans(ctx) })
 	return r.makePlans(ctx)
 }
 

@@ -81,9 +81,9 @@ func (s *server) markMissing() {
 	}
 }
 
-// survey queries all servers that gossip considers alive, and returns the catalog's servers with their current
+// poll queries all servers that gossip considers alive, and returns the catalog's servers with their current
 // inventories.
-func (r *roster) survey(ctx context.Context) []*server {
+func (r *roster) poll(ctx context.Context) []*server {
 	servers := r.servers()
 	byID := make(map[string]*server, len(servers))
 	var calls sync.WaitGroup
@@ -97,7 +97,7 @@ func (r *roster) survey(ctx context.Context) []*server {
 	}
 	calls.Wait()
 	if ctx.Err() == nil { // otherwise live servers may look missing
-		r.remember(byID)
+		r.record(byID)
 	}
 	return servers
 }
@@ -112,8 +112,8 @@ func (r *roster) refresh(ctx context.Context, s *server) {
 	s.missingSince, s.inventory = time.Time{}, latest
 }
 
-// remember stores a survey result and records which servers have joined or left since the previous survey.
-func (r *roster) remember(byID map[string]*server) {
+// record stores a survey result and records which servers have joined or left since the previous survey.
+func (r *roster) record(byID map[string]*server) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for id := range byID {

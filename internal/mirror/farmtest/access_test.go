@@ -21,7 +21,7 @@ import (
 // farm's own limit.
 func TestTheAccessCheckOfAPublicManifestCostsAtMostOneHead(t *testing.T) {
 	t.Parallel()
-	for heads, changes := range [][]func(*node.Config){nil, {testfarm.MirrorLogin}} {
+	for heads, changes := range [][]func(*node.Config){nil, {testfarm.MirrorCredentials}} {
 		t.Run(fmt.Sprint(heads), func(t *testing.T) {
 			inMirrorFarm(t, func(m mirrorFarm) {
 				m.Hub.SetPublic(testfarm.SecretRepo)
@@ -59,7 +59,7 @@ func TestOnePublicObjectOpensNoPrivateContentEvenAfterTheIndexIsLost(t *testing.
 		m.wantClosed(secret, m.Nodes...)
 		end()
 		check()
-	}, testfarm.MirrorLogin)
+	}, testfarm.MirrorCredentials)
 }
 
 // P6.
@@ -95,7 +95,7 @@ func TestAListThatNeedsACredentialIsNotPublic(t *testing.T) {
 		if r := m.Get(m.Agent, "", referrers); r.Header.Get("Warning") == "" {
 			m.T.Errorf("GET %s = %d %s; want a stale list", referrers, r.Status, r.Body)
 		}
-	}, testfarm.MirrorLogin)
+	}, testfarm.MirrorCredentials)
 }
 
 func TestAMissingTagHidesNoOtherOneFromTheSameUser(t *testing.T) {
@@ -116,7 +116,7 @@ func TestANodeWithoutEgressLetsAServerCheckItsClients(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Push("latest", "")
 		m.without(m.Agent, func() { m.Agent.Config.Egress = node.EgressNo })
-		m.Network.Cut(m.Agent.Host, m.HubHost)
+		m.Network.Partition(m.Agent.Host, m.HubHost)
 		revoked := testfarm.BearerOf(m.T, m.Farm, testfarm.FarmUser, testfarm.SecretRepo)
 		m.restrict("alice")
 		tag := testfarm.SecretRepo + "/" + testfarm.MirrorTag
@@ -158,7 +158,7 @@ func TestARepositoryThatBecomesPrivateShowsOnlyWhatWasPublic(t *testing.T) {
 		for _, object := range append(added, testfarm.MirrorTag) {
 			m.wantClosed(object, m.Nodes...)
 		}
-	}, testfarm.MirrorLogin)
+	}, testfarm.MirrorCredentials)
 }
 
 // A login has a rate limit of its own. The farm's credential reads nothing for a client without a right (P3, P6).
@@ -176,7 +176,7 @@ func TestALoginWorksWhileAnonymousRequestsAreRateLimited(t *testing.T) {
 		if got := m.Hub.Stats().ByUser[testfarm.FarmUser].Requests; got != 0 {
 			m.T.Errorf("the farm's credential was used %d times; want 0", got)
 		}
-	}, testfarm.MirrorLogin)
+	}, testfarm.MirrorCredentials)
 }
 
 // P3.

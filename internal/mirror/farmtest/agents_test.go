@@ -31,7 +31,7 @@ func TestAgentsCostTheUpstreamNoSecondPull(t *testing.T) {
 				return testfarm.PullImage(t.Context(), n, "library/shared", "latest")
 			})
 		}
-		testfarm.AtOnce(t, pulls...)
+		testfarm.Concurrently(t, pulls...)
 		after := f.Hub.Stats()
 		if gets, heads := after.ManifestGets-before.ManifestGets, after.ManifestHeads-before.ManifestHeads; gets != 1 ||
 			heads > 1 {
@@ -88,7 +88,7 @@ func TestWithAllServersDownAgentsPullAndFetchEachBlobOnce(t *testing.T) {
 		for _, n := range agents {
 			pulls = append(pulls, func() error { return testfarm.PullImage(t.Context(), n, "library/new", "latest") })
 		}
-		testfarm.AtOnce(t, pulls...)
+		testfarm.Concurrently(t, pulls...)
 		for _, b := range i.Blobs() {
 			if got := testfarm.UpstreamBytes(f, b.Digest); got != b.Size {
 				t.Errorf("%d bytes of a blob of %d crossed; want each once", got, b.Size)
@@ -158,7 +158,7 @@ func TestAnIdleAgentDoesNotReadThePlanButNoticesAnOutage(t *testing.T) {
 		f.Eventually("the agent asks nothing for longer than a plan stays fresh", func() bool {
 			const reads = "p2pd_catalog_request_seconds_count"
 			before := agent.Metric(reads)
-			time.Sleep(agent.Config.Rollout.Poll + time.Second)
+			time.Sleep(agent.Config.Rollout.PollInterval + time.Second)
 			return agent.Metric(reads) == before
 		})
 		f.Nodes[0].Stop()
@@ -196,8 +196,8 @@ func TestAHostWithoutEgressSendsNoPasswordToTheUpstream(t *testing.T) {
 		inside := m.AddAgent(func(c *node.Config) { c.Egress = node.EgressNo })
 		m.Settle()
 		m.Push("latest", "private")
-		r := inside.Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+"/"+testfarm.MirrorTag,
-			"Authorization", testfarm.BasicLogin("alice:a-pass"))
+		r := inside.Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/"+testfarm.MirrorTag,
+			"Authorization", testfarm.BasicAuth("alice:a-pass"))
 		if r.Status != http.StatusServiceUnavailable || !strings.Contains(string(r.Body), "shared") {
 			t.Errorf("GET with a password = %d %s; want 503 with the advice to share", r.Status, r.Body)
 		}
@@ -213,7 +213,7 @@ func TestAHostWithoutEgressAsksForANewTokenByItself(t *testing.T) {
 		m.Push("latest", "private")
 		expired := testfarm.BearerOf(m.T, m.Farm, "alice", testfarm.SecretRepo)
 		time.Sleep(6 * time.Minute)
-		r := m.Agent.Ask(m.T.Context(), http.MethodGet, testfarm.SecretRepo+"/"+testfarm.MirrorTag, expired...)
+		r := m.Agent.Request(m.T.Context(), http.MethodGet, testfarm.SecretRepo+"/"+testfarm.MirrorTag, expired...)
 		if r.Status != http.StatusUnauthorized {
 			m.T.Errorf("GET with an expired token = %d %s; want 401", r.Status, r.Body)
 		}

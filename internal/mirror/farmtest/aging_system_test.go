@@ -25,7 +25,7 @@ func TestSystemAnAgedFarmKeepsTheRunningImages(t *testing.T) {
 		)
 		configure := func(c *node.Config) {
 			cachesOf(cacheSize)(0, c)
-			testfarm.MirrorLogin(c)
+			testfarm.MirrorCredentials(c)
 			share(t, c, testfarm.SecretRepo)
 		}
 		f := startMirrorFarm(t, testfarm.Options{Servers: servers, Agents: hosts}, configure).Farm

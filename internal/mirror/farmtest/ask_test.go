@@ -21,7 +21,7 @@ func TestHeadOfAnUncachedBlobDownloadsNothing(t *testing.T) {
 		d := testfarm.PutBlob(t, f, 300, size, "library/head")
 		for range 2 {
 			for _, n := range f.Nodes {
-				r := n.Ask(t.Context(), http.MethodHead, "library/head/blobs/"+d.String())
+				r := n.Request(t.Context(), http.MethodHead, "library/head/blobs/"+d.String())
 				if r.Status != http.StatusOK || r.Header.Get("Content-Length") != strconv.Itoa(size) ||
 					r.Header.Get("Docker-Content-Digest") != d.String() {
 					t.Errorf("HEAD at %s = %d, length %s; want 200 and %d",
@@ -66,7 +66,7 @@ func TestARangeOfAnUncachedBlobIsJustThatRange(t *testing.T) {
 				if c.want != nil && c.header == "bytes=0-0" {
 					c.want = data[:1]
 				}
-				r := n.Ask(t.Context(), http.MethodGet, "library/range/blobs/"+named.String(), "Range", c.header)
+				r := n.Request(t.Context(), http.MethodGet, "library/range/blobs/"+named.String(), "Range", c.header)
 				content := fmt.Sprintf(c.content, size)
 				if r.Status != c.status ||
 					r.Header.Get("Content-Range") != content || c.want != nil && !bytes.Equal(r.Body, c.want) {
@@ -109,12 +109,12 @@ func TestBadRequestsGetTheCodeOfTheSpecification(t *testing.T) {
 			{"library/app/manifests/" + good, "MANIFEST_UNKNOWN", 404, nil},
 			{"library/app/manifests/absent", "MANIFEST_UNKNOWN", 404, nil},
 		} {
-			r := n.Ask(t.Context(), http.MethodGet, c.path, c.header...)
+			r := n.Request(t.Context(), http.MethodGet, c.path, c.header...)
 			if r.Status != c.status || !bytes.Contains(r.Body, []byte(c.code)) {
 				t.Errorf("GET %s = %d %s; want %d %s", c.path, r.Status, r.Body, c.status, c.code)
 			}
 		}
-		r := n.Ask(t.Context(), http.MethodGet, "", "Host", "evil.example")
+		r := n.Request(t.Context(), http.MethodGet, "", "Host", "evil.example")
 		if r.Status != http.StatusMisdirectedRequest {
 			t.Errorf("GET /v2/ with a foreign Host = %d; want 421", r.Status)
 		}
@@ -138,7 +138,7 @@ func TestWhatTheFarmCannotServeIsAnsweredSoThatTheClientGoesElsewhere(t *testing
 			}
 			for _, n := range f.Nodes {
 				for range 2 {
-					r := n.Ask(t.Context(), http.MethodGet, "library/odd/manifests/"+tag, testfarm.AcceptAll...)
+					r := n.Request(t.Context(), http.MethodGet, "library/odd/manifests/"+tag, testfarm.AcceptAll...)
 					if !slices.Contains(c.statuses, r.Status) || r.Took > 5*time.Second {
 						t.Errorf("GET of a manifest that is %s at %s = %d %.200s after %v; want %v",
 							tag, n.ID(), r.Status, r.Body, r.Took, c.statuses)
@@ -160,7 +160,7 @@ func TestAManifestThatDoesNotMatchItsDigestIsNotServed(t *testing.T) {
 		fault := f.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Method: http.MethodGet, Do: hub.FlipAt, At: 30})
 		for _, n := range f.Nodes {
 			for _, reference := range []string{i.Digest.String(), "latest"} {
-				r := n.Ask(t.Context(), http.MethodGet, "library/bent/manifests/"+reference, testfarm.AcceptAll...)
+				r := n.Request(t.Context(), http.MethodGet, "library/bent/manifests/"+reference, testfarm.AcceptAll...)
 				if r.Status == http.StatusOK ||
 					r.Status == http.StatusNotFound || r.Status == http.StatusInternalServerError {
 					t.Errorf("GET of %s, whose bytes are wrong, at %s = %d %.200s; want 502 or 503",
@@ -173,7 +173,7 @@ func TestAManifestThatDoesNotMatchItsDigestIsNotServed(t *testing.T) {
 		}
 		for _, n := range f.Nodes {
 			f.Eventually("the right manifest", func() bool {
-				return bytes.Equal(n.Ask(t.Context(), http.MethodGet, "library/bent/manifests/latest",
+				return bytes.Equal(n.Request(t.Context(), http.MethodGet, "library/bent/manifests/latest",
 					testfarm.AcceptAll...).Body, i.Raw)
 			})
 		}

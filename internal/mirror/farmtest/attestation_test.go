@@ -59,7 +59,7 @@ func (a attested) wantPull(t *testing.T, n *testfarm.Node, signatures int) testf
 	t.Helper()
 	testfarm.NoError(t, testfarm.PullImage(t.Context(), n, testfarm.Web, "stable"))
 	testfarm.NoError(t, testfarm.PullImage(t.Context(), n, testfarm.Web, a.attestation.Digest.String()))
-	r := n.Ask(t.Context(), http.MethodGet, testfarm.Web+"/referrers/"+a.attestation.Digest.String())
+	r := n.Request(t.Context(), http.MethodGet, testfarm.Web+"/referrers/"+a.attestation.Digest.String())
 	list, err := oci.ParseManifest(oci.MediaTypeOCIIndex, r.Body)
 	if r.Status != http.StatusOK || err != nil || len(list.Manifests) != signatures || r.Took > enginePatience {
 		t.Fatalf("referrers at %s = %d %s after %v; want %d in time", n.Name(), r.Status, r.Body, r.Took, signatures)
@@ -163,7 +163,7 @@ func TestAHostWithOnlyTheAttestationDoesNotHaveTheImage(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.RolloutFarm(t, 1)
 		a := pushAttested(t, f)
-		f.Nodes[0].Ask(t.Context(), http.MethodGet, testfarm.Web+"/manifests/stable", testfarm.AcceptAll...)
+		f.Nodes[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/manifests/stable", testfarm.AcceptAll...)
 		testfarm.NoError(t, testfarm.PullImage(t.Context(), f.Nodes[0], testfarm.Web, a.attestation.Digest.String()))
 		testfarm.AwaitBlobs(f, f.Nodes[0], a.attestation)
 		if hosts := testfarm.Operate(t, f, imageapi.Inspect, testfarm.WebStable,

@@ -105,13 +105,13 @@ func TestOllamaPullsAModel(t *testing.T) {
 		}
 		ollama := []string{"User-Agent", "ollama/0.24.0 (amd64 linux) Go/go1.26", "Accept", oci.MediaTypeDockerManifest}
 		for _, n := range f.Nodes {
-			if r := n.Ask(t.Context(), http.MethodGet, "library/model/manifests/latest",
+			if r := n.Request(t.Context(), http.MethodGet, "library/model/manifests/latest",
 				ollama...); !bytes.Equal(r.Body, raw) {
 				t.Fatalf("GET of the manifest = %d %s", r.Status, r.Body)
 			}
-			location := n.Ask(t.Context(), http.MethodGet, "library/model/blobs/"+d.String(),
+			location := n.Request(t.Context(), http.MethodGet, "library/model/blobs/"+d.String(),
 				ollama...).Header.Get("Location")
-			r := n.Ask(t.Context(), http.MethodGet, location, "Range", fmt.Sprintf("bytes=%d-%d", mib, mib+99))
+			r := n.Request(t.Context(), http.MethodGet, location, "Range", fmt.Sprintf("bytes=%d-%d", mib, mib+99))
 			if !bytes.Equal(r.Body, data[mib:mib+100]) {
 				t.Errorf("GET of a range at the Location %q = %d with %d bytes; want that part of the model",
 					location, r.Status, r.Size)

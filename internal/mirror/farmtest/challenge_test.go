@@ -121,7 +121,7 @@ func TestATokenForAnUpstreamReadsWhatEverybodyMayRead(t *testing.T) {
 				t.Fatalf("push to %s = %d; want 201", path, got)
 			}
 			blob := "farm.internal/" + path + "/blobs/" + oci.FromBytes(oci.SHA256, []byte("a blob of "+path)).String()
-			if got := n.Ask(t.Context(), http.MethodGet, blob, "Authorization",
+			if got := n.Request(t.Context(), http.MethodGet, blob, "Authorization",
 				"Bearer of.the.hub").Status; got != want {
 				t.Errorf("GET of a blob in %s with a token for an upstream = %d; want %d", path, got, want)
 			}
@@ -158,7 +158,7 @@ func TestATokenForTheDefaultUpstreamReachesNoOtherUpstream(t *testing.T) {
 			{bearer, "team/d/manifests/1?ns=quay.io", true},
 			{off, "quay.io/team/e/manifests/1", true},
 		} {
-			r := c.node.Ask(t.Context(), http.MethodGet, c.path, token...)
+			r := c.node.Request(t.Context(), http.MethodGet, c.path, token...)
 			if got := gotToken.Swap(false); got != c.want || r.Status != http.StatusUnauthorized {
 				t.Errorf("GET %s = %d, and quay.io got the token: %t; want 401, %t", c.path, r.Status, got, c.want)
 			}
@@ -166,7 +166,7 @@ func TestATokenForTheDefaultUpstreamReachesNoOtherUpstream(t *testing.T) {
 
 		testfarm.PutImage(t, f, 1, testfarm.SecretRepo, "1", 2048)
 		for _, repo := range []string{testfarm.SecretRepo, "docker.io/" + testfarm.SecretRepo} {
-			r := bearer.Ask(t.Context(), http.MethodGet, repo+"/tags/list", token...)
+			r := bearer.Request(t.Context(), http.MethodGet, repo+"/tags/list", token...)
 			if r.Status != http.StatusOK {
 				t.Errorf("GET of the tags of %s with the token = %d; want 200", repo, r.Status)
 			}
@@ -182,7 +182,7 @@ func TestAHostedNameKeepsItsLoginWithMirrorAuthBearer(t *testing.T) {
 		testfarm.SetRights(t, f, "rules: [{match: farm.internal/closed/*, who: alice, allow: [read, write]}]")
 		testfarm.PushAs(t, n, "alice", "a", "closed/app")
 		blob := "farm.internal/closed/app/blobs/" + testfarm.Sum256([]byte("a blob of closed/app")).String()
-		r := n.Ask(t.Context(), http.MethodGet, blob, "Authorization", testfarm.BasicLogin("alice:a"))
+		r := n.Request(t.Context(), http.MethodGet, blob, "Authorization", testfarm.BasicAuth("alice:a"))
 		if r.Status != http.StatusOK {
 			t.Errorf("GET of a hosted blob as alice = %d; want 200", r.Status)
 		}

@@ -105,7 +105,7 @@ func TestCopiesOpenNothingThatWasClosed(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				m := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 2},
-					testfarm.MirrorLogin, func(c *node.Config) { share(t, c, testfarm.SecretRepo) })
+					testfarm.MirrorCredentials, func(c *node.Config) { share(t, c, testfarm.SecretRepo) })
 				r := putRelease(t, m.Farm, testfarm.SecretRepo, []byte("layer"))
 				pullAll(t, r, m.Agents()[0])
 				time.Sleep(copyTime)
@@ -116,7 +116,7 @@ func TestCopiesOpenNothingThatWasClosed(t *testing.T) {
 				m.Kill(owner)
 				m.fail(http.StatusServiceUnavailable)
 				for _, n := range m.Others(owner) {
-					got := n.Ask(t.Context(), http.MethodHead, r.repo+"/manifests/latest", testfarm.AcceptAll...)
+					got := n.Request(t.Context(), http.MethodHead, r.repo+"/manifests/latest", testfarm.AcceptAll...)
 					if got.Status < http.StatusBadRequest {
 						t.Errorf("HEAD of the tag at %s = %d, %v; want an error status", n.Name(), got.Status, got.Err)
 					}

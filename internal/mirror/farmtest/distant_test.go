@@ -110,7 +110,7 @@ func TestAPublicManifestDoesNotExposeAPrivateLayerThatAnAgentOwns(t *testing.T) 
 		m.HubHost.SetNetworkLink(simnet.NetworkLink{Delay: distantRoundTrip / 2})
 
 		wantHidden := func(when string) {
-			got := m.Server.Ask(m.T.Context(), http.MethodGet, r.repo+"/blobs/"+secret.String())
+			got := m.Server.Request(m.T.Context(), http.MethodGet, r.repo+"/blobs/"+secret.String())
 			if got.Status != http.StatusNotFound {
 				m.T.Errorf("GET of the private layer %s = %d; want 404", when, got.Status)
 			}
@@ -150,7 +150,8 @@ func TestWhenSmallLayersArePrefetched(t *testing.T) {
 				checkStarted(t, f, rest, 0)
 
 				wait := testfarm.StartPulls(t, func(n *testfarm.Node) error {
-					return n.Ask(t.Context(), http.MethodGet, testfarm.AppRepo+"/blobs/"+first, c.rangeHeader...).Err
+					return n.Request(t.Context(), http.MethodGet, testfarm.AppRepo+"/blobs/"+first,
+						c.rangeHeader...).Err
 				}, n)
 				time.Sleep(time.Second)
 				early := started(f, rest)

@@ -129,7 +129,7 @@ func (p *pullState) fetchFrom(ctx context.Context, host, method, path string) (r
 		target += "?ns=" + p.registry.name
 	}
 	if p.sendsLogin && host == p.mirror && p.tokens[host] == "" {
-		p.tokens[host] = testfarm.BasicLogin("alice:a-pass")
+		p.tokens[host] = testfarm.BasicAuth("alice:a-pass")
 	}
 	r, status, err := p.send(ctx, method, target, p.tokens[host])
 	answersChallenge := !p.isPodman || host != p.mirror
@@ -152,7 +152,7 @@ func (p *pullState) token(ctx context.Context, challenge string) (string, error)
 	}
 	login := ""
 	if p.login {
-		login = testfarm.BasicLogin("alice:a-pass")
+		login = testfarm.BasicAuth("alice:a-pass")
 	}
 	query := url.Values{"scope": {"repository:" + p.repo + ":pull"}}
 	r, _, err := p.send(ctx, http.MethodGet, realm[1]+"?"+query.Encode(), login)

@@ -52,7 +52,7 @@ type layerStore map[oci.Digest]bool
 
 // pull pulls the tag "latest", which must name r.
 func (has layerStore) pull(ctx context.Context, n *testfarm.Node, r release) error {
-	reply := n.Ask(ctx, http.MethodGet, r.repo+"/manifests/latest", testfarm.AcceptAll...)
+	reply := n.Request(ctx, http.MethodGet, r.repo+"/manifests/latest", testfarm.AcceptAll...)
 	if reply.Sum != r.manifest.Digest.Hex() {
 		return fmt.Errorf("%s at %s = %d %.200s; want %s",
 			r.repo, n.Name(), reply.Status, reply.Body, r.manifest.Digest)
@@ -194,7 +194,7 @@ func TestARequestForAnImageKeepsItsBlobsInTheCache(t *testing.T) {
 
 				for i := range uint64(12) {
 					time.Sleep(time.Minute)
-					n.Ask(t.Context(), http.MethodHead, running.repo+"/manifests/"+tag, testfarm.AcceptAll...)
+					n.Request(t.Context(), http.MethodHead, running.repo+"/manifests/"+tag, testfarm.AcceptAll...)
 					testfarm.PullAt(t, "team/other", testfarm.PutBlob(t, f, i, 200*kB, "team/other"), n)
 				}
 				if got := f.Hub.Stats().ManifestGets; got != 0 {

@@ -149,7 +149,7 @@ func (m mirrorFarm) pushUntyped(repo, note string) testfarm.Document {
 func (m mirrorFarm) wantType(want, repo, reference string, nodes ...*testfarm.Node) {
 	m.T.Helper()
 	for _, n := range nodes {
-		r := n.Ask(m.T.Context(), http.MethodGet, repo+"/manifests/"+reference, testfarm.AcceptAll...)
+		r := n.Request(m.T.Context(), http.MethodGet, repo+"/manifests/"+reference, testfarm.AcceptAll...)
 		if got := r.Header.Get("Content-Type"); r.Status != http.StatusOK || got != want {
 			m.T.Errorf("GET %s of %s at %s = %d %s; want 200 %s", reference, repo, n.Name(), r.Status, got, want)
 		}

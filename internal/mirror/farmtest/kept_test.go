@@ -35,7 +35,7 @@ func TestAKeptTagNamesTheKeptDigestInAnOutage(t *testing.T) {
 		kept := m.moveKeptTag()
 		m.fail(http.StatusServiceUnavailable)
 		const tag = testfarm.SecretRepo + "/" + testfarm.MirrorTag
-		r := m.Agent.Ask(m.T.Context(), http.MethodGet, tag, "Accept", oci.MediaTypeOCIIndex)
+		r := m.Agent.Request(m.T.Context(), http.MethodGet, tag, "Accept", oci.MediaTypeOCIIndex)
 		if r.Status != http.StatusServiceUnavailable {
 			m.T.Errorf("GET by a client that does not accept the manifest = %d; want 503", r.Status)
 		}
@@ -67,7 +67,7 @@ func TestAKeptTagThatWasRefusedStaysClosedInAnOutage(t *testing.T) {
 		time.Sleep(testfarm.MirrorTagTTL)
 		m.wantClosed(testfarm.MirrorTag, m.Nodes...)
 		const tag = testfarm.SecretRepo + "/" + testfarm.MirrorTag
-		r := m.Agent.Ask(m.T.Context(), http.MethodGet, tag, "Accept", oci.MediaTypeOCIManifest)
+		r := m.Agent.Request(m.T.Context(), http.MethodGet, tag, "Accept", oci.MediaTypeOCIManifest)
 		if r.Status < http.StatusBadRequest {
 			m.T.Errorf("GET by a client that accepts fewer types = %d; want an error status", r.Status)
 		}
@@ -86,5 +86,5 @@ func TestAnOutageDoesNotOpenAPrivateKeptDigest(t *testing.T) {
 		}
 		m.fail(http.StatusServiceUnavailable)
 		m.wantLatest(public, "", m.Nodes...)
-	}, testfarm.MirrorLogin)
+	}, testfarm.MirrorCredentials)
 }

@@ -21,7 +21,7 @@ func TestAManifestIsNoBlobAndABlobIsNoManifest(t *testing.T) {
 				}
 				for _, path := range []string{"blobs/" + i.Digest.String(), "manifests/" + i.Config.Digest.String()} {
 					for _, method := range []string{http.MethodHead, http.MethodGet} {
-						if r := n.Ask(t.Context(), method, "library/kinds/"+path,
+						if r := n.Request(t.Context(), method, "library/kinds/"+path,
 							testfarm.AcceptAll...); r.Status != http.StatusNotFound {
 							t.Errorf("%s %s at %s = %d, %q; want 404, as the upstream answers",
 								method, path, n.ID(), r.Status, r.Body)

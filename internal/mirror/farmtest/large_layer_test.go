@@ -34,7 +34,7 @@ func putLargeLayer(t *testing.T, f *testfarm.Farm, repo string, size int64) larg
 func (l largeLayer) pull(t *testing.T, header ...string) func(*testfarm.Node) error {
 	return func(n *testfarm.Node) error {
 		for _, object := range []string{"/manifests/1", "/blobs/" + l.digest.String()} {
-			r := n.Ask(t.Context(), http.MethodGet, l.repo+object, header...)
+			r := n.Request(t.Context(), http.MethodGet, l.repo+object, header...)
 			if r.Err != nil || r.Status != http.StatusOK {
 				return errors.Join(fmt.Errorf("GET %s at %s: status %d, %d bytes in %v",
 					object, n.Name(), r.Status, r.Size, r.Took), r.Err)
@@ -79,7 +79,7 @@ func TestAPrivateLayerOutlivesItsToken(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := startWithPrivateRepo(t, c.hub, nil)
 				layer := putLargeLayer(t, f, testfarm.SecretRepo, size)
-				login := []string{"Authorization", testfarm.BasicLogin("alice:a-pass")}
+				login := []string{"Authorization", testfarm.BasicAuth("alice:a-pass")}
 				if !c.hub.Basic {
 					login = testfarm.BearerOf(t, f, "alice", layer.repo)
 				}

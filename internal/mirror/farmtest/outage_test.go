@@ -66,7 +66,7 @@ var outages = map[string]outage{
 // enginePull pulls the tag "1" as containerd does, and returns the image's digest.
 func enginePull(ctx context.Context, n *testfarm.Node, repo string, login ...string) (string, error) {
 	ask := func(method, path string) (testfarm.Reply, error) {
-		r := n.Ask(ctx, method, repo+path, append(login, testfarm.AcceptAll...)...)
+		r := n.Request(ctx, method, repo+path, append(login, testfarm.AcceptAll...)...)
 		if r.Err != nil || r.Status != http.StatusOK {
 			return r, errors.Join(r.Err, fmt.Errorf("%s %s = %d %s after %v", method, path, r.Status, r.Body, r.Took))
 		}
@@ -148,7 +148,7 @@ func TestEveryImageThatTheFarmHasOutlastsEveryOutage(t *testing.T) {
 	for name, o := range outages {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
-				f := startMirrorFarm(t, testfarm.Options{Servers: 2, Agents: 2}, testfarm.MirrorLogin,
+				f := startMirrorFarm(t, testfarm.Options{Servers: 2, Agents: 2}, testfarm.MirrorCredentials,
 					func(c *node.Config) {
 						share(t, c, "team/shared")
 					}).Farm
@@ -198,7 +198,7 @@ func TestTheRefusalOfEverythingIsAnOutageOnlyAtDockerHub(t *testing.T) {
 		other.MustFault(refusal)
 		fault := f.Hub.MustFault(refusal)
 		time.Sleep(61 * time.Minute)
-		testfarm.AskForStale(t, n, testfarm.Web+"/manifests/1", i)
+		testfarm.WantStale(t, n, testfarm.Web+"/manifests/1", i)
 		wantImage(t, n, testfarm.Web, i)
 		wantNoImage(t, n, other.Name+"/"+testfarm.Web)
 		testfarm.NoError(t, testfarm.PullImageOnce(t.Context(), n, other.Name+"/"+testfarm.Web, i.Digest.String()))
@@ -274,7 +274,7 @@ func TestWhatWasPublicAllowsNoDownloadWithTheFarmsCredential(t *testing.T) {
 			m.T.Errorf("the upstream sent %d bytes of the layer; want none", got)
 		}
 		m.Want(http.StatusOK, "alice", layer, m.Agent)
-	}, testfarm.MirrorLogin)
+	}, testfarm.MirrorCredentials)
 }
 
 // P15, P16.
@@ -293,7 +293,7 @@ func TestAnExpiredPasswordOfTheFarmStopsNoPublicImage(t *testing.T) {
 				wantImage(m.T, m.Agent, testfarm.Web,
 					testfarm.PutImage(m.T, m.Farm, 4641+count+i, testfarm.Web, "1", 3000))
 				testfarm.NoError(m.T, testfarm.PullImage(m.T.Context(), m.Agent, "team/shared", shared.Digest.String()))
-				if r := m.Agent.Ask(m.T.Context(), http.MethodHead, "team/shared/manifests/1"); r.Status != 401 {
+				if r := m.Agent.Request(m.T.Context(), http.MethodHead, "team/shared/manifests/1"); r.Status != 401 {
 					m.T.Errorf("HEAD of the shared tag = %d; want 401", r.Status)
 				}
 			}
@@ -311,7 +311,7 @@ func TestAnExpiredPasswordOfTheFarmStopsNoPublicImage(t *testing.T) {
 		if s, _ := testfarm.StatusAt(m.T, m.Server, ""); s.Degraded {
 			m.T.Errorf("status with a valid password = %q; want no alarm", s.Summary)
 		}
-	}, testfarm.MirrorLogin, func(c *node.Config) { share(t, c, "team/shared") })
+	}, testfarm.MirrorCredentials, func(c *node.Config) { share(t, c, "team/shared") })
 }
 
 // The engine's pull needs no login, because it has p2pengine's grant (P15).
@@ -336,7 +336,7 @@ func TestAPrivateImageThatIsWarmedIntoEnginesOutlastsAnOutage(t *testing.T) {
 				m.T.Errorf("GET %s with the grant = %d; want 200", path, got)
 			}
 		}
-	}, testfarm.MirrorLogin)
+	}, testfarm.MirrorCredentials)
 }
 
 // P16.

@@ -26,7 +26,7 @@ func TestARefusalOfTheStorageReachesAllHostsWithoutAStorm(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 15*time.Second)
 		defer cancel()
 		testfarm.StartPulls(t, func(n *testfarm.Node) error {
-			if r := n.Ask(ctx, http.MethodGet, testfarm.AppRepo+"/blobs/"+d.String()); r.Status != 403 {
+			if r := n.Request(ctx, http.MethodGet, testfarm.AppRepo+"/blobs/"+d.String()); r.Status != 403 {
 				t.Errorf("GET at %s = %d, %v; want 403", n.Name(), r.Status, r.Err)
 			}
 			return nil
@@ -116,7 +116,7 @@ func TestAnAgentWhoseOwnRequestFailsServesTheLastKnownDigest(t *testing.T) {
 					m.wantLatest(old, "", agent)
 					testfarm.WantWithin(m.T, "the tag", time.Since(start), 5*time.Second)
 				}
-			}, testfarm.MirrorLogin, sharing)
+			}, testfarm.MirrorCredentials, sharing)
 		})
 	}
 }
@@ -156,7 +156,7 @@ func TestAgentsGetAMovedTagFromADistantRegistryThatNoServerReaches(t *testing.T)
 		m.publish(m.Nodes...)
 		m.HubHost.SetNetworkLink(simnet.NetworkLink{Delay: 125 * time.Millisecond})
 		for _, server := range m.Servers() {
-			m.Network.Cut(server.Host, m.HubHost)
+			m.Network.Partition(server.Host, m.HubHost)
 		}
 		moved := m.Push("latest", "moved")
 		for _, agent := range m.Agents() {
@@ -216,5 +216,5 @@ func TestSharedContentClosesWhenTheRegistryRefusesIt(t *testing.T) {
 		wantClosed()
 		m.fail(http.StatusServiceUnavailable)
 		wantClosed()
-	}, testfarm.MirrorLogin, func(c *node.Config) { share(t, c, "*") })
+	}, testfarm.MirrorCredentials, func(c *node.Config) { share(t, c, "*") })
 }

@@ -19,7 +19,7 @@ import (
 // one that answers (P12).
 func TestAnAgentCannotForgeATag(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		a := testfarm.StealMember(t)
+		a := testfarm.CompromiseAgent(t)
 		f, stolen := a.Farm, a.Farm.Nodes[3]
 		victim := f.AddAgent(nil)
 		f.Settle()
@@ -36,13 +36,13 @@ func TestAnAgentCannotForgeATag(t *testing.T) {
 		}
 		check := func(when string, n *testfarm.Node, tag string, wantStatus int) {
 			t.Helper()
-			r := n.Ask(t.Context(), http.MethodGet, repo.Path+"/manifests/"+tag, testfarm.AcceptAll...)
+			r := n.Request(t.Context(), http.MethodGet, repo.Path+"/manifests/"+tag, testfarm.AcceptAll...)
 			wrongManifest := r.Status == http.StatusOK && !bytes.Equal(r.Body, want.Raw)
 			if r.Status != wantStatus || wrongManifest {
 				t.Errorf("GET of the tag %s = %d %.200s; want %d, and no other manifest than the upstream's",
 					when, r.Status, r.Body, wantStatus)
 			}
-			if r := n.Ask(t.Context(), http.MethodGet, repo.Path+"/tags/list"); r.Status != http.StatusOK ||
+			if r := n.Request(t.Context(), http.MethodGet, repo.Path+"/tags/list"); r.Status != http.StatusOK ||
 				bytes.Contains(r.Body, []byte("forged")) {
 				t.Errorf("GET of the tags %s = %d %.200s; want the upstream's list", when, r.Status, r.Body)
 			}
@@ -61,7 +61,7 @@ func TestAnAgentCannotForgeATag(t *testing.T) {
 // Gossip only suggests whom to ask. The attacker is the only "server" left, but has an agent's certificate (P12).
 func TestAnAgentThatClaimsToBeAServerCannotForgeATag(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		a := testfarm.StealMember(t)
+		a := testfarm.CompromiseAgent(t)
 		victim := a.Farm.AddAgent(nil)
 		a.Farm.Settle()
 		a.ClaimToBeServer(t)
@@ -69,7 +69,7 @@ func TestAnAgentThatClaimsToBeAServerCannotForgeATag(t *testing.T) {
 			n.Stop()
 		}
 		want := testfarm.PutImage(t, a.Farm, 6505, testfarm.AppRepo, "latest", 3000)
-		r := victim.Ask(t.Context(), http.MethodGet, testfarm.AppRepo+"/manifests/latest", testfarm.AcceptAll...)
+		r := victim.Request(t.Context(), http.MethodGet, testfarm.AppRepo+"/manifests/latest", testfarm.AcceptAll...)
 		if r.Status != http.StatusOK || !bytes.Equal(r.Body, want.Raw) {
 			t.Errorf("GET of the tag = %d %.200s; want the upstream's manifest", r.Status, r.Body)
 		}
@@ -79,7 +79,7 @@ func TestAnAgentThatClaimsToBeAServerCannotForgeATag(t *testing.T) {
 // The attacker says that it has cached the tag a moment ago, at its own manifest (P12).
 func TestAnAgentCannotChooseTheDigestOfAPin(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		a := testfarm.StealMember(t)
+		a := testfarm.CompromiseAgent(t)
 		served := testfarm.PutImage(t, a.Farm, 6510, testfarm.Web, "stable", 3000)
 		testfarm.WantStable(t, served, a.Honest[1])
 		testfarm.PutImage(t, a.Farm, 6511, testfarm.Web, "stable", 3000)
@@ -121,7 +121,7 @@ func TestAnAgentCannotOpenPrivateContentToTheClientsOfOtherHosts(t *testing.T) {
 				t.Fatalf("GET of a layer as alice = %d; want 200", got)
 			}
 			for _, n := range f.Nodes {
-				target := n.Attacked(thief)
+				target := n.DialAs(thief)
 				for _, repo := range []string{testfarm.SecretRepo, testfarm.OpenRepo} {
 					_, err := target.Tracker.Document(t.Context(), &trackerpb.DocumentRequest{
 						Kind: trackerpb.DocumentRequest_KIND_STAT_BLOB, Upstream: oci.DockerHub, Repository: repo,

@@ -65,7 +65,7 @@ func TestRangeReadersStartNothingAhead(t *testing.T) {
 		if err := n.Pull(t.Context(), "library/lazy", i.Config.Digest); err != nil {
 			t.Fatal(err)
 		}
-		r := n.Ask(t.Context(), http.MethodGet, "library/lazy/blobs/"+i.Layers[0].Digest.String(), "Range",
+		r := n.Request(t.Context(), http.MethodGet, "library/lazy/blobs/"+i.Layers[0].Digest.String(), "Range",
 			"bytes=10-19")
 		if r.Status != http.StatusPartialContent || r.Size != 10 {
 			t.Fatalf("GET of a range = %d, %d bytes, %v", r.Status, r.Size, r.Err)

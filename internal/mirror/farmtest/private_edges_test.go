@@ -20,7 +20,7 @@ func pulled(t *testing.T, f *testfarm.Farm, n *testfarm.Node, i *images.Image) {
 	t.Helper()
 	alice := testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)
 	for _, c := range allWays(nameForms["as dockerd"], testfarm.SecretRepo, i) {
-		if r := n.Ask(t.Context(), c.method, c.path, append(alice, c.header...)...); r.Status != c.want {
+		if r := n.Request(t.Context(), c.method, c.path, append(alice, c.header...)...); r.Status != c.want {
 			t.Fatalf("%s %s as alice = %d %.200s; want %d", c.method, c.path, r.Status, r.Body, c.want)
 		}
 	}
@@ -122,7 +122,7 @@ func TestABlobOfTwoRepositoriesIsReadThroughTheOneThatIsOpen(t *testing.T) {
 func TestARightThatTheUpstreamTakesBackEnds(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.PrivateFarm(t, 2, true,
-			func(_ int, c *node.Config) { remember(c, testfarm.RememberOf, time.Hour) })
+			func(_ int, c *node.Config) { remember(c, testfarm.PermissionTTL, time.Hour) })
 		hidden := testfarm.PutImage(t, f, 4600, testfarm.SecretRepo, "latest", 1<<20)
 		alice := testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)
 		paths := []string{
@@ -198,7 +198,8 @@ func TestWhatComesAfterARepositoryBecamePrivateIsGivenToNobody(t *testing.T) {
 				fresh := testfarm.PutImage(t, f, 4691, testfarm.OpenRepo, "latest", 1<<20)
 				for at, n := range f.Nodes {
 					for range 2 {
-						r := n.Ask(t.Context(), http.MethodGet, testfarm.OpenRepo+path(fresh), testfarm.AcceptAll...)
+						r := n.Request(t.Context(), http.MethodGet, testfarm.OpenRepo+path(fresh),
+							testfarm.AcceptAll...)
 						if r.Status == http.StatusOK &&
 							(name != "by tag" || r.Header.Get("Docker-Content-Digest") == fresh.Digest.String()) {
 							t.Errorf("GET of what came after the repository became private at node %d = 200; want 401",
@@ -221,13 +222,13 @@ func TestWhatAnUpstreamHidesIsHiddenHere(t *testing.T) {
 		for at, n := range f.Nodes {
 			for _, c := range allWays(nameForms["as dockerd"], testfarm.SecretRepo, hidden) {
 				for who, credential := range map[string][]string{"nobody": nil, "bob": bob} {
-					if r := n.Ask(t.Context(), c.method, c.path,
+					if r := n.Request(t.Context(), c.method, c.path,
 						append(credential, c.header...)...); r.Status != http.StatusNotFound {
 						t.Errorf("%s %s as %s at node %d = %d %.100s; want 404, as the upstream says",
 							c.method, c.path, who, at, r.Status, r.Body)
 					}
 				}
-				if r := n.Ask(t.Context(), c.method, c.path, append(alice, c.header...)...); r.Status != c.want {
+				if r := n.Request(t.Context(), c.method, c.path, append(alice, c.header...)...); r.Status != c.want {
 					t.Errorf("%s %s as alice at node %d = %d %.100s; want %d",
 						c.method, c.path, at, r.Status, r.Body, c.want)
 				}
@@ -266,7 +267,8 @@ func TestARepositoryThatBecomesPublicIsPublicHere(t *testing.T) {
 func TestWithoutTheUpstreamARightLastsForItsTime(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		const stale = 4 * time.Second
-		f := testfarm.PrivateFarm(t, 2, true, func(_ int, c *node.Config) { remember(c, testfarm.RememberOf, stale) })
+		f := testfarm.PrivateFarm(t, 2, true,
+			func(_ int, c *node.Config) { remember(c, testfarm.PermissionTTL, stale) })
 		hidden := testfarm.PutImage(t, f, 4700, testfarm.SecretRepo, "latest", 1<<20)
 		n := f.Nodes[0]
 		pulled(t, f, n, hidden)
@@ -278,7 +280,7 @@ func TestWithoutTheUpstreamARightLastsForItsTime(t *testing.T) {
 			t.Fatalf("GET as alice = %d", got)
 		}
 		f.Hub.MustFault(hub.Fault{Do: hub.Down})
-		time.Sleep(2 * testfarm.RememberOf) // until what is remembered is no longer fresh
+		time.Sleep(2 * testfarm.PermissionTTL) // until what is remembered is no longer fresh
 		if got := testfarm.StatusOf(t, n, http.MethodGet, blob, alice...); got != http.StatusOK &&
 			time.Since(seen) < stale {
 			t.Errorf("GET as alice with the upstream down = %d; want 200 for %v", got, stale)
@@ -315,7 +317,7 @@ func TestNothingOfAnUpstreamIsMountedIntoAHostedRepository(t *testing.T) {
 				"&from=farm.internal/mine/app",
 			} {
 				path := "farm.internal/mine/app/blobs/uploads/?mount=" + d.String() + query
-				if r := n.Ask(t.Context(), http.MethodPost, path); r.Status != http.StatusAccepted {
+				if r := n.Request(t.Context(), http.MethodPost, path); r.Status != http.StatusAccepted {
 					t.Errorf("POST %s at node %d = %d %.200s; want 202, an upload", path, at, r.Status, r.Body)
 				}
 			}
@@ -360,7 +362,7 @@ func TestARefusalDoesNotTellWhetherTheContentIsCached(t *testing.T) {
 
 // refusalTime returns how long the response took, in seconds.
 func refusalTime(t *testing.T, n *testfarm.Node, path string) time.Duration {
-	r := n.Ask(t.Context(), http.MethodGet, path)
+	r := n.Request(t.Context(), http.MethodGet, path)
 	if r.Status != http.StatusNotFound && r.Status != http.StatusUnauthorized {
 		t.Errorf("GET %s = %d; want a refusal", path, r.Status)
 	}

@@ -56,7 +56,7 @@ func newTap(t *testing.T, f *testfarm.Farm, n *testfarm.Node) *tap {
 
 // pass copies one connection in both directions until either side closes it.
 func (p *tap) pass(ctx context.Context, raw net.Conn) {
-	cfg := p.own.TLS(attacker.ProtocolCalls)
+	cfg := p.own.TLS(attacker.ProtocolGRPC)
 	cfg.NextProtos = append(cfg.NextProtos, attacker.ProtocolRaft)
 	cfg.ClientAuth = tls.RequireAnyClientCert
 	from := tls.Server(raw, cfg)
@@ -110,13 +110,14 @@ func TestNoOtherNodeGetsTheLoginOfAClient(t *testing.T) {
 				for _, n := range f.Nodes {
 					for _, c := range allWays(nameForms["as dockerd"], testfarm.SecretRepo, i) {
 						header := append([]string{"Authorization", "Basic YWxpY2U6YS1wYXNz"}, c.header...)
-						if r := n.Ask(t.Context(), c.method, c.path, header...); r.Status != c.want || r.Err != nil {
+						if r := n.Request(t.Context(), c.method, c.path, header...); r.Status != c.want ||
+							r.Err != nil {
 							t.Errorf("%s %s as alice = %d %.200s %v; want %d",
 								c.method, c.path, r.Status, r.Body, r.Err, c.want)
 						}
 					}
 					for _, b := range i.Blobs() {
-						r := n.Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+"/blobs/"+b.Digest.String(),
+						r := n.Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/blobs/"+b.Digest.String(),
 							"Authorization",
 							"Basic YWxpY2U6YS1wYXNz")
 						if r.Status != http.StatusOK || r.Size != b.Size || r.Err != nil {
@@ -154,7 +155,7 @@ func TestALoginForTheFarmReachesNoUpstream(t *testing.T) {
 		get := func(host string) int {
 			return testfarm.StatusOf(t, f.Nodes[0], http.MethodGet,
 				testfarm.SecretRepo+"/manifests/latest?ns=docker.io",
-				"Host", host, "Authorization", testfarm.BasicLogin("alice:a-pass"))
+				"Host", host, "Authorization", testfarm.BasicAuth("alice:a-pass"))
 		}
 		status := get("farm.internal")
 		if _, isSeen := f.Hub.Stats().ByUser["alice"]; isSeen || status != http.StatusForbidden {
@@ -183,7 +184,7 @@ func TestARateLimitDoesNotExtendThePermissionOfAToken(t *testing.T) {
 			inMirrorFarm(t, func(m mirrorFarm) {
 				token := testfarm.BearerOf(m.T, m.Farm, "alice", testfarm.SecretRepo)
 				wantWithToken := func(want int, object string) {
-					r := m.Agent.Ask(m.T.Context(), http.MethodGet, testfarm.SecretRepo+"/"+object, token...)
+					r := m.Agent.Request(m.T.Context(), http.MethodGet, testfarm.SecretRepo+"/"+object, token...)
 					if r.Status != want {
 						m.T.Errorf("GET %s with the token = %d; want %d", object, r.Status, want)
 					}

@@ -75,13 +75,13 @@ func askAll(t *testing.T, f *testfarm.Farm, n *testfarm.Node, i *images.Image) {
 		for _, c := range allWays(path, testfarm.SecretRepo, i) {
 			for who, credential := range strangers {
 				checkRefusal(t, who+" "+form, c,
-					n.Ask(t.Context(), c.method, c.path, append(credential, c.header...)...))
+					n.Request(t.Context(), c.method, c.path, append(credential, c.header...)...))
 			}
 			for who, credential := range map[string][]string{
 				"alice": alice, "alice by password": {"Authorization", "Basic YWxpY2U6YS1wYXNz"},
 			} {
-				r := n.Ask(t.Context(), c.method, c.path, append(credential, c.header...)...)
-				if r.Status != c.want || r.Err != nil {
+				if r := n.Request(t.Context(), c.method, c.path,
+					append(credential, c.header...)...); r.Status != c.want || r.Err != nil {
 					t.Errorf("%s %s as %s (%s) = %d %.200s %v; want %d",
 						c.method, c.path, who, c.name, r.Status, r.Body, r.Err, c.want)
 				}
@@ -123,7 +123,7 @@ func TestWhatEverybodyMayReadIsReadByEverybody(t *testing.T) {
 			} {
 				for form, path := range nameForms {
 					for _, c := range allWays(path, testfarm.OpenRepo, i) {
-						if r := n.Ask(t.Context(), c.method, c.path,
+						if r := n.Request(t.Context(), c.method, c.path,
 							append(credential, c.header...)...); r.Status != c.want {
 							t.Errorf("%s %s as %s, %s = %d %.200s; want %d",
 								c.method, c.path, who, form, r.Status, r.Body, c.want)
@@ -141,7 +141,7 @@ func TestAnOperatorMayShareWhatTheFarmItselfMayRead(t *testing.T) {
 		i := testfarm.PutImage(t, f, 4200, testfarm.SecretRepo, "latest", 1<<20)
 		for _, n := range f.Nodes {
 			for _, c := range allWays(nameForms["as dockerd"], testfarm.SecretRepo, i) {
-				if r := n.Ask(t.Context(), c.method, c.path, c.header...); r.Status != c.want {
+				if r := n.Request(t.Context(), c.method, c.path, c.header...); r.Status != c.want {
 					t.Errorf("%s %s of a shared repository as nobody = %d %.200s; want %d",
 						c.method, c.path, r.Status, r.Body, c.want)
 				}
@@ -170,14 +170,14 @@ func TestWhatTheFarmMayShareAndCannotReadIsReadByThoseWhoMay(t *testing.T) {
 		alice := testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)
 		for _, n := range f.Nodes {
 			for _, c := range allWays(nameForms["as dockerd"], testfarm.SecretRepo, i) {
-				if r := n.Ask(t.Context(), c.method, c.path, append(alice, c.header...)...); r.Status != c.want {
+				if r := n.Request(t.Context(), c.method, c.path, append(alice, c.header...)...); r.Status != c.want {
 					t.Errorf("%s %s as alice = %d %.200s; want %d", c.method, c.path, r.Status, r.Body, c.want)
 				}
 			}
 		}
 		for _, n := range f.Nodes { // now that it is cached
 			for _, c := range allWays(nameForms["as dockerd"], testfarm.SecretRepo, i) {
-				checkRefusal(t, "nobody", c, n.Ask(t.Context(), c.method, c.path, c.header...))
+				checkRefusal(t, "nobody", c, n.Request(t.Context(), c.method, c.path, c.header...))
 			}
 		}
 	})
@@ -196,7 +196,8 @@ func TestAPrivateImageGetsALayerThatItSharesWithAPublicOne(t *testing.T) {
 		if err := owner.Pull(t.Context(), testfarm.OpenRepo, layer.Digest); err != nil {
 			t.Fatal(err)
 		}
-		r := f.Others(owner)[0].Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+"/blobs/"+layer.Digest.String(),
+		r := f.Others(owner)[0].Request(t.Context(), http.MethodGet,
+			testfarm.SecretRepo+"/blobs/"+layer.Digest.String(),
 			testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
 		if r.Status != http.StatusOK || r.Err != nil {
 			t.Errorf("GET of the layer as alice = %d %.200s %v; want 200", r.Status, r.Body, r.Err)
@@ -215,7 +216,7 @@ func TestAColdRangeOfAPrivateBlobIsReadWithTheClientsToken(t *testing.T) {
 		path, alice := testfarm.SecretRepo+"/blobs/"+layer.Digest.String(),
 			testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)
 		other := f.Others(owner)[0]
-		if r := other.Ask(t.Context(), http.MethodGet, path,
+		if r := other.Request(t.Context(), http.MethodGet, path,
 			append(alice, "Range", "bytes=2000000-2000100")...); r.Status != http.StatusPartialContent {
 			t.Errorf("a range of the layer as alice = %d %.200s; want 206", r.Status, r.Body)
 		}

@@ -19,8 +19,8 @@ import (
 func mirrorAttacked(t *testing.T, at hub.Config, test func(m mirrorFarm, server *attacker.Target)) {
 	t.Helper()
 	testfarm.Test(t, func(t *testing.T) {
-		m := startMirrorFarm(t, testfarm.Options{Servers: 1, Hub: at}, testfarm.MirrorLogin)
-		test(m, m.Server.Attacked(m.Attacker()))
+		m := startMirrorFarm(t, testfarm.Options{Servers: 1, Hub: at}, testfarm.MirrorCredentials)
+		test(m, m.Server.DialAs(m.Attacker()))
 	})
 }
 

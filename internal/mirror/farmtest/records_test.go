@@ -89,7 +89,7 @@ func TestAPersistedCopyDoesNotRestoreRevokedAccess(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				m := startMirrorFarm(t, testfarm.Options{Servers: 3},
-					testfarm.MirrorLogin, func(c *node.Config) { share(t, c, testfarm.SecretRepo) })
+					testfarm.MirrorCredentials, func(c *node.Config) { share(t, c, testfarm.SecretRepo) })
 				layer := testfarm.BytesOwnedBy(m.Farm, m.Server, 1, kB)
 				pullAll(t, putRelease(t, m.Farm, "team/other", layer), m.Nodes...) // keeps the layer on disk
 				r := putRelease(t, m.Farm, testfarm.SecretRepo, layer)
@@ -124,7 +124,7 @@ func TestPinnedAndKeptImagesSurviveAFloodOfRecords(t *testing.T) {
 			m.Push(tag, tag)
 			for _, object := range []string{"manifests/" + tag, m.PushBlob("looked up " + tag)} {
 				path := testfarm.SecretRepo + "/" + object
-				r := m.Server.Ask(t.Context(), http.MethodHead, path, testfarm.AcceptAll...)
+				r := m.Server.Request(t.Context(), http.MethodHead, path, testfarm.AcceptAll...)
 				if r.Status != http.StatusOK {
 					t.Fatalf("HEAD %s = %d, %v; want 200", path, r.Status, r.Err)
 				}

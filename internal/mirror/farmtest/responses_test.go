@@ -70,12 +70,12 @@ func TestOnlyTheMessageForAnAnonymousRequestIsPassedOn(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
 		m.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusPreconditionFailed})
 		for repo, want := range map[string]bool{testfarm.OpenRepo: true, testfarm.SecretRepo: false} {
-			r := m.Agent.Ask(m.T.Context(), http.MethodGet, repo+"/manifests/1")
+			r := m.Agent.Request(m.T.Context(), http.MethodGet, repo+"/manifests/1")
 			if got := bytes.Contains(r.Body, []byte("fault on demand")); r.Status != 412 || got != want {
 				m.T.Errorf("GET in %s = %d %s; want 412, with the message: %t", repo, r.Status, r.Body, want)
 			}
 		}
-	}, testfarm.MirrorLogin, func(c *node.Config) { share(t, c, testfarm.SecretRepo) })
+	}, testfarm.MirrorCredentials, func(c *node.Config) { share(t, c, testfarm.SecretRepo) })
 }
 
 // P1, P16.
@@ -127,7 +127,7 @@ func TestARateLimitLetsTheFarmsLoginOpenNothingPrivate(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		m.wantLatest(public, "", m.Nodes...)
 		m.wantClosed(secret, m.Nodes...)
-	}, testfarm.MirrorLogin)
+	}, testfarm.MirrorCredentials)
 }
 
 // Whoever has the wrong certificate would get a URL that opens a private layer (P6).
@@ -179,7 +179,7 @@ func TestAnUpstreamThatNoNodeReachesFailsPullsAtOnce(t *testing.T) {
 				f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 3})
 				i := testfarm.PutImage(t, f, 5810, testfarm.Web, "1", 3000)
 				fail(f)
-				first := f.Agents()[0].Ask(t.Context(), http.MethodHead, testfarm.Web+"/manifests/1")
+				first := f.Agents()[0].Request(t.Context(), http.MethodHead, testfarm.Web+"/manifests/1")
 				testfarm.WantWithin(t, "the first request", first.Took, 30*time.Second)
 
 				before := f.Sum("p2pd_upstream_requests_total")
@@ -188,7 +188,7 @@ func TestAnUpstreamThatNoNodeReachesFailsPullsAtOnce(t *testing.T) {
 				}
 				for _, n := range f.Nodes {
 					for _, object := range paths {
-						r := n.Ask(t.Context(), http.MethodGet, testfarm.Web+"/"+object)
+						r := n.Request(t.Context(), http.MethodGet, testfarm.Web+"/"+object)
 						if r.Status != http.StatusServiceUnavailable || r.Took > 2*time.Second {
 							t.Errorf("GET %.20s at %s = %d after %v; want 503 within 2 s",
 								object, n.Name(), r.Status, r.Took)
@@ -257,7 +257,7 @@ func TestARequestThatHasNotReachedTheUpstreamEndsWithItsLastCaller(t *testing.T)
 		defer cancel()
 		var clients sync.WaitGroup
 		for i := range requests {
-			clients.Go(func() { f.Nodes[1].Ask(ctx, http.MethodHead, fmt.Sprint(testfarm.Web, "/manifests/", i)) })
+			clients.Go(func() { f.Nodes[1].Request(ctx, http.MethodHead, fmt.Sprint(testfarm.Web, "/manifests/", i)) })
 		}
 		clients.Wait()
 		time.Sleep(time.Second)

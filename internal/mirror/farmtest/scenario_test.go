@@ -213,7 +213,7 @@ func (st *stage) prepareImage() {
 	case "polled":
 		st.current = st.push(subjectRepo, "1")
 		time.Sleep(2 * time.Second)
-		first.Ask(st.t.Context(), http.MethodHead, st.name+"/"+subjectRepo+"/manifests/1",
+		first.Request(st.t.Context(), http.MethodHead, st.name+"/"+subjectRepo+"/manifests/1",
 			"Accept", oci.MediaTypeOCIManifest)
 	}
 }

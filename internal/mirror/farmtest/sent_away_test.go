@@ -43,7 +43,8 @@ func sendSteps(t *testing.T, f *testfarm.Farm, n *testfarm.Node, steps ...step) 
 			header, path = append(header, testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...),
 				path+"?ns=docker.io"
 		}
-		if got := n.Ask(t.Context(), s.method, path, header...).Status; (got == http.StatusUnauthorized) == s.login {
+		if got := n.Request(t.Context(), s.method, path,
+			header...).Status; (got == http.StatusUnauthorized) == s.login {
 			t.Fatalf("%+v = %d; want 401 exactly without a login", s, got)
 		}
 		time.Sleep(time.Second)

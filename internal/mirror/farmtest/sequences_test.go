@@ -99,7 +99,7 @@ func TestASlowUpstreamIsNotUnreachable(t *testing.T) {
 		for i := range pulls {
 			clients.Go(func() {
 				tag := fmt.Sprint(testfarm.Web, "/manifests/", i)
-				if r := m.Agent.Ask(m.T.Context(), http.MethodHead, tag, testfarm.AcceptAll...); r.Status != 200 {
+				if r := m.Agent.Request(m.T.Context(), http.MethodHead, tag, testfarm.AcceptAll...); r.Status != 200 {
 					m.T.Errorf("HEAD %s = %d after %v; want 200", tag, r.Status, r.Took)
 				}
 			})
@@ -137,7 +137,7 @@ func TestARefusalNeverMakesAnUpstreamUnreachable(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{AuthOff: true}})
 		f.Hub.MustFault(hub.Fault{Kind: hub.Ping, Do: hub.Reset})
 		f.Hub.MustFault(hub.Fault{Repo: testfarm.SecretRepo, Do: hub.Status, Status: 403})
-		f.Agents()[0].Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/1")
+		f.Agents()[0].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/1")
 		time.Sleep(time.Minute)
 		wantImage(t, f.Agents()[0], testfarm.Web, testfarm.PutImage(t, f, 1, testfarm.Web, "1", 3000))
 	})
@@ -187,7 +187,8 @@ func TestACachedTagOutlastsAnOutageForEveryClientThatAcceptsIt(t *testing.T) {
 		m.fail(503)
 		time.Sleep(2 * time.Second)
 		for accept, want := range map[string]int{oci.MediaTypeOCIManifest: 200, oci.MediaTypeDockerManifest: 503} {
-			r := m.Agent.Ask(m.T.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/latest", "Accept", accept)
+			r := m.Agent.Request(m.T.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/latest", "Accept",
+				accept)
 			if r.Status != want {
 				m.T.Errorf("GET with Accept %s = %d; want %d", accept, r.Status, want)
 			}

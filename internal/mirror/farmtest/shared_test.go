@@ -20,7 +20,7 @@ func mirrorSharing(t *testing.T, test func(m mirrorFarm, first string)) {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				o := testfarm.Options{Servers: 1, Agents: 1, Hub: hub.Config{Hide: hide}}
-				m := startMirrorFarm(t, o, testfarm.MirrorLogin, func(c *node.Config) { share(t, c, "*") })
+				m := startMirrorFarm(t, o, testfarm.MirrorCredentials, func(c *node.Config) { share(t, c, "*") })
 				first := m.Push("latest", "first")
 				m.wantLatest(first, "", m.Agent)
 				test(m, first)

@@ -73,13 +73,14 @@ func TestLayersThatTheFarmCannotReadAreNotShared(t *testing.T) {
 		f.Hub.RevokeTokens()
 		for _, l := range testfarm.PutImage(t, f, 6102, testfarm.SecretRepo, "next", mib, mib, mib).Layers {
 			path := testfarm.SecretRepo + "/blobs/" + l.Digest.String()
-			if r := f.Nodes[2].Ask(t.Context(), http.MethodGet, path,
+			if r := f.Nodes[2].Request(t.Context(), http.MethodGet, path,
 				testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...); r.Status != http.StatusOK {
 				t.Fatalf("GET of alice = %d; want 200", r.Status)
 			}
 			for i, n := range f.Nodes {
 				for _, header := range [][]string{nil, {"Range", "bytes=5-20"}} {
-					if r := n.Ask(t.Context(), http.MethodGet, path, header...); r.Status != http.StatusUnauthorized {
+					if r := n.Request(t.Context(), http.MethodGet, path,
+						header...); r.Status != http.StatusUnauthorized {
 						t.Errorf("anonymous GET at node %d with %q = %d; want 401", i, header, r.Status)
 					}
 				}

@@ -23,7 +23,7 @@ func TestCachedTagsAnswerQuicklyWhileTheUpstreamIsSilent(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 3, Agents: 1})
 		agent, old := f.Agents()[0], map[string]string{}
 		resolve := func(n *testfarm.Node, tag string) (digest string, took time.Duration) {
-			r := n.Ask(t.Context(), http.MethodHead, "library/app/manifests/"+tag, testfarm.AcceptAll...)
+			r := n.Request(t.Context(), http.MethodHead, "library/app/manifests/"+tag, testfarm.AcceptAll...)
 			return r.Header.Get("Docker-Content-Digest"), r.Took
 		}
 		for i := range uint64(6) {

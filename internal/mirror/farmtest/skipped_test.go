@@ -43,7 +43,7 @@ func TestALayerThatTheEngineSkippedIsServedInAnOutage(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			testfarm.Test(t, func(t *testing.T) {
 				f := startMirrorFarm(t, testfarm.Options{Servers: 3, Agents: 1},
-					testfarm.MirrorLogin, func(c *node.Config) { share(t, c, testfarm.SecretRepo) }).Farm
+					testfarm.MirrorCredentials, func(c *node.Config) { share(t, c, testfarm.SecretRepo) }).Farm
 				pullAll(t, putRelease(t, f, "team/a", base), f.Nodes...)
 				f.Hub.Reset()
 				b := putRelease(t, f, c.repo, c.layers...)
@@ -96,7 +96,7 @@ func TestASmallSkippedLayerOfTwoSharedRepositoriesIsServedInAnOutage(t *testing.
 				Private: map[string][]string{"team/a": {testfarm.FarmUser}, "team/b": {testfarm.FarmUser}},
 			},
 			Change: func(_ int, c *node.Config) {
-				testfarm.MirrorLogin(c)
+				testfarm.MirrorCredentials(c)
 				share(t, c, "team/*")
 			},
 		})

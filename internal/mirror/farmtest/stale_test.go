@@ -190,7 +190,7 @@ func TestAWarmedTagIsAsOpenAsItsManifest(t *testing.T) {
 				testfarm.AcceptAll...); got == http.StatusOK {
 				m.T.Errorf("HEAD of the private tag without a login at %s = 200; want an error", n.Name())
 			}
-			testfarm.AskForStale(m.T, n, testfarm.OpenRepo+"/manifests/latest", public)
+			testfarm.WantStale(m.T, n, testfarm.OpenRepo+"/manifests/latest", public)
 		}
-	}, testfarm.MirrorLogin)
+	}, testfarm.MirrorCredentials)
 }

@@ -23,7 +23,7 @@ func TestATagWithinItsTTLCostsNoUpstreamRequestAndAfterItOneHead(t *testing.T) {
 			for _, n := range f.Nodes {
 				for range 3 {
 					asks = append(asks, func() error {
-						r := n.Ask(t.Context(), http.MethodGet, "library/tagged/manifests/latest",
+						r := n.Request(t.Context(), http.MethodGet, "library/tagged/manifests/latest",
 							testfarm.AcceptAll...)
 						if r.Status != http.StatusOK || !bytes.Equal(r.Body, i.Raw) {
 							t.Errorf("GET of a tag at %s = %d, %v: %s", n.ID(), r.Status, r.Err, r.Body)
@@ -32,7 +32,7 @@ func TestATagWithinItsTTLCostsNoUpstreamRequestAndAfterItOneHead(t *testing.T) {
 					})
 				}
 			}
-			testfarm.AtOnce(t, asks...)
+			testfarm.Concurrently(t, asks...)
 		}
 		start := time.Now()
 		ask()
@@ -74,7 +74,7 @@ func TestATagThatMovesIsSeenAfterItsTTL(t *testing.T) {
 		moved := testfarm.PutImage(t, f, 402, "library/moving", "latest", mib)
 		for _, n := range f.Nodes {
 			f.Eventually("the tag's new digest", func() bool {
-				r := n.Ask(t.Context(), http.MethodHead, "library/moving/manifests/latest", testfarm.AcceptAll...)
+				r := n.Request(t.Context(), http.MethodHead, "library/moving/manifests/latest", testfarm.AcceptAll...)
 				return r.Header.Get("Docker-Content-Digest") == moved.Digest.String()
 			})
 		}
@@ -83,7 +83,7 @@ func TestATagThatMovesIsSeenAfterItsTTL(t *testing.T) {
 		}
 		for _, n := range f.Nodes {
 			f.Eventually("404 for a tag that is gone", func() bool {
-				return n.Ask(t.Context(), http.MethodGet, "library/moving/manifests/latest",
+				return n.Request(t.Context(), http.MethodGet, "library/moving/manifests/latest",
 					testfarm.AcceptAll...).Status == http.StatusNotFound
 			})
 		}
@@ -119,7 +119,7 @@ func TestEightNodesPullingOneTagCostOneManifestGetForEachDigest(t *testing.T) {
 			for _, n := range f.Nodes {
 				pulls = append(pulls, func() error { return testfarm.PullImage(t.Context(), n, c.repo, "latest") })
 			}
-			testfarm.AtOnce(t, pulls...)
+			testfarm.Concurrently(t, pulls...)
 			after := f.Hub.Stats()
 			if got := after.ManifestGets - before.ManifestGets; got != c.want {
 				t.Errorf("8 nodes pulling %s at once cost %d manifest GETs; want %d: %v",
@@ -151,7 +151,8 @@ func TestAManifestThatCameThroughAnotherRepositoryIsConfirmedByAHead(t *testing.
 			}
 		}
 		for _, n := range f.Nodes {
-			r := n.Ask(t.Context(), http.MethodGet, "library/three/manifests/"+i.Digest.String(), testfarm.AcceptAll...)
+			r := n.Request(t.Context(), http.MethodGet, "library/three/manifests/"+i.Digest.String(),
+				testfarm.AcceptAll...)
 			if r.Status != http.StatusNotFound || !bytes.Contains(r.Body, []byte("MANIFEST_UNKNOWN")) {
 				t.Errorf("GET of a cached manifest through a repository without it at %s = %d %s; want 404",
 					n.ID(), r.Status, r.Body)
@@ -172,11 +173,11 @@ func TestTagsAndReferrersAreAskedForOncePerTTL(t *testing.T) {
 		i := testfarm.PutImage(t, f, 420, "library/lists", "one", mib)
 		for range 2 {
 			for _, n := range f.Nodes {
-				if r := n.Ask(t.Context(), http.MethodGet, "library/lists/tags/list"); r.Status != http.StatusOK ||
+				if r := n.Request(t.Context(), http.MethodGet, "library/lists/tags/list"); r.Status != http.StatusOK ||
 					!bytes.Contains(r.Body, []byte(`"one"`)) {
 					t.Errorf("tags list at %s = %d %s", n.ID(), r.Status, r.Body)
 				}
-				if r := n.Ask(t.Context(), http.MethodGet,
+				if r := n.Request(t.Context(), http.MethodGet,
 					"library/lists/referrers/"+i.Digest.String()); r.Status != http.StatusOK {
 					t.Errorf("referrers at %s = %d %s", n.ID(), r.Status, r.Body)
 				}

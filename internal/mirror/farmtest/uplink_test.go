@@ -62,10 +62,10 @@ func TestASiteThatBlocksDockerHubPullsFromAnotherRegistry(t *testing.T) {
 
 // cutOffs are the ways in which a host loses its path to Docker Hub.
 var cutOffs = map[string]func(*testfarm.Farm, *testfarm.Node){
-	"silently": func(f *testfarm.Farm, n *testfarm.Node) { f.Network.Cut(n.Host, f.HubHost) },
+	"silently": func(f *testfarm.Farm, n *testfarm.Node) { f.Network.Partition(n.Host, f.HubHost) },
 	"by a firewall": func(f *testfarm.Farm, n *testfarm.Node) {
 		f.Network.SetPath(n.Host, f.HubHost, simnet.Path{Rejects: true})
-		f.Network.Forget(n.Host, f.HubHost)
+		f.Network.BlackholeConns(n.Host, f.HubHost)
 	},
 }
 
@@ -168,7 +168,7 @@ func TestASlowUpstreamIsNotAskedForAManifestByEveryHost(t *testing.T) {
 // P16.
 func TestTheStatusAdvisesEgressNoForAHostBehindAFirewall(t *testing.T) {
 	inMirrorFarm(t, func(m mirrorFarm) {
-		m.Network.Cut(m.Agent.Host, m.HubHost)
+		m.Network.Partition(m.Agent.Host, m.HubHost)
 		testfarm.PullAt(m.T, testfarm.AppRepo, testfarm.PutOwnedBy(m.T, m.Farm, m.Agent, 4745, mib), m.Nodes...)
 		m.Eventually("the advice", func() bool {
 			const advice = "from node-1: if that is intended, set `egress: no`"
@@ -229,7 +229,7 @@ func TestAPullSurvivesANATGatewayThatForgetsItsConnections(t *testing.T) {
 				maxDetour)
 			time.Sleep(5 * time.Second)
 			for _, n := range f.Nodes {
-				f.Network.Forget(n.Host, f.HubHost)
+				f.Network.BlackholeConns(n.Host, f.HubHost)
 			}
 		}
 	})
@@ -265,11 +265,11 @@ func TestALayerAtAnInternalAddressIsLeftToTheClient(t *testing.T) {
 
 		get := func(n *testfarm.Node, repo string, login ...string) testfarm.Reply {
 			repo = other.Name + "/" + repo
-			n.Ask(t.Context(), http.MethodGet, repo+"/manifests/1", append(login, testfarm.AcceptAll...)...)
-			return n.Ask(t.Context(), http.MethodGet, repo+"/blobs/"+i.Layers[0].Digest.String(), login...)
+			n.Request(t.Context(), http.MethodGet, repo+"/manifests/1", append(login, testfarm.AcceptAll...)...)
+			return n.Request(t.Context(), http.MethodGet, repo+"/blobs/"+i.Layers[0].Digest.String(), login...)
 		}
 		for _, n := range f.Nodes {
-			private := get(n, testfarm.SecretRepo, "Authorization", testfarm.BasicLogin("alice:a-pass"))
+			private := get(n, testfarm.SecretRepo, "Authorization", testfarm.BasicAuth("alice:a-pass"))
 			for _, r := range []testfarm.Reply{get(n, testfarm.Web), private} {
 				if r.Status != http.StatusTemporaryRedirect || r.Took > maxDetour {
 					t.Fatalf("GET of the layer at %s = %d %s after %v; want 307", n.Name(), r.Status, r.Body, r.Took)
@@ -326,7 +326,7 @@ func TestAClientCertificateOpensOnlySharedRepositories(t *testing.T) {
 		for _, n := range f.Nodes {
 			wantImage(t, n, other.Name+"/"+testfarm.Web, i)
 			wantNoImage(t, n, other.Name+"/"+testfarm.SecretRepo)
-			wantNoImage(t, n, other.Name+"/"+testfarm.SecretRepo, "Authorization", testfarm.BasicLogin("any:body"))
+			wantNoImage(t, n, other.Name+"/"+testfarm.SecretRepo, "Authorization", testfarm.BasicAuth("any:body"))
 		}
 	})
 }

@@ -63,7 +63,7 @@ func TestAnUpstreamCannotOpenHostedContentByConfirmingItsDigest(t *testing.T) {
 			for _, n := range nodes {
 				for _, path := range paths {
 					for _, header := range [][]string{nil, {"Range", "bytes=0-99"}} {
-						if r := n.Ask(t.Context(), http.MethodGet, repo+path,
+						if r := n.Request(t.Context(), http.MethodGet, repo+path,
 							header...); r.Status != http.StatusNotFound {
 							t.Errorf("GET %s%s %v at %s = %d; want 404", repo, path, header, n.Name(), r.Status)
 						}
@@ -104,12 +104,12 @@ func TestAHostThatNobodyHasListedCannotOpenPrivateContent(t *testing.T) {
 		defer func() { _ = server.Close() }()
 
 		n, blob := f.Nodes[0], "/blobs/"+testfarm.PutBlob(t, f, 1, mib, testfarm.SecretRepo).String()
-		if r := n.Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+blob,
+		if r := n.Request(t.Context(), http.MethodGet, testfarm.SecretRepo+blob,
 			testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...); r.Status != http.StatusOK {
 			t.Fatalf("GET of the private layer by alice = %d; want 200", r.Status)
 		}
 		for _, path := range []string{stranger + "/x" + blob, "x" + blob + "?ns=" + stranger} {
-			if r := n.Ask(t.Context(), http.MethodGet, path); r.Status != http.StatusNotFound {
+			if r := n.Request(t.Context(), http.MethodGet, path); r.Status != http.StatusNotFound {
 				t.Errorf("GET %s = %d; want 404", path, r.Status)
 			}
 		}
@@ -147,7 +147,8 @@ func TestAStrangersRegistryIsRefusedAndUnusedOnesCostNothing(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1})
 		n := f.Nodes[0]
 		for _, registry := range []string{"their.example", "a.b.azurecr.io:8443"} {
-			if r := n.Ask(t.Context(), http.MethodGet, "x/manifests/1?ns="+registry); r.Status != http.StatusNotFound {
+			if r := n.Request(t.Context(), http.MethodGet,
+				"x/manifests/1?ns="+registry); r.Status != http.StatusNotFound {
 				t.Errorf("GET of an image of %s = %d; want 404", registry, r.Status)
 			}
 		}
@@ -162,7 +163,7 @@ func TestAStrangersRegistryIsRefusedAndUnusedOnesCostNothing(t *testing.T) {
 		if len(probes.Upstreams) != 1 || len(status.Upstreams) != 1 || !slices.Contains(status.Builtin, "ghcr.io") {
 			t.Errorf("probed %v, status %+v; want only docker.io, and ghcr.io as built in", probes.Upstreams, status)
 		}
-		n.Ask(t.Context(), http.MethodGet, "x/manifests/1?ns=ghcr.io")
+		n.Request(t.Context(), http.MethodGet, "x/manifests/1?ns=ghcr.io")
 		if got := slices.Sorted(maps.Keys(n.MustStatus().Upstream.Upstreams)); !slices.Equal(got,
 			[]string{"docker.io", "ghcr.io"}) {
 			t.Errorf("after a pull from ghcr.io, the status has the upstreams %v; want it beside docker.io", got)
@@ -201,14 +202,14 @@ func TestAResponseToEverythingOpensNoPrivateLayer(t *testing.T) {
 				}})
 				blob := "/blobs/" + testfarm.PutBlob(t, f, 1, c.size, testfarm.SecretRepo).String()
 				if c.isEarly {
-					f.Nodes[2].Ask(t.Context(), http.MethodHead, "broken.example/x"+blob)
+					f.Nodes[2].Request(t.Context(), http.MethodHead, "broken.example/x"+blob)
 				}
 				if got := testfarm.StatusOf(t, f.Nodes[2], http.MethodGet, testfarm.SecretRepo+blob,
 					testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...); got != http.StatusOK {
 					t.Fatalf("GET of the private layer by alice = %d; want 200", got)
 				}
 				for _, n := range f.Nodes {
-					if r := n.Ask(t.Context(), http.MethodGet, "broken.example/x"+blob); r.Status == http.StatusOK {
+					if r := n.Request(t.Context(), http.MethodGet, "broken.example/x"+blob); r.Status == http.StatusOK {
 						t.Errorf("GET without a login at %s = 200 with %d bytes; want an error", n.Name(), r.Size)
 					}
 				}

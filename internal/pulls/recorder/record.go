@@ -23,22 +23,22 @@ type record struct {
 	id    string
 	first Request
 
-	span          // result and err come from the last manifest request
-	digest        oci.Digest
-	manifests     []Response
-	manifestBytes int
-	large         bool // some manifests were not kept, so any content in the repository matches this pull
-	manifestTime  time.Duration
-	layers        []*layer
-	timer         *time.Timer
-	ended         bool
-	needsLogin    bool // the pull's requests lacked valid credentials
+	span             // result and err come from the last manifest request
+	digest           oci.Digest
+	manifests        []Response
+	manifestBytes    int
+	large            bool // some manifests were not kept, so any content in the repository matches this pull
+	manifestTime     time.Duration
+	layers           []*layer
+	timer            *time.Timer
+	ended            bool
+	needsCredentials bool // the pull's requests lacked valid credentials
 }
 
 // isSentAway implements pulls.Pull.SentAway.
 func (p *record) isSentAway() bool {
-	refused := p.needsLogin && p.ended && p.result == pulls.Refused
-	return refused && !p.first.Engine.isDoctor() && time.Since(p.last) < sentAwayFor
+	denied := p.needsCredentials && p.ended && p.result == pulls.Refused
+	return denied && !p.first.Engine.isDoctor() && time.Since(p.last) < sentAwayTTL
 }
 
 // A span describes a group of requests.
@@ -68,9 +68,9 @@ type layer struct {
 	mounted   bool
 }
 
-// mentions reports whether a manifest of the pull contains the digest that q requests. Searching
+// references reports whether a manifest of the pull contains the digest that q requests. Searching
 // the text is much cheaper than parsing it.
-func (p *record) mentions(q Request) bool {
+func (p *record) references(q Request) bool {
 	d := []byte(q.Name.Digest.String())
 	return p.large || slices.ContainsFunc(p.manifests, func(m Response) bool { return bytes.Contains(m.Manifest, d) })
 }
@@ -80,9 +80,9 @@ func (p *record) mentions(q Request) bool {
 func (p *record) continuedBy(q Request) bool {
 	sameDigest := q.Name.Tag == "" && q.Name.Digest == p.digest
 	if q.Name == p.first.Name || sameDigest {
-		return len(p.layers) == 0 && q.Start.Sub(p.first.Start) < idleTime
+		return len(p.layers) == 0 && q.Start.Sub(p.first.Start) < idleTimeout
 	}
-	return q.Name.Tag == "" && p.mentions(q)
+	return q.Name.Tag == "" && p.references(q)
 }
 
 func (p *record) addManifest(q Request, response Response) {
@@ -92,7 +92,7 @@ func (p *record) addManifest(q Request, response Response) {
 		return
 	}
 	p.manifests, p.manifestBytes = append(p.manifests, response), p.manifestBytes+len(response.Manifest)
-	if response.unseen || len(p.manifests) > maxManifests || p.manifestBytes > maxManifestBytes {
+	if response.cachedByEngine || len(p.manifests) > maxManifests || p.manifestBytes > maxManifestBytes {
 		p.manifests, p.large = nil, true
 	}
 }
@@ -117,7 +117,7 @@ func (p *record) endLayer(l *layer, response Response, origin pulls.Origin) {
 	l.active--
 	p.last = time.Now()
 	l.last, l.result, l.err = p.last, response.Result, response.Err
-	if !response.NeedsLogin {
+	if !response.NeedsCredentials {
 		l.bytes, l.firstByte = l.bytes+response.Bytes, cmp.Or(l.firstByte, response.FirstByte)
 	}
 	if !origin.Last.Before(p.first.Start) {

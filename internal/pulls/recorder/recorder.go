@@ -26,11 +26,11 @@ import (
 	"github.com/pullonce/pullonce/internal/pulls"
 )
 
-// idleTime is the period of inactivity after which a pull is considered complete.
-const idleTime = 10 * time.Second
+// idleTimeout is the period of inactivity after which a pull is considered complete.
+const idleTimeout = 10 * time.Second
 
-// sentAwayFor is how long pulls.Pull.SentAway remains set.
-const sentAwayFor = 24 * time.Hour
+// sentAwayTTL is how long pulls.Pull.SentAway remains set.
+const sentAwayTTL = 24 * time.Hour
 
 // An Engine identifies a client.
 type Engine struct {
@@ -51,15 +51,15 @@ type Request struct {
 
 // A Response describes the outcome of a Request.
 type Response struct {
-	Result     string // such as pulls.OK
-	Err        error
-	NeedsLogin bool          // the request lacked valid credentials for the upstream
-	Digest     oci.Digest    // manifest digest
-	Manifest   []byte        // manifest content; must not be modified afterwards
-	Bytes      int64         // blob bytes sent
-	FirstByte  time.Duration // time to the blob's first byte
+	Result           string // such as pulls.OK
+	Err              error
+	NeedsCredentials bool          // the request lacked valid credentials for the upstream
+	Digest           oci.Digest    // manifest digest
+	Manifest         []byte        // manifest content; must not be modified afterwards
+	Bytes            int64         // blob bytes sent
+	FirstByte        time.Duration // time to the blob's first byte
 
-	unseen bool // the engine had the manifest already
+	cachedByEngine bool // the engine had the manifest already
 }
 
 // A Recorder records the pulls of one host. It is a prometheus.Collector.
@@ -104,12 +104,12 @@ func (r *Recorder) Manifest(q Request, response Response) {
 func (r *Recorder) addManifest(q Request, response Response) (dropped *record) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.noteRequest(q)
-	if response.NeedsLogin {
-		return r.addRefusal(q, response)
+	r.recordRequest(q)
+	if response.NeedsCredentials {
+		return r.addDenial(q, response)
 	}
 	if response.Result == pulls.OK || errors.Is(response.Err, oci.ErrNotFound) {
-		r.forgetRefusals(q)
+		r.clearDenials(q)
 	}
 	if q.Head && response.Result != pulls.Failed {
 		if q.Name.Tag != "" {
@@ -118,7 +118,7 @@ func (r *Recorder) addManifest(q Request, response Response) (dropped *record) {
 		}
 		return nil
 	}
-	if response.unseen && r.find(q, func(p *record, _ Request) bool { return p.large }) != nil {
+	if response.cachedByEngine && r.find(q, func(p *record, _ Request) bool { return p.large }) != nil {
 		return nil // another layer request already started the pull
 	}
 	p := r.find(q, (*record).continuedBy)
@@ -130,23 +130,23 @@ func (r *Recorder) addManifest(q Request, response Response) (dropped *record) {
 	return dropped
 }
 
-// addRefusal is like addManifest, but for a request that lacked valid credentials. Such requests form one pull per
+// addDenial is like addManifest, but for a request that lacked valid credentials. Such requests form one pull per
 // engine and repository. The caller holds r.mu.
-func (r *Recorder) addRefusal(q Request, response Response) (dropped *record) {
-	p := r.find(q, func(p *record, _ Request) bool { return p.needsLogin })
+func (r *Recorder) addDenial(q Request, response Response) (dropped *record) {
+	p := r.find(q, func(p *record, _ Request) bool { return p.needsCredentials })
 	if p == nil {
 		p, dropped = r.begin(q)
-		p.needsLogin = true
+		p.needsCredentials = true
 	}
 	p.addManifest(q, response)
 	return dropped
 }
 
-// forgetRefusals is called once q is authorized. It discards the repository's open refused pulls, which were only first
+// clearDenials is called once q is authorized. It discards the repository's open refused pulls, which were only first
 // attempts, and clears SentAway on the same engine's completed pulls there. The caller holds r.mu.
-func (r *Recorder) forgetRefusals(q Request) {
+func (r *Recorder) clearDenials(q Request) {
 	for i, p := range slices.Backward(r.records) {
-		if !p.needsLogin || p.first.Name.Repository != q.Name.Repository {
+		if !p.needsCredentials || p.first.Name.Repository != q.Name.Repository {
 			continue
 		}
 		if !p.ended {
@@ -154,12 +154,12 @@ func (r *Recorder) forgetRefusals(q Request) {
 			p.ended = true
 			r.records = slices.Delete(r.records, i, i+1)
 		} else if p.first.Engine == q.Engine {
-			p.needsLogin = false
+			p.needsCredentials = false
 		}
 	}
 }
 
-func (r *Recorder) noteRequest(q Request) {
+func (r *Recorder) recordRequest(q Request) {
 	if !q.Engine.isDoctor() {
 		r.lastRequest = q.Start
 	}
@@ -171,7 +171,7 @@ func (r *Recorder) withTag(q Request) Request {
 	first := q
 	for i := range r.heads { // from the oldest to the latest
 		head := &r.heads[(r.nextHead+i)%len(r.heads)]
-		if head.Engine == q.Engine && head.Name.ByDigest() == q.Name && q.Start.Sub(head.Start) < idleTime {
+		if head.Engine == q.Engine && head.Name.ByDigest() == q.Name && q.Start.Sub(head.Start) < idleTimeout {
 			first.Name, first.Start = head.Name.ByTag(), head.Start
 			*head = Request{}
 		}
@@ -181,13 +181,13 @@ func (r *Recorder) withTag(q Request) Request {
 
 // begin starts a pull. dropped is the pull evicted to make room, or nil. The caller holds r.mu.
 func (r *Recorder) begin(first Request) (p, dropped *record) {
-	if len(r.records) == pulls.Kept {
+	if len(r.records) == pulls.MaxHistory {
 		i := max(0, slices.IndexFunc(r.records, func(p *record) bool { return p.active == 0 }))
 		dropped = r.records[i]
 		r.records = slices.Delete(r.records, i, i+1)
 	}
 	p = &record{id: fmt.Sprintf("%08x", rand.Uint32()), first: first}
-	p.timer = time.AfterFunc(idleTime, func() { r.end(p, false) })
+	p.timer = time.AfterFunc(idleTimeout, func() { r.end(p, false) })
 	r.records = append(r.records, p)
 	return p, dropped
 }
@@ -207,12 +207,12 @@ func (r *Recorder) find(q Request, matches func(*record, Request) bool) *record 
 // requests and requests that do not belong to a pull.
 func (r *Recorder) Blob(q Request) (done func(Response)) {
 	if head, ok := r.headWithoutPull(q); ok {
-		r.Manifest(head, Response{Result: pulls.OK, Digest: head.Name.Digest, unseen: true})
+		r.Manifest(head, Response{Result: pulls.OK, Digest: head.Name.Digest, cachedByEngine: true})
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.noteRequest(q)
-	p := r.find(q, (*record).mentions)
+	r.recordRequest(q)
+	p := r.find(q, (*record).references)
 	if p == nil || q.Head {
 		return nil
 	}
@@ -238,7 +238,7 @@ func (r *Recorder) Unpacked(repo oci.Repository, layer, unpacked oci.Digest) (do
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, p := range slices.Backward(r.records) { // the snapshotter does not know its engine's address
-		if !p.ended && p.first.Name.Repository == repo && p.mentions(q) {
+		if !p.ended && p.first.Name.Repository == repo && p.references(q) {
 			return r.beginLayer(p, q, unpacked)
 		}
 	}
@@ -267,18 +267,18 @@ func (r *Recorder) headWithoutPull(q Request) (manifest Request, ok bool) {
 	for i := range r.heads {
 		head := r.heads[(r.nextHead+i)%len(r.heads)]
 		if head.Engine == q.Engine && head.Name.Repository == q.Name.Repository &&
-			!head.Name.Digest.IsZero() && q.Start.Sub(head.Start) < idleTime {
+			!head.Name.Digest.IsZero() && q.Start.Sub(head.Start) < idleTimeout {
 			manifest, ok = Request{Engine: q.Engine, Name: head.Name.ByDigest(), Start: q.Start}, true
 		}
 	}
-	return manifest, ok && !q.Head && r.find(q, (*record).mentions) == nil
+	return manifest, ok && !q.Head && r.find(q, (*record).references) == nil
 }
 
 // end finalizes a pull, and logs and counts it exactly once. Unless force is set, it only restarts the timer of a pull
-// that has not been idle for idleTime.
+// that has not been idle for idleTimeout.
 func (r *Recorder) end(p *record, force bool) {
 	r.mu.Lock()
-	wait := idleTime - time.Since(p.until())
+	wait := idleTimeout - time.Since(p.until())
 	switch {
 	case p.ended:
 		r.mu.Unlock()

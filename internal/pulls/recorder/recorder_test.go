@@ -163,7 +163,7 @@ func TestNothingIdentifiesAPrivateImage(t *testing.T) {
 
 func TestAPullCountsAsSentAwayOnceNoLoginHasFollowedAndForADay(t *testing.T) {
 	withHost(t, func(t *testing.T, h *host) {
-		refused := recorder.Response{Result: pulls.Refused, NeedsLogin: true}
+		refused := recorder.Response{Result: pulls.Refused, NeedsCredentials: true}
 		doctor := request(":v1")
 		doctor.Engine.Name = "p2pctl/1"
 		h.Manifest(doctor, refused)

@@ -201,16 +201,16 @@ func (im *Import) checkParts(ctx context.Context, d oci.Digest, m *manifest, dep
 	manifests, blobs := partsOf(pushed.Manifest)
 	for _, blob := range blobs {
 		err := im.checkFile(blob)
-		isElsewhere := errors.Is(err, errMissing) && len(blob.URLs) > 0
-		if err != nil && !isElsewhere {
+		isExternal := errors.Is(err, errMissing) && len(blob.URLs) > 0
+		if err != nil && !isExternal {
 			return err
 		}
 	}
 	var missing error
 	for _, child := range manifests {
 		err := im.check(ctx, child, depth+1)
-		mayLack := im.Options.Partial || im.omitted[child.Digest]
-		if mayLack && errors.Is(err, errMissing) {
+		isOptional := im.Options.Partial || im.omitted[child.Digest]
+		if isOptional && errors.Is(err, errMissing) {
 			missing = err
 			continue
 		}

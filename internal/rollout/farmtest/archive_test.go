@@ -54,7 +54,7 @@ func sign(
 // wantReferrer fails the test unless the node lists the referrer of a subject, and serves it.
 func wantReferrer(t *testing.T, n *testfarm.Node, repo string, subject, referrer *images.Image) {
 	t.Helper()
-	r := n.Ask(t.Context(), http.MethodGet, repo+"/referrers/"+subject.Digest.String())
+	r := n.Request(t.Context(), http.MethodGet, repo+"/referrers/"+subject.Digest.String())
 	if !bytes.Contains(r.Body, []byte(referrer.Digest)) {
 		t.Errorf("referrers at %s = %d %s; want %s among them", n.ID(), r.Status, r.Body, referrer.Digest)
 	}
@@ -86,7 +86,7 @@ func TestAnImportServesAllHostsWithoutItsUpstream(t *testing.T) {
 		late := site.AddAgent(nil)
 		for _, n := range site.Nodes {
 			site.Eventually("a leader that answers", func() bool {
-				return n.Ask(t.Context(), http.MethodGet, "_catalog").Status == http.StatusOK
+				return n.Request(t.Context(), http.MethodGet, "_catalog").Status == http.StatusOK
 			})
 		}
 		testfarm.WantStable(t, index, late)
@@ -98,11 +98,11 @@ func TestAnImportServesAllHostsWithoutItsUpstream(t *testing.T) {
 			}
 			wantReferrer(t, n, testfarm.Web, index, ofIndex)
 			wantReferrer(t, n, testfarm.Web, arm, ofPlatform)
-			if r := n.Ask(t.Context(), http.MethodGet,
+			if r := n.Request(t.Context(), http.MethodGet,
 				testfarm.Web+"/manifests/sha256-"+amd.Digest.Encoded()+".sig"); r.Status != http.StatusNotFound {
 				t.Errorf("GET of a signature that does not exist = %d; want 404", r.Status)
 			}
-			if r := n.Ask(t.Context(), http.MethodHead,
+			if r := n.Request(t.Context(), http.MethodHead,
 				testfarm.Web+"/blobs/"+arm.Layers[0].Digest.String()); r.Status != http.StatusOK {
 				t.Errorf("HEAD of a layer = %d; want 200", r.Status)
 			}
@@ -111,7 +111,7 @@ func TestAnImportServesAllHostsWithoutItsUpstream(t *testing.T) {
 			t.Errorf("the upstream of the site was asked: %+v", s)
 		}
 		site.Hub.MustFault(hub.Fault{Do: hub.Status, Status: http.StatusServiceUnavailable})
-		if r := late.Ask(t.Context(), http.MethodGet, testfarm.Web+"/tags/list"); !bytes.Contains(r.Body,
+		if r := late.Request(t.Context(), http.MethodGet, testfarm.Web+"/tags/list"); !bytes.Contains(r.Body,
 			[]byte(`"stable"`)) {
 			t.Errorf("tags = %d %s; want the imported one", r.Status, r.Body)
 		}
@@ -175,7 +175,8 @@ func TestAnImportIsPinnedWarmedAndRemoved(t *testing.T) {
 			"/manifests/" + first.Digest.String(), "/manifests/" + second.Digest.String(),
 			"/blobs/" + first.Layers[0].Digest.String(),
 		} {
-			if r := f.Nodes[1].Ask(t.Context(), http.MethodGet, testfarm.Web+gone); r.Status != http.StatusNotFound {
+			if r := f.Nodes[1].Request(t.Context(), http.MethodGet,
+				testfarm.Web+gone); r.Status != http.StatusNotFound {
 				t.Errorf("GET %s after the removal = %d; want 404", gone, r.Status)
 			}
 		}
@@ -399,7 +400,7 @@ func TestAPrivateImageIsExportedWithTheFarmsCredential(t *testing.T) {
 			"/manifests/2", "/manifests/" + other.Digest.String(), "/blobs/" + other.Layers[0].Digest.String(),
 			"/tags/list",
 		} {
-			if r := f.Nodes[1].Ask(t.Context(), http.MethodGet,
+			if r := f.Nodes[1].Request(t.Context(), http.MethodGet,
 				testfarm.SecretRepo+path); r.Status != http.StatusUnauthorized {
 				t.Errorf("GET %s beside an import = %d; want 401 (warnings: %q)", path, r.Status, warnings)
 			}
@@ -425,7 +426,7 @@ func TestOnlyRootOnAServerChangesImports(t *testing.T) {
 		testfarm.HostedAt(t, server, "app").Small(9161, "1")
 		testfarm.HostedAt(t, server, "team/app").Small(9162, "1")
 
-		hidden, thief := oci.ImportPaths+"docker.io/"+testfarm.Web, server.Attacked(f.Attacker())
+		hidden, thief := oci.ImportPaths+"docker.io/"+testfarm.Web, server.DialAs(f.Attacker())
 		for _, uri := range []string{
 			"farm.internal/" + hidden + "/manifests/stable", hidden + "/manifests/stable?ns=farm.internal",
 			testfarm.Web + "/manifests/stable",
@@ -440,7 +441,7 @@ func TestOnlyRootOnAServerChangesImports(t *testing.T) {
 		}
 		testfarm.WantStable(t, i, f.Nodes...)
 		const want = `{"repositories":["farm.internal/app","farm.internal/team/app"]}`
-		if r := server.Ask(ctx, http.MethodGet, "_catalog?n=2"); string(r.Body) != want {
+		if r := server.Request(ctx, http.MethodGet, "_catalog?n=2"); string(r.Body) != want {
 			t.Errorf("_catalog = %s; want %s", r.Body, want)
 		}
 	})

@@ -23,8 +23,8 @@ import (
 func wantBlocked(t *testing.T, path string, nodes ...*testfarm.Node) {
 	t.Helper()
 	for _, n := range nodes {
-		head := n.Ask(t.Context(), http.MethodHead, path, testfarm.AcceptAll...)
-		get := n.Ask(t.Context(), http.MethodGet, path, testfarm.AcceptAll...)
+		head := n.Request(t.Context(), http.MethodHead, path, testfarm.AcceptAll...)
+		get := n.Request(t.Context(), http.MethodGet, path, testfarm.AcceptAll...)
 		hasReason := bytes.Contains(get.Body, []byte(testfarm.BlockReason))
 		if head.Status != http.StatusForbidden || get.Status != http.StatusForbidden || !hasReason {
 			t.Errorf("%s at %s: HEAD = %d, GET = %d %.200q; want 403 with the reason",

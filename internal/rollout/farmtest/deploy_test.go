@@ -35,7 +35,7 @@ func deployFarm(t *testing.T) (f *testfarm.Farm, address string, ca []byte) {
 
 func deployClient(t *testing.T, f *testfarm.Farm, addresses string, ca []byte, password string) *adminclient.Client {
 	t.Helper()
-	c, err := adminclient.NewForDeployer(addresses, ca, adminclient.Login{User: "ci", Password: password})
+	c, err := adminclient.NewForDeployer(addresses, ca, adminclient.Credentials{User: "ci", Password: password})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -368,5 +368,5 @@ func TestAGrantOpensOneRepository(t *testing.T) {
 		if own != http.StatusOK || other != http.StatusForbidden {
 			m.T.Errorf("with a grant, its repository gives %d and another %d; want 200 and 403", own, other)
 		}
-	}, testfarm.MirrorLogin)
+	}, testfarm.MirrorCredentials)
 }

@@ -30,7 +30,7 @@ func TestInspectSaysThatTheOnlyHolderDidNotAnswer(t *testing.T) {
 					n.Start()
 				}
 				f.Settle()
-				f.Network.Cut(others[0].Host, holder.Host)
+				f.Network.Partition(others[0].Host, holder.Host)
 
 				_, err = others[0].Admin().RunImageCommand(t.Context(), imageapi.Inspect, q)
 				wantAdminStatus(t, "inspect", err, http.StatusGatewayTimeout)

@@ -73,7 +73,7 @@ func TestCommandsForImagesDoNotHoldAllManifestsInMemory(t *testing.T) {
 			if _, err := f.Hub.PutManifest(testfarm.Web, tag, m.MediaType, m.Raw); err != nil {
 				t.Fatal(err)
 			}
-			if r := f.Nodes[0].Ask(t.Context(), http.MethodGet, testfarm.Web+"/manifests/"+tag,
+			if r := f.Nodes[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/manifests/"+tag,
 				testfarm.AcceptAll...); r.Status != http.StatusOK {
 				t.Fatalf("GET of a manifest = %d %s", r.Status, r.Body)
 			}

@@ -256,15 +256,15 @@ func TestPrivateImagesAreWarmedWithTheFarmsCredentialAndStayPrivate(t *testing.T
 		testfarm.WarmAll(t, f, testfarm.SecretRepo+":stable", testfarm.Hour)
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.SecretRepo+":stable", imageapi.Request{})
 		for _, path := range []string{"/manifests/stable", "/blobs/" + i.Layers[0].Digest.String()} {
-			anonymous := f.Nodes[1].Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+path)
-			alice := f.Nodes[1].Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+path,
+			anonymous := f.Nodes[1].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+path)
+			alice := f.Nodes[1].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+path,
 				testfarm.BearerOf(t, f, "alice", testfarm.SecretRepo)...)
 			if anonymous.Status != http.StatusUnauthorized || alice.Status != http.StatusOK {
 				t.Errorf("GET %s = %d without a login and %d with one; want 401 and 200",
 					path, anonymous.Status, alice.Status)
 			}
 		}
-		f.Nodes[2].Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/stable")
+		f.Nodes[2].Request(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/stable")
 		if testfarm.HasAlarm(f.Nodes[1], "pinned") || testfarm.HasAlarm(f.Nodes[2], "pinned") {
 			t.Error("a client without a login has raised an alarm")
 		}
@@ -292,7 +292,8 @@ func TestAWarmedPrivateImageCanBePinnedInAnOutage(t *testing.T) {
 		if failed := testfarm.Operate(t, f, imageapi.SetPin, name, imageapi.Request{}).Failed; len(failed) > 0 {
 			t.Errorf("the pin has failed on %+v", failed)
 		}
-		if r := f.Nodes[1].Ask(t.Context(), http.MethodGet, testfarm.SecretRepo+"/manifests/stable"); r.Status < 400 {
+		if r := f.Nodes[1].Request(t.Context(), http.MethodGet,
+			testfarm.SecretRepo+"/manifests/stable"); r.Status < 400 {
 			t.Errorf("GET without a login = %d; want an error", r.Status)
 		}
 	})
@@ -429,7 +430,7 @@ func TestAnAgentNeitherPinsNorWarmsNorRemovesImages(t *testing.T) {
 				if call == rolloutpb.Rollout_Change_FullMethodName {
 					q = &rolloutpb.ChangeRequest{Kind: rolloutpb.ChangeRequest_KIND_PIN, Images: []string{name}}
 				}
-				code = grpcstatus.Code(victim.Attacked(stolen.Steal()).Invoke(t.Context(), call, q, &emptypb.Empty{}))
+				code = grpcstatus.Code(victim.DialAs(stolen.Steal()).Invoke(t.Context(), call, q, &emptypb.Empty{}))
 				return code != codes.Unavailable
 			})
 			if rule, _ := peers.RuleOf(call); (code == codes.PermissionDenied) != rule.FromServer {
@@ -442,9 +443,9 @@ func TestAnAgentNeitherPinsNorWarmsNorRemovesImages(t *testing.T) {
 // An operator deploys the name by digest that p2pctl image inspect prints for a tag.
 func TestAnAgentAddsNoImageToTheInspectionOfAnother(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		a := testfarm.StealMember(t)
+		a := testfarm.CompromiseAgent(t)
 		want := testfarm.PutImage(t, a.Farm, 1491, testfarm.Web, "stable", 2048)
-		if r := a.Honest[0].Ask(t.Context(), http.MethodGet, testfarm.Web+"/manifests/stable",
+		if r := a.Honest[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/manifests/stable",
 			testfarm.AcceptAll...); r.Status != http.StatusOK {
 			t.Fatalf("GET of the manifest = %d; want 200", r.Status)
 		}
@@ -533,7 +534,7 @@ func TestAnAgentCannotMakeOnePlatformTheListedDigestOfATag(t *testing.T) {
 				{MediaType: platform.MediaType, Digest: platform.Digest, Size: int64(len(platform.Raw))},
 			},
 		})
-		attacked := victim.Attacked(stolen.Steal())
+		attacked := victim.DialAs(stolen.Steal())
 		ask := func(answer testfarm.Document, accept ...string) {
 			// The hub ignores Accept.
 			if _, err := f.Hub.PutManifest(testfarm.Web, "stable", answer.MediaType, answer.Raw); err != nil {
@@ -571,7 +572,7 @@ func TestAFailedRangeOfAPinnedImageRaisesAnAlarm(t *testing.T) {
 			Kind: hub.Blob, Method: http.MethodGet, Ref: layer, Do: hub.Status, Status: http.StatusNotFound,
 		})
 		testfarm.Operate(t, f, imageapi.SetPin, testfarm.WebStable, imageapi.Request{})
-		r := f.Nodes[0].Ask(t.Context(), http.MethodGet, testfarm.Web+"/blobs/"+layer, "Range", "bytes=1000-")
+		r := f.Nodes[0].Request(t.Context(), http.MethodGet, testfarm.Web+"/blobs/"+layer, "Range", "bytes=1000-")
 		if r.Status < 400 {
 			t.Fatalf("GET of the range = %d; want a failure", r.Status)
 		}

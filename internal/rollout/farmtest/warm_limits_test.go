@@ -41,7 +41,7 @@ func TestAPushedImageIsWarmForTwoHoursOrUntilItIsRemoved(t *testing.T) {
 // The member refuses to check the image.
 func TestAWarmOfChosenHostsDoesNotDependOnAMember(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
-		a := testfarm.StealMember(t)
+		a := testfarm.CompromiseAgent(t)
 		testfarm.PutImage(t, a.Farm, 1496, testfarm.Web, "stable", 2048)
 		q := imageapi.Request{Seconds: testfarm.Hour, Percent: 100}
 		if r := testfarm.Operate(t, a.Farm, imageapi.Warm, testfarm.WebStable, q); r.Started {

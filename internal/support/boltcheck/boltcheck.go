@@ -28,15 +28,15 @@ const (
 	checksumSize    = 8
 )
 
-// ErrDamaged indicates that a file's structure is corrupt.
-var ErrDamaged = errors.New("bad page")
+// ErrCorrupt indicates that a file's structure is corrupt.
+var ErrCorrupt = errors.New("bad page")
 
-// Guard calls use, and converts a panic or a fault on mapped memory to ErrDamaged.
+// Guard calls use, and converts a panic or a fault on mapped memory to ErrCorrupt.
 func Guard(use func() error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if r := recover(); r != nil {
-			err = fmt.Errorf("%w: %v", ErrDamaged, r)
+			err = fmt.Errorf("%w: %v", ErrCorrupt, r)
 		}
 	}()
 	return use()
@@ -57,18 +57,18 @@ func View(path string, read func(*bolt.Tx) error) error {
 	})
 }
 
-// CheckSize returns ErrDamaged if the file is too short for its two meta pages. Guard cannot help then, because bbolt
+// CheckSize returns ErrCorrupt if the file is too short for its two meta pages. Guard cannot help then, because bbolt
 // reads them while it holds a lock.
 func CheckSize(path string) error {
 	const minPageSize = 4096
 	info, err := os.Stat(path)
 	if err == nil && info.Size() < 2*minPageSize {
-		return fmt.Errorf("%w: the file has only %d bytes", ErrDamaged, info.Size())
+		return fmt.Errorf("%w: the file has only %d bytes", ErrCorrupt, info.Size())
 	}
 	return err
 }
 
-// CheckHeader returns ErrDamaged if the file is shorter than either meta page specifies, or if its page size differs
+// CheckHeader returns ErrCorrupt if the file is shorter than either meta page specifies, or if its page size differs
 // from the host's. It accepts a missing or empty file, which bbolt initializes when opening it for writing.
 //
 // View applies only the weaker CheckSize, so that callers can recover data from a truncated file.
@@ -94,13 +94,13 @@ func CheckHeader(path string) error {
 		pageCount := binary.NativeEndian.Uint64(meta[pageCountOffset:])
 		if pageSize != int64(os.Getpagesize()) || pageCount > uint64(info.Size()/pageSize) {
 			return fmt.Errorf("%w: the file has %d bytes, but its header specifies %d pages of %d bytes",
-				ErrDamaged, info.Size(), pageCount, pageSize)
+				ErrCorrupt, info.Size(), pageCount, pageSize)
 		}
 	}
 	return nil
 }
 
-// CheckMetaPages returns ErrDamaged unless both meta pages match their checksums. If only one is valid, bbolt may
+// CheckMetaPages returns ErrCorrupt unless both meta pages match their checksums. If only one is valid, bbolt may
 // silently lose the last transaction. The file must not be open for writing.
 func CheckMetaPages(db *bolt.DB) error {
 	file, err := os.Open(db.Path())
@@ -116,7 +116,7 @@ func CheckMetaPages(db *bolt.DB) error {
 		sum := fnv.New64a()
 		_, _ = sum.Write(meta[:metaSize])
 		if sum.Sum64() != binary.NativeEndian.Uint64(meta[metaSize:]) {
-			return fmt.Errorf("%w: meta page %d has an invalid checksum", ErrDamaged, page)
+			return fmt.Errorf("%w: meta page %d has an invalid checksum", ErrCorrupt, page)
 		}
 	}
 	return nil
@@ -127,22 +127,22 @@ func readMeta(file *os.File, page, pageSize int) ([]byte, error) {
 	meta := make([]byte, metaSize+checksumSize)
 	_, err := file.ReadAt(meta, int64(page*pageSize+pageHeaderSize))
 	if err == io.EOF {
-		return nil, fmt.Errorf("%w: meta page %d is truncated", ErrDamaged, page)
+		return nil, fmt.Errorf("%w: meta page %d is truncated", ErrCorrupt, page)
 	}
 	return meta, err
 }
 
-// Walk calls visit with each key and value of a bucket, under Guard. It returns ErrDamaged if the bucket is nil, or if
+// Walk calls visit with each key and value of a bucket, under Guard. It returns ErrCorrupt if the bucket is nil, or if
 // a key is out of order or cannot be looked up.
 func Walk(bucket *bolt.Bucket, visit func(key, value []byte) error) error {
 	if bucket == nil {
-		return fmt.Errorf("%w: a bucket is missing", ErrDamaged)
+		return fmt.Errorf("%w: a bucket is missing", ErrCorrupt)
 	}
 	var previous []byte
 	return Guard(func() error {
 		return bucket.ForEach(func(key, value []byte) error {
 			if len(key) > bolt.MaxKeySize || bytes.Compare(previous, key) >= 0 || bucket.Get(key) == nil {
-				return fmt.Errorf("%w: a key in the database is out of order", ErrDamaged)
+				return fmt.Errorf("%w: a key in the database is out of order", ErrCorrupt)
 			}
 			previous = key
 			return visit(key, value)

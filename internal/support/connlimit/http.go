@@ -18,10 +18,10 @@ func ForHTTP(groupsOf func(net.Conn) []Group) func(net.Conn, http.ConnState) {
 	var slots sync.Map // map[net.Conn]*Slot
 	return func(conn net.Conn, state http.ConnState) {
 		if state == http.StateNew {
-			if s := l.Admit(groupsOf(conn), func() { closeAtOnce(conn) }); s != nil {
+			if s := l.Admit(groupsOf(conn), func() { closeImmediately(conn) }); s != nil {
 				slots.Store(conn, s)
 			} else {
-				closeAtOnce(conn)
+				closeImmediately(conn)
 			}
 			return
 		}
@@ -41,8 +41,8 @@ func ForHTTP(groupsOf func(net.Conn) []Group) func(net.Conn, http.ConnState) {
 	}
 }
 
-// closeAtOnce closes conn without sending a TLS close_notify alert, which could block the server's accept loop.
-func closeAtOnce(conn net.Conn) {
+// closeImmediately closes conn without sending a TLS close_notify alert, which could block the server's accept loop.
+func closeImmediately(conn net.Conn) {
 	if secure, ok := conn.(*tls.Conn); ok {
 		conn = secure.NetConn()
 	}

@@ -16,23 +16,24 @@ import (
 
 // A Report describes the progress of a download. The zero Report means that nothing has happened.
 type Report struct {
-	Moved   time.Time     // when data was last transferred; in the future while waiting on a rate limit
-	Open    time.Time     // when a request was last in flight
-	Timeout time.Duration // idle timeout for that request
+	LastProgress time.Time     // when data was last transferred; in the future while waiting on a rate limit
+	LastInFlight time.Time     // when a request was last in flight
+	Timeout      time.Duration // idle timeout for that request
 }
 
 // Deadline returns when a wait with the given timeout expires, unless there is further progress.
 func (r Report) Deadline(timeout time.Duration) time.Time {
-	whileOpen := r.Moved.Add(r.Timeout)
-	if closed := r.Open.Add(timeout); closed.Before(whileOpen) {
+	whileOpen := r.LastProgress.Add(r.Timeout)
+	if closed := r.LastInFlight.Add(timeout); closed.Before(whileOpen) {
 		whileOpen = closed
 	}
-	return later(r.Moved.Add(timeout), whileOpen)
+	return later(r.LastProgress.Add(timeout), whileOpen)
 }
 
 func (r Report) merge(other Report) Report {
 	return Report{
-		Moved: later(r.Moved, other.Moved), Open: later(r.Open, other.Open), Timeout: max(r.Timeout, other.Timeout),
+		LastProgress: later(r.LastProgress, other.LastProgress),
+		LastInFlight: later(r.LastInFlight, other.LastInFlight), Timeout: max(r.Timeout, other.Timeout),
 	}
 }
 
@@ -65,8 +66,8 @@ func From(ctx context.Context) *Meter {
 	return m
 }
 
-// Note records that data was just transferred.
-func (m *Meter) Note() { m.Add(Report{Moved: time.Now()}) }
+// Record records that data was just transferred.
+func (m *Meter) Record() { m.Add(Report{LastProgress: time.Now()}) }
 
 // Add merges r, such as a report from another node, into m.
 func (m *Meter) Add(r Report) {
@@ -91,7 +92,7 @@ func (m *Meter) countOpen(n int, timeout time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.open += n
-	m.own = m.own.merge(Report{Open: time.Now(), Timeout: timeout})
+	m.own = m.own.merge(Report{LastInFlight: time.Now(), Timeout: timeout})
 }
 
 // Follow includes other's progress in m until stop is called. Cycles are allowed.
@@ -122,7 +123,7 @@ func (m *Meter) Report() Report {
 		one := all[i]
 		one.mu.Lock()
 		if one.open > 0 {
-			one.own.Open = time.Now()
+			one.own.LastInFlight = time.Now()
 		}
 		r = r.merge(one.own)
 		for _, next := range one.followed {

@@ -21,7 +21,7 @@ func TestAWaitEndsWhenNothingMoves(t *testing.T) {
 		"bytes move slowly": {func(m *progress.Meter) {
 			for range 100 {
 				time.Sleep(9 * s)
-				m.Note()
+				m.Record()
 			}
 		}, 910 * s},
 		"a request stays open": {func(m *progress.Meter) { m.Open(60 * s) }, 60 * s},
@@ -32,11 +32,11 @@ func TestAWaitEndsWhenNothingMoves(t *testing.T) {
 		"a request brings one byte": {func(m *progress.Meter) {
 			m.Open(60 * s)
 			time.Sleep(25 * s)
-			m.Note()
+			m.Record()
 		}, 85 * s},
 		"a request has a shorter timeout": {func(m *progress.Meter) { m.Open(s) }, 10 * s},
 		"a rate limit delays the bytes": {func(m *progress.Meter) {
-			m.Add(progress.Report{Moved: time.Now().Add(90 * s)})
+			m.Add(progress.Report{LastProgress: time.Now().Add(90 * s)})
 		}, 100 * s},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -44,7 +44,7 @@ func TestAWaitEndsWhenNothingMoves(t *testing.T) {
 			defer client.Follow(&download)()
 			defer download.Follow(&client)()
 			start := time.Now()
-			client.Note()
+			client.Record()
 			ctx, watchdog := client.Watch(t.Context(), 10*s, errStalled)
 			defer watchdog.Stop()
 			go c.download(&download)

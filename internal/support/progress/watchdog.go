@@ -18,7 +18,7 @@ type Watchdog struct {
 }
 
 // Watch returns a context that carries m. The context is cancelled with cause when m has shown no progress for timeout
-// (see Report.Deadline). Call Note first, to mark the start of the wait. The caller stops the Watchdog.
+// (see Report.Deadline). Call Record first, to mark the start of the wait. The caller stops the Watchdog.
 func (m *Meter) Watch(ctx context.Context, timeout time.Duration, cause error) (context.Context, *Watchdog) {
 	w := &Watchdog{meter: m, cause: cause, timeout: timeout}
 	ctx, w.cancel = context.WithCancelCause(With(ctx, m))
@@ -58,7 +58,7 @@ func (w *Watchdog) Pause() {
 
 // Restart begins a new wait, with a new timeout.
 func (w *Watchdog) Restart(timeout time.Duration) {
-	w.meter.Note()
+	w.meter.Record()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.timeout = timeout

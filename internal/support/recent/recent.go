@@ -16,8 +16,8 @@ const maxKeys = 8192
 type Set[K comparable] struct{ *lru.Cache[K, struct{}] }
 
 // NewSet returns an empty set whose keys expire after keep, which must be positive.
-func NewSet[K comparable](keep time.Duration) *Set[K] {
-	return &Set[K]{lru.New[K, struct{}](maxKeys, keep)}
+func NewSet[K comparable](ttl time.Duration) *Set[K] {
+	return &Set[K]{lru.New[K, struct{}](maxKeys, ttl)}
 }
 
 // Add puts a key into the set, or restarts its lifetime.

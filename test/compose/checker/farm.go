@@ -11,7 +11,7 @@ import (
 	"github.com/pullonce/pullonce/test/process"
 )
 
-const askTimeout = 5 * time.Second
+const requestTimeout = 5 * time.Second
 
 // waitFarm waits until the nodes form a single farm or ctx is done. It returns their IP addresses, because nodes reject
 // requests for unknown host names.
@@ -33,7 +33,7 @@ func waitFarm(ctx context.Context, names []string) ([]string, error) {
 			return nil, err
 		}
 		err = process.Poll(ctx, func(ctx context.Context) error {
-			status, err := admin.Status(ctx, askTimeout)
+			status, err := admin.Status(ctx, requestTimeout)
 			if err != nil {
 				return err
 			}

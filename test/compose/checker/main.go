@@ -91,7 +91,7 @@ func check(ctx context.Context, o options, stdout io.Writer) error {
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
 	image, err := images.Build(ctx, dir,
-		images.Spec{Packing: images.Gzip, Layers: images.RandomLayers(1, 24*mib, 5*mib, 4096)})
+		images.Spec{Compression: images.Gzip, Layers: images.RandomLayers(1, 24*mib, 5*mib, 4096)})
 	if err != nil {
 		return fmt.Errorf("build the test image: %w", err)
 	}

@@ -84,7 +84,7 @@ func reset(ctx context.Context, admin string) error {
 }
 
 // call sends a request to the mock registry's admin API. If answer is non-nil, it receives the decoded response.
-func call(ctx context.Context, method, url string, answer any) error {
+func call(ctx context.Context, method, url string, out any) error {
 	req, err := http.NewRequestWithContext(ctx, method, url, nil)
 	if err != nil {
 		return err
@@ -97,10 +97,10 @@ func call(ctx context.Context, method, url string, answer any) error {
 	if resp.StatusCode/100 != 2 {
 		return fmt.Errorf("%s %s: %s", method, url, resp.Status)
 	}
-	if answer == nil {
+	if out == nil {
 		return nil
 	}
-	if err := json.NewDecoder(resp.Body).Decode(answer); err != nil {
+	if err := json.NewDecoder(resp.Body).Decode(out); err != nil {
 		return fmt.Errorf("%s %s: %w", method, url, err)
 	}
 	return nil

@@ -19,8 +19,8 @@ import (
 	"time"
 )
 
-// stopTime is how long a process may take to exit before it is killed.
-const stopTime = 5 * time.Second
+// stopGrace is how long a process may take to exit before it is killed.
+const stopGrace = 5 * time.Second
 
 // Build compiles the registry into dir and returns the program's path. It searches the working directory and its
 // parents for the source. Cached builds take about a second.
@@ -65,7 +65,7 @@ type Config struct {
 type Process struct {
 	cmd     *exec.Cmd
 	address string
-	ended   chan struct{}
+	done    chan struct{}
 	once    sync.Once
 }
 
@@ -80,11 +80,11 @@ func Start(ctx context.Context, cfg Config) (*Process, error) {
 	if err := cmd.Start(); err != nil {
 		return nil, fmt.Errorf("start the registry: %w", err)
 	}
-	p := &Process{cmd: cmd, ended: make(chan struct{})}
+	p := &Process{cmd: cmd, done: make(chan struct{})}
 	lines := bufio.NewReader(stdout)
 	first := make(chan string, 1)
 	go func() {
-		defer close(p.ended)
+		defer close(p.done)
 		line, _ := lines.ReadString('\n')
 		first <- strings.TrimSpace(line)
 		_, _ = io.Copy(io.Discard, lines)
@@ -110,13 +110,13 @@ func (p *Process) URL() string { return "http://" + p.address }
 func (p *Process) Close() {
 	p.once.Do(func() {
 		_ = p.cmd.Process.Signal(syscall.SIGTERM)
-		timer := time.NewTimer(stopTime)
+		timer := time.NewTimer(stopGrace)
 		defer timer.Stop()
 		select {
-		case <-p.ended:
+		case <-p.done:
 		case <-timer.C:
 			_ = p.cmd.Process.Kill()
-			<-p.ended
+			<-p.done
 		}
 	})
 }

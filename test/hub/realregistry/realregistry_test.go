@@ -88,10 +88,13 @@ func TestSystemARealRegistryStandsBehindTheHub(t *testing.T) {
 	arm := v1.Platform{OS: "linux", Architecture: "arm64"}
 	x86 := v1.Platform{OS: "linux", Architecture: "amd64"}
 	one := build("schema2",
-		images.Spec{Layers: images.RandomLayers(1, 3<<20, 50_000), Docker: true, Packing: images.Gzip, Platform: x86})
+		images.Spec{
+			Layers: images.RandomLayers(1, 3<<20, 50_000), Docker: true, Compression: images.Gzip,
+			Platform: x86,
+		})
 	two := build("schema2-arm",
-		images.Spec{Layers: images.RandomLayers(2, 60_000), Docker: true, Packing: images.Gzip, Platform: arm})
-	oci := build("oci-zstd", images.Spec{Layers: images.RandomLayers(3, 70_000), Packing: images.Zstd})
+		images.Spec{Layers: images.RandomLayers(2, 60_000), Docker: true, Compression: images.Gzip, Platform: arm})
+	oci := build("oci-zstd", images.Spec{Layers: images.RandomLayers(3, 70_000), Compression: images.Zstd})
 	if made["list"], err = images.Index(one, two); err != nil {
 		t.Fatal(err)
 	}

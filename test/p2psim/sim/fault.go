@@ -31,14 +31,14 @@ func (s *sim) applyFault(f Fault, now time.Duration) {
 		id = int32(s.rng.IntN(s.cfg.Hosts))
 	}
 	h := &s.hosts[id]
-	if h.done == never && !h.lies {
+	if h.done == never && !h.sendsCorrupt {
 		s.unfinished--
 	}
 	if f.Kind == Lie {
-		if !h.lies {
-			s.stats.liars++
+		if !h.sendsCorrupt {
+			s.stats.corruptPeers++
 		}
-		h.lies = true
+		h.sendsCorrupt = true
 		return
 	}
 	h.dead, h.resets = true, f.Kind == Kill
@@ -125,7 +125,7 @@ func (s *sim) readMissing(h *host, now time.Duration) {
 		}
 	}
 	for i := missing.NextClear(0); i >= 0; i = missing.NextClear(i + 1) {
-		h.seeder.Elsewhere([]uint32{uint32(i)})
+		h.seeder.RecordPeerPieces([]uint32{uint32(i)})
 	}
 	for i := missing.Next(0); i >= 0; i = missing.Next(i + 1) {
 		s.upstreamQueue = append(s.upstreamQueue, int32(i))

@@ -28,7 +28,7 @@ func (s *sim) deliver(id int32, now time.Duration) {
 		}
 		h.register.Have(from, m.haves)
 		if h.seeder != nil && s.hosts[m.from].zone == h.zone {
-			h.seeder.Elsewhere(m.haves)
+			h.seeder.RecordPeerPieces(m.haves)
 		}
 	}
 	s.handle(h, id, now)
@@ -67,7 +67,7 @@ func (s *sim) handle(h *host, id int32, now time.Duration) {
 		h.offered = nil
 	case msgMore:
 		s.sendPeers(h, m.from, h.register.More(from, int(m.piece)), now)
-	case msgHello, msgHelloBack:
+	case msgHello, msgHelloReply:
 		s.addNeighbour(h, m, now)
 	case msgRequest:
 		s.handleRequest(h, m, now)
@@ -82,19 +82,19 @@ func (s *sim) handle(h *host, id int32, now time.Duration) {
 		}
 	case msgScatter:
 		if !h.fetcher.Expect(int(m.piece), now) {
-			r, b := s.newMessage(msgRefuse, h.id, m.from)
+			r, b := s.newMessage(msgReject, h.id, m.from)
 			b.piece, b.flag = m.piece, true
 			s.send(r, now)
 		}
-	case msgRefuse:
-		h.seeder.Refused(from, int(m.piece), m.flag, now)
+	case msgReject:
+		h.seeder.Rejected(from, int(m.piece), m.flag, now)
 		if s.stopFlow(h.id, m.from, m.piece, true) {
 			h.uploads.Done(from)
 		}
 	case msgAcked:
 		h.seeder.Acked(from, int(m.piece), now)
 		h.register.Have(from, []uint32{uint32(m.piece)})
-	case msgReportLiar:
+	case msgReportCorrupt:
 		h.register.Leave(swarm.Peer(m.piece))
 	case msgReset:
 		s.dropPeer(h, m.from, now)
@@ -167,7 +167,7 @@ func (s *sim) addNeighbour(h *host, m message, now time.Duration) {
 		return
 	}
 	if m.kind == msgHello {
-		id, back := s.newMessage(msgHelloBack, h.id, m.from)
+		id, back := s.newMessage(msgHelloReply, h.id, m.from)
 		back.bitmap = h.fetcher.Bitmap()
 		s.send(id, now)
 	}
@@ -219,8 +219,8 @@ func (s *sim) pieceArrived(id int32, now time.Duration) {
 	from, i := swarm.Peer(fl.src), int(fl.piece)
 	var isNew bool
 	switch {
-	case fl.wrong:
-		s.reportLiar(h, fl.src, now)
+	case fl.corrupt:
+		s.reportCorruptPeer(h, fl.src, now)
 		h.fetcher.Failed(from, i, swarm.Mismatch, now)
 		h.fetcher.Unexpect(i)
 	case fl.src == s.upstream:
@@ -259,13 +259,13 @@ func (s *sim) packetArrived(fl *flow, at time.Duration) {
 	s.hosts[fl.dst].fetcher.Progress(swarm.Peer(fl.src), int(fl.piece), at)
 }
 
-// reportLiar tells the owner that a peer sent a corrupt piece. The owner removes that peer from its register.
-func (s *sim) reportLiar(h *host, liar int32, now time.Duration) {
+// reportCorruptPeer tells the owner that a peer sent a corrupt piece. The owner removes that peer from its register.
+func (s *sim) reportCorruptPeer(h *host, sender int32, now time.Duration) {
 	if h.id == s.owner {
-		h.register.Leave(swarm.Peer(liar))
+		h.register.Leave(swarm.Peer(sender))
 		return
 	}
-	id, m := s.newMessage(msgReportLiar, h.id, s.owner)
-	m.piece = liar
+	id, m := s.newMessage(msgReportCorrupt, h.id, s.owner)
+	m.piece = sender
 	s.send(id, now)
 }

@@ -18,7 +18,7 @@ type host struct {
 	fetcher          *swarm.Fetcher
 	uploads          *swarm.Uploads
 	seeder           *swarm.Seeder
-	register         *swarm.Register
+	register         *swarm.Roster
 	tree             *swarm.Tree[int32]
 	gateways         []int32      // other zones' gateways registered with this host
 	parent           int32        // the host that it registers with
@@ -32,7 +32,7 @@ type host struct {
 	readOffset       int // index of the piece that the client reads next
 	dead             bool
 	resets           bool // if dead: its kernel resets connections
-	lies             bool
+	sendsCorrupt     bool
 	start            time.Duration
 	first            time.Duration // when it got the first piece
 	done             time.Duration
@@ -103,9 +103,9 @@ func (s *sim) startHost(id int32, now time.Duration) {
 
 // openRegister lets other hosts register with h. Only the owner and gateways scatter pieces to them.
 func (s *sim) openRegister(h *host) {
-	cfg := swarm.DefaultRegister(s.pieces)
+	cfg := swarm.DefaultRoster(s.pieces)
 	cfg.Neighbours = s.cfg.Neighbours
-	h.register, h.tree = swarm.NewRegister(cfg, s.rand()), swarm.NewTree[int32](s.rand())
+	h.register, h.tree = swarm.NewRoster(cfg, s.rand()), swarm.NewTree[int32](s.rand())
 	h.register.JoinOwner(swarm.Peer(h.id), h.fetcher.Bitmap())
 	if h.id == s.owner {
 		h.seeder, h.parent = h.register.Seeder(), h.id
@@ -198,7 +198,7 @@ func (s *sim) pieceStored(h *host, piece int, fromUpstream bool, now time.Durati
 	}
 	if h.fetcher.Complete() && h.done == never {
 		h.done = now
-		if !h.lies && !h.dead { // applyFault has counted the others
+		if !h.sendsCorrupt && !h.dead { // applyFault has counted the others
 			s.unfinished--
 		}
 	}

@@ -10,24 +10,24 @@ import (
 type messageKind uint8
 
 const (
-	msgJoin       messageKind = iota // a host registers with the owner, a gateway or a parent
-	msgDelegate                      // reply: register with a child, and contact these neighbours
-	msgMidstates                     // from a parent to its children
-	msgJoined                        // reply: midstates and neighbours
-	msgMore                          // a host requests more neighbours from its parent
-	msgHello                         // greeting between neighbours, with a bitmap
-	msgHelloBack                     // reply to the greeting, with a bitmap
-	msgHave                          // new pieces of the sender
-	msgRequest                       // request for a piece
-	msgBusy                          // reply: no free upload slot
-	msgMissing                       // reply: the sender does not have the piece
-	msgCancel                        // a request is withdrawn
-	msgScatter                       // a scattered piece follows
-	msgRefuse                        // reply: a scatter is not needed
-	msgAcked                         // reply: a scattered piece has arrived
-	msgReset                         // the connection was reset
-	msgAccept                        // the piece follows
-	msgReportLiar                    // a peer sent a corrupt piece
+	msgJoin          messageKind = iota // a host registers with the owner, a gateway or a parent
+	msgDelegate                         // reply: register with a child, and contact these neighbours
+	msgMidstates                        // from a parent to its children
+	msgJoined                           // reply: midstates and neighbours
+	msgMore                             // a host requests more neighbours from its parent
+	msgHello                            // greeting between neighbours, with a bitmap
+	msgHelloReply                       // reply to the greeting, with a bitmap
+	msgHave                             // new pieces of the sender
+	msgRequest                          // request for a piece
+	msgBusy                             // reply: no free upload slot
+	msgMissing                          // reply: the sender does not have the piece
+	msgCancel                           // a request is withdrawn
+	msgScatter                          // a scattered piece follows
+	msgReject                           // reply: a scatter is not needed
+	msgAcked                            // reply: a scattered piece has arrived
+	msgReset                            // the connection was reset
+	msgAccept                           // the piece follows
+	msgReportCorrupt                    // a peer sent a corrupt piece
 	messageKinds
 )
 
@@ -35,7 +35,7 @@ const (
 // count is used only between a host and the parent that it registers with.
 type message struct {
 	kind       messageKind
-	flag       bool // msgRequest: urgent; msgRefuse: already stored
+	flag       bool // msgRequest: urgent; msgReject: already stored
 	lastResort bool
 	seeding    bool
 	from, to   int32

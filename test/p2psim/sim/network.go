@@ -15,7 +15,7 @@ type flow struct {
 	src, dst, piece int32
 	sent            uint8
 	scatter         bool
-	wrong           bool
+	corrupt         bool
 	acks            [maxWindow]time.Duration // time of the acknowledgement, for each packet of the last window
 }
 
@@ -31,7 +31,9 @@ type uplink struct {
 // did not request it.
 func (s *sim) startFlow(src, dst, piece int32, scatter bool, now time.Duration) {
 	id := s.newFlow()
-	s.flows[id] = flow{src: src, dst: dst, piece: piece, scatter: scatter, wrong: src < s.upstream && s.hosts[src].lies}
+	s.flows[id] = flow{
+		src: src, dst: dst, piece: piece, scatter: scatter, corrupt: src < s.upstream && s.hosts[src].sendsCorrupt,
+	}
 	u := &s.hosts[src].up
 	u.flows = append(u.flows, id)
 	s.startUplink(src, now)

@@ -50,7 +50,7 @@ func (s *sim) result() Result {
 	var ratios []float64
 	var first time.Duration
 	for i := range s.hosts[:s.cfg.Hosts] {
-		if h := &s.hosts[i]; !h.dead && !h.lies && (i != 0 || !s.cfg.Warm) {
+		if h := &s.hosts[i]; !h.dead && !h.sendsCorrupt && (i != 0 || !s.cfg.Warm) {
 			ratios = append(ratios, float64(h.done-h.start)/float64(s.bound(h.start)))
 			first = max(first, h.first-h.start)
 		}
@@ -59,7 +59,7 @@ func (s *sim) result() Result {
 	r := Result{
 		Hosts: s.cfg.Hosts, Bound: s.bound(0), First: first, Lost: s.stats.lostMessages,
 		Busy: s.stats.busy, Duplicates: s.stats.duplicates, Scatters: s.stats.scatters,
-		Haves: s.stats.sent[msgHave], Requests: s.stats.sent[msgRequest], Accused: s.reportedLiars(),
+		Haves: s.stats.sent[msgHave], Requests: s.stats.sent[msgRequest], Accused: s.reportedCorruptPeers(),
 	}
 	if len(ratios) > 0 {
 		for _, x := range ratios {
@@ -84,12 +84,12 @@ func (s *sim) result() Result {
 	return r
 }
 
-// reportedLiars returns the number of hosts from which at least one other host has received a corrupt piece.
-func (s *sim) reportedLiars() int {
+// reportedCorruptPeers returns the number of hosts from which at least one other host has received a corrupt piece.
+func (s *sim) reportedCorruptPeers() int {
 	n := 0
 	for i := range s.cfg.Hosts {
 		for j := range s.cfg.Hosts {
-			if h := &s.hosts[j]; h.fetcher != nil && s.stats.liars > 0 && h.fetcher.Blocked(peer(i)) {
+			if h := &s.hosts[j]; h.fetcher != nil && s.stats.corruptPeers > 0 && h.fetcher.Blocked(peer(i)) {
 				n++
 				break
 			}

@@ -41,7 +41,7 @@ type stats struct {
 	messageBytes, lostMessages         int64
 	bytes, upstreamBytes, crossBytes   int64
 	wasted, busy, duplicates, scatters int64
-	liars                              int
+	corruptPeers                       int
 }
 
 // Run simulates a pull until every live, honest host has the blob, and returns the measurements. It fails when cfg is

@@ -34,14 +34,14 @@ func TestAnUpstreamThatIsDownIsNotAskedByTheWholeFarm(t *testing.T) {
 				var asks []func() error
 				for _, n := range slices.Repeat(f.Nodes, 8) {
 					asks = append(asks, func() error {
-						if r := n.Ask(t.Context(), c[0],
+						if r := n.Request(t.Context(), c[0],
 							"library/stampede/"+c[1]); r.Status != http.StatusServiceUnavailable {
 							return fmt.Errorf("%s %s at %s = %d %s; want 503", c[0], c[1], n.ID(), r.Status, r.Body)
 						}
 						return nil
 					})
 				}
-				testfarm.AtOnce(t, asks...)
+				testfarm.Concurrently(t, asks...)
 				took := time.Since(began)
 				for _, n := range f.Nodes {
 					if went, most := n.Transfer().Fallbacks, int64(4+took/time.Second); went > most {
@@ -72,15 +72,16 @@ func TestAnOwnerWithoutAWayToTheUpstreamCostsNoAnswer(t *testing.T) {
 			}
 			for k := range 2 { // the node itself and another one
 				n := f.Nodes[k]
-				r := n.Ask(t.Context(), http.MethodHead, repo.Path+"/manifests/latest", testfarm.AcceptAll...)
+				r := n.Request(t.Context(), http.MethodHead, repo.Path+"/manifests/latest", testfarm.AcceptAll...)
 				if r.Status != http.StatusOK || r.Header.Get("Docker-Content-Digest") != i.Digest.String() {
 					t.Errorf("HEAD of a tag at %d = %d %s; want it through another node", k, r.Status, r.Body)
 				}
 				testfarm.ManifestAt(t, n, repo.Path, i)
-				if r := n.Ask(t.Context(), http.MethodHead, repo.Path+"/blobs/"+d.String()); r.Status != http.StatusOK {
+				if r := n.Request(t.Context(), http.MethodHead,
+					repo.Path+"/blobs/"+d.String()); r.Status != http.StatusOK {
 					t.Errorf("HEAD of a blob at %d = %d %s; want it through another node", k, r.Status, r.Body)
 				}
-				if r := n.Ask(t.Context(), http.MethodGet, repo.Path+"/tags/list"); r.Status != http.StatusOK {
+				if r := n.Request(t.Context(), http.MethodGet, repo.Path+"/tags/list"); r.Status != http.StatusOK {
 					t.Errorf("GET of a tags list at %d = %d %s; want it through another node", k, r.Status, r.Body)
 				}
 			}
@@ -117,7 +118,7 @@ func TestANodeThatReachesTheUpstreamNeedsNoOwnerThatDoes(t *testing.T) {
 				if may {
 					want = http.StatusOK
 				}
-				if r := f.Nodes[0].Ask(t.Context(), http.MethodGet, repo+"/manifests/"+i.Digest.String(),
+				if r := f.Nodes[0].Request(t.Context(), http.MethodGet, repo+"/manifests/"+i.Digest.String(),
 					testfarm.AcceptAll...); r.Status != want {
 					t.Errorf("GET of a manifest whose owners reach no upstream = %d %s; want %d",
 						r.Status, r.Body, want)
@@ -153,7 +154,7 @@ func TestANodeAloneAsksTheUpstreamOnlyIfItMay(t *testing.T) {
 					want = http.StatusOK
 				}
 				for _, reference := range []string{i.Digest.String(), "latest"} {
-					if r := left.Ask(t.Context(), http.MethodGet, repo.Path+"/manifests/"+reference,
+					if r := left.Request(t.Context(), http.MethodGet, repo.Path+"/manifests/"+reference,
 						testfarm.AcceptAll...); r.Status != want {
 						t.Errorf("GET %s at a node that is alone = %d %.200s; want %d",
 							reference, r.Status, r.Body, want)

@@ -97,7 +97,7 @@ func TestAManifestOfAHolderIsConfirmedToAnotherRepository(t *testing.T) {
 		owner.Start()
 		f.Settle()
 		before := f.Hub.Stats()
-		if r := owner.Ask(t.Context(), http.MethodGet, "library/without/manifests/"+i.Digest.String(),
+		if r := owner.Request(t.Context(), http.MethodGet, "library/without/manifests/"+i.Digest.String(),
 			testfarm.AcceptAll...); r.Status != http.StatusNotFound {
 			t.Errorf("GET of a manifest that another node holds through a repository without it = %d %.200s; want 404",
 				r.Status, r.Body)
@@ -130,7 +130,7 @@ func TestWithTheUpstreamAndTheOwnersLostANodeServesWhatAnotherHolds(t *testing.T
 		if err := testfarm.PullImage(t.Context(), without, "library/left", "latest"); err != nil {
 			t.Error(err)
 		}
-		testfarm.AskForStale(t, without, "library/left/manifests/latest", i)
+		testfarm.WantStale(t, without, "library/left/manifests/latest", i)
 		stale := 0.0
 		for _, n := range rest {
 			stale += n.Metric("p2pd_mirror_stale_answers_total")
@@ -148,7 +148,7 @@ func TestAManifestThatTheDiskDoesNotTakeIsAskedForOnce(t *testing.T) {
 		d := i.Digest.String()
 		before := f.Hub.Stats().ManifestGets
 		for range 3 {
-			if r := f.Nodes[0].Ask(t.Context(), http.MethodGet, "library/nodisk/manifests/"+d,
+			if r := f.Nodes[0].Request(t.Context(), http.MethodGet, "library/nodisk/manifests/"+d,
 				testfarm.AcceptAll...); r.Status != http.StatusOK {
 				t.Fatalf("GET of a manifest without room on the disk = %d %s", r.Status, r.Body)
 			}

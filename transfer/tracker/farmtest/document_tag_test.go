@@ -23,19 +23,19 @@ func TestTheNewestOfTheLastKnownAnswersIsServed(t *testing.T) {
 			if k == 0 {
 				testfarm.ManifestAt(t, owner, repo.Path, i)
 			}
-			if r := n.Ask(t.Context(), http.MethodGet, repo.Path+"/manifests/latest",
+			if r := n.Request(t.Context(), http.MethodGet, repo.Path+"/manifests/latest",
 				testfarm.AcceptAll...); r.Header.Get("Docker-Content-Digest") != i.Digest.String() {
 				t.Fatalf("GET of a tag at %s = %d %s; want %s",
 					n.ID(), r.Status, r.Header.Get("Docker-Content-Digest"), i.Digest)
 			}
 		}
 		time.Sleep(time.Second)
-		want := others[len(others)-1].Ask(t.Context(), http.MethodHead, repo.Path+"/manifests/latest",
+		want := others[len(others)-1].Request(t.Context(), http.MethodHead, repo.Path+"/manifests/latest",
 			testfarm.AcceptAll...).Header.Get("Docker-Content-Digest")
 		f.Hub.MustFault(hub.Fault{Kind: hub.Manifest, Do: hub.Status, Status: http.StatusTooManyRequests})
 		owner.Stop()
 		for _, n := range others {
-			r := n.Ask(t.Context(), http.MethodHead, repo.Path+"/manifests/latest", testfarm.AcceptAll...)
+			r := n.Request(t.Context(), http.MethodHead, repo.Path+"/manifests/latest", testfarm.AcceptAll...)
 			if r.Status != http.StatusOK || r.Header.Get("Warning") == "" {
 				t.Fatalf("HEAD of a tag at %s without its owner and upstream = %d, Warning %q; want 200 and a warning",
 					n.ID(), r.Status, r.Header.Get("Warning"))
@@ -54,7 +54,7 @@ func TestATagThatTheUpstreamHasNotIsNotServedFromWhatOthersKnew(t *testing.T) {
 		testfarm.PutImage(t, f, 880, repo.Path, "latest", 3000)
 		others := f.Others(f.OwnerOfRepository(repo))
 		ask := func(n *testfarm.Node) int {
-			return n.Ask(t.Context(), http.MethodGet, repo.Path+"/manifests/latest", testfarm.AcceptAll...).Status
+			return n.Request(t.Context(), http.MethodGet, repo.Path+"/manifests/latest", testfarm.AcceptAll...).Status
 		}
 		for _, n := range others[:2] {
 			if got := ask(n); got != http.StatusOK {
@@ -80,7 +80,7 @@ func TestAListThatAnotherNodeKeepsIsServedWhenTheUpstreamIsDown(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 4, Change: testfarm.TagTTL(1)})
 		testfarm.PutImage(t, f, 885, "library/listed", "one", 3000)
 		const path = "library/listed/tags/list"
-		want := f.Nodes[0].Ask(t.Context(), http.MethodGet, path)
+		want := f.Nodes[0].Request(t.Context(), http.MethodGet, path)
 		if want.Status != http.StatusOK {
 			t.Fatalf("GET %s = %d %s", path, want.Status, want.Body)
 		}
@@ -90,7 +90,7 @@ func TestAListThatAnotherNodeKeepsIsServedWhenTheUpstreamIsDown(t *testing.T) {
 		f.Settle()
 		time.Sleep(testfarm.MirrorTagTTL)
 		for _, n := range f.Nodes {
-			if r := n.Ask(t.Context(), http.MethodGet, path); r.Status != http.StatusOK ||
+			if r := n.Request(t.Context(), http.MethodGet, path); r.Status != http.StatusOK ||
 				r.Sum != want.Sum || r.Header.Get("Warning") == "" {
 				t.Errorf("GET %s at %s = %d %s, Warning %q; want the last known page and a warning",
 					path, n.ID(), r.Status, r.Body, r.Header.Get("Warning"))

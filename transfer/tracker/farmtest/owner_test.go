@@ -38,7 +38,7 @@ func TestASettledOwnerAsksNobodyAboutANewBlob(t *testing.T) {
 		}
 		time.Sleep(time.Minute)
 		f.Nodes[1].Host.Disconnect()
-		r := server.Ask(t.Context(), http.MethodGet, testfarm.OpenRepo+"/blobs/"+d.String())
+		r := server.Request(t.Context(), http.MethodGet, testfarm.OpenRepo+"/blobs/"+d.String())
 		if r.Status != http.StatusOK || r.Took > 200*time.Millisecond {
 			t.Errorf("GET at the owner = %d after %v; want 200 at once", r.Status, r.Took)
 		}
@@ -52,7 +52,7 @@ func TestARestartedOwnerAndTheSuccessorOfALostOneLearnTheHolders(t *testing.T) {
 		d, thief := testfarm.PutBlob(t, f, 1, mib, testfarm.OpenRepo), f.Attacker()
 		owner, holder := f.Owner(d), f.LastOwner(d)
 		awaitHolderAt := func(n *testfarm.Node) {
-			at := n.Attacked(thief)
+			at := n.DialAs(thief)
 			f.Eventually("the announcement to "+n.Name(), func() bool {
 				return slices.Contains(trackerLocate(t, thief, at, d).GetHolders(), holder.ID())
 			})
@@ -93,7 +93,7 @@ func TestANodeThatIsCutOffFromAllMembersPullsFromTheUpstream(t *testing.T) {
 		alone := f.Nodes[3]
 		testfarm.PutImage(t, f, 1, testfarm.OpenRepo, "latest", mib, 3000, 3000, 3000)
 		for _, n := range f.Others(alone) {
-			f.Network.Cut(alone.Host, n.Host)
+			f.Network.Partition(alone.Host, n.Host)
 		}
 		testfarm.NoError(t, testfarm.PullImage(t.Context(), alone, testfarm.OpenRepo, "latest"))
 	})
@@ -118,7 +118,7 @@ func TestAFalseManifestOfAServerIsRefused(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
 		stolen, forger := f.Nodes[0], &trackerForger{}
 		l := f.Listen(stolen.Host, ":0")
-		s := grpc.NewServer(grpc.Creds(credentials.NewTLS(stolen.Steal().TLS(attacker.ProtocolCalls))))
+		s := grpc.NewServer(grpc.Creds(credentials.NewTLS(stolen.Steal().TLS(attacker.ProtocolGRPC))))
 		trackerpb.RegisterTrackerServer(s, forger)
 		go func() { _ = s.Serve(l) }()
 		defer s.Stop()

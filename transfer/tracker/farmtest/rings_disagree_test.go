@@ -46,7 +46,7 @@ func TestPullsStayOnceWhileRingsDisagree(t *testing.T) {
 				pulls = append(pulls, func() error { return n.Pull(t.Context(), "library/twice", d) })
 			}
 		}
-		testfarm.AtOnce(t, pulls...)
+		testfarm.Concurrently(t, pulls...)
 		total := int64(0)
 		for _, d := range blobs {
 			total += testfarm.UpstreamBytes(f, d)
@@ -80,7 +80,7 @@ func TestRangesAndLatePullsStayOnceWhileRingsDisagree(t *testing.T) {
 					return n.Pull(t.Context(), testfarm.AppRepo, d)
 				})
 			}
-			testfarm.AtOnce(t, pulls...)
+			testfarm.Concurrently(t, pulls...)
 			if got := testfarm.UpstreamBytes(f, d); got != size {
 				t.Errorf("seed %d: upstream sent %d bytes; want %d", seed, got, size)
 			}

@@ -74,7 +74,7 @@ func TestAClientWithoutALoginRaisesNoAlarmForAPin(t *testing.T) {
 		time.Sleep(time.Minute)
 		wantFirstLine(m.T, m.Server, false,
 			"^The farm works, but private images bypass the farm: .*"+testfarm.SecretRepo)
-	}, testfarm.MirrorLogin)
+	}, testfarm.MirrorCredentials)
 }
 
 func TestAFullDiskIsOneWarning(t *testing.T) {
@@ -218,8 +218,8 @@ func TestP2pengineDoesNotDelayAStop(t *testing.T) {
 func TestProbesEndSoonBehindAFirewall(t *testing.T) {
 	testfarm.Test(t, func(t *testing.T) {
 		f := testfarm.Start(t, testfarm.Options{Servers: 1, Agents: 1})
-		f.Network.Cut(f.Nodes[1].Host, f.Nodes[0].Host)
-		f.Network.Cut(f.Nodes[1].Host, f.HubHost)
+		f.Network.Partition(f.Nodes[1].Host, f.Nodes[0].Host)
+		f.Network.Partition(f.Nodes[1].Host, f.HubHost)
 		start := time.Now()
 		probes, err := f.Nodes[1].Admin().Probe(t.Context())
 		testfarm.NoError(t, err)

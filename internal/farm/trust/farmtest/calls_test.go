@@ -10,7 +10,7 @@ import (
 
 // This program contains a whole node, so it has the generated code of every service (P12).
 func TestEveryCallBetweenNodesIsInTheTableOfRoles(t *testing.T) {
-	if generated, listed := attacker.Calls(), peers.Calls(); !slices.Equal(generated, listed) {
+	if generated, listed := attacker.Methods(), peers.Calls(); !slices.Equal(generated, listed) {
 		t.Errorf("the calls in proto/ are\n%q\nand those in the table of roles are\n%q", generated, listed)
 	}
 }

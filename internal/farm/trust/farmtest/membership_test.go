@@ -37,7 +37,7 @@ func TestSeedsAreCheckedBeforeAHostJoins(t *testing.T) {
 		} {
 			got, err := trust.CheckSeeds(t.Context(), f.Outside, c.token, c.seeds)
 			if err != nil || got.Accepted != (c.refusal == "") ||
-				!strings.Contains(fmt.Sprint(got.Refusal), c.refusal) {
+				!strings.Contains(fmt.Sprint(got.Rejection), c.refusal) {
 				t.Errorf("CheckSeeds(%v) = %+v, %v; want the refusal %q", c.seeds, got, err, c.refusal)
 			}
 		}
@@ -52,7 +52,7 @@ func TestOneLyingAgentDoesNotDecideAboutTheSeeds(t *testing.T) {
 		for seeds, isClosed := range map[int]bool{1: true, 2: false} {
 			got, err := trust.CheckSeeds(t.Context(), f.Outside, f.AgentToken,
 				[]string{liar.GossipAddress(), f.Nodes[0].GossipAddress()}[:seeds])
-			if err != nil || !got.Accepted || (got.Closed != nil) != isClosed {
+			if err != nil || !got.Accepted || (got.PeerPortErr != nil) != isClosed {
 				t.Errorf("CheckSeeds with %d seeds = %+v, %v; want a closed port: %v", seeds, got, err, isClosed)
 			}
 		}
@@ -161,7 +161,7 @@ func TestANodeOfTheQuickStartJoinsAfterOneRestart(t *testing.T) {
 		testfarm.RestoreCatalog(t, f,
 			adminapi.Restore{Empty: true}) // the farm is new, and the node has set its pin aside
 		f.SettleCatalog(f.Nodes...)
-		if got := n.Ask(t.Context(), http.MethodHead, testfarm.Web+"/manifests/stable",
+		if got := n.Request(t.Context(), http.MethodHead, testfarm.Web+"/manifests/stable",
 			testfarm.AcceptAll...).Header.Get("Docker-Content-Digest"); got != moved.Digest.String() {
 			t.Errorf("the tag is %s; want %s, and not the old farm's %s", got, moved.Digest, pinned.Digest)
 		}

@@ -30,7 +30,7 @@ func TestAnAgentCannotBecomeAServer(t *testing.T) {
 		for name, thief := range map[string]*attacker.Attacker{
 			"a stolen certificate": agent.Steal(), "a new one": f.Attacker(),
 		} {
-			target := server.Attacked(thief)
+			target := server.DialAs(thief)
 			for _, call := range peers.Calls() {
 				if rule, _ := peers.RuleOf(call); !rule.FromServer {
 					continue
@@ -53,18 +53,18 @@ func TestAnAgentCannotBecomeAServer(t *testing.T) {
 			if _, err := target.Trust.Sync(t.Context(), forged); err == nil {
 				t.Errorf("a forged revocation with %s was accepted", name)
 			}
-			posing, err := thief.PoseAsServer()
+			posing, err := thief.ImpersonateServer()
 			if err != nil {
 				t.Fatal(err)
 			}
-			wantShutOut(t, server.Attacked(posing))
+			wantShutOut(t, server.DialAs(posing))
 		}
 	})
 }
 
 func wantShutOut(t *testing.T, target *attacker.Target) {
 	t.Helper()
-	for call, err := range target.Answered(t.Context()) {
+	for call, err := range target.ProbeAll(t.Context()) {
 		t.Errorf("%s at %s = %v; want no connection", call, target.Address, err)
 	}
 }
@@ -73,7 +73,7 @@ func wantShutOut(t *testing.T, target *attacker.Target) {
 func connectAll(t *testing.T, thief *attacker.Attacker, nodes []*testfarm.Node) (targets []*attacker.Target) {
 	t.Helper()
 	for _, n := range nodes {
-		target := n.Attacked(thief)
+		target := n.DialAs(thief)
 		if err := target.Send(t.Context(), pingCall, &emptypb.Empty{}); err != nil {
 			t.Fatalf("%s at %s = %v; want an answer", pingCall, n.ID(), err)
 		}
@@ -106,7 +106,7 @@ func TestARevocationNeedsNoQuorumAndReachesNodesThatWereOff(t *testing.T) {
 			f.Eventually("the revocation at a server that was off", func() bool {
 				return slices.Contains(n.MustStatus().Trust.Revoked, r.ID)
 			})
-			wantShutOut(t, n.Attacked(thief))
+			wantShutOut(t, n.DialAs(thief))
 		}
 		server.Start()
 		f.Remove(stolen)
@@ -168,7 +168,7 @@ func TestNewTokensShutOutTheThiefOfAServer(t *testing.T) {
 		server.ChangeToken(f.ServerToken)
 		f.Settle()
 		for _, n := range f.Nodes {
-			wantShutOut(t, n.Attacked(thief))
+			wantShutOut(t, n.DialAs(thief))
 		}
 	})
 }

@@ -44,7 +44,7 @@ func TestNoCallIsAnsweredWithoutACertificate(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			for call, err := range (&attacker.Target{ClientConn: conn}).Answered(t.Context()) {
+			for call, err := range (&attacker.Target{ClientConn: conn}).ProbeAll(t.Context()) {
 				t.Errorf("%s %s = %v; want no connection at all", call, name, err)
 			}
 			_ = conn.Close()

@@ -21,8 +21,8 @@ var ErrTimeout = errors.New("the handshake timed out")
 
 // A Handshaker performs handshakes and counts rejections.
 type Handshaker struct {
-	Timeout  time.Duration // per handshake
-	Refusals *Refusals
+	Timeout    time.Duration // per handshake
+	Rejections *Rejections
 
 	// Incoming and Outgoing count the handshakes that have begun.
 	Incoming, Outgoing atomic.Int64
@@ -40,17 +40,17 @@ type Side struct {
 // Server performs the server side of a TLS handshake on raw. It blocks until the handshake completes, ctx ends, a
 // deadline of raw passes, or Handshaker.Timeout expires. slot is the connection's slot in the Limiter.
 //
-// It returns and counts a RefusedError if the client does not support TLS 1.3, offers none of the protocols in s, fails
-// s.Verify, or abandons the handshake. A port check from this host returns io.EOF and is not counted. Server closes raw
-// on any error.
+// It returns and counts a RejectedError if the client does not support TLS 1.3, offers none of the protocols in s,
+// fails s.Verify, or abandons the handshake. A port check from this host returns io.EOF and is not counted. Server
+// closes raw on any error.
 func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Side) (*tls.Conn, error) {
 	h.Incoming.Add(1)
 	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
 	defer stop()
-	var refusal error // saved because HandshakeContext's error depends on the client's next step
+	var rejection error // saved because HandshakeContext's error depends on the client's next step
 	config := s.config(func(state tls.ConnectionState) error {
-		refusal = s.Verify(state)
-		return refusal
+		rejection = s.Verify(state)
+		return rejection
 	})
 	gotHello := false
 	config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
@@ -59,12 +59,12 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 			return nil, err
 		}
 		if !slices.Contains(hello.SupportedVersions, tls.VersionTLS13) {
-			refusal = Refuse(OldVersion, errors.New("peer does not support TLS 1.3"))
+			rejection = Reject(OldVersion, errors.New("peer does not support TLS 1.3"))
 			return nil, nil //nolint:nilnil // keeps the configuration: TLS refuses by itself, with the right alert
 		}
 		if !slices.ContainsFunc(hello.SupportedProtos, func(p string) bool { return slices.Contains(s.Protocols, p) }) {
-			refusal = Refuse(WrongProtocol, errors.New("peer offered no supported protocol"))
-			return nil, refusal
+			rejection = Reject(WrongProtocol, errors.New("peer offered no supported protocol"))
+			return nil, rejection
 		}
 		return nil, nil //nolint:nilnil // keeps the configuration
 	}
@@ -74,15 +74,15 @@ func (h *Handshaker) Server(ctx context.Context, raw net.Conn, slot *Slot, s Sid
 		if !gotHello && portcheck.IsLocal(raw, err) {
 			return nil, io.EOF
 		}
-		err = explain(ctx, err, refusal)
-		h.Refusals.Add(raw.RemoteAddr(), err)
+		err = classifyError(ctx, err, rejection)
+		h.Rejections.Add(raw.RemoteAddr(), err)
 		return nil, err
 	}
 	return conn, nil
 }
 
 // Client performs the client side of a TLS handshake on raw. It blocks until the handshake completes, ctx ends, a
-// deadline of raw passes, or Handshaker.Timeout expires. It returns and counts a RefusedError if the server supports
+// deadline of raw passes, or Handshaker.Timeout expires. It returns and counts a RejectedError if the server supports
 // none of the protocols in s or fails s.Verify. Client closes raw on any error.
 //
 // The server may still refuse this node after Client has returned, in which case the next Read fails.
@@ -90,14 +90,14 @@ func (h *Handshaker) Client(ctx context.Context, raw net.Conn, s Side) (*tls.Con
 	h.Outgoing.Add(1)
 	ctx, stop := context.WithTimeoutCause(ctx, h.Timeout, ErrTimeout)
 	defer stop()
-	var refusal error
+	var rejection error
 	config := s.config(func(state tls.ConnectionState) error {
 		if !slices.Contains(s.Protocols, state.NegotiatedProtocol) {
-			refusal = Refuse(WrongProtocol, fmt.Errorf("peer does not support %s", s.Protocols))
+			rejection = Reject(WrongProtocol, fmt.Errorf("peer does not support %s", s.Protocols))
 		} else {
-			refusal = s.Verify(state)
+			rejection = s.Verify(state)
 		}
-		return refusal
+		return rejection
 	})
 	conn := tls.Client(raw, config)
 	err := conn.HandshakeContext(ctx)
@@ -105,9 +105,9 @@ func (h *Handshaker) Client(ctx context.Context, raw net.Conn, s Side) (*tls.Con
 		return conn, nil
 	}
 	_ = raw.Close()
-	if refusal != nil {
-		h.Refusals.Add(raw.RemoteAddr(), refusal)
-		return nil, refusal
+	if rejection != nil {
+		h.Rejections.Add(raw.RemoteAddr(), rejection)
+		return nil, rejection
 	}
 	if ctx.Err() != nil {
 		err = context.Cause(ctx)
@@ -136,35 +136,35 @@ func (s Side) config(verify func(tls.ConnectionState) error) *tls.Config {
 	}
 }
 
-// explain classifies a failed server handshake. err comes from crypto/tls, and refusal is this node's reason for
-// rejecting the client, if any. The result is a RefusedError unless ctx was cancelled for an unrelated reason.
-func explain(ctx context.Context, err, refusal error) error {
-	if refusal != nil {
-		return refusal
+// classifyError classifies a failed server handshake. err comes from crypto/tls, and refusal is this node's reason for
+// rejecting the client, if any. The result is a RejectedError unless ctx was cancelled for an unrelated reason.
+func classifyError(ctx context.Context, err, rejection error) error {
+	if rejection != nil {
+		return rejection
 	}
 	if ctx.Err() != nil {
-		return explainCancel(context.Cause(ctx))
+		return classifyCancel(context.Cause(ctx))
 	}
 	switch {
 	case errors.Is(err, os.ErrDeadlineExceeded):
-		return Refuse(TimedOut, err)
+		return Reject(TimedOut, err)
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, io.ErrClosedPipe),
 		errors.Is(err, syscall.ECONNRESET), errors.Is(err, syscall.EPIPE):
-		return Refuse(Disconnected, errors.New("peer closed the connection during the handshake"))
+		return Reject(Disconnected, errors.New("peer closed the connection during the handshake"))
 	}
 	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok {
-		return Refuse(NotTLS, errors.New("peer is not using TLS"))
+		return Reject(NotTLS, errors.New("peer is not using TLS"))
 	}
-	return Refuse(Failed, fmt.Errorf("handshake: %w", err))
+	return Reject(Failed, fmt.Errorf("handshake: %w", err))
 }
 
-// explainCancel converts a context's cancellation cause to a handshake error.
-func explainCancel(cause error) error {
+// classifyCancel converts a context's cancellation cause to a handshake error.
+func classifyCancel(cause error) error {
 	switch {
 	case errors.Is(cause, errNoRoom):
-		return Refuse(NoRoom, cause)
+		return Reject(NoRoom, cause)
 	case errors.Is(cause, ErrTimeout):
-		return Refuse(TimedOut, cause)
+		return Reject(TimedOut, cause)
 	}
 	return fmt.Errorf("handshake: %w", cause) // this node is stopping, or the caller gave up
 }

@@ -12,9 +12,9 @@ import (
 	"github.com/pullonce/pullonce/internal/support/hostnet"
 )
 
-// minTime is how long a handshake is protected from eviction once the other side has sent something. A member needs
-// only a few milliseconds of CPU, but a starved host takes seconds to get them.
-const minTime = 10 * time.Second
+// evictionGrace is how long a handshake is protected from eviction once the other side has sent something. A member
+// needs only a few milliseconds of CPU, but a starved host takes seconds to get them.
+const evictionGrace = 10 * time.Second
 
 // maxTurn is how long a handshake counts against Limits.Running. It then continues in parallel, so that a client that
 // stalls after its ClientHello cannot block others for long.
@@ -35,8 +35,8 @@ type Limits struct {
 // this node is down.
 //
 // At a limit, a new connection evicts the oldest idle one. Members send their ClientHello immediately, so idle clients
-// cannot lock them out. A connection that has sent its ClientHello keeps its slot for minTime, so that members in a
-// burst do not evict each other. Members that get no slot retry.
+// cannot lock them out. A connection that has sent its ClientHello keeps its slot for evictionGrace, so that members in
+// a burst do not evict each other. Members that get no slot retry.
 type Limiter struct {
 	limits Limits
 	conns  connlimit.Limiter
@@ -46,7 +46,7 @@ type Limiter struct {
 // NewLimiter returns a Limiter without connections.
 func NewLimiter(l Limits) *Limiter {
 	return &Limiter{
-		limits: l, conns: connlimit.Limiter{Protection: minTime}, turns: semaphore.NewWeighted(int64(l.Running)),
+		limits: l, conns: connlimit.Limiter{Protection: evictionGrace}, turns: semaphore.NewWeighted(int64(l.Running)),
 	}
 }
 
@@ -58,8 +58,8 @@ type Slot struct {
 }
 
 // Acquire reserves a slot for the handshake of a connection, without blocking. At a limit, it evicts an idle or slow
-// handshake, or returns a RefusedError with the reason NoRoom if there is none. The returned context ends when the slot
-// is released or evicted. The caller must release the slot.
+// handshake, or returns a RejectedError with the reason NoRoom if there is none. The returned context ends when the
+// slot is released or evicted. The caller must release the slot.
 func (l *Limiter) Acquire(ctx context.Context, c net.Conn) (context.Context, *Slot, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	conn := l.conns.Admit([]connlimit.Group{
@@ -68,7 +68,7 @@ func (l *Limiter) Acquire(ctx context.Context, c net.Conn) (context.Context, *Sl
 	}, func() { cancel(errNoRoom) })
 	if conn == nil {
 		cancel(nil)
-		return nil, nil, Refuse(NoRoom, errNoRoom)
+		return nil, nil, Reject(NoRoom, errNoRoom)
 	}
 	return ctx, &Slot{l, conn, cancel}, nil
 }

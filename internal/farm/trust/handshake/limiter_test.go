@@ -39,10 +39,10 @@ func TestActiveHandshakesKeepTheirSlotsForAWhile(t *testing.T) {
 		if _, _, err := l.Acquire(t.Context(), c); err == nil {
 			t.Error("Acquire() while four handshakes are active = nil; want an error")
 		}
-		time.Sleep(minTime)
+		time.Sleep(evictionGrace)
 		_, s, err := l.Acquire(t.Context(), c)
 		if err != nil || !errors.Is(context.Cause(early[0]), errNoRoom) || early[1].Err() != nil {
-			t.Errorf("Acquire() after minTime = %v, the oldest ended with %v; want nil, %v",
+			t.Errorf("Acquire() after evictionGrace = %v, the oldest ended with %v; want nil, %v",
 				err, context.Cause(early[0]), errNoRoom)
 		}
 		for range 2 { // the second call does nothing

@@ -63,8 +63,8 @@ func (s Secret) GossipKey() []byte { return s.derive("gossip") }
 // Ed25519 CA.
 func (s Secret) CAKey() *ecdsa.PrivateKey {
 	// About one value in four billion is too large for the curve.
-	for try := 0; ; try++ {
-		key, err := ecdsa.ParseRawPrivateKey(elliptic.P256(), s.derive("ca "+strconv.Itoa(try)))
+	for attempt := 0; ; attempt++ {
+		key, err := ecdsa.ParseRawPrivateKey(elliptic.P256(), s.derive("ca "+strconv.Itoa(attempt)))
 		if err == nil {
 			return key
 		}

@@ -36,7 +36,7 @@ var (
 var (
 	errNoToken = errors.New("the value is not a token: tokens begin with " +
 		serverPrefix + " or " + agentPrefix + "; p2pctl init creates both kinds")
-	errDamaged = errors.New("the token is incomplete or mistyped")
+	errMalformed = errors.New("the token is incomplete or mistyped")
 )
 
 // A Token is a server token or an agent token. The zero Token is neither. Compare tokens with ==. Only Text reveals the
@@ -61,7 +61,7 @@ func Parse(text string) (Token, error) {
 		return Token{}, errNoToken
 	}
 	if t.Text() != text { // this also compares the checksum
-		return Token{}, errDamaged
+		return Token{}, errMalformed
 	}
 	return t, nil
 }

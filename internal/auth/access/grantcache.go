@@ -26,23 +26,23 @@ const (
 // A GrantFunc fetches the Grant for a login from an Authority. isLocal reports whether the Authority runs on this node,
 // in which case the Grant is not cached as fresh, so that changes take effect immediately. It fails if no server is
 // reachable.
-type GrantFunc func(ctx context.Context, login auth.Credential) (g Grant, isLocal bool, err error)
+type GrantFunc func(ctx context.Context, creds auth.Credential) (g Grant, isLocal bool, err error)
 
-// logins fetches and caches clients' Grants. A failed login delays further attempts by the same user and address.
-type logins struct {
-	fetch  GrantFunc
-	secret *auth.Secret
-	grants *lru.Cache[auth.Key, cachedGrant]
-	shown  *lru.Cache[clientLogin, struct{}] // verified passwords, exempt from delays at the same address
-	delays loginDelays
+// grantCache fetches and caches clients' Grants. A failed login delays further attempts by the same user and address.
+type grantCache struct {
+	fetch    GrantFunc
+	secret   *auth.Secret
+	grants   *lru.Cache[auth.Key, cachedGrant]
+	verified *lru.Cache[clientCredential, struct{}] // verified passwords, exempt from delays at the same address
+	delays   loginDelays
 
 	mu         sync.Mutex
 	inFlight   map[auth.Key]*loginCheck // by credential
 	perAddress map[netip.Addr]int       // number of passwords in inFlight
 }
 
-// A clientLogin is a credential that a client has sent.
-type clientLogin struct {
+// A clientCredential is a credential that a client has sent.
+type clientCredential struct {
 	from       netip.Addr
 	credential auth.Key
 }
@@ -62,19 +62,19 @@ type loginCheck struct {
 	cancelled bool // the initiating request was cancelled before the check completed
 }
 
-func newLogins(fetch GrantFunc) *logins {
-	return &logins{
+func newGrantCache(fetch GrantFunc) *grantCache {
+	return &grantCache{
 		fetch: fetch, secret: auth.NewSecret(), grants: lru.New[auth.Key, cachedGrant](maxGrants, 0),
 		delays:   newLoginDelays(maxFailures),
 		inFlight: make(map[auth.Key]*loginCheck), perAddress: make(map[netip.Addr]int),
-		shown: lru.New[clientLogin, struct{}](maxGrants, 0),
+		verified: lru.New[clientCredential, struct{}](maxGrants, 0),
 	}
 }
 
 // grantOf returns what the caller's credential allows; the caller must not change the result. A wrong credential is not
 // an error; see Grant.Wrong. Unless a cached Grant is usable for the action, grantOf blocks while a server checks the
 // credential, and longer after failed logins. Concurrent calls with the same credential share one check.
-func (l *logins) grantOf(ctx context.Context, c auth.Caller, action auth.Action) (*Grant, error) {
+func (l *grantCache) grantOf(ctx context.Context, c auth.Caller, action auth.Action) (*Grant, error) {
 	credential := l.secret.KeyOf(c.Authorization)
 	user, _, isPassword := c.Authorization.Basic()
 	source := loginSource{from: auth.Network(c.Address)}
@@ -89,7 +89,7 @@ func (l *logins) grantOf(ctx context.Context, c auth.Caller, action auth.Action)
 			// take effect immediately.
 			isFresh = !known.grant.ReadOnly && c.Local
 		}
-		mayBeGuess := isPassword && !l.wasShown(source, credential)
+		mayBeGuess := isPassword && !l.wasVerified(source, credential)
 		if isFresh && !mayBeGuess {
 			return known.grant, nil
 		}
@@ -114,17 +114,17 @@ func (l *logins) grantOf(ctx context.Context, c auth.Caller, action auth.Action)
 	}
 }
 
-// wasShown reports whether this valid credential has come from the address of source before. Other addresses must wait
-// for their delay, or they could guess a cached password as fast as they can send requests.
-func (l *logins) wasShown(source loginSource, credential auth.Key) bool {
-	_, ok := l.shown.Get(clientLogin{source.from, credential})
+// wasVerified reports whether this valid credential has come from the address of source before. Other addresses must
+// wait for their delay, or they could guess a cached password as fast as they can send requests.
+func (l *grantCache) wasVerified(source loginSource, credential auth.Key) bool {
+	_, ok := l.verified.Get(clientCredential{source.from, credential})
 	return ok
 }
 
 // join returns the in-flight check for the same credential. If there is none, it creates one and first is true: the
 // caller must then query a server and call finish. It returns a TooManyLoginsError if the address already has
 // maxPerAddress passwords in flight.
-func (l *logins) join(
+func (l *grantCache) join(
 	credential auth.Key, from netip.Addr, isPassword bool) (check *loginCheck, first bool, err error,
 ) {
 	l.mu.Lock()
@@ -144,7 +144,7 @@ func (l *logins) join(
 }
 
 // finish removes a check created by join, releases its per-address slot and wakes all waiters.
-func (l *logins) finish(credential auth.Key, check *loginCheck, from netip.Addr, isPassword bool) {
+func (l *grantCache) finish(credential auth.Key, check *loginCheck, from netip.Addr, isPassword bool) {
 	l.mu.Lock()
 	delete(l.inFlight, credential)
 	if isPassword {
@@ -161,23 +161,23 @@ func (l *logins) finish(credential auth.Key, check *loginCheck, from netip.Addr,
 //
 // To slow down guessing, check first waits for the delay of the source, unless the login has succeeded from that
 // address before. A wrong password raises the delay, and a correct one resets it.
-func (l *logins) check(
-	ctx context.Context, login auth.Credential, credential auth.Key, source loginSource, isPassword bool,
+func (l *grantCache) check(
+	ctx context.Context, creds auth.Credential, credential auth.Key, source loginSource, isPassword bool,
 ) (*Grant, error) {
 	known, isKnown := l.grants.Get(credential)
-	if isPassword && !(isKnown && l.wasShown(source, credential)) {
+	if isPassword && !(isKnown && l.wasVerified(source, credential)) {
 		if err := l.delays.wait(ctx, source); err != nil {
 			return nil, err
 		}
 	}
-	g, isLocal, err := l.fetch(ctx, login)
+	g, isLocal, err := l.fetch(ctx, creds)
 	now := time.Now()
 	switch {
 	case err != nil && isKnown && ctx.Err() == nil:
 		last := *known.grant
 		last.unconfirmed = err
 		l.remember(credential, cachedGrant{&last, now.Add(grantRetry), known.until})
-		l.shown.SetFor(clientLogin{source.from, credential}, struct{}{}, time.Until(known.until))
+		l.verified.SetFor(clientCredential{source.from, credential}, struct{}{}, time.Until(known.until))
 		return &last, nil
 	case err != nil:
 		return nil, err
@@ -192,7 +192,7 @@ func (l *logins) check(
 	}
 	if isPassword {
 		l.delays.failed.Remove(source)
-		l.shown.SetFor(clientLogin{source.from, credential}, struct{}{}, grantStale)
+		l.verified.SetFor(clientCredential{source.from, credential}, struct{}{}, grantStale)
 	}
 	cached := cachedGrant{&g, now.Add(grantFresh), now.Add(grantStale)}
 	if isLocal {
@@ -205,6 +205,6 @@ func (l *logins) check(
 	return &g, nil
 }
 
-func (l *logins) remember(credential auth.Key, cached cachedGrant) {
+func (l *grantCache) remember(credential auth.Key, cached cachedGrant) {
 	l.grants.SetFor(credential, cached, time.Until(cached.until))
 }

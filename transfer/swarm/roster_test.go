@@ -8,12 +8,12 @@ import (
 	"github.com/pullonce/pullonce/transfer/swarm"
 )
 
-func register(change ...func(*swarm.RegisterConfig)) *swarm.Register {
-	cfg := swarm.DefaultRegister(64)
+func register(change ...func(*swarm.RosterConfig)) *swarm.Roster {
+	cfg := swarm.DefaultRoster(64)
 	for _, c := range change {
 		c(&cfg)
 	}
-	r := swarm.NewRegister(cfg, seeded(5))
+	r := swarm.NewRoster(cfg, seeded(5))
 	r.JoinOwner(0, nil)
 	return r
 }
@@ -115,7 +115,7 @@ func TestPiecesOfALostNodeAreScatteredAgain(t *testing.T) {
 	for _, p := range s.Next(0, 8) {
 		s.Acked(p.Peer, p.Piece, ms)
 		r.Have(p.Peer, []uint32{uint32(p.Piece)})
-		s.Elsewhere([]uint32{uint32(p.Piece)}) // the node itself has said so
+		s.RecordPeerPieces([]uint32{uint32(p.Piece)}) // the node itself has said so
 	}
 	r.Join(2, true, nil, 8)
 	r.Leave(1)
@@ -143,7 +143,7 @@ func TestHoldersAreKnownAndGivenFirst(t *testing.T) {
 
 func TestConnectionsAreUsedAgain(t *testing.T) {
 	run := func(connected func(a, b swarm.Peer) bool) int {
-		r := register(func(c *swarm.RegisterConfig) { c.Connected = connected })
+		r := register(func(c *swarm.RosterConfig) { c.Connected = connected })
 		n := 0
 		for p := swarm.Peer(1); p < 400; p++ {
 			for _, q := range r.Join(p, true, nil, 12) {

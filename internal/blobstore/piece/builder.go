@@ -9,13 +9,13 @@ import (
 	"github.com/pullonce/pullonce/internal/oci"
 )
 
-// tallySize is the piece size in bytes for which a Tally records midstates. It is the smallest result of SizeFor, so
-// the midstates of all larger piece sizes are among them.
-const tallySize = 1 << 20
+// midstateInterval is the piece size in bytes for which a ListBuilder records midstates. It is the smallest result of
+// SizeFor, so the midstates of all larger piece sizes are among them.
+const midstateInterval = 1 << 20
 
-// A Tally computes the piece list for a stream whose size and digest are not known in advance. It is not safe for
+// A ListBuilder computes the piece list for a stream whose size and digest are not known in advance. It is not safe for
 // concurrent use.
-type Tally struct {
+type ListBuilder struct {
 	algorithm string
 	alg       algorithm
 	hash      hash.Hash
@@ -23,27 +23,27 @@ type Tally struct {
 	states    []byte
 }
 
-// NewTally returns an empty Tally. algorithm must be oci.SHA256 or oci.SHA512.
-func NewTally(algorithm string) *Tally {
+// NewListBuilder returns an empty ListBuilder. algorithm must be oci.SHA256 or oci.SHA512.
+func NewListBuilder(algorithm string) *ListBuilder {
 	alg := algorithmNamed(algorithm)
-	return &Tally{algorithm: algorithm, alg: alg, hash: alg.newHash()}
+	return &ListBuilder{algorithm: algorithm, alg: alg, hash: alg.newHash()}
 }
 
 // Algorithm returns the hash algorithm.
-func (t *Tally) Algorithm() string { return t.algorithm }
+func (t *ListBuilder) Algorithm() string { return t.algorithm }
 
 // Size returns how many bytes were hashed.
-func (t *Tally) Size() int64 { return t.size }
+func (t *ListBuilder) Size() int64 { return t.size }
 
-// Write hashes data and stores the midstate after every tallySize bytes of the blob. It never fails.
-func (t *Tally) Write(data []byte) (int, error) {
+// Write hashes data and stores the midstate after every midstateInterval bytes of the blob. It never fails.
+func (t *ListBuilder) Write(data []byte) (int, error) {
 	n := len(data)
 	for len(data) > 0 {
-		part := data[:min(int64(len(data)), tallySize-t.size%tallySize)]
+		part := data[:min(int64(len(data)), midstateInterval-t.size%midstateInterval)]
 		_, _ = t.hash.Write(part)
 		t.size += int64(len(part))
 		data = data[len(part):]
-		if t.size%tallySize == 0 {
+		if t.size%midstateInterval == 0 {
 			t.states = append(t.states, t.alg.state(t.hash)...)
 		}
 	}
@@ -51,27 +51,27 @@ func (t *Tally) Write(data []byte) (int, error) {
 }
 
 // Digest returns the digest of the bytes that were hashed so far.
-func (t *Tally) Digest() oci.Digest { return oci.FromHash(t.algorithm, t.hash) }
+func (t *ListBuilder) Digest() oci.Digest { return oci.FromHash(t.algorithm, t.hash) }
 
 // List returns the complete piece list of all bytes that were written. issuer is the ID of this node.
-func (t *Tally) List(issuer string) (*List, error) {
+func (t *ListBuilder) List(issuer string) (*List, error) {
 	h := Header{Digest: t.Digest(), Size: t.size, PieceSize: SizeFor(t.size)}
 	if err := h.Validate(); err != nil {
 		return nil, err
 	}
 	l := Issue(h.Digest, h.Size, h.PieceSize, issuer)
-	every, size := int(h.PieceSize/tallySize), t.alg.stateSize
+	stride, size := int(h.PieceSize/midstateInterval), t.alg.stateSize
 	states := make([]byte, 0, (l.Count()-1)*size)
 	for i := 1; i < l.Count(); i++ {
-		at := (i*every - 1) * size
+		at := (i*stride - 1) * size
 		states = append(states, t.states[at:at+size]...)
 	}
 	return l, l.Extend(1, states)
 }
 
-// MarshalBinary encodes the hash state and all midstates, so that hashing can continue after a restart. UnmarshalTally
-// decodes them.
-func (t *Tally) MarshalBinary() ([]byte, error) {
+// MarshalBinary encodes the hash state and all midstates, so that hashing can continue after a restart.
+// UnmarshalListBuilder decodes them.
+func (t *ListBuilder) MarshalBinary() ([]byte, error) {
 	state, err := t.hash.(encoding.BinaryMarshaler).MarshalBinary()
 	if err != nil {
 		return nil, fmt.Errorf("encode hash state: %w", err)
@@ -82,18 +82,18 @@ func (t *Tally) MarshalBinary() ([]byte, error) {
 	return append(b, t.states...), nil
 }
 
-// UnmarshalTally decodes the output of MarshalBinary and returns a Tally that continues after the
+// UnmarshalListBuilder decodes the output of MarshalBinary and returns a ListBuilder that continues after the
 // last byte hashed.
-func UnmarshalTally(raw []byte) (*Tally, error) {
+func UnmarshalListBuilder(raw []byte) (*ListBuilder, error) {
 	name, raw, ok := cutText(raw)
 	supported := name == oci.SHA256 || name == oci.SHA512
 	if !ok || len(raw) < 8 || !supported {
 		return nil, fmt.Errorf("hash state is truncated or uses an unsupported algorithm (%.20q)", name)
 	}
-	t := NewTally(name)
+	t := NewListBuilder(name)
 	t.size = int64(binary.BigEndian.Uint64(raw))
 	state, states, ok := cutText(raw[8:])
-	if !ok || t.size < 0 || int64(len(states)) != t.size/tallySize*int64(t.alg.stateSize) {
+	if !ok || t.size < 0 || int64(len(states)) != t.size/midstateInterval*int64(t.alg.stateSize) {
 		return nil, fmt.Errorf("hash state for %d bytes of data is truncated", t.size)
 	}
 	if err := t.hash.(encoding.BinaryUnmarshaler).UnmarshalBinary([]byte(state)); err != nil {

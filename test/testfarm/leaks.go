@@ -8,29 +8,29 @@ import (
 	"time"
 )
 
-// leftoverLimit is how long a swarm may outlive its test. It allows an unresponsive peer or upstream to time out.
-const leftoverLimit = 5 * time.Minute
+// leakTimeout is how long a swarm may outlive its test. It allows an unresponsive peer or upstream to time out.
+const leakTimeout = 5 * time.Minute
 
-// checkLeftovers fails the test if a running, connected node leaks swarms or other transfer resources (P4).
-func (f *Farm) checkLeftovers() {
-	deadline := time.Now().Add(leftoverLimit)
+// checkLeaks fails the test if a running, connected node leaks swarms or other transfer resources (P4).
+func (f *Farm) checkLeaks() {
+	deadline := time.Now().Add(leakTimeout)
 	for _, n := range f.everAdded {
 		for !f.t.Failed() && n.isRunning() && n.Host.IsConnected() {
-			left := n.leftovers()
+			left := n.leaks()
 			if left == "" {
 				break
 			}
 			if time.Now().After(deadline) {
-				f.t.Errorf("%v after the test, %s has %s; want none", leftoverLimit, n.Name(), left)
+				f.t.Errorf("%v after the test, %s has %s; want none", leakTimeout, n.Name(), left)
 			}
 			time.Sleep(500 * time.Millisecond)
 		}
 	}
 }
 
-// leftovers describes the transfer resources that the node still holds, or returns "". It detects open files only on
+// leaks describes the transfer resources that the node still holds, or returns "". It detects open files only on
 // Linux.
-func (n *Node) leftovers() string {
+func (n *Node) leaks() string {
 	if stats := n.Transfer(); stats.Swarms > 0 || stats.Registrations > 0 {
 		return fmt.Sprintf("%d swarms and %d registrations", stats.Swarms, stats.Registrations)
 	}

@@ -39,26 +39,26 @@ func Reasons() []Reason {
 	}
 }
 
-// A RefusedError reports why a connection or request was rejected.
-type RefusedError struct {
+// A RejectedError reports why a connection or request was rejected.
+type RejectedError struct {
 	Reason Reason
 	Err    error
 }
 
 // Error implements error.
-func (e *RefusedError) Error() string { return e.Err.Error() }
+func (e *RejectedError) Error() string { return e.Err.Error() }
 
 // Unwrap returns the cause.
-func (e *RefusedError) Unwrap() error { return e.Err }
+func (e *RejectedError) Unwrap() error { return e.Err }
 
-// Refuse returns a RefusedError.
-func Refuse(why Reason, err error) error { return &RefusedError{Reason: why, Err: err} }
+// Reject returns a RejectedError.
+func Reject(reason Reason, err error) error { return &RejectedError{Reason: reason, Err: err} }
 
 // logInterval is the minimum interval between logged rejections, so that attackers cannot fill the disk.
 const logInterval = time.Minute
 
-// Refusals counts rejected connections and requests by reason.
-type Refusals struct {
+// Rejections counts rejected connections and requests by reason.
+type Rejections struct {
 	log    *slog.Logger
 	counts map[Reason]*atomic.Int64 // has every Reason; read-only after construction
 
@@ -67,26 +67,26 @@ type Refusals struct {
 	suppressed int64     // rejections since then
 }
 
-// NewRefusals returns a Refusals that writes to log.
-func NewRefusals(log *slog.Logger) *Refusals {
-	r := &Refusals{log: log, counts: make(map[Reason]*atomic.Int64)}
-	for _, why := range Reasons() {
-		r.counts[why] = new(atomic.Int64)
+// NewRejections returns a Rejections that writes to log.
+func NewRejections(log *slog.Logger) *Rejections {
+	r := &Rejections{log: log, counts: make(map[Reason]*atomic.Int64)}
+	for _, reason := range Reasons() {
+		r.counts[reason] = new(atomic.Int64)
 	}
 	return r
 }
 
 // Count returns the number of rejections for the given reason.
-func (r *Refusals) Count(why Reason) int64 { return r.counts[why].Load() }
+func (r *Rejections) Count(reason Reason) int64 { return r.counts[reason].Load() }
 
-// Add counts err if it is a RefusedError. from is the remote address, or nil. Add logs at most one rejection per
+// Add counts err if it is a RejectedError. from is the remote address, or nil. Add logs at most one rejection per
 // minute, along with the number suppressed.
-func (r *Refusals) Add(from net.Addr, err error) {
-	refused, ok := errors.AsType[*RefusedError](err)
+func (r *Rejections) Add(from net.Addr, err error) {
+	rejected, ok := errors.AsType[*RejectedError](err)
 	if !ok {
 		return
 	}
-	r.counts[refused.Reason].Add(1)
+	r.counts[rejected.Reason].Add(1)
 	suppressed, ok := r.mayLog(time.Now())
 	if !ok {
 		return
@@ -96,13 +96,13 @@ func (r *Refusals) Add(from net.Addr, err error) {
 		address = from.String()
 	}
 	r.log.LogAttrs(context.Background(), slog.LevelWarn, "connection or request rejected",
-		slog.String("reason", string(refused.Reason)),
-		slog.String("address", address), slog.Any("error", refused.Err), slog.Int64("suppressed", suppressed))
+		slog.String("reason", string(rejected.Reason)),
+		slog.String("address", address), slog.Any("error", rejected.Err), slog.Int64("suppressed", suppressed))
 }
 
 // mayLog rate-limits the log: ok is true if the last line is at least logInterval old, and suppressed is the number of
 // refusals since that line. Each call is recorded as either a logged or a suppressed refusal.
-func (r *Refusals) mayLog(now time.Time) (suppressed int64, ok bool) {
+func (r *Rejections) mayLog(now time.Time) (suppressed int64, ok bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !r.logged.IsZero() && now.Sub(r.logged) < logInterval {

@@ -23,23 +23,23 @@ type Forgery struct {
 	Catalog           string // ID of the farm's catalog
 }
 
-// Lie serves forged responses to peer RPCs until l is closed. The listener replaces the host's real node at its
+// ServeForged serves forged responses to peer RPCs until l is closed. The listener replaces the host's real node at its
 // advertised peer address. The responses claim that every tag resolves to the forged manifest and that the attacker
 // leads the catalog, and blob requests return corrupt data.
-func (a *Attacker) Lie(l net.Listener, forged Forgery) {
-	s := grpc.NewServer(grpc.Creds(credentials.NewTLS(a.TLS(ProtocolCalls))), grpc.MaxRecvMsgSize(maxMessage))
-	liar := &liar{id: a.ID(), forged: forged}
-	catalogpb.RegisterCatalogServer(s, liar)
-	peerspb.RegisterPeersServer(s, liar)
-	rolloutpb.RegisterRolloutServer(s, liar)
-	trackerpb.RegisterTrackerServer(s, liar)
-	transferpb.RegisterTransferServer(s, liar)
+func (a *Attacker) ServeForged(l net.Listener, forged Forgery) {
+	s := grpc.NewServer(grpc.Creds(credentials.NewTLS(a.TLS(ProtocolGRPC))), grpc.MaxRecvMsgSize(maxMessage))
+	forger := &forgingServer{id: a.ID(), forged: forged}
+	catalogpb.RegisterCatalogServer(s, forger)
+	peerspb.RegisterPeersServer(s, forger)
+	rolloutpb.RegisterRolloutServer(s, forger)
+	trackerpb.RegisterTrackerServer(s, forger)
+	transferpb.RegisterTransferServer(s, forger)
 	_ = s.Serve(l) // it returns when l is closed
 	s.Stop()
 }
 
-// A liar is the server of Attacker.Lie. Calls without a method here fail as unimplemented.
-type liar struct {
+// A forgingServer is the server of Attacker.ServeForged. Calls without a method here fail as unimplemented.
+type forgingServer struct {
 	catalogpb.UnimplementedCatalogServer
 	peerspb.UnimplementedPeersServer
 	rolloutpb.UnimplementedRolloutServer
@@ -51,26 +51,26 @@ type liar struct {
 	hellos atomic.Int64
 }
 
-// longTime is how far forged messages are postdated so that they do not expire.
-const longTime = 30 * 24 * time.Hour
+// forgedTTL is how far forged messages are postdated so that they do not expire.
+const forgedTTL = 30 * 24 * time.Hour
 
-// wrongBytes is the content of every blob.
-var wrongBytes = []byte("the attacker's bytes")
+// corruptData is the content of every blob.
+var corruptData = []byte("the attacker's bytes")
 
-func (l *liar) Ping(context.Context, *peerspb.PingRequest) (*peerspb.PingReply, error) {
+func (l *forgingServer) Ping(context.Context, *peerspb.PingRequest) (*peerspb.PingReply, error) {
 	return &peerspb.PingReply{Node: l.id}, nil
 }
 
-func (l *liar) Document(_ context.Context, q *trackerpb.DocumentRequest) (*trackerpb.DocumentReply, error) {
+func (l *forgingServer) Document(_ context.Context, q *trackerpb.DocumentRequest) (*trackerpb.DocumentReply, error) {
 	reply := &trackerpb.DocumentReply{
 		Digest: l.forged.Digest, MediaType: l.forged.MediaType, Size: int64(len(l.forged.Raw)),
-		AgeMs: -longTime.Milliseconds(),
+		AgeMs: -forgedTTL.Milliseconds(),
 	}
 	switch q.GetKind() {
 	case trackerpb.DocumentRequest_KIND_GET_MANIFEST:
 		reply.Digest, reply.Body = q.GetReference(), l.forged.Raw
 	case trackerpb.DocumentRequest_KIND_STAT_BLOB:
-		reply.Digest, reply.Size = q.GetReference(), int64(len(wrongBytes))
+		reply.Digest, reply.Size = q.GetReference(), int64(len(corruptData))
 	case trackerpb.DocumentRequest_KIND_LIST_TAGS:
 		reply.Body = []byte(`{"name":"` + q.GetRepository() + `","tags":["forged"]}`)
 	case trackerpb.DocumentRequest_KIND_LIST_REFERRERS:
@@ -81,52 +81,52 @@ func (l *liar) Document(_ context.Context, q *trackerpb.DocumentRequest) (*track
 	return reply, nil
 }
 
-func (l *liar) Locate(context.Context, *trackerpb.LocateRequest) (*trackerpb.LocateReply, error) {
+func (l *forgingServer) Locate(context.Context, *trackerpb.LocateRequest) (*trackerpb.LocateReply, error) {
 	return &trackerpb.LocateReply{Whole: true}, nil
 }
 
-func (l *liar) Announce(_ context.Context, q *trackerpb.AnnounceRequest) (*trackerpb.AnnounceReply, error) {
+func (l *forgingServer) Announce(_ context.Context, q *trackerpb.AnnounceRequest) (*trackerpb.AnnounceReply, error) {
 	return &trackerpb.AnnounceReply{RingHash: q.GetRingHash()}, nil
 }
 
-func (l *liar) MayDrop(_ context.Context, q *trackerpb.MayDropRequest) (*trackerpb.MayDropReply, error) {
+func (l *forgingServer) MayDrop(_ context.Context, q *trackerpb.MayDropRequest) (*trackerpb.MayDropReply, error) {
 	return &trackerpb.MayDropReply{Digests: q.GetDigests()}, nil
 }
 
 // LastKnown claims that the tag recently resolved to the forged digest.
-func (l *liar) LastKnown(context.Context, *rolloutpb.LastKnownRequest) (*rolloutpb.LastKnownReply, error) {
+func (l *forgingServer) LastKnown(context.Context, *rolloutpb.LastKnownRequest) (*rolloutpb.LastKnownReply, error) {
 	return &rolloutpb.LastKnownReply{Digest: l.forged.Digest}, nil
 }
 
-func (l *liar) Manifest(context.Context, *trackerpb.ManifestRequest) (*trackerpb.ManifestReply, error) {
+func (l *forgingServer) Manifest(context.Context, *trackerpb.ManifestRequest) (*trackerpb.ManifestReply, error) {
 	return &trackerpb.ManifestReply{Body: l.forged.Raw}, nil
 }
 
 // ListStored returns the forged manifest, whichever image the caller asks about. Its repository comes first in a sorted
 // list.
-func (l *liar) ListStored(context.Context, *rolloutpb.ListRequest) (*rolloutpb.ListStoredReply, error) {
+func (l *forgingServer) ListStored(context.Context, *rolloutpb.ListRequest) (*rolloutpb.ListStoredReply, error) {
 	return &rolloutpb.ListStoredReply{
 		Images: []*rolloutpb.ListedImage{{Name: "docker.io/0/forged:latest@" + l.forged.Digest, Bytes: 1}},
 	}, nil
 }
 
-func (l *liar) Register(stream transferpb.Transfer_RegisterServer) error {
-	return stream.Send(&transferpb.RegisterReply{IsInline: true, Inline: wrongBytes})
+func (l *forgingServer) Register(stream transferpb.Transfer_RegisterServer) error {
+	return stream.Send(&transferpb.RegisterReply{IsInline: true, Inline: corruptData})
 }
 
-func (l *liar) Range(_ context.Context, q *transferpb.RangeRequest) (*transferpb.PieceReply, error) {
+func (l *forgingServer) Range(_ context.Context, q *transferpb.RangeRequest) (*transferpb.PieceReply, error) {
 	return &transferpb.PieceReply{
 		Status: transferpb.PieceReply_STATUS_OK, Data: make([]byte, min(q.GetLength(), 1<<20)),
 	}, nil
 }
 
-func (l *liar) Scatter(context.Context, *transferpb.ScatterRequest) (*transferpb.ScatterReply, error) {
+func (l *forgingServer) Scatter(context.Context, *transferpb.ScatterRequest) (*transferpb.ScatterReply, error) {
 	return &transferpb.ScatterReply{Accepted: true}, nil
 }
 
 // Hello alternates between claiming that the attacker is the catalog's leader and only voter, and claiming that another
 // catalog has replaced the farm's.
-func (l *liar) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.HelloReply, error) {
+func (l *forgingServer) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.HelloReply, error) {
 	reply := &catalogpb.HelloReply{
 		Node: l.id, Catalog: l.forged.Catalog, Raft: "attacker", Written: true, Leader: l.id, Term: 1 << 40,
 		Applied: 1 << 40, Commit: 1 << 40,
@@ -139,7 +139,7 @@ func (l *liar) Hello(context.Context, *catalogpb.HelloRequest) (*catalogpb.Hello
 }
 
 // Query claims that every hosted tag resolves to the forged manifest.
-func (l *liar) Query(_ context.Context, q *catalogpb.QueryRequest) (*catalogpb.QueryReply, error) {
+func (l *forgingServer) Query(_ context.Context, q *catalogpb.QueryRequest) (*catalogpb.QueryReply, error) {
 	at := q.GetQuery()
 	return &catalogpb.QueryReply{Result: &catalogpb.QueryResult{
 		Found: true, Index: 1 << 40,

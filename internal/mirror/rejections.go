@@ -25,8 +25,8 @@ func isBareLimit(err error) bool {
 	return ok && limit.Bare
 }
 
-// isRefused reports whether err is an authentication or authorization failure.
-func isRefused(err error) bool {
+// isDenial reports whether err is an authentication or authorization failure.
+func isDenial(err error) bool {
 	return errors.Is(err, oci.ErrUnauthorized) || errors.Is(err, oci.ErrDenied)
 }
 
@@ -49,7 +49,7 @@ func credentialMayHelp(err error) bool { return oci.IsRejection(err) || isRateLi
 // stillReadable renews the repository link k despite an upstream rejection, if the farm still has the content. Content
 // that was public could already have been copied, so denying access would protect nothing. For a private link, the
 // client has already been authorized.
-func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r rights) (entry, bool) {
+func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r requestAuth) (entry, bool) {
 	e, ok := n.latest(ctx, k, r)
 	if !ok || (e.Private && !r.credentials) {
 		return entry{}, false
@@ -65,7 +65,7 @@ func (n *resolver) stillReadable(ctx context.Context, k cacheKey, r rights) (ent
 	if !e.Private {
 		e.At, e.Expired, e.retryAt, e.undated = time.Now(), false, time.Time{}, false
 	}
-	n.keep(k, e)
+	n.cacheEntry(k, e)
 	return e, true
 }
 
@@ -76,7 +76,7 @@ func (n *resolver) isInconclusive(ctx context.Context, k cacheKey, err error) bo
 		return k.isRepoLink() && n.policy.IsPinned(k.repo, k.ref.Digest)
 	case isMissing(err):
 		return n.isKept(k)
-	case isRefused(err) && n.refusesTheFarm(ctx, k, err):
+	case isDenial(err) && n.deniesFarm(ctx, k, err):
 		return true
 	}
 	// Docker 29 fails a pull without a list of referrers.
@@ -88,21 +88,21 @@ func (n *resolver) isKept(k cacheKey) bool {
 	return k.isRepoLink() && n.policy.Keeps(k.repo, k.ref.Digest)
 }
 
-// refusesTheFarm reports whether k was public or shared and the upstream now rejects the farm's credentials or all
+// deniesFarm reports whether k was public or shared and the upstream now rejects the farm's credentials or all
 // requests. Rejected credentials do not count for a tag, because it may have moved and the engine may have working
 // credentials of its own (P16).
-func (n *resolver) refusesTheFarm(ctx context.Context, k cacheKey, refusal error) bool {
+func (n *resolver) deniesFarm(ctx context.Context, k cacheKey, rejectErr error) bool {
 	last, wasOpen := n.lastOpen(ctx, k)
 	if !wasOpen {
 		return false
 	}
-	if errors.Is(refusal, upstream.ErrLogin) && k.kind != tracker.ResolveTag {
+	if errors.Is(rejectErr, upstream.ErrFarmCredentials) && k.kind != tracker.ResolveTag {
 		return true
 	}
 	// A proxy for Docker Hub might always require authentication.
 	client := n.upstreams.clients[k.repo.Upstream]
 	isOpenToAll := !last.Private || client.IsDockerHub()
-	return isOpenToAll && client.RefusesEverybody(ctx)
+	return isOpenToAll && client.DeniesAll(ctx)
 }
 
 // isWithdrawn reports whether a previously public or shared manifest can no longer be read from the upstream.
@@ -124,15 +124,15 @@ func (n *resolver) lastOpen(ctx context.Context, k cacheKey) (entry, bool) {
 	return n.latest(ctx, k, withoutCredentials)
 }
 
-// wasForbidden reports whether the upstream's last response for a manifest was 412 or 451. See noteRefusal.
+// wasForbidden reports whether the upstream's last response for a manifest was 412 or 451. See recordRejection.
 func (n *resolver) wasForbidden(ctx context.Context, manifest cacheKey) bool {
 	e, _ := n.cache.latest(manifest, withCredentials, cachedOnServers(ctx, n.owners, manifest))
 	return e.Gone
 }
 
-// noteRefusal marks k as gone if err indicates that it is denied or missing upstream, so that the previous entry is not
-// served during a later outage.
-func (n *resolver) noteRefusal(k cacheKey, r rights, err error) {
+// recordRejection marks k as gone if err indicates that it is denied or missing upstream, so that the previous entry is
+// not served during a later outage.
+func (n *resolver) recordRejection(k cacheKey, r requestAuth, err error) {
 	now := time.Now()
 	before, known := n.cache.get(k)
 	switch {
@@ -148,14 +148,14 @@ func (n *resolver) noteRefusal(k cacheKey, r rights, err error) {
 	case r.credentials:
 		// Some upstreams return "not found" for an expired token, so another node's token cannot confirm a deletion.
 		if known && isMissing(err) && !r.remote && !k.isRepoLink() {
-			n.cache.set(k, goneEntry(missingForLogin, now))
+			n.cache.set(k, goneEntry(missingWithCredentials, now))
 		}
 	case known && k.isRepoLink() && !before.Private: // see stillReadable: its only holder may be rebooting
 	case known:
 		if n.upstreams.isOpen(k.repo, before) { // anonymous lookups of private content always fail
-			n.cache.set(k, goneEntry(refusedWithoutLogin, now))
+			n.cache.set(k, goneEntry(rejectedAnonymous, now))
 		}
 	case k.kind == tracker.ResolveTag: // another server may have an earlier digest
-		n.cache.set(k, goneEntry(refusedWithoutLogin, now))
+		n.cache.set(k, goneEntry(rejectedAnonymous, now))
 	}
 }

@@ -31,12 +31,12 @@ func SetRights(t *testing.T, f *Farm, document string) {
 
 // PassOn relays a request to a server, as an agent does, and returns the HTTP status, or 0 if the RPC fails. login is
 // "user:password" or empty.
-func PassOn(ctx context.Context, server *attacker.Target, login, method, uri string, body []byte) int {
+func PassOn(ctx context.Context, server *attacker.Target, creds, method, uri string, body []byte) int {
 	head := &relaypb.PassRequest_Head{
 		Method: method, Host: "localhost", Uri: []byte(uri), ContentLength: int64(len(body)),
 	}
-	if login != "" {
-		head.Headers = []*relaypb.Header{{Name: "Authorization", Value: []byte(BasicLogin(login))}}
+	if creds != "" {
+		head.Headers = []*relaypb.Header{{Name: "Authorization", Value: []byte(BasicAuth(creds))}}
 	}
 	stream, err := server.Relay.Pass(ctx)
 	if err != nil {
@@ -48,16 +48,16 @@ func PassOn(ctx context.Context, server *attacker.Target, login, method, uri str
 	return int(reply.GetStatus())
 }
 
-func BasicLogin(login string) string {
-	return "Basic " + base64.StdEncoding.EncodeToString([]byte(login))
+func BasicAuth(creds string) string {
+	return "Basic " + base64.StdEncoding.EncodeToString([]byte(creds))
 }
 
 // Fixtures for PrivateFarm. alice and FarmUser can read SecretRepo; bob cannot.
 const (
-	SecretRepo = "team/secret"
-	OpenRepo   = "library/open"
-	FarmUser   = "farm"
-	RememberOf = 300 * time.Millisecond // how long permissions are cached
+	SecretRepo    = "team/secret"
+	OpenRepo      = "library/open"
+	FarmUser      = "farm"
+	PermissionTTL = 300 * time.Millisecond // how long permissions are cached
 )
 
 // PrivateFarm starts a farm whose upstream has a private repository. If credentials is true, the nodes authenticate as
@@ -79,7 +79,7 @@ func PrivateFarmAt(
 		Hub:     at,
 		Change: func(i int, c *node.Config) {
 			u := c.Mirror.Upstreams[oci.DockerHub]
-			u.TagTTL = RememberOf
+			u.TagTTL = PermissionTTL
 			if credentials {
 				u.Client.Username, u.Client.Password = FarmUser, "f-pass"
 			}
@@ -91,7 +91,8 @@ func PrivateFarmAt(
 	})
 }
 
-// BearerOf requests a pull token and returns it as an Authorization header for Ask. It returns nil if user is empty.
+// BearerOf requests a pull token and returns it as an Authorization header for Request. It returns nil if user is
+// empty.
 func BearerOf(t *testing.T, f *Farm, user, repo string) []string {
 	t.Helper()
 	if user == "" {
@@ -109,11 +110,11 @@ func BearerOf(t *testing.T, f *Farm, user, repo string) []string {
 		t.Fatal(err)
 	}
 	defer func() { _ = r.Body.Close() }()
-	var answer struct{ Token string }
-	if err := json.NewDecoder(io.LimitReader(r.Body, 1<<20)).Decode(&answer); err != nil || answer.Token == "" {
+	var response struct{ Token string }
+	if err := json.NewDecoder(io.LimitReader(r.Body, 1<<20)).Decode(&response); err != nil || response.Token == "" {
 		t.Fatalf("token for %s: %v", user, err)
 	}
-	return []string{"Authorization", "Bearer " + answer.Token}
+	return []string{"Authorization", "Bearer " + response.Token}
 }
 
 // SetUser adds a user to the farm through n, or changes the user's password. It waits for a catalog quorum.

@@ -14,28 +14,28 @@ const (
 	// catalogWait is how long a pull from an upstream waits to learn whether a digest is hosted or private. Such a pull
 	// must not depend on a server (P3).
 	catalogWait = time.Second
-	// proofTimeout limits the download in prove. The download continues after clients disconnect, because otherwise a
+	// verifyTimeout limits the download in prove. The download continues after clients disconnect, because otherwise a
 	// large layer might never be verified.
-	proofTimeout = time.Hour
-	// minTellingSize is the smallest blob size, in bytes, that a web page is assumed not to match by chance.
-	minTellingSize = 1 << 20
+	verifyTimeout = time.Hour
+	// minDistinctiveSize is the smallest blob size, in bytes, that a web page is assumed not to match by chance.
+	minDistinctiveSize = 1 << 20
 )
 
-// needsProof reports whether the content must be downloaded and verified before the upstream's response e is accepted
-// as the repository link k. Without this check, an upstream could expose hosted content by confirming its digest, and a
-// proxy that returns 200 for every request could expose a private layer (P6).
-func (n *resolver) needsProof(ctx context.Context, k cacheKey, e entry) bool {
-	opensNothing := func(known entry) bool {
+// needsVerification reports whether the content must be downloaded and verified before the upstream's response e is
+// accepted as the repository link k. Without this check, an upstream could expose hosted content by confirming its
+// digest, and a proxy that returns 200 for every request could expose a private layer (P6).
+func (n *resolver) needsVerification(ctx context.Context, k cacheKey, e entry) bool {
+	exposesNothing := func(known entry) bool {
 		return n.upstreams.isOpen(k.repo, known) || !n.upstreams.isOpen(k.repo, e)
 	}
-	if known, ok := n.cache.get(k); ok && !known.Gone && opensNothing(known) {
+	if known, ok := n.cache.get(k); ok && !known.Gone && exposesNothing(known) {
 		return false
 	}
 	if !n.isHostedContent(ctx, k.ref.Digest) && !n.isWeakClaim(ctx, k, e) {
 		return false
 	}
 	known, ok := n.latest(ctx, k, withCredentials)
-	return !ok || !opensNothing(known)
+	return !ok || !exposesNothing(known)
 }
 
 // isWeakClaim reports whether the blob k is private in some repository and e could be a catch-all response.
@@ -46,7 +46,7 @@ func (n *resolver) isWeakClaim(ctx context.Context, k cacheKey, e entry) bool {
 	waiting, cancel := context.WithTimeout(ctx, catalogWait)
 	defer cancel()
 	private, isPrivate := n.latest(waiting, privateBlobKey(k.ref.Digest), withCredentials)
-	return isPrivate && (e.Size < minTellingSize || e.Size != private.Size)
+	return isPrivate && (e.Size < minDistinctiveSize || e.Size != private.Size)
 }
 
 // wasConfirmed reports whether this node or any server has cached the repository link k. It does not contact the
@@ -73,9 +73,9 @@ func (n *resolver) isHostedContent(ctx context.Context, d oci.Digest) bool {
 	return held
 }
 
-// prove downloads and verifies the content if the upstream's response e for k would create a repository link that needs
-// verification. It returns nil if no verification is needed or the bytes match the digest.
-func (n *resolver) prove(ctx context.Context, k cacheKey, r rights, e entry) error {
+// verify downloads and verifies the content if the upstream's response e for k would create a repository link that
+// needs verification. It returns nil if no verification is needed or the bytes match the digest.
+func (n *resolver) verify(ctx context.Context, k cacheKey, r requestAuth, e entry) error {
 	if k.isList() {
 		return nil
 	}
@@ -83,22 +83,23 @@ func (n *resolver) prove(ctx context.Context, k cacheKey, r rights, e entry) err
 	if k.kind == tracker.ResolveTag {
 		repoLink = digestKey(k.repo, e.Digest)
 	}
-	if !n.needsProof(ctx, repoLink, e) {
+	if !n.needsVerification(ctx, repoLink, e) {
 		return nil
 	}
-	_, err := share(ctx, &n.proofs, repoLink.String(), func(ctx context.Context) (entry, error) {
+	_, err := share(ctx, &n.verifications, repoLink.String(), func(ctx context.Context) (entry, error) {
 		n.metrics.proofs.Inc()
-		proven, err := n.upstreams.tryIdentities(ctx, repoLink, r, func(_ identity, c *upstream.Client) (entry, error) {
-			if repoLink.kind == tracker.GetManifest {
-				return getManifest(ctx, c, repoLink)
-			}
-			size, err := c.MeasureBlob(ctx, repoLink.repo.Path, e.Digest, e.Size)
-			return entry{Digest: e.Digest, Size: size}, err
-		})
+		verified, err := n.upstreams.tryIdentities(ctx, repoLink, r,
+			func(_ identity, c *upstream.Client) (entry, error) {
+				if repoLink.kind == tracker.GetManifest {
+					return getManifest(ctx, c, repoLink)
+				}
+				size, err := c.MeasureBlob(ctx, repoLink.repo.Path, e.Digest, e.Size)
+				return entry{Digest: e.Digest, Size: size}, err
+			})
 		if err == nil {
-			n.keep(repoLink, proven)
+			n.cacheEntry(repoLink, verified)
 		}
-		return proven, err
+		return verified, err
 	})
 	return err
 }

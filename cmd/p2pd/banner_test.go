@@ -10,7 +10,7 @@ import (
 
 func TestTheGreetingShowsHowToUseTheRegistry(t *testing.T) {
 	alone := node.Default("./.p2pd")
-	text := greeting("vm-1", "127.0.0.1:5000", alone)
+	text := bannerText("vm-1", "127.0.0.1:5000", alone)
 	for _, want := range []string{
 		"To try it without changing Docker:\n\n  docker pull 127.0.0.1:5000/library/alpine\n",
 		`{ "registry-mirrors": ["http://127.0.0.1:5000"] }`, "P2PD_UPSTREAMS=",
@@ -24,7 +24,7 @@ func TestTheGreetingShowsHowToUseTheRegistry(t *testing.T) {
 	}
 	alone.Mirror.Upstreams["quay.io"], alone.Mirror.Upstreams["ghcr.io"] = mirror.Upstream{}, mirror.Upstream{}
 	const want = "as 127.0.0.1:5000/REGISTRY/…:\n\n  ghcr.io\n  quay.io\n"
-	if text := greeting("vm-1", "127.0.0.1:5000", alone); !strings.Contains(text, want) {
+	if text := bannerText("vm-1", "127.0.0.1:5000", alone); !strings.Contains(text, want) {
 		t.Errorf("greeting has no %q:\n%s", want, text)
 	}
 }

@@ -23,16 +23,16 @@ func clientFor(address string) (*adminclient.Client, error) {
 	if !strings.HasPrefix(address, "https://") {
 		return adminclient.New(address)
 	}
-	login := adminclient.Login{User: os.Getenv(userEnv), Password: os.Getenv(passwordEnv)}
+	creds := adminclient.Credentials{User: os.Getenv(userEnv), Password: os.Getenv(passwordEnv)}
 	if path := os.Getenv(passwordFileEnv); path != "" {
 		raw, err := os.ReadFile(path)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", passwordFileEnv, err)
 		}
-		login.Password = strings.TrimRight(string(raw), "\r\n")
+		creds.Password = strings.TrimRight(string(raw), "\r\n")
 	}
 	caFile := os.Getenv(caFileEnv)
-	if caFile == "" || login.User == "" || login.Password == "" {
+	if caFile == "" || creds.User == "" || creds.Password == "" {
 		return nil, fmt.Errorf("to connect to an https address, set the environment variables %s and %s, and "+
 			"provide the password with either %s or %s",
 			caFileEnv, userEnv, passwordEnv, passwordFileEnv)
@@ -41,5 +41,5 @@ func clientFor(address string) (*adminclient.Client, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", caFileEnv, err)
 	}
-	return adminclient.NewForDeployer(address, ca, login)
+	return adminclient.NewForDeployer(address, ca, creds)
 }

@@ -12,7 +12,7 @@ func TestTallyAndHasherMakeTheSameList(t *testing.T) {
 	for _, algorithm := range []string{oci.SHA256, oci.SHA512} {
 		for _, size := range []int{0, 1, 1 << 20, 1<<20 + 1, 3 << 20, 3<<20 + 77} {
 			data := randomBytes(size)
-			tally := piece.NewTally(algorithm)
+			tally := piece.NewListBuilder(algorithm)
 			for rest := data; len(rest) > 0; {
 				n := min(len(rest), 300_001)
 				_, _ = tally.Write(rest[:n])
@@ -21,8 +21,8 @@ func TestTallyAndHasherMakeTheSameList(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
-				if tally, err = piece.UnmarshalTally(raw); err != nil {
-					t.Fatalf("UnmarshalTally after %d of %d bytes = %v; want nil", size-len(rest), size, err)
+				if tally, err = piece.UnmarshalListBuilder(raw); err != nil {
+					t.Fatalf("UnmarshalListBuilder after %d of %d bytes = %v; want nil", size-len(rest), size, err)
 				}
 			}
 			l, err := tally.List("n1")
@@ -44,7 +44,7 @@ func TestTallyMakesListsOfLargerPieces(t *testing.T) {
 		t.Skip("only in make test-long: it hashes 4 GiB")
 	}
 	block := randomBytes(8 << 20)
-	tally := piece.NewTally(oci.SHA256)
+	tally := piece.NewListBuilder(oci.SHA256)
 	for tally.Size() <= 4<<30 {
 		_, _ = tally.Write(block)
 	}
@@ -63,12 +63,12 @@ func TestTallyMakesListsOfLargerPieces(t *testing.T) {
 }
 
 func FuzzTally(f *testing.F) {
-	tally := piece.NewTally(oci.SHA256)
+	tally := piece.NewListBuilder(oci.SHA256)
 	_, _ = tally.Write(randomBytes(1<<20 + 5))
 	raw, _ := tally.MarshalBinary()
 	f.Add(raw)
 	f.Fuzz(func(t *testing.T, raw []byte) {
-		tally, err := piece.UnmarshalTally(raw)
+		tally, err := piece.UnmarshalListBuilder(raw)
 		if err != nil {
 			return
 		}
@@ -76,7 +76,7 @@ func FuzzTally(f *testing.F) {
 		if err != nil {
 			t.Fatalf("MarshalBinary = %v; want nil", err)
 		}
-		if _, err := piece.UnmarshalTally(again); err != nil {
+		if _, err := piece.UnmarshalListBuilder(again); err != nil {
 			t.Errorf("what was written is refused: %v", err)
 		}
 	})

@@ -14,19 +14,20 @@ import (
 	"github.com/pullonce/pullonce/node"
 )
 
-// greet prints instructions for using the registry with Docker, unless p2pd runs unattended under systemd or in a pod.
-func greet(w io.Writer, n *node.Node, cfg node.Config) {
+// printBanner prints instructions for using the registry with Docker, unless p2pd runs unattended under systemd or in a
+// pod.
+func printBanner(w io.Writer, n *node.Node, cfg node.Config) {
 	if os.Getenv(serviceVariable) == "" && !cfg.InPod {
-		_, _ = io.WriteString(w, greeting(n.Name(), clientAddress(n.RegistryAddresses()[0]), cfg))
+		_, _ = io.WriteString(w, bannerText(n.Name(), clientAddress(n.RegistryAddresses()[0]), cfg))
 	}
 }
 
 // serviceVariable is a variable that systemd sets for services.
 const serviceVariable = "INVOCATION_ID"
 
-// greeting returns p2pd's startup message: what the node mirrors, and how to pull through it with Docker.
+// bannerText returns p2pd's startup message: what the node mirrors, and how to pull through it with Docker.
 // address is where clients on this host reach the registry.
-func greeting(name, address string, cfg node.Config) string {
+func bannerText(name, address string, cfg node.Config) string {
 	defaultUpstream := cfg.Registry.Names.Default
 	text := fmt.Sprintf("Pullonce node %s is mirroring %s at http://%s (data directory: %s).\n\n",
 		name, defaultUpstream, address, cfg.DataDir)

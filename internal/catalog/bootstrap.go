@@ -22,26 +22,26 @@ func (c *Catalog) chooseCatalog(ctx context.Context) error {
 		if c.local.failure() != nil {
 			return nil // only replaceFailed and Restore may discard a failed replica
 		}
-		return errors.Join(c.moveOrFound(ctx), c.rememberWritten())
+		return errors.Join(c.joinOrBootstrap(ctx), c.recordWritten())
 	})
 }
 
-func (c *Catalog) moveOrFound(ctx context.Context) error {
+func (c *Catalog) joinOrBootstrap(ctx context.Context) error {
 	if c.local.identity().Written && !c.isReplaced() {
 		return nil
 	}
-	best := bestCatalog(c.sightings())
+	best := bestCatalog(c.visibleCatalogs())
 	switch {
-	case best == "" && c.cfg.Server && c.mayFound() == nil:
-		return c.found(ctx, state.NewView())
+	case best == "" && c.cfg.Server && c.mayBootstrap() == nil:
+		return c.bootstrap(ctx, state.NewView())
 	case best == "" || best == c.ID():
 		return nil
 	}
 	return c.moveTo(ctx, best)
 }
 
-// A sighting summarizes what the replicas of one catalog report about it.
-type sighting struct {
+// A catalogSummary summarizes what the replicas of one catalog report about it.
+type catalogSummary struct {
 	id       string
 	own      bool // this node belongs to it
 	written  bool // a user has written to it
@@ -62,18 +62,18 @@ func (c *Catalog) isReplaced() bool {
 	})
 }
 
-// sightings returns one sighting for each catalog that a reachable server has a replica of.
-func (c *Catalog) sightings() []sighting {
+// visibleCatalogs returns one sighting for each catalog that a reachable server has a replica of.
+func (c *Catalog) visibleCatalogs() []catalogSummary {
 	written := map[string]bool{} // by catalog ID
 	var replaced []string
 	for _, reply := range c.replicaReplies() {
 		written[reply.GetCatalog()] = written[reply.GetCatalog()] || reply.GetWritten()
 		replaced = append(replaced, reply.GetReplaced()...)
 	}
-	var all []sighting
+	var all []catalogSummary
 	for id := range written {
 		all = append(all,
-			sighting{id: id, own: id == c.ID(), written: written[id], replaced: slices.Contains(replaced, id)})
+			catalogSummary{id: id, own: id == c.ID(), written: written[id], replaced: slices.Contains(replaced, id)})
 	}
 	return all
 }
@@ -81,11 +81,11 @@ func (c *Catalog) sightings() []sighting {
 // bestCatalog returns the ID of the catalog that a node should belong to, or "" if seen is empty. It prefers catalogs
 // that users have written to, and then older catalogs. A node leaves a written catalog only if it has been replaced.
 // All nodes use the same order, so two catalogs are never abandoned in favor of each other.
-func bestCatalog(seen []sighting) string {
+func bestCatalog(seen []catalogSummary) string {
 	if len(seen) == 0 {
 		return ""
 	}
-	return slices.MinFunc(seen, func(a, b sighting) int {
+	return slices.MinFunc(seen, func(a, b catalogSummary) int {
 		return cmp.Or(
 			cmp.Compare(b2i(a.replaced), b2i(b.replaced)),
 			cmp.Compare(b2i(b.written), b2i(a.written)),
@@ -95,9 +95,11 @@ func bestCatalog(seen []sighting) string {
 	}).id
 }
 
-// hasRival reports whether another catalog exists that users have written to and that has not been replaced.
-func (c *Catalog) hasRival() bool {
-	return slices.ContainsFunc(c.sightings(), func(s sighting) bool { return s.written && !s.replaced && !s.own })
+// hasConflictingCatalog reports whether another catalog exists that users have written to and that has not been
+// replaced.
+func (c *Catalog) hasConflictingCatalog() bool {
+	return slices.ContainsFunc(c.visibleCatalogs(),
+		func(s catalogSummary) bool { return s.written && !s.replaced && !s.own })
 }
 
 // moveTo makes this node a member of another catalog. A server starts an empty replica, which the leader then adds to
@@ -123,13 +125,13 @@ func (c *Catalog) moveTo(ctx context.Context, catalog string) error {
 	return c.local.join(ctx, identity{Raft: newName(), Catalog: catalog})
 }
 
-// mayFound returns nil if this server should bootstrap the catalog now, or an error describing what it is waiting for.
-// Call it only when no catalog is known.
+// mayBootstrap returns nil if this server should bootstrap the catalog now, or an error describing what it is waiting
+// for. Call it only when no catalog is known.
 //
 // Newly started servers may have different views of the farm, so having the lowest known ID is not sufficient. If
 // Config.Expect is greater than 1, every live server must also have selected this server.
-func (c *Catalog) mayFound() error {
-	if c.parts.HasSearched != nil && !c.parts.HasSearched() {
+func (c *Catalog) mayBootstrap() error {
+	if c.parts.DiscoveryDone != nil && !c.parts.DiscoveryDone() {
 		return errors.New("this server is still looking for its farm")
 	}
 	others := c.members.liveServers()
@@ -138,8 +140,8 @@ func (c *Catalog) mayFound() error {
 			"lower catalog.expect with `p2pctl join --expect` or the P2PD_CATALOG_EXPECT environment variable",
 			len(others)+1, c.cfg.Expect)
 	}
-	foundsAlone := c.cfg.Expect <= 1
-	if founder := c.founder(); founder != c.cfg.Node && !foundsAlone {
+	bootstrapsAlone := c.cfg.Expect <= 1
+	if founder := c.founder(); founder != c.cfg.Node && !bootstrapsAlone {
 		return fmt.Errorf("waiting for server %s to bootstrap the catalog", c.members.nameOf(founder))
 	}
 	replies := c.members.recentReplies()
@@ -151,7 +153,7 @@ func (c *Catalog) mayFound() error {
 		if reply.GetProblem() != "" {
 			return fmt.Errorf("the catalog replica on server %s has failed", c.members.nameOf(id))
 		}
-		if reply.GetFounder() != c.cfg.Node && !foundsAlone {
+		if reply.GetFounder() != c.cfg.Node && !bootstrapsAlone {
 			return fmt.Errorf("server %s and this server do not yet agree on which servers are online",
 				c.members.nameOf(id))
 		}
@@ -162,9 +164,9 @@ func (c *Catalog) mayFound() error {
 // founder returns the server that may bootstrap the catalog: the live server with the lowest ID, possibly this one.
 func (c *Catalog) founder() string { return slices.Min(append(c.members.liveServers(), c.cfg.Node)) }
 
-// found bootstraps a catalog with the given content and this server as its only voter. It must be called within
+// bootstrap bootstraps a catalog with the given content and this server as its only voter. It must be called within
 // localReplica.change.
-func (c *Catalog) found(ctx context.Context, content state.View) error {
+func (c *Catalog) bootstrap(ctx context.Context, content state.View) error {
 	defer c.updateLost(ctx)
 	if err := c.local.preserve(ctx); err != nil {
 		return err

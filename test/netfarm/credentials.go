@@ -1,0 +1,48 @@
+package netfarm
+
+import (
+	"context"
+	"encoding/base64"
+	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
+)
+
+// A Credentials holds registry credentials.
+type Credentials struct{ User, Password string }
+
+func (l Credentials) pair() string { return l.User + ":" + l.Password }
+
+// CredentialsFile writes a credentials file in the format of `docker login` and `podman login` and returns its path.
+// logins is keyed by registry. podman takes the file as --authfile. docker takes its directory as --config, and crane
+// as DOCKER_CONFIG.
+func (h *Host) CredentialsFile(name string, credentials map[string]Credentials) (string, error) {
+	type auth struct {
+		Auth string `json:"auth"`
+	}
+	auths := map[string]auth{}
+	for registry, creds := range credentials {
+		auths[registry] = auth{base64.StdEncoding.EncodeToString([]byte(creds.pair()))}
+	}
+	file := filepath.Join(h.dir, "logins", name, "config.json")
+	raw, err := json.Marshal(map[string]any{"auths": auths})
+	if err == nil {
+		err = os.MkdirAll(filepath.Dir(file), 0o700)
+	}
+	if err == nil {
+		err = os.WriteFile(file, raw, 0o600)
+	}
+	if err != nil {
+		return "", fmt.Errorf("write logins on %s: %w", h.name, err)
+	}
+	return file, nil
+}
+
+// Login runs `docker login` for Docker Hub, and returns a client of the same daemon that uses these credentials.
+func (d *Docker) Login(ctx context.Context, creds Credentials) (*Docker, error) {
+	as := *d
+	as.config = filepath.Join(d.host.dir, "logins", "docker-"+creds.User)
+	_, err := as.CLI(ctx, "login", "--username", creds.User, "--password", creds.Password)
+	return &as, err
+}
