@@ -81,7 +81,7 @@ func (p *Permissions) Grant(credential Key, repo oci.Repository, ttl, stale time
 // how is Granted.
 func (p *Permissions) Deny(credential Key, repo oci.Repository, how Permission, ttl time.Duration) {
 	if how == Granted {
-		panic("access: Deny must not be called with Granted")
+		panic("auth: Deny must not be called with Granted")
 	}
 	until, key := time.Now().Add(ttl), permissionKey{credential, repo}
 	p.granted.Remove(key)

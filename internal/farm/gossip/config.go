@@ -159,8 +159,8 @@ func (t Timings) validate() error {
 	for name, d := range map[string]time.Duration{
 		"probe interval": t.ProbeInterval, "probe timeout": t.ProbeTimeout, "gossip interval": t.GossipInterval,
 		"exchange interval": t.ExchangeInterval, "stream timeout": t.StreamTimeout, "shortest retry": t.RetryMin,
-		"longest retry": t.RetryMax, "rejoin interval": t.RejoinInterval, "settle time": t.Debounce,
-		"longest settle time": t.DebounceMax, "goodbye timeout": t.LeaveTimeout, "disagreement": t.DisagreeAfter,
+		"longest retry": t.RetryMax, "rejoin interval": t.RejoinInterval, "debounce": t.Debounce,
+		"longest debounce": t.DebounceMax, "leave timeout": t.LeaveTimeout, "disagreement": t.DisagreeAfter,
 	} {
 		if d <= 0 {
 			errs = append(errs, fmt.Errorf("%s must be positive, got %v", name, d))
