@@ -256,6 +256,9 @@ func (b *blobs) saveToIndex(e *entry) {
 // stays where it was. The caller must hold the digest's lock.
 func (b *blobs) install(l *piece.List, file string, m metadata) error {
 	d := l.Digest()
+	if old := b.hidden(d); old != nil { // keep the hosted flag and repository links of the replaced blob
+		m = m.merged(old.snapshot())
+	}
 	if err := b.dir.Chmod(file, 0o444); err != nil {
 		return err
 	}
@@ -293,6 +296,7 @@ func (b *blobs) add(e *entry) {
 		b.oversizeBytes -= b.cfg.oversize(old.size())
 	}
 	b.entries[e.digest] = e
+	delete(b.denied, e.digest)
 	b.bytes += e.size()
 	b.oversizeBytes += b.cfg.oversize(e.size())
 	b.mu.Unlock()
@@ -335,7 +339,8 @@ func (b *blobs) removeHosted(d oci.Digest) {
 // in between must not leave a blob without its hosted flag. The blob is gone from memory even after a disk error. The
 // caller must hold the digest's lock.
 func (b *blobs) remove(d oci.Digest) error {
-	if !b.forget(d) && b.hidden(d) == nil {
+	wasHidden := b.hidden(d) != nil
+	if !b.forget(d) && !wasHidden {
 		return nil
 	}
 	if err := b.dir.Remove(blobPath(d)); err != nil {
@@ -357,6 +362,7 @@ func (b *blobs) removeVersion(e *entry) (bool, error) {
 // known.
 func (b *blobs) forget(d oci.Digest) bool {
 	b.mu.Lock()
+	delete(b.denied, d)
 	e := b.entries[d]
 	if e != nil {
 		delete(b.entries, d)

@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/pullonce/pullonce/internal/blobstore"
 	"github.com/pullonce/pullonce/internal/oci"
 	"github.com/pullonce/pullonce/test/blobstoretest"
 )
@@ -71,4 +72,39 @@ func TestABlobDeletedWhileAccessIsDeniedDoesNotComeBack(t *testing.T) {
 			t.Errorf("Stat after Delete = %v; want ErrNotFound", err)
 		}
 	})
+}
+
+// A hosted blob has no upstream, so its replacement must not become evictable (P5).
+func TestTheReplacementOfAHiddenBlobKeepsItsMetadata(t *testing.T) {
+	data := blobstoretest.Data(1, 1000)
+	d := blobstoretest.Digest(data)
+	put := func(t *testing.T, s *blobstore.Store) error { return s.Put(t.Context(), d, data, blobstore.Origin{}) }
+	for name, tc := range map[string]struct {
+		replace    func(*testing.T, *blobstore.Store) error
+		wantHosted bool
+	}{
+		"put":    {put, true},
+		"pulled": {func(t *testing.T, s *blobstore.Store) error { return pull(t, s, data) }, true},
+		"deleted first": {
+			func(t *testing.T, s *blobstore.Store) error { return errors.Join(s.Delete(d), put(t, s)) }, false,
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bad := &fault{err: syscall.EACCES, ops: "open", only: d.Hex()}
+			s := openFaulty(t, bad, nil)
+			if err := s.Put(t.Context(), d, data, pushed); err != nil {
+				t.Fatal(err)
+			}
+			if _, err := s.Open(d); !errors.Is(err, oci.ErrNotFound) {
+				t.Fatalf("Open = %v; want ErrNotFound", err)
+			}
+			bad.off.Store(true)
+			if err := tc.replace(t, s); err != nil {
+				t.Fatal(err)
+			}
+			if info, err := s.Stat(d); err != nil || info.Hosted != tc.wantHosted {
+				t.Errorf("Stat = %+v, %v; want Hosted: %t", info, err, tc.wantHosted)
+			}
+		})
+	}
 }
