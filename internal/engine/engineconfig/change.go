@@ -139,7 +139,8 @@ func remove(dir, name string) error {
 	return syncParents(dir, name)
 }
 
-// replace atomically writes a file under dir, preserving the mode and owner of an existing file.
+// replace atomically writes a file under dir. It preserves the owner of an existing file, and usually its mode; see
+// permissionsFor.
 func replace(dir, name, text string) error {
 	if err := atomicfile.MkdirAll(dir, 0o755); err != nil {
 		return err
@@ -158,13 +159,7 @@ func replace(dir, name, text string) error {
 			return replace(filepath.Dir(target), filepath.Base(target), text)
 		}
 	}
-	mode := fs.FileMode(0o644)
-	// Undo records and headers copied into a hosts.toml may contain passwords.
-	if name == recordFile || name == fastStartRecord || strings.Contains(text, "header]") {
-		mode = 0o600
-	}
-	f, err := renameio.NewPendingFile(name, renameio.WithRoot(root), renameio.WithStaticPermissions(mode),
-		renameio.WithExistingPermissions())
+	f, err := renameio.NewPendingFile(name, append(permissionsFor(name, text), renameio.WithRoot(root))...)
 	if err != nil {
 		return err
 	}
@@ -182,6 +177,22 @@ func replace(dir, name, text string) error {
 		return err
 	}
 	return syncParents(dir, name)
+}
+
+// permissionsFor returns the options that set the mode of a file with the given name and text. Undo records and HTTP
+// headers can contain passwords, so only the owner can read a new file that has them. An existing file keeps its mode,
+// unless it is a generated hosts.toml with headers that were copied from another file.
+func permissionsFor(name, text string) []renameio.Option {
+	hasHeaders := strings.Contains(text, "header]")
+	mode := fs.FileMode(0o644)
+	if name == recordFile || name == fastStartRecord || hasHeaders {
+		mode = 0o600
+	}
+	options := []renameio.Option{renameio.WithStaticPermissions(mode)}
+	if hasHeaders && strings.HasPrefix(text, copyHeader) {
+		return options
+	}
+	return append(options, renameio.WithExistingPermissions())
 }
 
 // syncParents syncs each existing directory from the parent of name up to dir, because any of them may have changed.

@@ -1,6 +1,7 @@
 package engineconfig
 
 import (
+	"os"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -86,5 +87,20 @@ func TestSetupRemovesOnlyItsOwnDefault(t *testing.T) {
 		editFile(t, path, "", nodeHost)
 		apply(t, e, mirror)
 		mustHave(t, path, original+nodeHost)
+	}
+}
+
+func TestHeadersCopiedIntoAnExistingHostsFileArePrivate(t *testing.T) {
+	e, dir := twoHostsDirs(t, map[string]string{"second/ghcr.io/hosts.toml": "skip_verify = true\n"})
+	path := filepath.Join(e.Dir, "ghcr.io", hostsFile)
+	apply(t, e, mirror)
+	const header = "[header]\nAuthorization = 'Basic secret'\n"
+	editFile(t, filepath.Join(dir, "second/ghcr.io", hostsFile), "true\n", "true\n"+header)
+	apply(t, e, mirror)
+	mustHave(t, path, copyHeader+"skip_verify = true\n"+nodeHost+header)
+	info, err := os.Stat(path)
+	must(t, err)
+	if got := info.Mode().Perm(); got != 0o600 {
+		t.Errorf("mode of %s = %#o; want 0600", path, got)
 	}
 }
